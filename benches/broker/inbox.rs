@@ -96,7 +96,10 @@ impl Queue {
         );
         let channel = connection.create_channel().await.expect("a channel");
         let arguments = FieldTable::default;
-        let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        let durable = QueueDeclareOptions {
+            durable: true,
+            ..QueueDeclareOptions::default()
+        };
         let declared = channel.queue_declare(name.into(), durable, arguments());
         declared.await.expect("a queue");
         // The exchange is made with the first message.
@@ -111,7 +114,11 @@ impl Queue {
             arguments(),
         );
         bound.await.expect("a binding");
-        let queue = Self { name, channel, _connection: connection };
+        let queue = Self {
+            name,
+            channel,
+            _connection: connection,
+        };
         queue.purge().await;
         queue
     }

@@ -9,7 +9,8 @@
 //! | `RATIO relay_msgs_per_s_vs_publish` | messages a second by outbox and relay over those published in one go | at least 0.35 |
 //! | `RATIO outbox_vs_bare_insert` | time of a transaction that publishes an event over one that inserts the same bytes into a plain table | at most 1.3 |
 //!
-//! `cargo bench --features broker --bench broker -- outbox` runs one part: `inbox`, `relay`, `outbox`.
+//! `cargo bench --features broker --bench broker -- outbox` runs one part: `inbox`, `relay`,
+//! `outbox`.
 #![expect(
     clippy::disallowed_methods,
     clippy::expect_used,
@@ -43,7 +44,10 @@ impl Event for Placed {
 
 impl Placed {
     fn new(order: i64) -> Self {
-        Self { order, text: "a pound of tea, the black one from the hills".repeat(4) }
+        Self {
+            order,
+            text: "a pound of tea, the black one from the hills".repeat(4),
+        }
     }
 }
 
@@ -84,7 +88,10 @@ fn amqp() -> String {
 
 /// Whether this part is wanted: all are, unless some are named on the command line.
 fn asked_for(part: &str) -> bool {
-    let mut named = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).peekable();
+    let mut named = std::env::args()
+        .skip(1)
+        .filter(|arg| !arg.starts_with("--"))
+        .peekable();
     named.peek().is_none() || named.any(|name| name == part)
 }
 

@@ -51,7 +51,10 @@ pub(crate) async fn report(pool: &PgPool, url: &str) {
         }
     }
     queue.delete().await;
-    println!("RATIO relay_msgs_per_s_vs_publish {:.2}", median(&mut ratios));
+    println!(
+        "RATIO relay_msgs_per_s_vs_publish {:.2}",
+        median(&mut ratios)
+    );
 }
 
 async fn left(pool: &PgPool) -> i64 {

@@ -39,11 +39,31 @@ struct Mode {
 }
 
 const MODES: [Mode; 5] = [
-    Mode { name: "bare", path: "/bare", key: Key::Absent },
-    Mode { name: "no_key", path: "/orders", key: Key::Absent },
-    Mode { name: "first", path: "/orders", key: Key::Fresh },
-    Mode { name: "replay", path: "/orders", key: Key::Known },
-    Mode { name: "key_expr", path: "/events", key: Key::InBody },
+    Mode {
+        name: "bare",
+        path: "/bare",
+        key: Key::Absent,
+    },
+    Mode {
+        name: "no_key",
+        path: "/orders",
+        key: Key::Absent,
+    },
+    Mode {
+        name: "first",
+        path: "/orders",
+        key: Key::Fresh,
+    },
+    Mode {
+        name: "replay",
+        path: "/orders",
+        key: Key::Known,
+    },
+    Mode {
+        name: "key_expr",
+        path: "/events",
+        key: Key::InBody,
+    },
 ];
 
 fn main() {
@@ -51,7 +71,9 @@ fn main() {
     if std::env::args().any(|arg| arg == "--test" || arg == "--list") {
         return;
     }
-    PrometheusBuilder::new().install_recorder().expect("no recorder is installed yet");
+    PrometheusBuilder::new()
+        .install_recorder()
+        .expect("no recorder is installed yet");
     IdempotencyRuntime::builder()
         .caller(Caller::authorization())
         .store(MemoryStore::new().max_bytes(4 << 30))
@@ -61,7 +83,10 @@ fn main() {
     let app = service::router();
     for in_flight in [1, 32] {
         let one = ratios(
-            &Builder::new_current_thread().enable_all().build().expect("a runtime"),
+            &Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("a runtime"),
             &app,
             in_flight,
         );
@@ -79,7 +104,11 @@ fn main() {
 }
 
 fn two_workers() -> Runtime {
-    Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
+    Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .expect("a runtime")
 }
 
 /// The bare handler's CPU time over that of each mode.
@@ -88,7 +117,11 @@ fn ratios(runtime: &Runtime, app: &Router, in_flight: usize) -> Vec<f64> {
     for round in 0..=ROUNDS {
         let mut spent = [Duration::ZERO; MODES.len()];
         for turn in 0..MODES.len() {
-            let at = if round % 2 == 0 { turn } else { MODES.len() - 1 - turn };
+            let at = if round % 2 == 0 {
+                turn
+            } else {
+                MODES.len() - 1 - turn
+            };
             spent[at] = measure(runtime, app, &MODES[at], in_flight);
         }
         // The first round warms up.
@@ -116,7 +149,9 @@ fn measure(runtime: &Runtime, app: &Router, mode: &'static Mode, in_flight: usiz
         }
         start.elapsed().saturating_sub(building)
     };
-    runtime.block_on(runtime.spawn(drive)).expect("the driver does not panic")
+    runtime
+        .block_on(runtime.spawn(drive))
+        .expect("the driver does not panic")
 }
 
 /// Sends requests; the CPU time of the process while they were answered, and of building them.
@@ -138,7 +173,9 @@ async fn drive(mut app: Router, mode: &'static Mode, requests: usize) -> (Durati
 /// A chunk of requests, and the CPU time that this thread spent on them.
 fn build(mode: &Mode) -> (Vec<Request>, Duration) {
     let start = ThreadTime::now();
-    let chunk = (0..CHUNK).map(|_| service::request(mode.path, mode.key)).collect();
+    let chunk = (0..CHUNK)
+        .map(|_| service::request(mode.path, mode.key))
+        .collect();
     (chunk, start.elapsed())
 }
 

@@ -36,22 +36,35 @@ fn filled(from: u64, records: u64) -> MemoryStore {
     let store = MemoryStore::new().max_bytes(8 << 30);
     for n in from..from + records {
         let token = Token::unique();
-        let headers = vec![(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+        let headers = vec![(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        )];
         let body = Some(Bytes::from(vec![b'x'; 213]));
         let record = Record::new(fingerprint(), StatusCode::CREATED, headers, body);
         let record = Arc::new(record);
-        drop(store.put(&key(n), Entry::Record { token, record }, DAY).now_or_never());
+        drop(
+            store
+                .put(&key(n), Entry::Record { token, record }, DAY)
+                .now_or_never(),
+        );
     }
     store
 }
 
 /// Nanoseconds a claim of a new key, which is then released.
 fn claim_cost(store: &MemoryStore, round: u64) -> f64 {
-    let keys: Vec<_> = (0..CLAIMS).map(|n| key((1 << 48) + round * CLAIMS + n)).collect();
+    let keys: Vec<_> = (0..CLAIMS)
+        .map(|n| key((1 << 48) + round * CLAIMS + n))
+        .collect();
     let token = Token::unique();
     let start = ProcessTime::now();
     for key in &keys {
-        let claim = Entry::Claim(Claim { token, fingerprint: fingerprint(), lease: LEASE });
+        let claim = Entry::Claim(Claim {
+            token,
+            fingerprint: fingerprint(),
+            lease: LEASE,
+        });
         let claimed = store.put(black_box(key), claim, LEASE).now_or_never();
         assert!(matches!(claimed, Some(Ok(Put::Written { .. }))));
     }

@@ -1,10 +1,11 @@
 //! The same handler under this library and under others, in one process and one run.
 //!
 //! `RATIO <column> <variant> <value>` is the variant's throughput over that of the bare handler, so
-//! higher is better: by the lower quartiles of rounds in which all variants took turns, and by the wall
-//! clock, because a store's server spends its time elsewhere. The columns: requests without a key,
-//! with a new one, with a known one; one at a time, and with `_c32` 32 at a time.
-//! `AHEAD <column> <peer> yes` where this library, over the same kind of store, is at least as fast.
+//! higher is better: by the lower quartiles of rounds in which all variants took turns, and by the
+//! wall clock, because a store's server spends its time elsewhere. The columns: requests without a
+//! key, with a new one, with a known one; one at a time, and with `_c32` 32 at a time.
+//! `AHEAD <column> <peer> yes` where this library, over the same kind of store, is at least as
+//! fast.
 #![expect(
     clippy::disallowed_methods,
     clippy::expect_used,

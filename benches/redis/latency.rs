@@ -40,7 +40,10 @@ async fn drive(replica: &Replica, redis: &str, path: &str, requests: usize) -> (
     let (mut pings, mut firsts, mut replays) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..requests + WARM_UP {
         let start = Instant::now();
-        redis::cmd("PING").exec_async(&mut connection).await.expect("the server answers");
+        redis::cmd("PING")
+            .exec_async(&mut connection)
+            .await
+            .expect("the server answers");
         let ping = start.elapsed();
         let key = fresh_key();
         let mut times = [ping; 2];

@@ -51,7 +51,8 @@ pub(crate) async fn report(redis: &str) {
     println!("RATIO replay_c32 {:.3}", median(&mut replay));
     let by_hand = Arc::new(ByHand::connect(redis).await);
     let mut ratios = Vec::new();
-    // The ratios of single rounds differ by a third. With 31 rounds, the median still differed by 0.1 from run to run.
+    // The ratios of single rounds differ by a third. With 31 rounds, the median still differed by
+    // 0.1 from run to run.
     for round in 0..=4 * ROUNDS {
         let commands = by_hand.measure().await.as_secs_f64();
         let requests = measure(&replica, Mode::First).await.as_secs_f64();
@@ -72,12 +73,17 @@ impl ByHand {
     async fn connect(redis: &str) -> Self {
         // With the same settings as the store.
         let settings = TcpSettings::default().set_nodelay(true);
-        let server = redis.into_connection_info().expect("a valid URL").set_tcp_settings(settings);
+        let server = redis
+            .into_connection_info()
+            .expect("a valid URL")
+            .set_tcp_settings(settings);
         let client = redis::Client::open(server).expect("a valid server");
         let connection = client.get_multiplexed_async_connection().await;
         let mut connection = connection.expect("the server answers");
         let mut load = redis::cmd("SCRIPT");
-        load.arg("LOAD").arg(include_str!("../../idempotent-runtime/src/store/redis/put.lua"));
+        load.arg("LOAD").arg(include_str!(
+            "../../idempotent-runtime/src/store/redis/put.lua"
+        ));
         let script = load.query_async(&mut connection).await.expect("a script");
         Self { connection, script }
     }
@@ -98,11 +104,20 @@ impl ByHand {
             let claim = format!("IDP1P {:0114}", 1);
             let record = format!("IDP1C {:0114}{}", 1, "x".repeat(280));
             let mut set = redis::cmd("SET");
-            set.arg(&key).arg(&claim).arg("NX").arg("GET").arg("PX").arg(30_000);
+            set.arg(&key)
+                .arg(&claim)
+                .arg("NX")
+                .arg("GET")
+                .arg("PX")
+                .arg(30_000);
             let stored: Option<Vec<u8>> = set.query_async(&mut connection).await.expect("a claim");
             assert_eq!(stored, None);
             let mut put = redis::cmd("EVALSHA");
-            put.arg(&self.script).arg(1).arg(&key).arg(&record).arg(86_400_000);
+            put.arg(&self.script)
+                .arg(1)
+                .arg(&key)
+                .arg(&record)
+                .arg(86_400_000);
             let (stored, _): (Vec<u8>, i64) =
                 put.query_async(&mut connection).await.expect("a record");
             assert_eq!(stored, claim.as_bytes());
@@ -115,14 +130,20 @@ async fn measure(replica: &Replica, mode: Mode) -> Duration {
     // Built outside of the clock.
     let chunks: Vec<_> = (0..IN_FLIGHT).map(|_| build(mode)).collect();
     let start = Instant::now();
-    let tasks: Vec<_> =
-        chunks.into_iter().map(|chunk| tokio::task::spawn(drive(replica.clone(), chunk))).collect();
+    let tasks: Vec<_> = chunks
+        .into_iter()
+        .map(|chunk| tokio::task::spawn(drive(replica.clone(), chunk)))
+        .collect();
     for task in tasks {
         task.await.expect("the driver does not panic");
     }
     let spent = start.elapsed();
     let ran = usize::try_from(replica.runs() - before).expect("it fits");
-    let expected = if mode == Mode::Replay { 0 } else { IN_FLIGHT * REQUESTS };
+    let expected = if mode == Mode::Replay {
+        0
+    } else {
+        IN_FLIGHT * REQUESTS
+    };
     assert_eq!(ran, expected);
     spent
 }

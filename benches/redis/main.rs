@@ -49,7 +49,9 @@ fn main() {
     if std::env::args().any(|arg| arg == "--test" || arg == "--list") {
         return;
     }
-    PrometheusBuilder::new().install_recorder().expect("no recorder is installed yet");
+    PrometheusBuilder::new()
+        .install_recorder()
+        .expect("no recorder is installed yet");
     let server = Server::start();
     let tokio = workers(2);
     if asked_for("trips") {
@@ -72,7 +74,9 @@ fn main() {
 
 /// Whether this part is wanted: all are, unless some are named on the command line.
 fn asked_for(part: &str) -> bool {
-    let mut named = std::env::args().skip(1).filter(|arg| !arg.starts_with("--"));
+    let mut named = std::env::args()
+        .skip(1)
+        .filter(|arg| !arg.starts_with("--"));
     let mut any = false;
     named.any(|name| {
         any = true;
@@ -81,7 +85,11 @@ fn asked_for(part: &str) -> bool {
 }
 
 fn workers(threads: usize) -> Runtime {
-    Builder::new_multi_thread().worker_threads(threads).enable_all().build().expect("a runtime")
+    Builder::new_multi_thread()
+        .worker_threads(threads)
+        .enable_all()
+        .build()
+        .expect("a runtime")
 }
 
 /// The value that this share of the others is below.

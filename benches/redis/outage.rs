@@ -1,4 +1,5 @@
-//! What requests pay while Redis is out of reach, and how long it takes until they are guarded again.
+//! What requests pay while Redis is out of reach, and how long it takes until they are guarded
+//! again.
 
 use std::time::{Duration, Instant};
 

@@ -24,7 +24,10 @@ impl Server {
             .and_then(|listener| listener.local_addr())
             .expect("a free port")
             .port();
-        Self { child: spawn(port), port }
+        Self {
+            child: spawn(port),
+            port,
+        }
     }
 
     pub(crate) fn port(&self) -> u16 {
@@ -57,7 +60,9 @@ impl Server {
     }
 
     fn signal(&self, signal: &str) {
-        let sent = Command::new("kill").args([signal, &self.child.id().to_string()]).status();
+        let sent = Command::new("kill")
+            .args([signal, &self.child.id().to_string()])
+            .status();
         assert!(sent.is_ok_and(|status| status.success()), "kill {signal}");
     }
 }

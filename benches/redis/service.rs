@@ -107,7 +107,9 @@ pub(crate) struct Replica {
 impl Replica {
     /// A replica over this server, with default settings.
     pub(crate) async fn start(redis: &str) -> Self {
-        let store = RedisStore::connect(redis, "bench").await.expect("the server can be used");
+        let store = RedisStore::connect(redis, "bench")
+            .await
+            .expect("the server can be used");
         let runtime = IdempotencyRuntime::builder()
             .caller(Caller::authorization())
             .store(store)
@@ -152,12 +154,18 @@ const BODY: &str = r#"{"customer":"c-102938","sku":"SKU-0000","quantity":3}"#;
 pub(crate) fn request(path: &str, key: u64) -> Request {
     Request::post(path)
         .header(header::CONTENT_TYPE, "application/json")
-        .header(header::AUTHORIZATION, "Bearer 0123456789abcdef0123456789abcdef0123456789abcdef")
+        .header(
+            header::AUTHORIZATION,
+            "Bearer 0123456789abcdef0123456789abcdef0123456789abcdef",
+        )
         .header(header::CONTENT_LENGTH, BODY.len())
         .header(header::USER_AGENT, "bench/1.0")
         .header(header::HOST, "localhost")
         .header(header::ACCEPT, "*/*")
-        .header("idempotency-key", format!("\"0f8fad5b-d9cb-469f-a165-{key:012x}\""))
+        .header(
+            "idempotency-key",
+            format!("\"0f8fad5b-d9cb-469f-a165-{key:012x}\""),
+        )
         .body(Body::from(BODY))
         .expect("a valid request")
 }

@@ -59,7 +59,12 @@ pub(crate) async fn report(redis: &str) {
 
 /// How often the server has read from its clients.
 async fn reads(server: &mut MultiplexedConnection) -> u64 {
-    let stats: InfoDict =
-        redis::cmd("INFO").arg("stats").query_async(server).await.expect("the server answers");
-    stats.get("total_reads_processed").expect("Redis 6 or later")
+    let stats: InfoDict = redis::cmd("INFO")
+        .arg("stats")
+        .query_async(server)
+        .await
+        .expect("the server answers");
+    stats
+        .get("total_reads_processed")
+        .expect("Redis 6 or later")
 }

@@ -38,7 +38,9 @@ pub(crate) fn report(redis: &str) {
         });
         let (response, answered) = here.block_on(duplicate).expect("the driver does not panic");
         assert!(is_replay(&response));
-        assert!(!is_replay(&here.block_on(original).expect("it does not panic")));
+        assert!(!is_replay(
+            &here.block_on(original).expect("it does not panic")
+        ));
         let ended = first.seen.ended.lock().take().expect("the handler has run");
         // In the first one the replicas begin to listen for changes.
         if trial > 0 {

@@ -39,7 +39,10 @@ pub(crate) async fn on_sqlite() {
         .create_if_missing(true)
         .journal_mode(SqliteJournalMode::Wal)
         .synchronous(SqliteSynchronous::Normal);
-    let pool = SqlitePoolOptions::new().max_connections(4).connect_with(options).await;
+    let pool = SqlitePoolOptions::new()
+        .max_connections(4)
+        .connect_with(options)
+        .await;
     let app = service::sqlite(pool.expect("a database")).await;
     let [within] = compare(&app, ["/within"], 1).await;
     println!("RATIO sqlite_tx_vs_bare {within:.2}");

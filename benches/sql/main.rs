@@ -55,7 +55,10 @@ async fn main() {
 
 /// Whether this part is wanted: all are, unless some are named on the command line.
 fn asked_for(part: &str) -> bool {
-    let mut named = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).peekable();
+    let mut named = std::env::args()
+        .skip(1)
+        .filter(|arg| !arg.starts_with("--"))
+        .peekable();
     named.peek().is_none() || named.any(|name| name == part)
 }
 

@@ -48,7 +48,12 @@ impl Server {
             .arg("-D")
             .arg(&data)
             .args(["-p", &port.to_string(), "-c", "listen_addresses=127.0.0.1"])
-            .args(["-c", "unix_socket_directories=", "-c", "shared_buffers=256MB"])
+            .args([
+                "-c",
+                "unix_socket_directories=",
+                "-c",
+                "shared_buffers=256MB",
+            ])
             .spawn()
             .expect(INSTALL);
         while !answers(port) {
@@ -56,7 +61,11 @@ impl Server {
             assert!(ended.is_none(), "postgres has ended: {ended:?}");
             thread::sleep(Duration::from_millis(20));
         }
-        Self { child, port, _dir: dir }
+        Self {
+            child,
+            port,
+            _dir: dir,
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -67,7 +76,9 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // `QUIT`, so that its other processes end too.
-        let quit = Command::new("kill").args(["-QUIT", &self.child.id().to_string()]).status();
+        let quit = Command::new("kill")
+            .args(["-QUIT", &self.child.id().to_string()])
+            .status();
         drop(quit);
         drop(self.child.wait());
     }
@@ -87,12 +98,17 @@ fn program(name: &str, user: Option<u32>) -> Command {
 fn answers(port: u16) -> bool {
     let mut ask = program("pg_isready", None);
     ask.args(["--quiet", "--host", "127.0.0.1", "--port"]);
-    ask.arg(port.to_string()).status().is_ok_and(|status| status.success())
+    ask.arg(port.to_string())
+        .status()
+        .is_ok_and(|status| status.success())
 }
 
 /// Where the latest version is that Debian and Ubuntu have installed, or else the path.
 fn programs() -> PathBuf {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let versions = fs::read_dir("/usr/lib/postgresql")
+        .into_iter()
+        .flatten()
+        .flatten();
     let bins = versions.filter_map(|version| {
         let number: u32 = version.file_name().to_str()?.parse().ok()?;
         let bin = version.path().join("bin");
@@ -103,8 +119,12 @@ fn programs() -> PathBuf {
 
 fn postgres_user() -> u32 {
     let users = fs::read_to_string("/etc/passwd").expect("the list of users");
-    let user = users
-        .lines()
-        .find_map(|line| line.strip_prefix("postgres:")?.split(':').nth(1)?.parse().ok());
+    let user = users.lines().find_map(|line| {
+        line.strip_prefix("postgres:")?
+            .split(':')
+            .nth(1)?
+            .parse()
+            .ok()
+    });
     user.expect("there is a user `postgres`, as the package makes one")
 }

@@ -93,8 +93,14 @@ async fn by_hand(
     let fingerprint = Sha256::digest(&body);
     let order: Order = serde_json::from_slice(&body).expect("an order");
     let mut tx = pool.begin().await.expect("a transaction");
-    let claim = sqlx::query(CLAIM).bind("by hand").bind(&key[..]).bind(&key[..16]);
-    let claim = claim.bind(&fingerprint[..]).bind(None::<f64>).bind(86_400_f64);
+    let claim = sqlx::query(CLAIM)
+        .bind("by hand")
+        .bind(&key[..])
+        .bind(&key[..16]);
+    let claim = claim
+        .bind(&fingerprint[..])
+        .bind(None::<f64>)
+        .bind(86_400_f64);
     let claim = claim.bind(None::<&[u8]>).bind(0_i64);
     let claimed = claim.execute(&mut *tx).await.expect("a claim");
     assert_eq!(claimed.rows_affected(), 1);
@@ -103,7 +109,10 @@ async fn by_hand(
     // The spaces stand for the first line, the status and the headers of a real record.
     let mut response = vec![b' '; 200];
     serde_json::to_writer(&mut response, &order).expect("JSON");
-    let record = sqlx::query(RECORD).bind("by hand").bind(&key[..]).bind(&key[..16]);
+    let record = sqlx::query(RECORD)
+        .bind("by hand")
+        .bind(&key[..])
+        .bind(&key[..16]);
     let recorded = record.bind(&response).bind(0_f64).execute(&mut *tx).await;
     assert_eq!(recorded.expect("a record").rows_affected(), 1);
     tx.commit().await.expect("a commit");
@@ -118,26 +127,44 @@ pub(crate) async fn postgres(url: &str) -> (Router, PostgresStore, PgPool) {
     let orders = ORDERS.replace("TABLE", "TABLE IF NOT EXISTS");
     let orders = sqlx::raw_sql(sqlx::AssertSqlSafe(orders));
     orders.execute(&pool).await.expect("a table");
-    let store = PostgresStore::new(pool.clone(), "bench").await.expect("a store");
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared()).store(store.clone());
+    let store = PostgresStore::new(pool.clone(), "bench")
+        .await
+        .expect("a store");
+    let runtime = IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .store(store.clone());
     let runtime = runtime.build().expect("a runtime");
-    let by_hand = Router::new().route("/by_hand", post(by_hand)).with_state(pool.clone());
-    (on_postgres::routes(pool.clone(), runtime).merge(by_hand), store, pool)
+    let by_hand = Router::new()
+        .route("/by_hand", post(by_hand))
+        .with_state(pool.clone());
+    (
+        on_postgres::routes(pool.clone(), runtime).merge(by_hand),
+        store,
+        pool,
+    )
 }
 
 /// A service on SQLite.
 pub(crate) async fn sqlite(pool: SqlitePool) -> Router {
     SqliteStore::migrate(&pool).await.expect("a table");
     sqlx::raw_sql(ORDERS).execute(&pool).await.expect("a table");
-    let store = SqliteStore::new(pool.clone(), "bench").await.expect("a store");
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared()).store(store);
+    let store = SqliteStore::new(pool.clone(), "bench")
+        .await
+        .expect("a store");
+    let runtime = IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .store(store);
     on_sqlite::routes(pool, runtime.build().expect("a runtime"))
 }
 
 /// Sends a request, which must succeed; how long it took.
 pub(crate) async fn send(app: &Router, request: Request) -> f64 {
     let start = Instant::now();
-    let response: Response = app.clone().oneshot(request).await.expect("a router is infallible");
+    let response: Response = app
+        .clone()
+        .oneshot(request)
+        .await
+        .expect("a router is infallible");
     let spent = start.elapsed();
     assert_eq!(response.status(), StatusCode::CREATED);
     spent.as_secs_f64()
@@ -152,7 +179,12 @@ pub(crate) fn fresh_key() -> u64 {
 pub(crate) fn request(path: &str, key: u64) -> Request {
     Request::post(path)
         .header(header::CONTENT_TYPE, "application/json")
-        .header("idempotency-key", format!("\"0f8fad5b-d9cb-469f-a165-{key:012x}\""))
-        .body(Body::from(r#"{"item":"a pound of tea, the black one from the hills"}"#))
+        .header(
+            "idempotency-key",
+            format!("\"0f8fad5b-d9cb-469f-a165-{key:012x}\""),
+        )
+        .body(Body::from(
+            r#"{"item":"a pound of tea, the black one from the hills"}"#,
+        ))
         .expect("a valid request")
 }

@@ -42,8 +42,14 @@ async fn fill(pool: &PgPool, count: u64, expires: &str) {
     );
     let insert = sqlx::raw_sql(sqlx::AssertSqlSafe(insert));
     insert.execute(pool).await.expect("rows");
-    sqlx::raw_sql("ANALYZE idempotency_records").execute(pool).await.expect("statistics");
-    sqlx::raw_sql("CHECKPOINT").execute(pool).await.expect("a checkpoint");
+    sqlx::raw_sql("ANALYZE idempotency_records")
+        .execute(pool)
+        .await
+        .expect("statistics");
+    sqlx::raw_sql("CHECKPOINT")
+        .execute(pool)
+        .await
+        .expect("a checkpoint");
 }
 
 /// The median time of a first request, in which the claim is the part that depends on the size.
@@ -53,7 +59,10 @@ async fn claims(app: &Router, pool: &PgPool) -> f64 {
         .execute(pool)
         .await
         .expect("a setting");
-    sqlx::raw_sql("SELECT pg_reload_conf()").execute(pool).await.expect("a setting");
+    sqlx::raw_sql("SELECT pg_reload_conf()")
+        .execute(pool)
+        .await
+        .expect("a setting");
     let mut times = Vec::new();
     for _ in 0..CLAIMS {
         times.push(send(app, request("/within", fresh_key())).await);

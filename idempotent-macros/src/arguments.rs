@@ -1,5 +1,5 @@
-//! The arguments of the handler. `#[idempotent]` generates an outer function, which Axum calls, and an inner function,
-//! which is the handler as the user wrote it.
+//! The arguments of the handler. `#[idempotent]` generates an outer function, which Axum calls, and
+//! an inner function, which is the handler as the user wrote it.
 
 use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens, format_ident, quote_spanned};
@@ -19,8 +19,9 @@ const BODIES: [&str; 6] = ["Bytes", "Form", "Json", "Multipart", "RawForm", "Str
 pub(crate) struct Argument {
     /// The argument of the inner function, exactly as the user wrote it.
     pub(crate) declared: PatType,
-    /// The name of this argument in the generated function that Axum calls, such as `db` for `State(db): State<Db>`.
-    /// The documentation shows this name. The user's code cannot see it, because of macro hygiene.
+    /// The name of this argument in the generated function that Axum calls, such as `db` for
+    /// `State(db): State<Db>`. The documentation shows this name. The user's code cannot see it,
+    /// because of macro hygiene.
     pub(crate) name: Ident,
     /// True if this argument is the database transaction.
     pub(crate) is_tx: bool,
@@ -28,32 +29,42 @@ pub(crate) struct Argument {
 
 impl Argument {
     pub(crate) fn all(sig: &Signature) -> Vec<Self> {
-        // An argument with the name of the inner function would hide this function from generated code.
+        // An argument with the name of the inner function would hide this function from generated
+        // code.
         let mut taken = vec![sig.ident.unraw()];
         let mut arguments = Vec::new();
         for input in &sig.inputs {
-            let FnArg::Typed(declared) = input else { continue };
+            let FnArg::Typed(declared) = input else {
+                continue;
+            };
             let name = match &*bindings(&declared.pat) {
-                // A name that starts with a capital may be a constant or a unit struct. These cannot name an argument.
+                // A name that starts with a capital may be a constant or a unit struct. These
+                // cannot name an argument.
                 [name] if is_lowercase(name) && !taken.contains(&name.unraw()) => {
                     generated_name(name, Span::mixed_site())
                 }
                 _ => format_ident!("__idempotent_arg{}", arguments.len()),
             };
             taken.push(name.unraw());
-            arguments.push(Self { declared: declared.clone(), name, is_tx: false });
+            arguments.push(Self {
+                declared: declared.clone(),
+                name,
+                is_tx: false,
+            });
         }
         arguments
     }
 
-    /// Marks this argument as the transaction. Adds an error if the user wrote a pattern such as `Tx(tx)`, because the
-    /// fields of a `Tx` are private.
+    /// Marks this argument as the transaction. Adds an error if the user wrote a pattern such as
+    /// `Tx(tx)`, because the fields of a `Tx` are private.
     fn become_tx(&mut self, errors: &mut Vec<Error>) {
         self.is_tx = true;
         let pattern = &mut *self.declared.pat;
         if !matches!(pattern, Pat::Ident(_) | Pat::Wild(_)) {
-            errors
-                .push(Error::new_spanned(&*pattern, "a `Tx` can't be taken apart: write `mut tx`"));
+            errors.push(Error::new_spanned(
+                &*pattern,
+                "a `Tx` can't be taken apart: write `mut tx`",
+            ));
             *pattern = match bindings(pattern).first() {
                 Some(name) => parse_quote!(mut #name),
                 None => parse_quote!(_),
@@ -61,8 +72,8 @@ impl Argument {
         }
     }
 
-    /// True if the name of the type ends with `Tx`, as in `PgTx`. The compiler checks later whether this is the
-    /// runtime's `Tx`.
+    /// True if the name of the type ends with `Tx`, as in `PgTx`. The compiler checks later whether
+    /// this is the runtime's `Tx`.
     pub(crate) fn may_be_tx(&self) -> bool {
         types::name(&self.declared.ty).is_some_and(|name| name.to_string().ends_with("Tx"))
     }
@@ -74,8 +85,9 @@ impl Argument {
             && types::name(ty).is_some_and(|name| BODIES.iter().any(|body| name == body))
     }
 
-    /// The type of this argument in the generated function that Axum calls. Axum extracts the arguments before the
-    /// transaction begins. So a `Tx` becomes a `PendingTx`, which gives the `Tx` later.
+    /// The type of this argument in the generated function that Axum calls. Axum extracts the
+    /// arguments before the transaction begins. So a `Tx` becomes a `PendingTx`, which gives the
+    /// `Tx` later.
     pub(crate) fn extracted_type(&self, options: &AttributeOptions) -> TokenStream {
         let ty = &self.declared.ty;
         if !self.is_tx {
@@ -97,20 +109,26 @@ impl Argument {
     }
 }
 
-/// Finds the argument that is the database transaction, and marks it. If the user made a mistake, marks the argument
-/// that was probably meant, so that the compiler does not report the same mistake again.
+/// Finds the argument that is the database transaction, and marks it. If the user made a mistake,
+/// marks the argument that was probably meant, so that the compiler does not report the same
+/// mistake again.
 pub(crate) fn mark_tx(
     options: &AttributeOptions,
     arguments: &mut [Argument],
     errors: &mut Vec<Error>,
 ) {
-    let Some(option) = options.transaction else { return };
+    let Some(option) = options.transaction else {
+        return;
+    };
     if let Some(name) = &options.tx {
         let is_named = |argument: &&mut Argument| bindings(&argument.declared.pat).contains(name);
         if let Some(argument) = arguments.iter_mut().find(is_named) {
             return argument.become_tx(errors);
         }
-        errors.push(Error::new(name.span(), format!("this handler has no argument `{name}`")));
+        errors.push(Error::new(
+            name.span(),
+            format!("this handler has no argument `{name}`"),
+        ));
     }
     let is_tx = |argument: &&mut Argument| {
         types::name(&argument.declared.ty).is_some_and(|name| name == "Tx")
@@ -140,7 +158,10 @@ pub(crate) fn mark_tx(
 }
 
 fn is_lowercase(name: &Ident) -> bool {
-    name.unraw().to_string().trim_start_matches('_').starts_with(char::is_lowercase)
+    name.unraw()
+        .to_string()
+        .trim_start_matches('_')
+        .starts_with(char::is_lowercase)
 }
 
 /// All variables in a pattern.

@@ -1,5 +1,6 @@
-//! Checks of types by the compiler. A macro sees only the name of a type, which can be an alias. So it generates code
-//! that compiles only if the types are right. The error texts are in the runtime's module `handler_bounds`.
+//! Checks of types by the compiler. A macro sees only the name of a type, which can be an alias. So
+//! it generates code that compiles only if the types are right. The error texts are in the
+//! runtime's module `handler_bounds`.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
@@ -7,15 +8,25 @@ use syn::{Path, Type, spanned::Spanned};
 
 use crate::{handler::Handler, types};
 
-/// Generates code that checks the types in the signature of the handler. `inner` is the handler's name in this code,
-/// such as `create_order::<T>`. If `has_errors` is true, transactions are not checked, because the compiler could
-/// report the same mistake again.
+/// Generates code that checks the types in the signature of the handler. `inner` is the handler's
+/// name in this code, such as `create_order::<T>`. If `has_errors` is true, transactions are not
+/// checked, because the compiler could report the same mistake again.
 pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool) -> TokenStream {
-    let Handler { options, arguments, returned, .. } = handler;
+    let Handler {
+        options,
+        arguments,
+        returned,
+        ..
+    } = handler;
     let mut checks = TokenStream::new();
     for ty in types::responses(returned) {
         if matches!(ty, Type::Path(_) | Type::Macro(_)) && !types::contains_impl(ty) {
-            checks.extend(check(ty, "__idempotent_response", "require_replayable", ty.span()));
+            checks.extend(check(
+                ty,
+                "__idempotent_response",
+                "require_replayable",
+                ty.span(),
+            ));
         }
     }
     if !handler.is_generic() && !types::contains_impl(returned) {
@@ -25,9 +36,14 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
         );
     }
     if !has_errors {
-        let require =
-            if options.transaction.is_some() { "require_one_tx" } else { "require_no_tx" };
-        for argument in arguments.iter().filter(|argument| !argument.is_tx && argument.may_be_tx())
+        let require = if options.transaction.is_some() {
+            "require_one_tx"
+        } else {
+            "require_no_tx"
+        };
+        for argument in arguments
+            .iter()
+            .filter(|argument| !argument.is_tx && argument.may_be_tx())
         {
             let ty = &argument.declared.ty;
             checks.extend(check(ty, "__idempotent_tx", require, ty.span()));
@@ -45,9 +61,11 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
         let runtime = options.runtime_at(at);
         checks.extend(quote_spanned!(at=> #runtime::__private::database!();));
     }
-    // If the inner function is only called, Clippy may report its `async` as needless. So it is also used as a value
-    // here.
-    let has_impl = arguments.iter().any(|argument| types::contains_impl(&argument.declared.ty));
+    // If the inner function is only called, Clippy may report its `async` as needless. So it is
+    // also used as a value here.
+    let has_impl = arguments
+        .iter()
+        .any(|argument| types::contains_impl(&argument.declared.ty));
     let value = (!has_impl).then(|| quote!(let _ = #inner;));
     let import = import(&options.runtime);
     quote! {
@@ -59,16 +77,22 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
     }
 }
 
-/// If a handler returns `impl IntoResponse`, its signature does not show the type of the response. So this adds a check
-/// to the end of its body. The check compiles only if the response can be stored.
+/// If a handler returns `impl IntoResponse`, its signature does not show the type of the response.
+/// So this adds a check to the end of its body. The check compiles only if the response can be
+/// stored.
 pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStream {
-    let Handler { options, function, returned, .. } = handler;
+    let Handler {
+        options,
+        function,
+        returned,
+        ..
+    } = handler;
     if !matches!(returned, Type::ImplTrait(_)) {
         return body;
     }
     let body = function.block(body);
-    // The span of this block must be in the user's body. Otherwise errors about captured variables do not name the
-    // variables.
+    // The span of this block must be in the user's body. Otherwise errors about captured variables
+    // do not name the variables.
     let body = quote_spanned!(function.brace.span.open()=> async move #body);
     let response = format_ident!("__idempotent_response");
     let at = Span::mixed_site().located_at(returned.span());
@@ -88,8 +112,8 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
     }
 }
 
-/// Generates one check of a type. The runtime's module `handler_bounds` explains how it works. The compiler reports the
-/// error at `place`.
+/// Generates one check of a type. The runtime's module `handler_bounds` explains how it works. The
+/// compiler reports the error at `place`.
 fn check(ty: &Type, method: &str, require: &str, place: Span) -> TokenStream {
     let at = Span::mixed_site().located_at(place);
     let (method, require) = (Ident::new(method, at), Ident::new(require, at));

@@ -1,9 +1,10 @@
 //! `#[cfg]` on an argument or a generic parameter.
 //!
-//! `#[idempotent]` wraps the last argument, so it must know which argument is the last. This can depend on a condition
-//! that only the compiler can evaluate. So the expansion contains the function twice: once for the case that the first
-//! condition is true, and once for the case that it is false. The compiler keeps one of the two functions and expands
-//! its `#[idempotent]`. This expansion does the same with the next condition.
+//! `#[idempotent]` wraps the last argument, so it must know which argument is the last. This can
+//! depend on a condition that only the compiler can evaluate. So the expansion contains the
+//! function twice: once for the case that the first condition is true, and once for the case that
+//! it is false. The compiler keeps one of the two functions and expands its `#[idempotent]`. This
+//! expansion does the same with the next condition.
 
 use proc_macro2::TokenStream;
 use quote::ToTokens;
@@ -11,8 +12,8 @@ use syn::{Attribute, FnArg, GenericParam, Meta, Signature, Token, punctuated::Pu
 
 use crate::attributes;
 
-/// Applies the first `#[cfg]` or `#[cfg_attr]` in the signature, as if its condition had the value `holds`. Returns the
-/// condition.
+/// Applies the first `#[cfg]` or `#[cfg_attr]` in the signature, as if its condition had the value
+/// `holds`. Returns the condition.
 pub(crate) fn resolve_first(sig: &mut Signature, holds: bool) -> Option<TokenStream> {
     resolve(&mut sig.generics.params, attrs_of_parameter, holds)
         .or_else(|| resolve(&mut sig.inputs, attrs_of_argument, holds))
@@ -24,7 +25,9 @@ fn resolve<T>(
     holds: bool,
 ) -> Option<TokenStream> {
     let has_condition = |attr: &Attribute| condition(attr).is_some();
-    let index = list.iter_mut().position(|element| attrs_of(element).iter().any(has_condition))?;
+    let index = list
+        .iter_mut()
+        .position(|element| attrs_of(element).iter().any(has_condition))?;
     let attrs = attrs_of(list.get_mut(index)?);
     let place = attrs.iter().position(has_condition)?;
     let attr = attrs.remove(place);

@@ -1,7 +1,8 @@
 //! The code that `#[idempotent]` generates.
 //!
-//! The outer function replaces the handler and has its name. The inner function is the handler as the user wrote it.
-//! The last argument is wrapped: Axum extracts an `Idempotent<..>`, which also reads the key.
+//! The outer function replaces the handler and has its name. The inner function is the handler as
+//! the user wrote it. The last argument is wrapped: Axum extracts an `Idempotent<..>`, which also
+//! reads the key.
 //!
 //! ```text
 //! pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> Run<impl Future<Output = Json<Order>>> {
@@ -11,8 +12,9 @@
 //! }
 //! ```
 //!
-//! With a transaction, the last line is different. Axum extracts the arguments before the transaction begins, so the
-//! outer function takes a `PendingTx`. The inner function is called in a future that runs after the `BEGIN`.
+//! With a transaction, the last line is different. Axum extracts the arguments before the
+//! transaction begins, so the outer function takes a `PendingTx`. The inner function is called in a
+//! future that runs after the `BEGIN`.
 //!
 //! ```text
 //!     Run::transactional(const { &Options { .. } }, req, |req, is_keyed| {
@@ -21,10 +23,10 @@
 //!     })
 //! ```
 //!
-//! The generated code must compile in every module and cause no lint warnings. So all paths are absolute. New names are
-//! names of the user's arguments or start with `__idempotent_`. There is no `#[allow]`, because a crate with
-//! `#![forbid(..)]` could not compile it. Most tokens have spans in the user's code, because the compiler shows errors
-//! and lints there.
+//! The generated code must compile in every module and cause no lint warnings. So all paths are
+//! absolute. New names are names of the user's arguments or start with `__idempotent_`. There is no
+//! `#[allow]`, because a crate with `#![forbid(..)]` could not compile it. Most tokens have spans
+//! in the user's code, because the compiler shows errors and lints there.
 
 use proc_macro2::{Punct, Spacing, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
@@ -44,7 +46,8 @@ pub(crate) fn attribute(options: &TokenStream, item: &TokenStream) -> TokenStrea
     let mut errors = Vec::new();
     let expansion = expand(options, item, &mut errors).unwrap_or_else(|error| {
         errors.push(error);
-        // After an error, the function is returned unchanged. Otherwise code that calls it would get errors too.
+        // After an error, the function is returned unchanged. Otherwise code that calls it would
+        // get errors too.
         item.clone()
     });
     let errors = errors.iter().map(Error::to_compile_error);
@@ -57,7 +60,10 @@ fn expand(
     errors: &mut Vec<Error>,
 ) -> Result<TokenStream> {
     let function: Function = syn::parse2(item.clone()).map_err(|error| {
-        Error::new(error.span(), format!("`#[idempotent]` goes on an `async fn` handler: {error}"))
+        Error::new(
+            error.span(),
+            format!("`#[idempotent]` goes on an `async fn` handler: {error}"),
+        )
     })?;
     let parsed = AttributeOptions::parse(options.clone(), errors)?;
     if errors.is_empty() {
@@ -71,8 +77,9 @@ fn expand(
     Ok(outer_function(&handler, !errors.is_empty()))
 }
 
-/// Makes the compiler expand `#[utoipa::path]`, and each `#[cfg]` in the signature, before `#[idempotent]`. For a
-/// `#[cfg]`, returns the function twice: for a true and for a false condition. The compiler keeps one of the two.
+/// Makes the compiler expand `#[utoipa::path]`, and each `#[cfg]` in the signature, before
+/// `#[idempotent]`. For a `#[cfg]`, returns the function twice: for a true and for a false
+/// condition. The compiler keeps one of the two.
 fn expand_others_first(attribute: &TokenStream, function: &Function) -> Option<TokenStream> {
     let (mut when_true, mut when_false) = (function.clone(), function.clone());
     if let Some(condition) = conditions::resolve_first(&mut when_true.sig, true) {
@@ -89,10 +96,17 @@ fn expand_others_first(attribute: &TokenStream, function: &Function) -> Option<T
 }
 
 fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
-    let Handler { options, function, arguments, .. } = handler;
+    let Handler {
+        options,
+        function,
+        arguments,
+        ..
+    } = handler;
     let is_transactional = handler.is_transactional();
-    let (outer_attrs, inner_attrs): (Vec<_>, Vec<_>) =
-        function.attrs.iter().partition(|attr| attributes::is_outer(attr, is_transactional));
+    let (outer_attrs, inner_attrs): (Vec<_>, Vec<_>) = function
+        .attrs
+        .iter()
+        .partition(|attr| attributes::is_outer(attr, is_transactional));
     let outer_signature = outer_signature(handler);
     let inner_signature = inner_signature(handler);
 
@@ -118,23 +132,41 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
     quote!(#(#outer_attrs)* #outer_signature #outer_body)
 }
 
-/// `pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> Run<impl Future<Output = Json<Order>>>`
+/// `pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> Run<impl Future<Output =
+/// Json<Order>>>`
 ///
-/// The first and the last token have the spans of the user's function. Otherwise the function would count as generated,
-/// and the compiler would hide lints about it. The inner function has the same span, so that the compiler shows a lint
-/// about both functions only once.
+/// The first and the last token have the spans of the user's function. Otherwise the function would
+/// count as generated, and the compiler would hide lints about it. The inner function has the same
+/// span, so that the compiler shows a lint about both functions only once.
 fn outer_signature(handler: &Handler) -> TokenStream {
-    let Handler { options, function, arguments, returned } = handler;
-    let Signature { fn_token, ident, generics, output, paren_token, .. } = &function.sig;
+    let Handler {
+        options,
+        function,
+        arguments,
+        returned,
+    } = handler;
+    let Signature {
+        fn_token,
+        ident,
+        generics,
+        output,
+        paren_token,
+        ..
+    } = &function.sig;
     let (runtime, vis, bounds) = (&options.runtime, &function.vis, &generics.where_clause);
 
     let at = Span::mixed_site().located_at(ident.span());
     let (last, last_type) = handler.last_argument();
-    let before = arguments.iter().filter(|argument| argument.name != last).map(|argument| {
-        let (name, ty) = (&argument.name, argument.extracted_type(options));
-        quote_spanned!(at=> #name: #ty,)
-    });
-    let key_is_argument = options.expression("key").map(|_| quote_spanned!(at=> , true));
+    let before = arguments
+        .iter()
+        .filter(|argument| argument.name != last)
+        .map(|argument| {
+            let (name, ty) = (&argument.name, argument.extracted_type(options));
+            quote_spanned!(at=> #name: #ty,)
+        });
+    let key_is_argument = options
+        .expression("key")
+        .map(|_| quote_spanned!(at=> , true));
     let mut inputs = TokenStream::new();
     paren_token.surround(&mut inputs, |tokens| {
         tokens.extend(quote_spanned!(at=> #(#before)* #last: #runtime::Idempotent<#last_type #key_is_argument>));
@@ -153,17 +185,23 @@ fn outer_signature(handler: &Handler) -> TokenStream {
     quote!(#vis #fn_token #ident #generics #inputs #output #closing #bounds)
 }
 
-/// The signature of the handler as the user wrote it, but without a visibility such as `pub`. Its first token gets the
-/// span of the visibility. Then the handler and the function generated around it have the same span, and the compiler
-/// shows a lint about both only once.
+/// The signature of the handler as the user wrote it, but without a visibility such as `pub`. Its
+/// first token gets the span of the visibility. Then the handler and the function generated around
+/// it have the same span, and the compiler shows a lint about both only once.
 fn inner_signature(handler: &Handler) -> Signature {
-    let Handler { function, arguments, .. } = handler;
+    let Handler {
+        function,
+        arguments,
+        ..
+    } = handler;
     let mut sig = function.sig.clone();
     if let Some(first) = function.vis.to_token_stream().into_iter().next() {
         sig.asyncness = Some(Token![async](first.span()));
     }
     sig.ident = generated_name(&sig.ident, Span::mixed_site().located_at(sig.ident.span()));
-    let arguments = arguments.iter().map(|argument| FnArg::Typed(argument.declared.clone()));
+    let arguments = arguments
+        .iter()
+        .map(|argument| FnArg::Typed(argument.declared.clone()));
     sig.inputs = arguments.collect();
     sig
 }
@@ -177,12 +215,22 @@ fn inner_value(sig: &Signature) -> TokenStream {
     });
     let params: Vec<_> = params.collect();
     let name = &sig.ident;
-    if params.is_empty() { name.to_token_stream() } else { quote!(#name::<#(#params),*>) }
+    if params.is_empty() {
+        name.to_token_stream()
+    } else {
+        quote!(#name::<#(#params),*>)
+    }
 }
 
-/// Generates the call of `Run::new` or `Run::transactional`, which runs the handler or replays its response.
+/// Generates the call of `Run::new` or `Run::transactional`, which runs the handler or replays its
+/// response.
 fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
-    let Handler { options, function, arguments, .. } = handler;
+    let Handler {
+        options,
+        function,
+        arguments,
+        ..
+    } = handler;
     let (runtime, ident) = (&options.runtime, &function.sig.ident);
     // If the future is not `Send`, the compiler shows the error at the name of the handler.
     let at = Span::mixed_site().located_at(ident.span());
@@ -196,8 +244,9 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     }
 
     let (fields, given, name) = (&options.fields, &options.given, ident.unraw().to_string());
-    // If the code of a handler mentions steps, each request first looks for the steps of earlier attempts. Other
-    // handlers save this round trip to the store. If only a helper function has steps, the first step looks for them.
+    // If the code of a handler mentions steps, each request first looks for the steps of earlier
+    // attempts. Other handlers save this round trip to the store. If only a helper function has
+    // steps, the first step looks for them.
     let has_steps = function.body.to_string().contains("step");
     let run_options = quote! {
         const {
@@ -240,8 +289,8 @@ mod tests {
         visit::{Visit, visit_pat_ident},
     };
 
-    /// Collects the names of all variables and imports in the generated code. Names that the macro adds must start
-    /// with `__idempotent_`. Otherwise they could hide a variable of the user.
+    /// Collects the names of all variables and imports in the generated code. Names that the macro
+    /// adds must start with `__idempotent_`. Otherwise they could hide a variable of the user.
     #[derive(Default)]
     struct Bound(Vec<Ident>);
 
@@ -265,9 +314,18 @@ mod tests {
         for (args, item) in [
             ("", "async fn f() {}"),
             ("", "async fn f(_: A, (_b, c): (B, C), _: D) -> E<F> {}"),
-            ("subject = b", "async fn f(_: A, b: B) -> impl IntoResponse {}"),
-            ("transaction, subject = b", "async fn f(b: B, mut tx: Tx<A>, _: String) -> impl C {}"),
-            ("transaction", "async fn f(_: Json<A>, _: AuditTx, _tx: Tx<B>) -> C {}"),
+            (
+                "subject = b",
+                "async fn f(_: A, b: B) -> impl IntoResponse {}",
+            ),
+            (
+                "transaction, subject = b",
+                "async fn f(b: B, mut tx: Tx<A>, _: String) -> impl C {}",
+            ),
+            (
+                "transaction",
+                "async fn f(_: Json<A>, _: AuditTx, _tx: Tx<B>) -> C {}",
+            ),
         ] {
             let args = format!("crate = rt, {args}").parse().expect("tokens");
             let expansion = super::attribute(&args, &item.parse().expect("tokens"));
@@ -277,7 +335,10 @@ mod tests {
             for name in bound.0 {
                 let name = name.unraw().to_string();
                 let users = ["_", "_b", "_tx", "b", "c", "tx"].contains(&name.as_str());
-                assert!(users || name.starts_with("__idempotent_"), "`{name}` in {item}");
+                assert!(
+                    users || name.starts_with("__idempotent_"),
+                    "`{name}` in {item}"
+                );
             }
         }
     }

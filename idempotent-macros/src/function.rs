@@ -24,10 +24,12 @@ pub(crate) struct Function {
 }
 
 impl Function {
-    /// Makes a block with the braces of the user's function, so that the compiler shows errors about the block there.
+    /// Makes a block with the braces of the user's function, so that the compiler shows errors
+    /// about the block there.
     pub(crate) fn block(&self, content: TokenStream) -> TokenStream {
         let mut block = TokenStream::new();
-        self.brace.surround(&mut block, |tokens| tokens.extend(content));
+        self.brace
+            .surround(&mut block, |tokens| tokens.extend(content));
         block
     }
 }
@@ -42,20 +44,35 @@ impl Parse for Function {
         let inner_attrs = content.call(Attribute::parse_inner)?;
         let inner_attrs = quote!(#(#inner_attrs)*);
         let attrs = attrs.into_iter().flat_map(attributes::split).collect();
-        Ok(Self { attrs, vis, sig, brace, inner_attrs, body: content.parse()? })
+        Ok(Self {
+            attrs,
+            vis,
+            sig,
+            brace,
+            inner_attrs,
+            body: content.parse()?,
+        })
     }
 }
 
 impl ToTokens for Function {
     fn to_tokens(&self, tokens: &mut TokenStream) {
-        let Self { attrs, vis, sig, inner_attrs, body, .. } = self;
+        let Self {
+            attrs,
+            vis,
+            sig,
+            inner_attrs,
+            body,
+            ..
+        } = self;
         let body = self.block(quote!(#inner_attrs #body));
         tokens.extend(quote!(#(#attrs)* #vis #sig #body));
     }
 }
 
-/// Copies a name from the user's code for a generated item or variable. The compiler reads the copy by the rules of
-/// Rust 2024, the edition of this crate. There, `gen` is a keyword and must be written `r#gen`.
+/// Copies a name from the user's code for a generated item or variable. The compiler reads the copy
+/// by the rules of Rust 2024, the edition of this crate. There, `gen` is a keyword and must be
+/// written `r#gen`.
 pub(crate) fn generated_name(name: &Ident, at: Span) -> Ident {
     let name = name.unraw().to_string();
     if name == "gen" || syn::parse_str::<Ident>(&name).is_err() {

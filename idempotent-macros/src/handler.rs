@@ -62,35 +62,48 @@ impl Handler {
             errors.extend(mistake);
             is_right
         });
-        Ok(Self { options, function, arguments, returned })
+        Ok(Self {
+            options,
+            function,
+            arguments,
+            returned,
+        })
     }
 
     pub(crate) fn is_transactional(&self) -> bool {
         self.arguments.iter().any(|argument| argument.is_tx)
     }
 
-    /// True if the types of the arguments are known only where the handler is used. Then some checks are impossible.
+    /// True if the types of the arguments are known only where the handler is used. Then some
+    /// checks are impossible.
     pub(crate) fn is_generic(&self) -> bool {
         !self.function.sig.generics.params.is_empty()
-            || self.arguments.iter().any(|argument| types::contains_impl(&argument.declared.ty))
+            || self
+                .arguments
+                .iter()
+                .any(|argument| types::contains_impl(&argument.declared.ty))
     }
 
-    /// If the last argument is a `Tx`, returns it and the arguments before it. These must not read the body: an
-    /// argument that reads the body must be the last one.
+    /// If the last argument is a `Tx`, returns it and the arguments before it. These must not read
+    /// the body: an argument that reads the body must be the last one.
     pub(crate) fn last_tx(&self) -> Option<(&Argument, &[Argument])> {
         self.arguments.split_last().filter(|(last, _)| last.is_tx)
     }
 
-    /// The name and the type of the last argument of the outer function, which is wrapped in `Idempotent<..>`. Usually
-    /// this is the last argument of the handler.
+    /// The name and the type of the last argument of the outer function, which is wrapped in
+    /// `Idempotent<..>`. Usually this is the last argument of the handler.
     ///
-    /// If the user put the `Tx` after the body by mistake, the module `checks` reports this. The outer function still
-    /// takes the body last. Otherwise the compiler would also report that the function is not a handler.
+    /// If the user put the `Tx` after the body by mistake, the module `checks` reports this. The
+    /// outer function still takes the body last. Otherwise the compiler would also report that the
+    /// function is not a handler.
     pub(crate) fn last_argument(&self) -> (Ident, TokenStream) {
         let before = self.last_tx().map(|(_, before)| before).unwrap_or_default();
         let body = before.iter().rfind(|argument| argument.may_be_body());
         match body.or_else(|| self.arguments.last()) {
-            Some(argument) => (argument.name.clone(), argument.extracted_type(&self.options)),
+            Some(argument) => (
+                argument.name.clone(),
+                argument.extracted_type(&self.options),
+            ),
             None => (format_ident!("__idempotent_request"), quote!(())),
         }
     }
@@ -101,7 +114,10 @@ fn broken_rules(function: &Function) -> Vec<Error> {
     let mut errors = Vec::from_iter(attributes::conflict(&function.attrs, "idempotent"));
     let mut refuse = |place: Span, message: &str| errors.push(Error::new(place, message));
     if sig.asyncness.is_none() {
-        refuse(sig.fn_token.span, "an `#[idempotent]` handler must be an `async fn`: add `async`");
+        refuse(
+            sig.fn_token.span,
+            "an `#[idempotent]` handler must be an `async fn`: add `async`",
+        );
     }
     if let Safety::Unsafe(token) = &sig.safety {
         refuse(
@@ -123,7 +139,10 @@ fn broken_rules(function: &Function) -> Vec<Error> {
     } else if let Some(place) =
         find_self_type(sig.to_token_stream()).or_else(|| find_self_type(function.body.clone()))
     {
-        refuse(place, "an `#[idempotent]` handler can't use `Self`: write the name of the type");
+        refuse(
+            place,
+            "an `#[idempotent]` handler can't use `Self`: write the name of the type",
+        );
     }
     errors.extend(sig.inputs.iter().nth(MAX_ARGUMENTS).map(|argument| {
         let message = "an Axum handler takes at most 16 arguments: combine some of them in a tuple";
@@ -132,8 +151,8 @@ fn broken_rules(function: &Function) -> Vec<Error> {
     errors
 }
 
-/// Finds the first `Self` that means the type of the `impl` block around the handler. Skips items in the body, such as
-/// another `impl` block, because their `Self` is another type.
+/// Finds the first `Self` that means the type of the `impl` block around the handler. Skips items
+/// in the body, such as another `impl` block, because their `Self` is another type.
 fn find_self_type(tokens: TokenStream) -> Option<Span> {
     const ITEMS: [&str; 5] = ["impl", "trait", "struct", "enum", "union"];
     let mut in_item = false;

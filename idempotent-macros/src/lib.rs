@@ -1,5 +1,6 @@
 //! The attributes `#[idempotent]` and `#[non_idempotent]`. Do not depend on this crate, but on
-//! [`idempotent-runtime`](https://docs.rs/idempotent-runtime), which re-exports them. This page is their manual.
+//! [`idempotent-runtime`](https://docs.rs/idempotent-runtime), which re-exports them. This page is
+//! their manual.
 
 mod expand;
 mod non_idempotent;
@@ -15,8 +16,8 @@ mod attributes;
 
 use proc_macro::TokenStream;
 
-/// Makes an Axum handler idempotent: a retry with the same `Idempotency-Key` gets the stored response, and the handler
-/// does not run again.
+/// Makes an Axum handler idempotent: a retry with the same `Idempotency-Key` gets the stored
+/// response, and the handler does not run again.
 ///
 /// ```
 /// use axum::{Json, Router, http::StatusCode, routing::post};
@@ -30,12 +31,13 @@ use proc_macro::TokenStream;
 /// let app: Router = Router::new().route("/orders", post(create_order));
 /// ```
 ///
-/// Routes and documentation of the handler need no change. The handler may be generic and take any state. A request
-/// without a key runs the handler as if there were no attribute.
+/// Routes and documentation of the handler need no change. The handler may be generic and take any
+/// state. A request without a key runs the handler as if there were no attribute.
 ///
 /// # Options
 ///
-/// Options are separated by commas, in any order. Without an option, the settings of the runtime apply.
+/// Options are separated by commas, in any order. Without an option, the settings of the runtime
+/// apply.
 ///
 /// | option | effect |
 /// |---|---|
@@ -54,7 +56,8 @@ use proc_macro::TokenStream;
 /// | [`ignore("/sentAt", ..)`](#ignore) | JSON members that a retry may change. |
 /// | `crate = path` | The path of the runtime, if another crate re-exports it. A renamed dependency is found without this option. |
 ///
-/// Durations are written as the crate [humantime](https://docs.rs/humantime) reads them: `90min`, `1day 12h`.
+/// Durations are written as the crate [humantime](https://docs.rs/humantime) reads them: `90min`,
+/// `1day 12h`.
 ///
 /// ```
 /// # use axum::Json;
@@ -65,11 +68,12 @@ use proc_macro::TokenStream;
 ///
 /// ## `transaction`
 ///
-/// One database transaction contains the claim of the key, the writes of the handler and the stored response. If one of
-/// them fails, the database rolls all of them back. This needs the feature `postgres` or `sqlite`, and a runtime with a
-/// store in the database that the handler writes to.
+/// One database transaction contains the claim of the key, the writes of the handler and the stored
+/// response. If one of them fails, the database rolls all of them back. This needs the feature
+/// `postgres` or `sqlite`, and a runtime with a store in the database that the handler writes to.
 ///
-/// One argument before the body is the transaction. Where sqlx takes a connection, write `&mut *tx`, not `&mut tx`:
+/// One argument before the body is the transaction. Where sqlx takes a connection, write
+/// `&mut *tx`, not `&mut tx`:
 ///
 /// ```
 /// use axum::{Json, http::StatusCode};
@@ -87,20 +91,22 @@ use proc_macro::TokenStream;
 /// }
 /// ```
 ///
-/// - A response with a 2xx status commits the transaction before the client gets the response. Any other response rolls
-///   it back. A [`verdict`](#verdict) can change that.
-/// - **Only what goes through the `Tx` is covered.** If the handler writes through a pool in its state, this write
-///   stays after a rollback, and a retry repeats it.
-/// - If a function takes a `&mut Transaction<'_, Postgres>`, pass `tx.transaction()`. `tx.savepoint()` begins a part
-///   that can be rolled back without the rest.
+/// - A response with a 2xx status commits the transaction before the client gets the response. Any
+///   other response rolls it back. A [`verdict`](#verdict) can change that.
+/// - **Only what goes through the `Tx` is covered.** If the handler writes through a pool in its
+///   state, this write stays after a rollback, and a retry repeats it.
+/// - If a function takes a `&mut Transaction<'_, Postgres>`, pass `tx.transaction()`.
+///   `tx.savepoint()` begins a part that can be rolled back without the rest.
 /// - A request without a key has a transaction too, but its response is not stored.
 /// - The handler runs to its end even if the client disconnects, with or without a key.
-/// - Do not take a second connection from the pool. If as many handlers run as the pool has connections, they wait for
-///   one another until they time out. With `SqliteStore`, the second connection finds the database locked.
-/// - `#[debug_handler]` must stand below `#[idempotent(transaction)]`. Above it, `debug_handler` reports that Axum
-///   cannot extract a `Tx`.
-/// - `lease`, `on_lost_run` and `on_store_failure = "open"` cannot be combined with `transaction`: a transaction has no
-///   lease, the transaction of a lost run is rolled back, and no handler runs without its transaction.
+/// - Do not take a second connection from the pool. If as many handlers run as the pool has
+///   connections, they wait for one another until they time out. With `SqliteStore`, the second
+///   connection finds the database locked.
+/// - `#[debug_handler]` must stand below `#[idempotent(transaction)]`. Above it, `debug_handler`
+///   reports that Axum cannot extract a `Tx`.
+/// - `lease`, `on_lost_run` and `on_store_failure = "open"` cannot be combined with `transaction`:
+///   a transaction has no lease, the transaction of a lost run is rolled back, and no handler runs
+///   without its transaction.
 ///
 /// The attribute finds the argument by its type `Tx`. If the type is an alias, name the argument:
 ///
@@ -114,9 +120,10 @@ use proc_macro::TokenStream;
 ///
 /// ## `subject`
 ///
-/// The expression borrows the arguments. Its value must implement [`Display`](std::fmt::Display). If it is blank, the
-/// caller is unknown, and the request gets a 500. The expression is evaluated before the handler runs, and only if the
-/// request has a key. So it cannot use `.await`, `?` or `return`.
+/// The expression borrows the arguments. Its value must implement [`Display`](std::fmt::Display).
+/// If it is blank, the caller is unknown, and the request gets a 500. The expression is evaluated
+/// before the handler runs, and only if the request has a key. So it cannot use `.await`, `?` or
+/// `return`.
 ///
 /// ```
 /// # use axum::{Extension, Json, extract::Path};
@@ -131,9 +138,10 @@ use proc_macro::TokenStream;
 ///
 /// ## `key`
 ///
-/// Stripe, GitHub and others deliver an event several times, and put its id into the body or into a header of their
-/// own. This option uses the id as the key. The expression borrows the arguments, like [`subject`](#subject). Its value
-/// is a text, a number, a `Uuid`, a `&HeaderValue`, or an `Option` of these. `None` is a request without a key.
+/// Stripe, GitHub and others deliver an event several times, and put its id into the body or into a
+/// header of their own. This option uses the id as the key. The expression borrows the arguments,
+/// like [`subject`](#subject). Its value is a text, a number, a `Uuid`, a `&HeaderValue`, or an
+/// `Option` of these. `None` is a request without a key.
 ///
 /// ```
 /// use axum::{Json, http::HeaderMap};
@@ -147,28 +155,31 @@ use proc_macro::TokenStream;
 /// async fn push(headers: HeaderMap, body: String) {}
 /// ```
 ///
-/// - The id stands for the event. So the body is not compared, because senders change it between deliveries, and it is
-///   not buffered. The path and the query are compared, and the values of `compare`. If they differ, the retry gets a
-///   422.
-/// - The sender is the [`subject`](#subject), or what the runtime's `Caller` finds by `subject()`, `authorization()` or
-///   `from_fn(..)`. `peer()` and `shared()` do not count, because another sender could use the same id.
-/// - **Use a constant such as `subject = "stripe"` only if an extractor has checked the signature of the sender.**
-///   Otherwise anybody who knows an id gets the response to this event.
+/// - The id stands for the event. So the body is not compared, because senders change it between
+///   deliveries, and it is not buffered. The path and the query are compared, and the values of
+///   `compare`. If they differ, the retry gets a 422.
+/// - The sender is the [`subject`](#subject), or what the runtime's `Caller` finds by `subject()`,
+///   `authorization()` or `from_fn(..)`. `peer()` and `shared()` do not count, because another
+///   sender could use the same id.
+/// - **Use a constant such as `subject = "stripe"` only if an extractor has checked the signature
+///   of the sender.** Otherwise anybody who knows an id gets the response to this event.
 ///
 /// ## `on_lost_run`
 ///
-/// A run is lost if its process dies, or cannot reach the store for longer than the lease. Nobody knows then whether
-/// the handler has succeeded. Use `"unknown"` for a handler whose effect must not happen twice and can be looked up. A
-/// retry then gets a 409 with the problem type `outcome-unknown`, until the retention of the first request is over.
+/// A run is lost if its process dies, or cannot reach the store for longer than the lease. Nobody
+/// knows then whether the handler has succeeded. Use `"unknown"` for a handler whose effect must
+/// not happen twice and can be looked up. A retry then gets a 409 with the problem type
+/// `outcome-unknown`, until the retention of the first request is over.
 ///
-/// This needs `RedisStore`, `PostgresStore`, `SqliteStore` or another store with leases. Other stores forget the lost
-/// run, and the handler runs again.
+/// This needs `RedisStore`, `PostgresStore`, `SqliteStore` or another store with leases. Other
+/// stores forget the lost run, and the handler runs again.
 ///
 /// ## `verdict`
 ///
-/// The function gets the status and the headers of each response. `Verdict::Store` keeps the response for retries, and
-/// commits the transaction if there is one. After `Verdict::Release`, a retry runs the handler, and the transaction is
-/// rolled back. In this example, a declined card is a final result, and a retry gets it again:
+/// The function gets the status and the headers of each response. `Verdict::Store` keeps the
+/// response for retries, and commits the transaction if there is one. After `Verdict::Release`, a
+/// retry runs the handler, and the transaction is rolled back. In this example, a declined card is
+/// a final result, and a retry gets it again:
 ///
 /// ```
 /// use axum::http::{StatusCode, response::Parts};
@@ -199,9 +210,10 @@ use proc_macro::TokenStream;
 ///
 /// ## `ignore`
 ///
-/// A retry must have the same body as the first request. Otherwise it gets a 422. This option leaves some JSON members
-/// out of the comparison. Name them by JSON pointers (RFC 6901). The handler still gets these members. If a new version
-/// of the service changes the list, a retry of an older request must have exactly the same bytes.
+/// A retry must have the same body as the first request. Otherwise it gets a 422. This option
+/// leaves some JSON members out of the comparison. Name them by JSON pointers (RFC 6901). The
+/// handler still gets these members. If a new version of the service changes the list, a retry of
+/// an older request must have exactly the same bytes.
 ///
 /// ```
 /// # use axum::Json;
@@ -214,19 +226,22 @@ use proc_macro::TokenStream;
 ///
 /// The attribute works on an `async fn` that Axum accepts as a handler, with these rules:
 ///
-/// - It has no `self`, no lifetime parameters and no borrowed arguments, because it may run longer than its request.
-/// - Within an `impl` block, it cannot use `Self` or the generic parameters of the block. Write the type, or give the
-///   function parameters of its own.
-/// - In the body of a handler `create`, the name `create` means this handler, also within an `impl` block. To call
-///   another function `create` of the same module, write `self::create`.
+/// - It has no `self`, no lifetime parameters and no borrowed arguments, because it may run longer
+///   than its request.
+/// - Within an `impl` block, it cannot use `Self` or the generic parameters of the block. Write the
+///   type, or give the function parameters of its own.
+/// - In the body of a handler `create`, the name `create` means this handler, also within an `impl`
+///   block. To call another function `create` of the same module, write `self::create`.
 /// - An argument may have a `#[cfg]`.
-/// - Other attributes, such as `instrument` and `utoipa::path`, may stand above or below `#[idempotent]`. So may
-///   `debug_handler`, but with [`transaction`](#transaction) it must stand below.
+/// - Other attributes, such as `instrument` and `utoipa::path`, may stand above or below
+///   `#[idempotent]`. So may `debug_handler`, but with [`transaction`](#transaction) it must stand
+///   below.
 ///
-/// A retry gets the stored response, so the handler must return a response that can be stored. The compiler refuses
-/// `Redirect`, `Sse`, a raw `Body`, streams and file downloads, also behind `-> impl IntoResponse`. Types of other
-/// crates are recognized by their names: `AsyncReadBody`, `FileStream`, `ReaderStream` and `StreamBody`. If a type of
-/// your own has such a name, use an alias.
+/// A retry gets the stored response, so the handler must return a response that can be stored. The
+/// compiler refuses `Redirect`, `Sse`, a raw `Body`, streams and file downloads, also behind
+/// `-> impl IntoResponse`. Types of other crates are recognized by their names: `AsyncReadBody`,
+/// `FileStream`, `ReaderStream` and `StreamBody`. If a type of your own has such a name, use an
+/// alias.
 ///
 /// ```compile_fail
 /// use axum::response::Redirect;
@@ -238,8 +253,8 @@ use proc_macro::TokenStream;
 /// }
 /// ```
 ///
-/// The attribute changes the signature: the last argument becomes an `Idempotent<..>`, and the function returns a
-/// `Run<..>`. A trait whose method is a handler declares the changed signature:
+/// The attribute changes the signature: the last argument becomes an `Idempotent<..>`, and the
+/// function returns a `Run<..>`. A trait whose method is a handler declares the changed signature:
 ///
 /// ```
 /// use idempotent_runtime::{Idempotent, Run, idempotent};
@@ -260,8 +275,8 @@ use proc_macro::TokenStream;
 ///
 /// # Calling the handler
 ///
-/// In a unit test, `.into()` wraps the last argument, and `original` gives the declared return type. Such a call has no
-/// key, so it always runs the handler.
+/// In a unit test, `.into()` wraps the last argument, and `original` gives the declared return
+/// type. Such a call has no key, so it always runs the handler.
 ///
 /// ```
 /// use axum::Json;
@@ -279,16 +294,16 @@ use proc_macro::TokenStream;
 /// # }
 /// ```
 ///
-/// If another handler calls an idempotent handler in this way, its requests are not protected. Give the calling handler
-/// the attribute too. Or let it take `body: Idempotent<Json<..>>` as its last argument and pass `body` on: this type
-/// contains the key of the request.
+/// If another handler calls an idempotent handler in this way, its requests are not protected. Give
+/// the calling handler the attribute too. Or let it take `body: Idempotent<Json<..>>` as its last
+/// argument and pass `body` on: this type contains the key of the request.
 #[proc_macro_attribute]
 pub fn idempotent(options: TokenStream, item: TokenStream) -> TokenStream {
     expand::attribute(&options.into(), &item.into()).into()
 }
 
-/// Documents why a handler does not need [`macro@idempotent`]. The attribute does not change the handler. It helps
-/// readers, and teams that want one of the two attributes on each handler.
+/// Documents why a handler does not need [`macro@idempotent`]. The attribute does not change the
+/// handler. It helps readers, and teams that want one of the two attributes on each handler.
 ///
 /// ```
 /// use idempotent_runtime::non_idempotent;

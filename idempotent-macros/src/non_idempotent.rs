@@ -9,7 +9,10 @@ use crate::{attributes, function::Function};
 /// Returns the unchanged function, and a compile error for each mistake.
 pub(crate) fn attribute(reason: TokenStream, item: &TokenStream) -> TokenStream {
     let errors = [check_reason(reason), check_item(item.clone())];
-    let errors = errors.into_iter().filter_map(Result::err).map(Error::into_compile_error);
+    let errors = errors
+        .into_iter()
+        .filter_map(Result::err)
+        .map(Error::into_compile_error);
     quote!(#item #(#errors)*)
 }
 
@@ -28,7 +31,10 @@ fn check_reason(reason: TokenStream) -> Result<()> {
 
 fn check_item(item: TokenStream) -> Result<()> {
     let function: Function = syn::parse2(item).map_err(|error| {
-        Error::new(error.span(), format!("`#[non_idempotent]` goes on a handler function: {error}"))
+        Error::new(
+            error.span(),
+            format!("`#[non_idempotent]` goes on a handler function: {error}"),
+        )
     })?;
     attributes::conflict(&function.attrs, "non_idempotent").map_or(Ok(()), Err)
 }

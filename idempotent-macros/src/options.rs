@@ -35,27 +35,36 @@ pub(crate) struct AttributeOptions {
     pub(crate) transaction: Option<Span>,
     /// The name of the argument that is the transaction: `tx` in `transaction = tx`.
     pub(crate) tx: Option<Ident>,
-    /// The options `subject`, `key` and `compare`, with their expressions over the arguments of the handler.
+    /// The options `subject`, `key` and `compare`, with their expressions over the arguments of the
+    /// handler.
     pub(crate) expressions: Vec<(String, Expr)>,
-    /// The names of the options that the user has written. An `IdempotencyLayer` refuses a handler with options,
-    /// because it would ignore them. `crate` is not in this list, because it only has an effect on the generated code.
+    /// The names of the options that the user has written. An `IdempotencyLayer` refuses a handler
+    /// with options, because it would ignore them. `crate` is not in this list, because it only has
+    /// an effect on the generated code.
     pub(crate) given: Vec<String>,
     /// The other options, such as `retention`. Each is a field of the runtime's struct `Options`.
     pub(crate) fields: Vec<TokenStream>,
 }
 
 impl AttributeOptions {
-    /// Reads the options. If an option is wrong, ignores it and adds an error to `errors`. The handler is still
-    /// generated, so that code that uses the handler gets no errors.
+    /// Reads the options. If an option is wrong, ignores it and adds an error to `errors`. The
+    /// handler is still generated, so that code that uses the handler gets no errors.
     ///
     /// # Errors
     /// The runtime is not a dependency of the user's crate.
     pub(crate) fn parse(tokens: TokenStream, errors: &mut Vec<Error>) -> Result<Self> {
         let items = NestedMeta::parse_meta_list(tokens).unwrap_or_else(|error| {
-            errors.push(Error::new(error.span(), format!("{error}. {}", known_options())));
+            errors.push(Error::new(
+                error.span(),
+                format!("{error}. {}", known_options()),
+            ));
             Vec::new()
         });
-        let find = |name| items.iter().find(|item| option_name(item).as_deref() == Some(name));
+        let find = |name| {
+            items
+                .iter()
+                .find(|item| option_name(item).as_deref() == Some(name))
+        };
         let runtime = match find("crate") {
             Some(NestedMeta::Meta(meta)) => value(meta, "a path").ok(),
             _ => None,
@@ -93,10 +102,13 @@ impl AttributeOptions {
     /// The value of the option `subject` or `key`.
     pub(crate) fn expression(&self, option: &str) -> Option<&Expr> {
         let mut expressions = self.expressions.iter();
-        expressions.find(|(name, _)| name == option).map(|(_, expression)| expression)
+        expressions
+            .find(|(name, _)| name == option)
+            .map(|(_, expression)| expression)
     }
 
-    /// The path of the crate `idempotent-runtime`. The compiler reports errors about this path at `place`.
+    /// The path of the crate `idempotent-runtime`. The compiler reports errors about this path at
+    /// `place`.
     pub(crate) fn runtime_at(&self, place: Span) -> TokenStream {
         let tokens = self.runtime.to_token_stream().into_iter().map(|mut token| {
             token.set_span(token.span().located_at(place));
@@ -134,7 +146,8 @@ impl AttributeOptions {
                     }
                     expression => vec![expression],
                 };
-                self.expressions.extend(expression.into_iter().map(|value| (name.clone(), value)));
+                self.expressions
+                    .extend(expression.into_iter().map(|value| (name.clone(), value)));
             }
             "transaction" if matches!(meta, Meta::Path(_)) => {}
             "transaction" => self.tx = Some(value(meta, "the name of an argument")?),
@@ -161,7 +174,10 @@ impl AttributeOptions {
                 return Ok(quote!(#runtime::OnLostRun::#choice));
             }
             "on_store_failure" => {
-                let open = ("open", "the handler runs without protection against duplicates");
+                let open = (
+                    "open",
+                    "the handler runs without protection against duplicates",
+                );
                 let choice = choice(meta, [open, ("closed", "the request gets a 503")])?;
                 if choice == "Open" {
                     let why = "a handler in a transaction can't run without the store";
@@ -219,21 +235,29 @@ fn known_options() -> String {
 
 pub(crate) fn example(name: &str) -> String {
     let option = OPTIONS.iter().find(|(option, _)| *option == name);
-    format!("for example `{}`", option.map_or(name, |(_, example)| example))
+    format!(
+        "for example `{}`",
+        option.map_or(name, |(_, example)| example)
+    )
 }
 
-/// Reads the value after `=`. `kind` describes the expected value in the error text, such as "a path".
+/// Reads the value after `=`. `kind` describes the expected value in the error text, such as "a
+/// path".
 fn value<T: Parse>(meta: &Meta, kind: &str) -> Result<T> {
     let name = path_to_string(meta.path());
     let Meta::NameValue(pair) = meta else {
         return error(meta, format!("`{name}` needs a value, {}", example(&name)));
     };
-    syn::parse2(pair.value.to_token_stream())
-        .or_else(|_| error(&pair.value, format!("`{name}` takes {kind}, {}", example(&name))))
+    syn::parse2(pair.value.to_token_stream()).or_else(|_| {
+        error(
+            &pair.value,
+            format!("`{name}` takes {kind}, {}", example(&name)),
+        )
+    })
 }
 
-/// Reads a text that names a variant of an enum: `"open"` becomes `Open`. `choices` has the two allowed texts and their
-/// meanings.
+/// Reads a text that names a variant of an enum: `"open"` becomes `Open`. `choices` has the two
+/// allowed texts and their meanings.
 fn choice(meta: &Meta, choices: [(&str, &str); 2]) -> Result<Ident> {
     let text: LitStr = value(meta, "a string")?;
     let chosen = text.value();
@@ -251,12 +275,18 @@ fn duration(meta: &Meta, least: &str, most: &str) -> Result<TokenStream> {
     let name = path_to_string(meta.path());
     let parse = |duration: &str| {
         humantime::parse_duration(duration).or_else(|why| {
-            error(&text, format!("`{name}` takes a duration, {} ({why})", example(&name)))
+            error(
+                &text,
+                format!("`{name}` takes a duration, {} ({why})", example(&name)),
+            )
         })
     };
     let duration = parse(&text.value())?;
     if duration < parse(least)? || duration > parse(most)? {
-        return error(&text, format!("`{name}` is out of range: it can be `{least}` to `{most}`"));
+        return error(
+            &text,
+            format!("`{name}` is out of range: it can be `{least}` to `{most}`"),
+        );
     }
     let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos());
     Ok(quote!(::core::time::Duration::new(#seconds, #nanos)))
@@ -279,8 +309,8 @@ fn json_pointers(meta: &Meta) -> Result<TokenStream> {
     Ok(quote!(&[#(#items),*]))
 }
 
-/// Checks a JSON pointer (RFC 6901) of the option `ignore`. Refuses the empty pointer too, because it stands for the
-/// whole body. Then retries would never be compared.
+/// Checks a JSON pointer (RFC 6901) of the option `ignore`. Refuses the empty pointer too, because
+/// it stands for the whole body. Then retries would never be compared.
 fn check_pointer(literal: &LitStr) -> Result<()> {
     let pointer = literal.value();
     if pointer.is_empty() {
@@ -290,9 +320,16 @@ fn check_pointer(literal: &LitStr) -> Result<()> {
         );
     }
     if !pointer.starts_with('/') {
-        return error(literal, format!("a JSON pointer starts with `/`: write \"/{pointer}\""));
+        return error(
+            literal,
+            format!("a JSON pointer starts with `/`: write \"/{pointer}\""),
+        );
     }
-    if pointer.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1'])) {
+    if pointer
+        .split('~')
+        .skip(1)
+        .any(|rest| !rest.starts_with(['0', '1']))
+    {
         return error(
             literal,
             "in a JSON pointer, write `~0` for `~`, and `~1` for `/` within a name",
@@ -331,12 +368,15 @@ fn find_runtime() -> Result<Path> {
 mod tests {
     use super::{AttributeOptions, OPTIONS};
 
-    /// For the tests below: reads the options of an attribute. Returns the fields for the runtime's `Options`, without
-    /// spaces, and the number of errors.
+    /// For the tests below: reads the options of an attribute. Returns the fields for the runtime's
+    /// `Options`, without spaces, and the number of errors.
     fn parse(options: &str) -> (Vec<String>, usize) {
         let (mut errors, tokens) = (Vec::new(), options.parse().expect("tokens"));
         let options = AttributeOptions::parse(tokens, &mut errors).expect("the runtime");
-        let fields = options.fields.iter().map(|field| field.to_string().replace(' ', ""));
+        let fields = options
+            .fields
+            .iter()
+            .map(|field| field.to_string().replace(' ', ""));
         (fields.collect(), errors.len())
     }
 
@@ -351,7 +391,10 @@ mod tests {
     #[test]
     fn a_mistake_leaves_the_other_options() {
         let (fields, errors) = parse("required, wait = \"a\", name = \"n\", required");
-        assert_eq!(fields, ["required:true", "name:::core::option::Option::Some(\"n\")"]);
+        assert_eq!(
+            fields,
+            ["required:true", "name:::core::option::Option::Some(\"n\")"]
+        );
         assert_eq!(errors, 2);
     }
 
@@ -364,8 +407,14 @@ mod tests {
             ("retention = \"1day 12h\"", duration(36 * 60 * 60, 0)),
             ("wait = \"0s\"", duration(0, 0)),
             ("lease = \"1500ms\"", duration(1, 500_000_000)),
-            ("on_store_failure = \"open\"", "rt::OnStoreFailure::Open".to_owned()),
-            ("on_store_failure = \"closed\"", "rt::OnStoreFailure::Closed".to_owned()),
+            (
+                "on_store_failure = \"open\"",
+                "rt::OnStoreFailure::Open".to_owned(),
+            ),
+            (
+                "on_store_failure = \"closed\"",
+                "rt::OnStoreFailure::Closed".to_owned(),
+            ),
         ] {
             let (name, _) = option.split_once(' ').expect("a name");
             let field = format!("{name}:::core::option::Option::Some({value})");
@@ -373,12 +422,24 @@ mod tests {
         }
         for (option, field) in [
             ("required", "required:true"),
-            ("on_lost_run = \"retry\"", "on_lost_run:rt::OnLostRun::Retry"),
-            ("on_lost_run = \"unknown\"", "on_lost_run:rt::OnLostRun::Unknown"),
-            ("verdict = a::b", "verdict:rt::__private::handler_bounds::verdict(a::b)"),
+            (
+                "on_lost_run = \"retry\"",
+                "on_lost_run:rt::OnLostRun::Retry",
+            ),
+            (
+                "on_lost_run = \"unknown\"",
+                "on_lost_run:rt::OnLostRun::Unknown",
+            ),
+            (
+                "verdict = a::b",
+                "verdict:rt::__private::handler_bounds::verdict(a::b)",
+            ),
             ("ignore(\"/a\", \"/b\")", "ignore:&[\"/a\",\"/b\"]"),
         ] {
-            assert_eq!(parse(&format!("crate = rt, {option}")), (vec![field.to_owned()], 0));
+            assert_eq!(
+                parse(&format!("crate = rt, {option}")),
+                (vec![field.to_owned()], 0)
+            );
         }
     }
 }

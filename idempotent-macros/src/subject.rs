@@ -1,6 +1,6 @@
-//! The options `subject` (who the caller is), `key` (the idempotency key) and `compare` (what must be equal in a
-//! retry). Their values are expressions over the arguments of the handler, such as `user.id`. They are evaluated before
-//! the handler runs.
+//! The options `subject` (who the caller is), `key` (the idempotency key) and `compare` (what must
+//! be equal in a retry). Their values are expressions over the arguments of the handler, such as
+//! `user.id`. They are evaluated before the handler runs.
 
 use proc_macro2::{Group, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote, quote_spanned};
@@ -17,8 +17,9 @@ use crate::{
     options::{AttributeOptions, example},
 };
 
-/// Returns an error if the expression uses `.await`, `?`, `return` or the transaction. The expression is evaluated
-/// before the transaction begins, in a closure that cannot wait and cannot return an error.
+/// Returns an error if the expression uses `.await`, `?`, `return` or the transaction. The
+/// expression is evaluated before the transaction begins, in a closure that cannot wait and cannot
+/// return an error.
 pub(crate) fn find_mistake(
     option: &str,
     expression: &Expr,
@@ -35,7 +36,9 @@ pub(crate) fn find_mistake(
         return Some(Error::new(place, message));
     }
     let txs = arguments.iter().filter(|argument| argument.is_tx);
-    let txs: Vec<_> = txs.flat_map(|argument| bindings(&argument.declared.pat)).collect();
+    let txs: Vec<_> = txs
+        .flat_map(|argument| bindings(&argument.declared.pat))
+        .collect();
     let mut names = names_in(expression.to_token_stream()).into_iter();
     let tx = names.find(|name| txs.iter().any(|tx| tx.unraw() == *name))?;
     let message = format!(
@@ -67,8 +70,9 @@ impl<'ast> Visit<'ast> for ExitSearch {
     fn visit_item(&mut self, _: &'ast Item) {}
 }
 
-/// Generates the values of the options `subject`, `key` and `compare` for the runtime. Without the option `key`, the
-/// key comes from a header, and `subject` is evaluated only for requests with this header.
+/// Generates the values of the options `subject`, `key` and `compare` for the runtime. Without the
+/// option `key`, the key comes from a header, and `subject` is evaluated only for requests with
+/// this header.
 pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> TokenStream {
     if options.expressions.is_empty() {
         return quote!(::core::default::Default::default());
@@ -106,7 +110,10 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     // Clippy reports a `..` after all fields.
     let others =
         (subject.is_none() || key.is_none()).then(|| quote!(..::core::default::Default::default()));
-    let compared = options.expressions.iter().filter(|(option, _)| option == "compare");
+    let compared = options
+        .expressions
+        .iter()
+        .filter(|(option, _)| option == "compare");
     let compared = compared.map(|(_, expression)| value(expression).1);
     quote! {
         if __idempotent_is_keyed {
@@ -127,8 +134,8 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     }
 }
 
-/// Removes `mut`, `ref` and `&` from the pattern of an argument, so that the pattern matches a reference to the
-/// argument: `Path(mut id)` becomes `Path(id)`.
+/// Removes `mut`, `ref` and `&` from the pattern of an argument, so that the pattern matches a
+/// reference to the argument: `Path(mut id)` becomes `Path(id)`.
 struct ByReference;
 
 impl VisitMut for ByReference {
@@ -145,8 +152,9 @@ impl VisitMut for ByReference {
     }
 }
 
-/// Marks each `&` as generated, so that Clippy does not report it as needless. The user writes `name_of(&user)`,
-/// because `user` is a value in the signature of the handler. In the generated code `user` is already a reference.
+/// Marks each `&` as generated, so that Clippy does not report it as needless. The user writes
+/// `name_of(&user)`, because `user` is a value in the signature of the handler. In the generated
+/// code `user` is already a reference.
 fn without_borrow_lints(tokens: TokenStream) -> TokenStream {
     let tokens = tokens.into_iter().map(|mut token| {
         match &mut token {
@@ -165,25 +173,34 @@ fn without_borrow_lints(tokens: TokenStream) -> TokenStream {
     tokens.collect()
 }
 
-/// Generates statements for the body of the handler that use each argument that an option uses. Without them, the
-/// compiler would report an argument as unused if only an option uses it.
+/// Generates statements for the body of the handler that use each argument that an option uses.
+/// Without them, the compiler would report an argument as unused if only an option uses it.
 pub(crate) fn use_in_body(options: &AttributeOptions, arguments: &[Argument]) -> TokenStream {
     use_names(&mentioned(options, arguments))
 }
 
-/// Generates a statement that uses each name. A name that starts with an underscore needs none, because the compiler
-/// never reports it as unused.
+/// Generates a statement that uses each name. A name that starts with an underscore needs none,
+/// because the compiler never reports it as unused.
 fn use_names(names: &[Ident]) -> TokenStream {
-    let names = names.iter().filter(|name| !name.to_string().starts_with('_'));
+    let names = names
+        .iter()
+        .filter(|name| !name.to_string().starts_with('_'));
     quote!(#(let _ = &#names;)*)
 }
 
 /// All variables of the arguments that the options use.
 fn mentioned(options: &AttributeOptions, arguments: &[Argument]) -> Vec<Ident> {
-    let names = options.expressions.iter().flat_map(|(_, value)| names_in(value.to_token_stream()));
+    let names = options
+        .expressions
+        .iter()
+        .flat_map(|(_, value)| names_in(value.to_token_stream()));
     let names: Vec<_> = names.collect();
-    let bindings = arguments.iter().flat_map(|argument| bindings(&argument.declared.pat));
-    bindings.filter(|binding| names.contains(&binding.unraw())).collect()
+    let bindings = arguments
+        .iter()
+        .flat_map(|argument| bindings(&argument.declared.pat));
+    bindings
+        .filter(|binding| names.contains(&binding.unraw()))
+        .collect()
 }
 
 /// All names that an expression may read, without `r#`.

@@ -1,4 +1,5 @@
-//! Checks types by their names. A name can be an alias, so the module `checks` lets the compiler check the types again.
+//! Checks types by their names. A name can be an alias, so the module `checks` lets the compiler
+//! check the types again.
 
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::ToTokens;
@@ -8,8 +9,8 @@ use syn::{
     visit::{Visit, visit_trait_bound, visit_type_reference},
 };
 
-/// Response types of other crates that are streams, so they cannot be sent a second time. They are recognized by their
-/// names, because the runtime does not depend on these crates.
+/// Response types of other crates that are streams, so they cannot be sent a second time. They are
+/// recognized by their names, because the runtime does not depend on these crates.
 const NEVER_REPLAYABLE: [&str; 4] = ["AsyncReadBody", "FileStream", "ReaderStream", "StreamBody"];
 
 /// The name of a type without its path and parameters: `Json` for `axum::Json<Order>`.
@@ -22,8 +23,8 @@ pub(crate) fn name(ty: &Type) -> Option<&Ident> {
     }
 }
 
-/// True if the type contains `impl Trait`. Generated code cannot repeat such a type, because each `impl Trait` is a
-/// different type.
+/// True if the type contains `impl Trait`. Generated code cannot repeat such a type, because each
+/// `impl Trait` is a different type.
 pub(crate) fn contains_impl(ty: &Type) -> bool {
     fn search(tokens: TokenStream) -> bool {
         tokens.into_iter().any(|token| match token {
@@ -35,7 +36,8 @@ pub(crate) fn contains_impl(ty: &Type) -> bool {
     search(ty.to_token_stream())
 }
 
-/// The types that become the body of the response: `Json<T>` and `E` for `Result<(StatusCode, Json<T>), E>`.
+/// The types that become the body of the response: `Json<T>` and `E` for
+/// `Result<(StatusCode, Json<T>), E>`.
 pub(crate) fn responses(ty: &Type) -> Vec<&Type> {
     if let Type::Path(path) = ty
         && let Some(last) = path.path.segments.last()
@@ -70,10 +72,13 @@ pub(crate) fn never_replayable(returned: &Type) -> Option<Error> {
     Some(Error::new_spanned(name, message))
 }
 
-/// Returns an error if an argument of this type borrows from the request. The handler may run longer than the request,
-/// because it also finishes if the client disconnects.
+/// Returns an error if an argument of this type borrows from the request. The handler may run
+/// longer than the request, because it also finishes if the client disconnects.
 pub(crate) fn find_borrow(ty: &Type, generics: &Generics) -> Option<Error> {
-    let mut search = BorrowSearch { generics, found: None };
+    let mut search = BorrowSearch {
+        generics,
+        found: None,
+    };
     search.visit_type(ty);
     Some(Error::new(
         search.found?,
@@ -90,7 +95,10 @@ struct BorrowSearch<'a> {
 impl<'ast> Visit<'ast> for BorrowSearch<'_> {
     fn visit_lifetime(&mut self, lifetime: &'ast Lifetime) {
         // `Handler::new` has already reported each lifetime parameter of the handler.
-        let is_parameter = self.generics.lifetimes().any(|param| param.lifetime == *lifetime);
+        let is_parameter = self
+            .generics
+            .lifetimes()
+            .any(|param| param.lifetime == *lifetime);
         if lifetime.ident != "static" && !is_parameter {
             self.found.get_or_insert_with(|| lifetime.span());
         }
@@ -103,8 +111,8 @@ impl<'ast> Visit<'ast> for BorrowSearch<'_> {
         visit_type_reference(self, reference);
     }
 
-    // These types borrow nothing, although they contain a `&` or a lifetime: `fn(&str)`, `dyn Fn(&str)` and `dyn
-    // for<'a> Visit<'a>`.
+    // These types borrow nothing, although they contain a `&` or a lifetime: `fn(&str)`,
+    // `dyn Fn(&str)` and `dyn for<'a> Visit<'a>`.
     fn visit_type_fn_ptr(&mut self, _: &'ast TypeFnPtr) {}
     fn visit_parenthesized_generic_arguments(&mut self, _: &'ast ParenthesizedGenericArguments) {}
     fn visit_trait_bound(&mut self, bound: &'ast TraitBound) {

@@ -1,7 +1,7 @@
 //! Says what happened to an idempotency key, and removes its response, for support staff.
 //!
-//! `cargo run --example admin --features redis -- --redis redis://127.0.0.1 --namespace orders-api --caller 'user 42'
-//! find 'POST /payments' order-1`
+//! `cargo run --example admin --features redis -- --redis redis://127.0.0.1 --namespace orders-api
+//! --caller 'user 42' find 'POST /payments' order-1`
 #![expect(clippy::print_stdout, reason = "it is a program for the command line")]
 
 use std::{error::Error, time::SystemTime};
@@ -39,7 +39,10 @@ struct Args {
 async fn main() -> Result<(), Box<dyn Error>> {
     let args = Args::parse();
     let store = RedisStore::connect(&args.redis, &args.namespace).await?;
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared()).store(store).build()?;
+    let runtime = IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .store(store)
+        .build()?;
     let caller = args.caller.map(Subject::new);
     let (caller, route, key) = (caller.as_ref(), &*args.route, &*args.key);
     let state = match args.command {
@@ -59,8 +62,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
             }
             (Some(KeyState::Succeeded(status, ended)), Command::Find) =>
                 format!("a request{} has succeeded: {status}", at(ended)),
-            (Some(KeyState::Succeeded(status, ended)), Command::Forget) =>
-                format!("the response of a request{} was removed: {status}", at(ended)),
+            (Some(KeyState::Succeeded(status, ended)), Command::Forget) => format!(
+                "the response of a request{} was removed: {status}",
+                at(ended)
+            ),
             (Some(KeyState::Unfinished(begun)), _) => format!(
                 "a request{} has begun its steps, and there is no response: a retry goes on",
                 at(begun)
@@ -72,5 +77,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn at(ended: Option<SystemTime>) -> String {
-    ended.map(|time| format!(" of {}", humantime::format_rfc3339_seconds(time))).unwrap_or_default()
+    ended
+        .map(|time| format!(" of {}", humantime::format_rfc3339_seconds(time)))
+        .unwrap_or_default()
 }

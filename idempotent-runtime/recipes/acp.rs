@@ -4,13 +4,19 @@ use axum::{Json, http::StatusCode};
 use idempotent_runtime::{Builder, Caller, IdempotencyRuntime, Protocol, idempotent};
 use serde_json::{Value, json};
 
-/// The runtime refuses requests without a key, returns the key, and writes errors as the protocol demands.
+/// The runtime refuses requests without a key, returns the key, and writes errors as the protocol
+/// demands.
 pub(crate) fn runtime() -> Builder {
-    IdempotencyRuntime::builder().caller(Caller::authorization()).protocol(Protocol::acp())
+    IdempotencyRuntime::builder()
+        .caller(Caller::authorization())
+        .protocol(Protocol::acp())
 }
 
 /// Creates a checkout session. A retry may spell the same JSON differently.
 #[idempotent]
 pub(crate) async fn create_checkout(Json(checkout): Json<Value>) -> (StatusCode, Json<Value>) {
-    (StatusCode::CREATED, Json(json!({ "id": "checkout_1", "items": checkout["items"] })))
+    (
+        StatusCode::CREATED,
+        Json(json!({ "id": "checkout_1", "items": checkout["items"] })),
+    )
 }

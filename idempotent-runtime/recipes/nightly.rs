@@ -1,5 +1,5 @@
-//! A nightly job. Every replica calls this function, but only one does the work. The others get its result, if all
-//! replicas use the same store.
+//! A nightly job. Every replica calls this function, but only one does the work. The others get its
+//! result, if all replicas use the same store.
 
 use std::{
     io,
@@ -8,7 +8,8 @@ use std::{
 
 use idempotent_runtime::{IdempotencyRuntime, OnceError};
 
-/// Builds the report of a day, and returns the number of its lines. All replicas get the same number.
+/// Builds the report of a day, and returns the number of its lines. All replicas get the same
+/// number.
 ///
 /// # Errors
 ///
@@ -16,9 +17,14 @@ use idempotent_runtime::{IdempotencyRuntime, OnceError};
 pub(crate) async fn nightly_report(
     runtime: &IdempotencyRuntime,
 ) -> Result<u64, OnceError<io::Error>> {
-    let today = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / 86_400;
-    let report =
-        runtime.once(&format!("nightly-report/{today}"), async move { build(today).await });
+    let today = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+        / 86_400;
+    let report = runtime.once(&format!("nightly-report/{today}"), async move {
+        build(today).await
+    });
     report.retention(Duration::from_hours(48)).await
 }
 

@@ -5,8 +5,8 @@ use std::{io, time::Duration};
 use axum::Json;
 use idempotent_runtime::{IdempotencyContext, StepError, idempotent};
 
-/// Each step sends its `key` to the other service. Only this key keeps the service from doing the work twice, if the
-/// process dies while the step runs.
+/// Each step sends its `key` to the other service. Only this key keeps the service from doing the
+/// work twice, if the process dies while the step runs.
 ///
 /// # Errors
 ///
@@ -18,9 +18,15 @@ pub(crate) async fn pay(
 ) -> Result<String, StepError<io::Error>> {
     let charge = context.step("charge", |key| call("provider", key, amount));
     // After a timeout nobody knows whether the provider has charged.
-    let charge = charge.unknown_if(|error| error.kind() == io::ErrorKind::TimedOut).await?;
-    let receipt = context.step("receipt", |key| call("mail", key, amount)).await?;
-    context.step("books", |key| call("accounting", key, amount)).await?;
+    let charge = charge
+        .unknown_if(|error| error.kind() == io::ErrorKind::TimedOut)
+        .await?;
+    let receipt = context
+        .step("receipt", |key| call("mail", key, amount))
+        .await?;
+    context
+        .step("books", |key| call("accounting", key, amount))
+        .await?;
     Ok(format!("{charge}, {receipt}\n"))
 }
 

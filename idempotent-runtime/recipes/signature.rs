@@ -12,6 +12,8 @@ pub(crate) struct Secrets {
 /// True if `signature` is the HMAC-SHA256 of `signed`, in hexadecimal digits.
 pub(crate) fn is_valid(secret: &str, signed: &[u8], signature: &str) -> bool {
     let mac = Hmac::<sha2::Sha256>::new_from_slice(secret.as_bytes());
-    let (Ok(mac), Ok(signature)) = (mac, hex::decode(signature)) else { return false };
+    let (Ok(mac), Ok(signature)) = (mac, hex::decode(signature)) else {
+        return false;
+    };
     mac.chain_update(signed).verify_slice(&signature).is_ok()
 }

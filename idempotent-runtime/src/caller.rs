@@ -12,8 +12,8 @@ use crate::storage_key::{Part, Scope};
 
 /// The name of a caller, such as the id of a user or an account.
 ///
-/// Your authentication middleware puts this value into the extensions of the request, where [`Caller::subject`] finds
-/// it:
+/// Your authentication middleware puts this value into the extensions of the request, where
+/// [`Caller::subject`] finds it:
 ///
 /// ```
 /// use axum::{extract::Request, middleware::Next, response::Response};
@@ -29,7 +29,8 @@ use crate::storage_key::{Part, Scope};
 pub struct Subject(Arc<str>);
 
 impl Subject {
-    /// The subject with this name. If the name is blank, the request counts as a request without a subject.
+    /// The subject with this name. If the name is blank, the request counts as a request without a
+    /// subject.
     pub fn new(name: impl fmt::Display) -> Self {
         Self(name.to_string().into())
     }
@@ -53,7 +54,8 @@ impl fmt::Debug for Subject {
     }
 }
 
-/// The bytes that identify a caller, and where they come from, such as `Part::Subject` or `Part::Peer`.
+/// The bytes that identify a caller, and where they come from, such as `Part::Subject` or
+/// `Part::Peer`.
 type CallerName<'a> = (Part, Cow<'a, [u8]>);
 
 type Resolver = dyn Fn(&Parts) -> Result<Option<Subject>, Response> + Send + Sync;
@@ -69,9 +71,9 @@ enum Source {
 
 /// How the service recognises who has sent a request.
 ///
-/// Two callers never share a record, even if both send the same key. [`or`](Self::or) adds another way to find the
-/// caller, for requests whose caller is still unknown. If no way finds the caller, the request gets a 500, and the log
-/// says what to add.
+/// Two callers never share a record, even if both send the same key. [`or`](Self::or) adds another
+/// way to find the caller, for requests whose caller is still unknown. If no way finds the caller,
+/// the request gets a 500, and the log says what to add.
 #[derive(Clone)]
 pub struct Caller {
     sources: Vec<Source>,
@@ -79,7 +81,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The [`Subject`] that your authentication middleware has put into the extensions of the request.
+    /// The [`Subject`] that your authentication middleware has put into the extensions of the
+    /// request.
     #[must_use]
     pub fn subject() -> Self {
         Source::Subject.into()
@@ -87,8 +90,9 @@ impl Caller {
 
     /// The credentials of `Authorization: Bearer` or `Basic`. The store gets only a digest of them.
     ///
-    /// A client with new credentials counts as a new caller, so its retry runs the handler again. Other schemes, such
-    /// as `Digest`, identify nobody, because their header is different in each attempt.
+    /// A client with new credentials counts as a new caller, so its retry runs the handler again.
+    /// Other schemes, such as `Digest`, identify nobody, because their header is different in each
+    /// attempt.
     #[must_use]
     pub fn authorization() -> Self {
         Source::Authorization.into()
@@ -96,21 +100,23 @@ impl Caller {
 
     /// The client's address without its port, for requests without credentials.
     ///
-    /// Serve the router with `into_make_service_with_connect_info::<SocketAddr>()`. If a request has credentials, its
-    /// address is not used, because several users can share one address. The caller must then be found in another way,
-    /// such as [`subject`](Self::subject). Credentials are the headers `Authorization`, `Cookie` and `X-Api-Key`, and
-    /// the [`credential_headers`](Self::credential_headers). Behind a proxy all clients have the address of the proxy:
-    /// put the address of the client into a [`Subject`] instead. A client that retries from another network counts as a
-    /// new caller, so its request runs again.
+    /// Serve the router with `into_make_service_with_connect_info::<SocketAddr>()`. If a request
+    /// has credentials, its address is not used, because several users can share one address. The
+    /// caller must then be found in another way, such as [`subject`](Self::subject). Credentials
+    /// are the headers `Authorization`, `Cookie` and `X-Api-Key`, and the
+    /// [`credential_headers`](Self::credential_headers). Behind a proxy all clients have the
+    /// address of the proxy: put the address of the client into a [`Subject`] instead. A client
+    /// that retries from another network counts as a new caller, so its request runs again.
     #[must_use]
     pub fn peer() -> Self {
         Source::Peer.into()
     }
 
-    /// A function of your own. It returns the caller, `None`, or a response that refuses the request.
+    /// A function of your own. It returns the caller, `None`, or a response that refuses the
+    /// request.
     ///
-    /// If the function returns a response, the client gets this response unchanged. Nothing is stored, and the handler
-    /// does not run.
+    /// If the function returns a response, the client gets this response unchanged. Nothing is
+    /// stored, and the handler does not run.
     ///
     /// ```
     /// use axum::{http::StatusCode, response::IntoResponse};
@@ -132,8 +138,8 @@ impl Caller {
         Source::Function(Arc::new(resolve)).into()
     }
 
-    /// All requests count as one caller. Use this only if the service has a single tenant, because anybody who sends a
-    /// key gets the response that was recorded for this key.
+    /// All requests count as one caller. Use this only if the service has a single tenant, because
+    /// anybody who sends a key gets the response that was recorded for this key.
     #[must_use]
     pub fn shared() -> Self {
         Source::Shared.into()
@@ -147,15 +153,16 @@ impl Caller {
         self
     }
 
-    /// Names further headers that contain credentials. If a request has such a header, [`peer`](Self::peer) finds no
-    /// caller, because several users can share one address. If a name is not a valid header name,
-    /// [`build`](crate::Builder::build) returns an error.
+    /// Names further headers that contain credentials. If a request has such a header,
+    /// [`peer`](Self::peer) finds no caller, because several users can share one address. If a name
+    /// is not a valid header name, [`build`](crate::Builder::build) returns an error.
     #[must_use]
     pub fn credential_headers<I>(mut self, names: I) -> Self
     where
         I: IntoIterator<Item: Into<String>>,
     {
-        self.credential_headers.extend(names.into_iter().map(Into::into));
+        self.credential_headers
+            .extend(names.into_iter().map(Into::into));
         self
     }
 
@@ -166,10 +173,11 @@ impl Caller {
         invalid.map(|name| format!("`credential_headers` has {name:?}, which is not a header name"))
     }
 
-    /// Adds the caller of a request to `scope`, which becomes part of the storage key. If the attribute has the option
-    /// `key`, such as `key = event.id` for a webhook, [`peer`](Self::peer) and [`shared`](Self::shared) are skipped:
-    /// one sender has many addresses, and two senders may use the same id for different events. If nothing else finds
-    /// the caller, the request gets a 500.
+    /// Adds the caller of a request to `scope`, which becomes part of the storage key. If the
+    /// attribute has the option `key`, such as `key = event.id` for a webhook, [`peer`](Self::peer)
+    /// and [`shared`](Self::shared) are skipped: one sender has many addresses, and two senders may
+    /// use the same id for different events. If nothing else finds the caller, the request gets
+    /// a 500.
     pub(crate) fn identify(
         &self,
         parts: &Parts,
@@ -177,20 +185,28 @@ impl Caller {
         key_is_argument: bool,
     ) -> Result<Found, Response> {
         let is_weak = |source: &Source| matches!(source, Source::Peer | Source::Shared);
-        for source in self.sources.iter().filter(|source| !key_is_argument || !is_weak(source)) {
+        for source in self
+            .sources
+            .iter()
+            .filter(|source| !key_is_argument || !is_weak(source))
+        {
             if let Some((part, caller)) = self.find(source, parts)? {
                 scope.caller(part, &caller);
                 return Ok(Found::Caller);
             }
         }
-        let reasons = self.sources.iter().map(|source| self.explain(source, parts));
+        let reasons = self
+            .sources
+            .iter()
+            .map(|source| self.explain(source, parts));
         let reasons = reasons.collect::<Vec<_>>().join("; ");
         Ok(Found::Nobody(format!(
             "{reasons}; or add `subject = ..` to the attribute of the handler"
         )))
     }
 
-    /// Returns the bytes that identify the caller, if this `source`, such as `Caller::peer()`, finds one.
+    /// Returns the bytes that identify the caller, if this `source`, such as `Caller::peer()`,
+    /// finds one.
     fn find<'a>(
         &self,
         source: &Source,
@@ -237,7 +253,10 @@ pub(crate) enum Found {
 
 impl From<Source> for Caller {
     fn from(source: Source) -> Self {
-        Self { sources: vec![source], credential_headers: Vec::new() }
+        Self {
+            sources: vec![source],
+            credential_headers: Vec::new(),
+        }
     }
 }
 
@@ -250,8 +269,13 @@ impl fmt::Debug for Caller {
 /// The credentials of `Authorization: Bearer` or `Basic`.
 fn credentials(headers: &HeaderMap) -> Option<CallerName<'_>> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
-    let (Some(value), None) = (values.next(), values.next()) else { return None };
-    let mut words = value.as_bytes().trim_ascii().splitn(2, |&byte| byte == b' ');
+    let (Some(value), None) = (values.next(), values.next()) else {
+        return None;
+    };
+    let mut words = value
+        .as_bytes()
+        .trim_ascii()
+        .splitn(2, |&byte| byte == b' ');
     let (scheme, credentials) = (words.next()?, words.next()?.trim_ascii());
     // The scheme is case-insensitive (RFC 9110, section 11.1).
     let part = match scheme {
@@ -264,7 +288,16 @@ fn credentials(headers: &HeaderMap) -> Option<CallerName<'_>> {
 
 /// The client's address without its port.
 fn peer(parts: &Parts) -> Option<String> {
-    let connected = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0);
-    let mocked = parts.extensions.get::<MockConnectInfo<SocketAddr>>().map(|info| info.0);
-    Some(format!("anon:{}", connected.or(mocked)?.ip().to_canonical()))
+    let connected = parts
+        .extensions
+        .get::<ConnectInfo<SocketAddr>>()
+        .map(|info| info.0);
+    let mocked = parts
+        .extensions
+        .get::<MockConnectInfo<SocketAddr>>()
+        .map(|info| info.0);
+    Some(format!(
+        "anon:{}",
+        connected.or(mocked)?.ip().to_canonical()
+    ))
 }

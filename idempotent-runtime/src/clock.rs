@@ -16,23 +16,28 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Returns the time `limit` from now. If an [`Instant`] cannot hold this time, returns the time ten years from now.
+/// Returns the time `limit` from now. If an [`Instant`] cannot hold this time, returns the time ten
+/// years from now.
 pub(crate) fn after(limit: Duration) -> Instant {
     const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
     let now = now();
     now.checked_add(limit).unwrap_or_else(|| now + TEN_YEARS)
 }
 
-/// The date and the time of day. Do not measure durations with this clock: it jumps when somebody sets it.
-#[expect(clippy::disallowed_methods, reason = "all other code takes the time from here")]
+/// The date and the time of day. Do not measure durations with this clock: it jumps when somebody
+/// sets it.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "all other code takes the time from here"
+)]
 pub(crate) fn system_time() -> SystemTime {
     SystemTime::now()
 }
 
 /// Waits for `future`, for at most `limit`. Returns `None` after this time.
 ///
-/// If the process was suspended meanwhile, this function waits once more for `limit`. An answer may have arrived during
-/// the suspension, and the process needs time to read it.
+/// If the process was suspended meanwhile, this function waits once more for `limit`. An answer may
+/// have arrived during the suspension, and the process needs time to read it.
 pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut future: F) -> Option<F::Output> {
     let deadline = after(limit);
     match time::timeout_at(deadline, &mut future).await {
@@ -42,19 +47,20 @@ pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut future: F) ->
     }
 }
 
-/// A random pause before the next attempt: up to `min` after the first failure, then twice as long after each further
-/// failure in a row, and at most `max`.
+/// A random pause before the next attempt: up to `min` after the first failure, then twice as long
+/// after each further failure in a row, and at most `max`.
 #[cfg(feature = "_sql")]
 pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
     let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
     jittered(min.saturating_mul(factor).min(max))
 }
 
-/// A random time between half of `pause` and `pause`. Otherwise clients that failed at the same moment would all try
-/// again at the same moment.
+/// A random time between half of `pause` and `pause`. Otherwise clients that failed at the same
+/// moment would all try again at the same moment.
 #[cfg(any(feature = "redis", feature = "_sql"))]
 pub(crate) fn jittered(pause: Duration) -> Duration {
-    // Each `RandomState` has different random keys. So the hash of an empty input is a random number.
+    // Each `RandomState` has different random keys. So the hash of an empty input is a random
+    // number.
     let [random, ..] = RandomState::new().build_hasher().finish().to_le_bytes();
     pause * (256 + u32::from(random)) / 512
 }

@@ -2,8 +2,8 @@
 
 use std::{borrow::Cow, error::Error as StdError, fmt};
 
-/// A failed set-up, a request that the module `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain)
-/// that took too long.
+/// A failed set-up, a request that the module `client` cannot send, or a
+/// [`drain`](crate::IdempotencyRuntime::drain) that took too long.
 ///
 /// The message is for people and names all causes. Code can use the [`kind`](Self::kind).
 #[derive(thiserror::Error)]
@@ -21,19 +21,23 @@ pub enum ErrorKind {
     Configuration,
     /// A process-wide runtime is installed already.
     AlreadyInstalled,
-    /// A store cannot use its server or its database, for example because of the version, the credentials or the table.
+    /// A store cannot use its server or its database, for example because of the version, the
+    /// credentials or the table.
     Store,
     /// Handlers were still running, or their results were not stored, at the deadline of
     /// [`drain`](crate::IdempotencyRuntime::drain).
     StillRunning,
-    /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body is a stream that
-    /// can be sent only once.
+    /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
+    /// is a stream that can be sent only once.
     Request,
 }
 
 impl Error {
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self {
+            kind,
+            message: message.into(),
+        }
     }
 
     /// What kind of failure this is.
@@ -52,7 +56,10 @@ impl fmt::Debug for Error {
 
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Self {
-        Self::new(ErrorKind::Store, format!("the idempotency store cannot be used: {error}"))
+        Self::new(
+            ErrorKind::Store,
+            format!("the idempotency store cannot be used: {error}"),
+        )
     }
 }
 
@@ -77,12 +84,13 @@ pub struct StoreError {
 pub enum StoreErrorKind {
     /// The store could not be reached, refused the command or answered too late.
     Unavailable,
-    /// The store works, but cannot carry out this command now: it is full, too busy or locked. The request is refused,
-    /// even with `on_store_failure = "open"`, because the store may have the claim of another request with the same
-    /// key.
+    /// The store works, but cannot carry out this command now: it is full, too busy or locked. The
+    /// request is refused, even with `on_store_failure = "open"`, because the store may have the
+    /// claim of another request with the same key.
     Full,
-    /// The entry under this key cannot be read: another program or another version of this library has written it. The
-    /// request is refused, even with `on_store_failure = "open"`, because the entry may be a record.
+    /// The entry under this key cannot be read: another program or another version of this library
+    /// has written it. The request is refused, even with `on_store_failure = "open"`, because the
+    /// entry may be a record.
     Unreadable,
 }
 
@@ -103,7 +111,13 @@ impl StoreError {
     }
 
     pub(crate) fn of(kind: StoreErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { kind, message: message.into(), source: None, never_sent: false, read_only: false }
+        Self {
+            kind,
+            message: message.into(),
+            source: None,
+            never_sent: false,
+            read_only: false,
+        }
     }
 
     /// Adds the error that has caused this one, as its [`source`](StdError::source).
@@ -133,9 +147,13 @@ impl StoreError {
         self.read_only
     }
 
-    /// Returns an error of the same kind with another message. The old error becomes the source of the new error.
+    /// Returns an error of the same kind with another message. The old error becomes the source of
+    /// the new error.
     pub(crate) fn with_message(self, message: &'static str) -> Self {
-        Self { read_only: self.read_only, ..Self::of(self.kind, message).because(self) }
+        Self {
+            read_only: self.read_only,
+            ..Self::of(self.kind, message).because(self)
+        }
     }
 
     /// What kind of failure this is.

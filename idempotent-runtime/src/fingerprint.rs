@@ -1,4 +1,5 @@
-//! The digest of a request. It shows whether a client has sent the same key with two different requests.
+//! The digest of a request. It shows whether a client has sent the same key with two different
+//! requests.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -8,16 +9,17 @@ use sha2::{Digest, Sha256};
 
 /// A SHA-256 digest of the path, the query and the body of a request.
 ///
-/// Bodies are compared byte for byte. So the same JSON with its members in another order counts as a different request.
-/// There are two exceptions:
+/// Bodies are compared byte for byte. So the same JSON with its members in another order counts as
+/// a different request. There are two exceptions:
 ///
-/// - The boundary of a `multipart/form-data` body is left out, because clients make a new one for each attempt.
-/// - If the handler has the option `ignore(..)`, JSON is compared without the ignored members, without white space and
-///   without the order of members. Two bodies with the same bytes always count as equal, even if a new release of the
-///   service ignores other members.
+/// - The boundary of a `multipart/form-data` body is left out, because clients make a new one for
+///   each attempt.
+/// - If the handler has the option `ignore(..)`, JSON is compared without the ignored members,
+///   without white space and without the order of members. Two bodies with the same bytes always
+///   count as equal, even if a new release of the service ignores other members.
 ///
-/// A store does not have to compare fingerprints, and must never compare them with `==`: if a retry changes an ignored
-/// member, its fingerprint is not equal to the fingerprint of the first request.
+/// A store does not have to compare fingerprints, and must never compare them with `==`: if a retry
+/// changes an ignored member, its fingerprint is not equal to the fingerprint of the first request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint {
     scheme: u8,
@@ -26,25 +28,27 @@ pub struct Fingerprint {
 
 /// The `scheme` of most fingerprints: a digest of the path, the query and the body as it was sent.
 const RAW: u8 = 1;
-/// The `scheme` for handlers with `ignore(..)`. The first half of the digest is the first half of the `RAW` digest. The
-/// second half comes from a digest of the path, the query and the canonical JSON. If the body is not JSON, the whole
-/// digest is the `RAW` digest. Two requests count as equal if one of the two halves is equal. So equal bytes are
-/// recognized even if a new release ignores other members.
+/// The `scheme` for handlers with `ignore(..)`. The first half of the digest is the first half of
+/// the `RAW` digest. The second half comes from a digest of the path, the query and the canonical
+/// JSON. If the body is not JSON, the whole digest is the `RAW` digest. Two requests count as equal
+/// if one of the two halves is equal. So equal bytes are recognized even if a new release ignores
+/// other members.
 const JSON: u8 = 2;
-/// Like `JSON`, but numbers with the same value are equal, such as `1` and `1.0`. Some protocols demand this.
+/// Like `JSON`, but numbers with the same value are equal, such as `1` and `1.0`. Some protocols
+/// demand this.
 const JSON_VALUES: u8 = 3;
 const HALF: usize = 16;
 
 impl Fingerprint {
-    /// Restores a fingerprint from its two parts, [`scheme`](Self::scheme) and [`digest`](Self::digest), which a store
-    /// has kept.
+    /// Restores a fingerprint from its two parts, [`scheme`](Self::scheme) and
+    /// [`digest`](Self::digest), which a store has kept.
     #[must_use]
     pub const fn from_parts(scheme: u8, digest: [u8; 32]) -> Self {
         Self { scheme, digest }
     }
 
-    /// A number that says how the digest was computed. A store keeps this number together with the digest, because a
-    /// later release of this library may compute digests in another way.
+    /// A number that says how the digest was computed. A store keeps this number together with the
+    /// digest, because a later release of this library may compute digests in another way.
     #[must_use]
     pub const fn scheme(&self) -> u8 {
         self.scheme
@@ -56,8 +60,8 @@ impl Fingerprint {
         &self.digest
     }
 
-    /// Makes the fingerprint of a request. `target` is its path and query. `ignored` has the JSON pointers (RFC 6901)
-    /// of the members that a retry may change.
+    /// Makes the fingerprint of a request. `target` is its path and query. `ignored` has the JSON
+    /// pointers (RFC 6901) of the members that a retry may change.
     pub(crate) fn of(
         target: &[u8],
         content_type: Option<&[u8]>,
@@ -74,24 +78,37 @@ impl Fingerprint {
         }
         let mut digest: [u8; 32] = hasher.finalize().into();
         if ignored.is_empty() && !compares_values {
-            return Self { scheme: RAW, digest };
+            return Self {
+                scheme: RAW,
+                digest,
+            };
         }
         if let Some(json) = CanonicalJson::of(body, ignored, compares_values) {
             let json = with_target.chain_update(json).finalize();
-            digest.split_at_mut(HALF).1.copy_from_slice(json.split_at(HALF).0);
+            digest
+                .split_at_mut(HALF)
+                .1
+                .copy_from_slice(json.split_at(HALF).0);
         }
-        Self { scheme: if compares_values { JSON_VALUES } else { JSON }, digest }
+        Self {
+            scheme: if compares_values { JSON_VALUES } else { JSON },
+            digest,
+        }
     }
 
-    /// The part of the digest that does not depend on the JSON members in the option `ignore(..)` of the handler. A
-    /// retry may change these members.
+    /// The part of the digest that does not depend on the JSON members in the option `ignore(..)`
+    /// of the handler. A retry may change these members.
     pub(crate) fn lasting(&self) -> &[u8] {
-        if self.scheme == RAW { &self.digest } else { self.digest.split_at(HALF).1 }
+        if self.scheme == RAW {
+            &self.digest
+        } else {
+            self.digest.split_at(HALF).1
+        }
     }
 
-    /// True if the two requests are the same, so that one is a retry of the other. `None` if the fingerprints cannot be
-    /// compared, because another release of this library has computed one of the digests in a way that this release
-    /// does not know.
+    /// True if the two requests are the same, so that one is a retry of the other. `None` if the
+    /// fingerprints cannot be compared, because another release of this library has computed one of
+    /// the digests in a way that this release does not know.
     pub(crate) fn same_request(&self, other: &Self) -> Option<bool> {
         let has_same_bytes = self.digest.split_at(HALF).0 == other.digest.split_at(HALF).0;
         match (self.scheme, other.scheme) {
@@ -108,11 +125,17 @@ impl Fingerprint {
 
 impl fmt::Debug for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Fingerprint({}:{})", self.scheme, const_hex::display(self.digest))
+        write!(
+            f,
+            "Fingerprint({}:{})",
+            self.scheme,
+            const_hex::display(self.digest)
+        )
     }
 }
 
-/// Adds the length before the bytes. Otherwise `ab` and `c` would give the same digest as `a` and `bc`.
+/// Adds the length before the bytes. Otherwise `ab` and `c` would give the same digest as `a` and
+/// `bc`.
 fn update_with_length(hasher: &mut Sha256, bytes: &[u8]) {
     hasher.update((bytes.len() as u64).to_be_bytes());
     hasher.update(bytes);
@@ -122,18 +145,23 @@ fn update_with_length(hasher: &mut Sha256, bytes: &[u8]) {
 fn delimiter(content_type: &[u8]) -> Option<String> {
     let content_type = str::from_utf8(content_type).ok()?;
     let (media_type, parameters) = content_type.split_once(';')?;
-    if !media_type.trim().eq_ignore_ascii_case("multipart/form-data") {
+    if !media_type
+        .trim()
+        .eq_ignore_ascii_case("multipart/form-data")
+    {
         return None;
     }
-    let mut parameters = parameters.split(';').filter_map(|parameter| parameter.split_once('='));
+    let mut parameters = parameters
+        .split(';')
+        .filter_map(|parameter| parameter.split_once('='));
     let (_, boundary) =
         parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("boundary"))?;
     let boundary = boundary.trim().trim_matches('"');
     (!boundary.is_empty()).then(|| format!("--{boundary}"))
 }
 
-/// Adds a form to the digest, without its delimiters. A delimiter is always at the start of a line (RFC 2046, section
-/// 5.1.1). Within a line, the same text is data.
+/// Adds a form to the digest, without its delimiters. A delimiter is always at the start of a line
+/// (RFC 2046, section 5.1.1). Within a line, the same text is data.
 fn update_with_form(hasher: &mut Sha256, body: &[u8], delimiter: &[u8]) {
     let mut start = 0;
     for end in memmem::find_iter(body, delimiter) {
@@ -146,13 +174,14 @@ fn update_with_form(hasher: &mut Sha256, body: &[u8], delimiter: &[u8]) {
     update_with_length(hasher, body.get(start..).unwrap_or_default());
 }
 
-/// Rewrites JSON, so that two bodies with the same content have the same bytes. It sorts the members of objects by name
-/// and removes white space and the `ignored` members. `1.0` and `1` stay different, except with `compares_values`.
+/// Rewrites JSON, so that two bodies with the same content have the same bytes. It sorts the
+/// members of objects by name and removes white space and the `ignored` members. `1.0` and `1` stay
+/// different, except with `compares_values`.
 struct CanonicalJson<'a> {
     input: &'a [u8],
     output: Vec<u8>,
-    /// The JSON pointer of the value that is being added to the digest, such as `/order/sentAt`. It is compared with
-    /// `ignored`.
+    /// The JSON pointer of the value that is being added to the digest, such as `/order/sentAt`. It
+    /// is compared with `ignored`.
     pointer: String,
     depth: usize,
     ignored: &'a [&'a str],
@@ -165,7 +194,14 @@ impl<'a> CanonicalJson<'a> {
         // After this check, the other methods need not look for syntax errors.
         serde_json::from_slice::<IgnoredAny>(body).ok()?;
         let (output, pointer) = (Vec::with_capacity(body.len()), String::new());
-        let mut json = Self { input: body, output, pointer, depth: 0, ignored, compares_values };
+        let mut json = Self {
+            input: body,
+            output,
+            pointer,
+            depth: 0,
+            ignored,
+            compares_values,
+        };
         json.write_value()?;
         Some(json.output)
     }
@@ -190,8 +226,8 @@ impl<'a> CanonicalJson<'a> {
     }
 
     fn write_members(&mut self) -> Option<()> {
-        /// A longer object is replaced by its digest. Each object contains the text of its members. So without digests,
-        /// the innermost of 100 nested objects would be copied 100 times.
+        /// A longer object is replaced by its digest. Each object contains the text of its members.
+        /// So without digests, the innermost of 100 nested objects would be copied 100 times.
         const MAX_LENGTH: usize = 64;
         let start = self.output.len();
         let mut members = BTreeMap::new();
@@ -201,7 +237,8 @@ impl<'a> CanonicalJson<'a> {
             self.skip(b':');
             let value_start = self.output.len();
             if self.write_child(&name)? {
-                // If two members have the same name, the last one counts. Most JSON parsers do the same.
+                // If two members have the same name, the last one counts. Most JSON parsers do the
+                // same.
                 members.insert(name, value_start..self.output.len());
             }
         }
@@ -236,14 +273,15 @@ impl<'a> CanonicalJson<'a> {
         Some(())
     }
 
-    /// Writes the value of a member or an array element. Returns `Some(false)` if this value is ignored, and `None` if
-    /// values are nested too deeply.
+    /// Writes the value of a member or an array element. Returns `Some(false)` if this value is
+    /// ignored, and `None` if values are nested too deeply.
     fn write_child(&mut self, name: &str) -> Option<bool> {
         /// `serde_json` has the same limit.
         const MAX_DEPTH: usize = 128;
         let (start, parent_length) = (self.output.len(), self.pointer.len());
         self.pointer.push('/');
-        self.pointer.push_str(&name.replace('~', "~0").replace('/', "~1"));
+        self.pointer
+            .push_str(&name.replace('~', "~0").replace('/', "~1"));
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return None;
@@ -267,7 +305,8 @@ impl<'a> CanonicalJson<'a> {
         Some((value, text))
     }
 
-    /// Skips white space, and then `character` if it comes next. Returns true if `character` was skipped.
+    /// Skips white space, and then `character` if it comes next. Returns true if `character` was
+    /// skipped.
     fn skip(&mut self, character: u8) -> bool {
         self.input = self.input.trim_ascii_start();
         let rest = self.input.strip_prefix(&[character]);
@@ -276,9 +315,12 @@ impl<'a> CanonicalJson<'a> {
     }
 }
 
-/// Writes a JSON number so that `1`, `1.0` and `10e-1` have the same text. Returns `None` for other values.
+/// Writes a JSON number so that `1`, `1.0` and `10e-1` have the same text. Returns `None` for other
+/// values.
 fn decimal(text: &str) -> Option<String> {
-    let (sign, text) = text.strip_prefix('-').map_or(("", text), |number| ("-", number));
+    let (sign, text) = text
+        .strip_prefix('-')
+        .map_or(("", text), |number| ("-", number));
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let digits = format!("{integer}{fraction}");
@@ -309,7 +351,13 @@ mod tests {
             "--{boundary}\r\ncontent-disposition: form-data; name=\"a\"\r\n\r\n{value}\r\n--{boundary}--\r\n"
         );
         let content_type = format!("Multipart/Form-Data; charset=utf-8; boundary=\"{boundary}\"");
-        Fingerprint::of(b"/", Some(content_type.as_bytes()), body.as_bytes(), &[], false)
+        Fingerprint::of(
+            b"/",
+            Some(content_type.as_bytes()),
+            body.as_bytes(),
+            &[],
+            false,
+        )
     }
 
     #[test]
@@ -329,10 +377,19 @@ mod tests {
     #[test]
     fn the_spelling_of_json_and_ignored_members_may_differ() {
         for (one, other) in [
-            (r#"{"a":1,"sentAt":"x","meta":{"try":1,"b":2}}"#, r#"{ "meta" : {"b":2}, "a":1 }"#),
-            (r#" {"b" : [ 1 , "x\u0041" ] , "a":{} } "#, r#"{"a":{},"b":[1,"xA"]}"#),
+            (
+                r#"{"a":1,"sentAt":"x","meta":{"try":1,"b":2}}"#,
+                r#"{ "meta" : {"b":2}, "a":1 }"#,
+            ),
+            (
+                r#" {"b" : [ 1 , "x\u0041" ] , "a":{} } "#,
+                r#"{"a":{},"b":[1,"xA"]}"#,
+            ),
             (r#"{"a":1,"a":2}"#, r#"{"a":2}"#),
-            (r#"{"sentAt":{"x":[1]},"list":[1,2,3],"a/b":0}"#, r#"{"list":[1,9,3]}"#),
+            (
+                r#"{"sentAt":{"x":[1]},"list":[1,2,3],"a/b":0}"#,
+                r#"{"list":[1,9,3]}"#,
+            ),
         ] {
             assert_eq!(json(one).same_request(&json(other)), Some(true), "{one}");
             assert_eq!(json(one).lasting(), json(other).lasting(), "{one}");
@@ -346,7 +403,10 @@ mod tests {
             (r#"{"a":1,"meta":{"b":2}}"#, r#"{"a":2,"meta":{"b":2}}"#),
             (r#"{"a":1,"meta":{"b":2}}"#, r#"{"a":1,"meta":{}}"#),
             (r#"{"a":1}"#, r#"{"a":1,"x":{"sentAt":1}}"#),
-            (r#"{"n":12345678901234567890123}"#, r#"{"n":12345678901234567890124}"#),
+            (
+                r#"{"n":12345678901234567890123}"#,
+                r#"{"n":12345678901234567890124}"#,
+            ),
             (r#"["1"]"#, "[1]"),
             ("[[1],[2]]", "[[1,2]]"),
             ("{", "{ "),
@@ -356,11 +416,14 @@ mod tests {
         }
     }
 
-    /// The next release must make the same fingerprints. Otherwise it would refuse retries of requests that this
-    /// release has stored.
+    /// The next release must make the same fingerprints. Otherwise it would refuse retries of
+    /// requests that this release has stored.
     #[test]
     fn fingerprints_never_change() {
-        let form = (Some(&b"multipart/form-data; boundary=x"[..]), "--x\r\na\r\n--x--\r\n");
+        let form = (
+            Some(&b"multipart/form-data; boundary=x"[..]),
+            "--x\r\na\r\n--x--\r\n",
+        );
         let json = r#"{"a":[1,{"b":"x"}],"sentAt":1,"long":"a text that makes the object longer than 64 bytes"}"#;
         for (target, (content_type, body), ignored, digest) in [
             (
@@ -369,7 +432,12 @@ mod tests {
                 &[][..],
                 "1:803e2c0bf5fbafaf801822e6e86f9d61c9fe2f0501fa72a5afc76b868d9ee916",
             ),
-            ("/", form, &[], "1:7a1bc2eed35029ed8977a998cb078f2c62f60a94eaba7dc68dd8ff48e73a6f99"),
+            (
+                "/",
+                form,
+                &[],
+                "1:7a1bc2eed35029ed8977a998cb078f2c62f60a94eaba7dc68dd8ff48e73a6f99",
+            ),
             (
                 "/",
                 (None, json),
@@ -377,9 +445,18 @@ mod tests {
                 "2:63151ff8afa45779b45c95ad132ae36ca472a0c1a4aca35ac9e61f66a75fd88a",
             ),
         ] {
-            let fingerprint =
-                Fingerprint::of(target.as_bytes(), content_type, body.as_bytes(), ignored, false);
-            assert_eq!(format!("{fingerprint:?}"), format!("Fingerprint({digest})"), "{body}");
+            let fingerprint = Fingerprint::of(
+                target.as_bytes(),
+                content_type,
+                body.as_bytes(),
+                ignored,
+                false,
+            );
+            assert_eq!(
+                format!("{fingerprint:?}"),
+                format!("Fingerprint({digest})"),
+                "{body}"
+            );
         }
     }
 }

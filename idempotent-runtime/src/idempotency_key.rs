@@ -16,11 +16,13 @@ use crate::error::{Error, ErrorKind};
 
 const MAX_KEY_LENGTH: usize = 255;
 
-/// The value of the `Idempotency-Key` header. A client chooses one key for a request and sends it with each retry.
+/// The value of the `Idempotency-Key` header. A client chooses one key for a request and sends it
+/// with each retry.
 ///
-/// A key has 1 to 255 characters of printable ASCII. `"abc"` with quotes and `abc` without quotes are the same key:
-/// draft-ietf-httpapi-idempotency-key-header-07, section 2.1, demands the quotes, but most clients send none. A store
-/// gets only a digest of the key: see [`StorageKey`](crate::StorageKey).
+/// A key has 1 to 255 characters of printable ASCII. `"abc"` with quotes and `abc` without quotes
+/// are the same key: draft-ietf-httpapi-idempotency-key-header-07, section 2.1, demands the quotes,
+/// but most clients send none. A store gets only a digest of the key: see
+/// [`StorageKey`](crate::StorageKey).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey(Box<str>);
 
@@ -81,8 +83,9 @@ fn quote(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', r"\\").replace('"', r#"\""#))
 }
 
-/// Reads the key of a request from the header `name`. Returns `None` if the request does not have this header. An error
-/// text begins with a verb, such as "is blank", because the response puts the name of the header before this text.
+/// Reads the key of a request from the header `name`. Returns `None` if the request does not have
+/// this header. An error text begins with a verb, such as "is blank", because the response puts the
+/// name of the header before this text.
 pub(crate) fn parse<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -110,16 +113,19 @@ pub(crate) fn parse_value(value: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
         _ if value.iter().any(|byte| b" ,\"\\".contains(byte)) => {
             return Err("has a space, a comma, a quote or a backslash: put it in double quotes");
         }
-        // After a key in quotes, a semicolon begins parameters. This key has no quotes, so a semicolon is part of the
-        // key.
+        // After a key in quotes, a semicolon begins parameters. This key has no quotes, so a
+        // semicolon is part of the key.
         _ => Cow::Borrowed(value),
     };
     check_length(&key).map(|()| key)
 }
 
 fn check_characters(text: &[u8]) -> Result<(), &'static str> {
-    // `fold` has no early exit. So the compiler can generate code that checks 16 characters at a time.
-    let is_valid = text.iter().fold(true, |is_valid, byte| is_valid & matches!(byte, b' '..=b'~'));
+    // `fold` has no early exit. So the compiler can generate code that checks 16 characters at a
+    // time.
+    let is_valid = text.iter().fold(true, |is_valid, byte| {
+        is_valid & matches!(byte, b' '..=b'~')
+    });
     is_valid.then_some(()).ok_or(
         "has a character outside of printable ASCII: send letters, digits and punctuation only",
     )
@@ -177,7 +183,14 @@ mod tests {
 
     #[test]
     fn strings_and_tokens_name_the_same_key() {
-        for raw in ["abc", "\"abc\"", " abc ", "\"abc\";p=1", "\"abc\" ; p", "\"abc\";p=\"a,b\""] {
+        for raw in [
+            "abc",
+            "\"abc\"",
+            " abc ",
+            "\"abc\";p=1",
+            "\"abc\" ; p",
+            "\"abc\";p=\"a,b\"",
+        ] {
             assert_eq!(key(raw).as_deref(), Ok("abc"), "{raw}");
         }
         assert_eq!(key(r#""a\"b\\c""#).as_deref(), Ok(r#"a"b\c"#));

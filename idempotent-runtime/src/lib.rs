@@ -1,9 +1,9 @@
-//! Idempotency keys for [Axum](https://docs.rs/axum): if a client repeats a request, the handler does not run a second
-//! time.
+//! Idempotency keys for [Axum](https://docs.rs/axum): if a client repeats a request, the handler
+//! does not run a second time.
 //!
-//! A client that gets no response does not know whether its request took effect. So it sends the request again, with
-//! the same `Idempotency-Key` header. If the handler has the attribute [`#[idempotent]`](macro@idempotent), the client
-//! gets the stored response of the first request.
+//! A client that gets no response does not know whether its request took effect. So it sends the
+//! request again, with the same `Idempotency-Key` header. If the handler has the attribute
+//! [`#[idempotent]`](macro@idempotent), the client gets the stored response of the first request.
 //!
 //! ```
 //! use axum::{Extension, Json, Router, body::Body, http::{Request, StatusCode, header}, routing::post};
@@ -48,24 +48,26 @@
 //!
 //! # The words that are used everywhere
 //!
-//! - **Claim**: an entry in the store that says "a request with this key is running". Only the request that has the
-//!   claim may run its handler, except during an outage with `on_store_failure = "open"`.
-//! - **Lease**: the time for which a claim is valid. The process renews the lease while the handler runs. If the
-//!   process dies, the lease expires, and a retry can run the handler.
-//! - **Record**: the stored response of a successful request. A retry gets this response, and the handler does not run.
-//! - **Token**: a unique number of one request. The store keeps it with the claim and the record, so that the request
-//!   recognizes its own entries.
-//! - **Fingerprint**: a digest of path, query and body. It tells a retry from another request that uses the same key by
-//!   mistake. That request is refused.
-//! - **Step**: a part of a handler, such as a call to a payment provider. Its result has a record of its own. A retry
-//!   gets this result, and the step does not run again.
-//! - **Unknown outcome**: a request or a step may have taken effect, but nobody knows, for example after a timeout of a
-//!   payment provider. Retries are refused until somebody has decided.
-//! - **Engine**: the part of the runtime that all requests with a key pass through. It claims the key, decides whether
-//!   the handler runs, and stores the record.
-//! - **Leader** and **follower**: several requests with the same key can arrive in one process at the same time. The
-//!   first one is the leader: it asks the store and runs the handler. The others are followers: they wait for the
-//!   leader's record.
+//! - **Claim**: an entry in the store that says "a request with this key is running". Only the
+//!   request that has the claim may run its handler, except during an outage with
+//!   `on_store_failure = "open"`.
+//! - **Lease**: the time for which a claim is valid. The process renews the lease while the handler
+//!   runs. If the process dies, the lease expires, and a retry can run the handler.
+//! - **Record**: the stored response of a successful request. A retry gets this response, and the
+//!   handler does not run.
+//! - **Token**: a unique number of one request. The store keeps it with the claim and the record,
+//!   so that the request recognizes its own entries.
+//! - **Fingerprint**: a digest of path, query and body. It tells a retry from another request that
+//!   uses the same key by mistake. That request is refused.
+//! - **Step**: a part of a handler, such as a call to a payment provider. Its result has a record
+//!   of its own. A retry gets this result, and the step does not run again.
+//! - **Unknown outcome**: a request or a step may have taken effect, but nobody knows, for example
+//!   after a timeout of a payment provider. Retries are refused until somebody has decided.
+//! - **Engine**: the part of the runtime that all requests with a key pass through. It claims the
+//!   key, decides whether the handler runs, and stores the record.
+//! - **Leader** and **follower**: several requests with the same key can arrive in one process at
+//!   the same time. The first one is the leader: it asks the store and runs the handler. The others
+//!   are followers: they wait for the leader's record.
 //!
 //! # Where to find what
 //!
@@ -85,8 +87,8 @@
 //! | let only one replica do a job at a time | the module [`lock`] |
 //! | test handlers or a store | [`guide::testing`], the module `testing` |
 //!
-//! The [guide] has a page for each topic, also for [errors](guide::errors), [metrics](guide::metrics),
-//! [guarantees](guide::guarantees) and [limits](guide::limits).
+//! The [guide] has a page for each topic, also for [errors](guide::errors),
+//! [metrics](guide::metrics), [guarantees](guide::guarantees) and [limits](guide::limits).
 //!
 //! # Features
 //!
@@ -143,7 +145,8 @@ mod clock;
 
 pub use idempotent_macros::{idempotent, non_idempotent};
 
-/// The Redis client of this crate. [`RedisStore::from_connection`] needs a connection of exactly this version.
+/// The Redis client of this crate. [`RedisStore::from_connection`] needs a connection of exactly
+/// this version.
 #[cfg(feature = "redis")]
 pub use redis;
 
@@ -184,8 +187,8 @@ pub mod __private {
     #[cfg(feature = "_sql")]
     pub use crate::transaction::EndedByHand;
 
-    /// Without the feature `postgres` or `sqlite` there is no `Tx`, and the macro `database!` reports an error. This
-    /// type prevents further errors.
+    /// Without the feature `postgres` or `sqlite` there is no `Tx`, and the macro `database!`
+    /// reports an error. This type prevents further errors.
     #[cfg(not(feature = "_sql"))]
     pub type PendingTx<T> = T;
 }

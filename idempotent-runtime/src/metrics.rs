@@ -1,4 +1,5 @@
-//! All metrics, with their labels. They cost almost nothing if no recorder of the crate `metrics` is installed.
+//! All metrics, with their labels. They cost almost nothing if no recorder of the crate `metrics`
+//! is installed.
 
 use std::{collections::BTreeMap, ptr, sync::OnceLock, thread, time::Duration};
 
@@ -8,13 +9,26 @@ use ::metrics::{
 };
 use parking_lot::RwLock;
 
-/// Tells the recorder the units and help texts of the metrics. A recorder that is installed later does not get them.
+/// Tells the recorder the units and help texts of the metrics. A recorder that is installed later
+/// does not get them.
 pub(crate) fn describe() {
     for (name, help) in [
-        ("idempotency.executed", "How often a handler has run for a request with a key"),
-        ("idempotency.replayed", "Requests that got a recorded response"),
-        ("idempotency.conflict", "Refused requests whose key was used before: `kind` says why"),
-        ("idempotency.degraded", "Commands that the store failed to carry out"),
+        (
+            "idempotency.executed",
+            "How often a handler has run for a request with a key",
+        ),
+        (
+            "idempotency.replayed",
+            "Requests that got a recorded response",
+        ),
+        (
+            "idempotency.conflict",
+            "Refused requests whose key was used before: `kind` says why",
+        ),
+        (
+            "idempotency.degraded",
+            "Commands that the store failed to carry out",
+        ),
         (
             "idempotency.unreplayable",
             "Successful responses whose body was not recorded, so that a retry gets a 409",
@@ -23,7 +37,10 @@ pub(crate) fn describe() {
             "idempotency.double_effect",
             "Requests that succeeded although another one with the same key had succeeded or was running",
         ),
-        ("idempotency.lease_lost", "Claims lost while their handler ran"),
+        (
+            "idempotency.lease_lost",
+            "Claims lost while their handler ran",
+        ),
         (
             "idempotency.outcome_unknown",
             "Requests that may have taken effect, and wait for a decision",
@@ -31,7 +48,10 @@ pub(crate) fn describe() {
     ] {
         describe_counter!(name, help);
     }
-    begin_counters(&[("idempotency.evicted", "Records dropped before the end of their retention")]);
+    begin_counters(&[(
+        "idempotency.evicted",
+        "Records dropped before the end of their retention",
+    )]);
     describe_histogram!(
         "idempotency.wait",
         Unit::Seconds,
@@ -54,8 +74,8 @@ pub(crate) fn describe() {
     RouteMetrics::unknown().begin();
 }
 
-/// Describes counters, and registers them with the value 0. An alert on an increase would not notice a counter that
-/// first appears with the value 1.
+/// Describes counters, and registers them with the value 0. An alert on an increase would not
+/// notice a counter that first appears with the value 1.
 fn begin_counters(counters: &[(&'static str, &'static str)]) {
     for &(name, help) in counters {
         describe_counter!(name, help);
@@ -65,12 +85,13 @@ fn begin_counters(counters: &[(&'static str, &'static str)]) {
 
 /// The metrics of the requests of one route.
 ///
-/// Their label `route` is the template that Axum has matched, such as `/orders/{id}`. If the label were the path, each
-/// order would create new metrics. The label is empty for a handler without a route, such as a fallback.
+/// Their label `route` is the template that Axum has matched, such as `/orders/{id}`. If the label
+/// were the path, each order would create new metrics. The label is empty for a handler without a
+/// route, such as a fallback.
 pub(crate) struct RouteMetrics {
     route: &'static str,
-    /// The metrics that every request changes. They are kept here, because finding a metric in the recorder takes
-    /// longer than changing it.
+    /// The metrics that every request changes. They are kept here, because finding a metric in the
+    /// recorder takes longer than changing it.
     kept: OnceLock<Handles>,
 }
 
@@ -81,18 +102,20 @@ struct Handles {
 }
 
 impl RouteMetrics {
-    /// Returns the metrics of the route with this template. They stay in memory for ever, but an application has only a
-    /// limited number of routes.
+    /// Returns the metrics of the route with this template. They stay in memory for ever, but an
+    /// application has only a limited number of routes.
     pub(crate) fn of(template: &str) -> &'static Self {
         static ALL: RwLock<BTreeMap<&str, &RouteMetrics>> = RwLock::new(BTreeMap::new());
         if let Some(metrics) = ALL.read().get(template) {
             return metrics;
         }
-        let metrics: &'static Self =
-            Box::leak(Box::new(Self { route: Box::leak(template.into()), kept: OnceLock::new() }));
+        let metrics: &'static Self = Box::leak(Box::new(Self {
+            route: Box::leak(template.into()),
+            kept: OnceLock::new(),
+        }));
         metrics.begin();
-        // Another thread may have added the same route at the same time. This is harmless, because both get the same
-        // counters from the recorder.
+        // Another thread may have added the same route at the same time. This is harmless, because
+        // both get the same counters from the recorder.
         ALL.write().insert(metrics.route, metrics);
         metrics
     }
@@ -102,7 +125,8 @@ impl RouteMetrics {
         Self::of("")
     }
 
-    /// Registers the error counters with the value 0, so that an alert also notices the first error.
+    /// Registers the error counters with the value 0, so that an alert also notices the first
+    /// error.
     fn begin(&self) {
         drop(counter!("idempotency.double_effect", "route" => self.route));
         drop(counter!("idempotency.lease_lost", "route" => self.route));
@@ -186,8 +210,8 @@ fn current_recorder() -> usize {
     ::metrics::with_recorder(|recorder| ptr::from_ref(recorder).addr())
 }
 
-/// The memory address of the global recorder, to find out whether the current thread uses another one, as in a test. A
-/// new thread reads it, because a new thread always has the global recorder.
+/// The memory address of the global recorder, to find out whether the current thread uses another
+/// one, as in a test. A new thread reads it, because a new thread always has the global recorder.
 fn global_recorder() -> usize {
     static GLOBAL: OnceLock<usize> = OnceLock::new();
     *GLOBAL.get_or_init(|| {
@@ -201,7 +225,10 @@ pub(crate) fn evicted(records: u64) {
     counter!("idempotency.evicted").increment(records);
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a gauge is an f64, which is exact up to 2^53")]
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "a gauge is an f64, which is exact up to 2^53"
+)]
 pub(crate) fn stored_bytes(bytes: usize) {
     gauge!("idempotency.stored_bytes").set(bytes as f64);
 }
@@ -214,9 +241,15 @@ pub(crate) fn effective_retention(age: Duration) {
 pub(crate) fn describe_inbox() {
     begin_counters(&[
         ("inbox.processed", "Messages whose handler has succeeded"),
-        ("inbox.duplicate", "Messages skipped because they were handled before"),
+        (
+            "inbox.duplicate",
+            "Messages skipped because they were handled before",
+        ),
         ("inbox.failed", "Failed deliveries of messages"),
-        ("inbox.unhandled", "Deliveries for which this process has no handler"),
+        (
+            "inbox.unhandled",
+            "Deliveries for which this process has no handler",
+        ),
         ("inbox.dead_lettered", "Messages that became dead letters"),
     ]);
 }

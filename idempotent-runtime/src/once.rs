@@ -14,14 +14,18 @@ use crate::{
     storage_key::{Part, Scope},
 };
 
-/// Without [`RunOnce::wait`], other calls wait until the work ends, however long it takes. One year stands for no
-/// limit.
+/// Without [`RunOnce::wait`], other calls wait until the work ends, however long it takes. One year
+/// stands for no limit.
 const NO_LIMIT: Duration = Duration::from_hours(365 * 24);
 
-/// Work that runs once for its key: see [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once). It begins when
-/// you `.await` this value.
+/// Work that runs once for its key: see
+/// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once). It begins when you `.await` this
+/// value.
 #[must_use = "the work begins when you `.await` it"]
-#[expect(missing_debug_implementations, reason = "most futures do not implement `Debug`")]
+#[expect(
+    missing_debug_implementations,
+    reason = "most futures do not implement `Debug`"
+)]
 pub struct RunOnce<F> {
     engine: Arc<Engine>,
     key: Scope,
@@ -36,7 +40,13 @@ impl<F> RunOnce<F> {
         key.push(Part::Work, name.as_bytes());
         let policy = Policy::new(settings, "IdempotencyRuntime::once", NO_LIMIT);
         let max_result_bytes = settings.max_response_bytes;
-        Self { engine: Arc::clone(engine), key, policy, max_result_bytes, work }
+        Self {
+            engine: Arc::clone(engine),
+            key,
+            policy,
+            max_result_bytes,
+            work,
+        }
     }
 
     /// How long the key stays taken after a success, at most 7 days. Default: the setting
@@ -46,16 +56,16 @@ impl<F> RunOnce<F> {
         self
     }
 
-    /// How long to wait while another call runs the work. After that, the result is [`OnceError::StillRunning`].
-    /// Default: until the work ends.
+    /// How long to wait while another call runs the work. After that, the result is
+    /// [`OnceError::StillRunning`]. Default: until the work ends.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.policy.wait = wait.min(NO_LIMIT);
         self
     }
 
     /// What happens if the process died while the work ran. By default the work runs again. With
-    /// [`OnLostRun::Unknown`], the result is [`OnceError::ResultUnavailable`] until the retention ends, because the
-    /// work may have succeeded.
+    /// [`OnLostRun::Unknown`], the result is [`OnceError::ResultUnavailable`] until the retention
+    /// ends, because the work may have succeeded.
     pub fn on_lost_run(mut self, on_lost_run: OnLostRun) -> Self {
         self.policy.on_lost_run = on_lost_run;
         self
@@ -113,9 +123,9 @@ where
 
 /// Runs the work and stores its result as JSON.
 ///
-/// `is_unknown` says after which errors the work may have taken effect. The work does not run again after such an
-/// error, and also not if its run was cut off, because this future was dropped. Without `is_unknown`, it runs again in
-/// both cases.
+/// `is_unknown` says after which errors the work may have taken effect. The work does not run again
+/// after such an error, and also not if its run was cut off, because this future was dropped.
+/// Without `is_unknown`, it runs again in both cases.
 pub(crate) async fn run<T: Serialize + DeserializeOwned, E>(
     mut lease: Lease,
     max_result_bytes: usize,
@@ -139,7 +149,9 @@ pub(crate) async fn run<T: Serialize + DeserializeOwned, E>(
         }
     };
     lease.record_success(StatusCode::OK, Box::default());
-    let json = serde_json::to_vec(&value).ok().filter(|json| json.len() <= max_result_bytes);
+    let json = serde_json::to_vec(&value)
+        .ok()
+        .filter(|json| json.len() <= max_result_bytes);
     let is_stored = json.is_some();
     match lease.complete(json.map(Bytes::from)).await {
         // This run had lost its claim, and another one has succeeded first.
@@ -159,21 +171,22 @@ fn read<T: DeserializeOwned, E>(json: Option<&[u8]>) -> Result<T, NoResult<E>> {
 /// Why [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once) returned no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum OnceError<E> {
-    /// The work has failed with this error. Its key is free, so another call runs the work again, also one that waits
-    /// already.
+    /// The work has failed with this error. Its key is free, so another call runs the work again,
+    /// also one that waits already.
     #[error("{0}")]
     Failed(E),
-    /// The work has no result yet. Another call still runs it, the store has failed while this call waited, or more
-    /// than `max_waiters_per_key` calls wait. Try again later.
+    /// The work has no result yet. Another call still runs it, the store has failed while this call
+    /// waited, or more than `max_waiters_per_key` calls wait. Try again later.
     #[error("the work has no result yet, because another call still runs it")]
     StillRunning,
-    /// The work did not run, because the store cannot be used, or because `max_in_flight` handlers are running. Try
-    /// again later.
+    /// The work did not run, because the store cannot be used, or because `max_in_flight` handlers
+    /// are running. Try again later.
     #[error("the work did not run: the store cannot be used, or too many handlers are running")]
     StoreUnavailable,
-    /// The work has succeeded, but its result is too large, cannot be written as JSON, or was written by another
-    /// release of your service. With [`OnLostRun::Unknown`] it may also mean that a process has died during the work,
-    /// so nobody knows whether it has succeeded. The work does not run again before the end of its retention.
+    /// The work has succeeded, but its result is too large, cannot be written as JSON, or was
+    /// written by another release of your service. With [`OnLostRun::Unknown`] it may also mean
+    /// that a process has died during the work, so nobody knows whether it has succeeded. The work
+    /// does not run again before the end of its retention.
     #[error("the work may have succeeded, but its result is not available")]
     ResultUnavailable,
 }

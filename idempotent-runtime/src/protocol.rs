@@ -9,8 +9,8 @@ use serde::Serialize;
 const DAY: Duration = Duration::from_hours(24);
 
 /// The rules of an API standard for idempotency keys. The default is the IETF draft
-/// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the [Universal Commerce Protocol](Self::ucp),
-/// but has error responses of its own:
+/// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the [Universal Commerce
+/// Protocol](Self::ucp), but has error responses of its own:
 ///
 /// ```
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, Protocol};
@@ -21,27 +21,31 @@ const DAY: Duration = Duration::from_hours(24);
 /// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each `bool` is an independent rule")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each `bool` is an independent rule"
+)]
 pub struct Protocol {
-    /// Refuses every POST, PUT, PATCH and DELETE request without a key, even if its handler does not have the option
-    /// `required`.
+    /// Refuses every POST, PUT, PATCH and DELETE request without a key, even if its handler does
+    /// not have the option `required`.
     pub requires_key: bool,
-    /// Returns the key in a header of each response, except if the request is refused before its key is used: the key
-    /// is malformed, the caller is unknown, or an extractor does not accept the request.
+    /// Returns the key in a header of each response, except if the request is refused before its
+    /// key is used: the key is malformed, the caller is unknown, or an extractor does not accept
+    /// the request.
     pub returns_key: bool,
     /// The header that marks a replay, instead of the setting `replay_header`.
     pub replay_header: Option<HeaderName>,
-    /// Compares bodies as JSON values instead of bytes. The order of members and the spelling of numbers do not matter:
-    /// `1.0` is `1`. `null` and a missing member differ.
+    /// Compares bodies as JSON values instead of bytes. The order of members and the spelling of
+    /// numbers do not matter: `1.0` is `1`. `null` and a missing member differ.
     pub compares_json: bool,
-    /// If this is true, `/orders/1` and `/orders/2` have keys of their own. Otherwise a key that was used on one of
-    /// them is refused on the other.
+    /// If this is true, `/orders/1` and `/orders/2` have keys of their own. Otherwise a key that
+    /// was used on one of them is refused on the other.
     pub has_keys_per_path: bool,
     /// The status if a key was used for another request. Default 422.
     pub reused_status: Option<StatusCode>,
-    /// No request with a key runs while the store is down. This replaces the setting `on_store_failure`. If a handler
-    /// has the option `on_store_failure = "open"`, its requests with a key get a 500, because the option contradicts
-    /// this rule.
+    /// No request with a key runs while the store is down. This replaces the setting
+    /// `on_store_failure`. If a handler has the option `on_store_failure = "open"`, its requests
+    /// with a key get a 500, because the option contradicts this rule.
     pub needs_store: bool,
     /// The lowest value that the setting and the option `retention` may have.
     pub min_retention: Duration,
@@ -66,9 +70,9 @@ impl Protocol {
         }
     }
 
-    /// The rules of the Universal Commerce Protocol, from the section "Replay Protection" of its page about signatures.
-    /// The [guide](crate::guide::settings#protocols) lists them. The protocol recommends a `retention` of 48 hours,
-    /// which you must set yourself.
+    /// The rules of the Universal Commerce Protocol, from the section "Replay Protection" of its
+    /// page about signatures. The [guide](crate::guide::settings#protocols) lists them. The
+    /// protocol recommends a `retention` of 48 hours, which you must set yourself.
     #[must_use]
     pub fn ucp() -> Self {
         Self {
@@ -84,10 +88,12 @@ impl Protocol {
 #[derive(Debug, Serialize)]
 #[non_exhaustive]
 pub struct ProblemDetails {
-    /// The last part of `type`, such as `in-flight`. It is `about:blank` for a problem without a type of its own.
+    /// The last part of `type`, such as `in-flight`. It is `about:blank` for a problem without a
+    /// type of its own.
     #[serde(skip)]
     pub name: &'static str,
-    /// The type of the problem, such as `urn:idempotency:in-flight`. It is `about:blank` if the status says enough.
+    /// The type of the problem, such as `urn:idempotency:in-flight`. It is `about:blank` if the
+    /// status says enough.
     pub r#type: String,
     /// A short text for people.
     pub title: &'static str,
@@ -95,12 +101,13 @@ pub struct ProblemDetails {
     pub status: u16,
     /// An explanation for people.
     pub detail: String,
-    /// What a program does next. `same-key`: send the request again with the same key. `new-key`: correct the request,
-    /// and send it with a new key. `never`: do not send it again, not with any key. `None` if the status says enough.
+    /// What a program does next. `same-key`: send the request again with the same key. `new-key`:
+    /// correct the request, and send it with a new key. `never`: do not send it again, not with any
+    /// key. `None` if the status says enough.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry: Option<&'static str>,
-    /// The status of the first response, if its body was not stored, for example because it was too large. A retry then
-    /// gets this problem instead of the first response.
+    /// The status of the first response, if its body was not stored, for example because it was too
+    /// large. A retry then gets this problem instead of the first response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original_status: Option<u16>,
 }

@@ -13,8 +13,8 @@ use once_cell::sync::Lazy;
 
 use crate::{clock, fingerprint::Fingerprint};
 
-/// The speed of the slowest network to a store that is supported: 80 Mbit/s. It says how much more time a large record
-/// gets to reach the store.
+/// The speed of the slowest network to a store that is supported: 80 Mbit/s. It says how much more
+/// time a large record gets to reach the store.
 const BYTES_PER_MILLISECOND: usize = 10_000;
 
 /// The stored response of a successful request.
@@ -27,8 +27,8 @@ pub struct Record {
     pub status: StatusCode,
     /// The response headers that a retry gets too, in their order.
     pub headers: Box<[(HeaderName, HeaderValue)]>,
-    /// The body. `None` if it was not recorded, because it was too large or its length was unknown. Then a retry is
-    /// refused, and the handler does not run again.
+    /// The body. `None` if it was not recorded, because it was too large or its length was unknown.
+    /// Then a retry is refused, and the handler does not run again.
     pub body: Option<Bytes>,
     /// When the request has ended, in seconds since 1970. 0 if this is not known.
     pub seconds: u64,
@@ -46,7 +46,14 @@ impl Record {
         body: Option<Bytes>,
     ) -> Self {
         let headers = headers.into();
-        Self { fingerprint, status, headers, body, seconds: 0, is_unknown: false }
+        Self {
+            fingerprint,
+            status,
+            headers,
+            body,
+            seconds: 0,
+            is_unknown: false,
+        }
     }
 
     /// Sets the time at which the request has ended to now.
@@ -61,7 +68,8 @@ impl Record {
         (self.seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(self.seconds))
     }
 
-    /// The extra time that the store gets for this record, because a large body takes longer to send.
+    /// The extra time that the store gets for this record, because a large body takes longer to
+    /// send.
     pub(crate) fn transfer(&self) -> Duration {
         let millis = self.body.as_ref().map_or(0, Bytes::len) / BYTES_PER_MILLISECOND;
         Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
@@ -69,7 +77,10 @@ impl Record {
 
     /// The length of the headers and the body.
     pub(crate) fn response_bytes(&self) -> usize {
-        let headers = self.headers.iter().map(|(name, value)| name.as_str().len() + value.len());
+        let headers = self
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
         headers.sum::<usize>() + self.body.as_ref().map_or(0, Bytes::len)
     }
 
@@ -80,16 +91,23 @@ impl Record {
         found.map(|(_, value)| value)
     }
 
-    /// Returns a smaller record, for a response that there is no room for. It has only the status and the header
-    /// `Location`. It still shows that the request has succeeded, so that a retry does not run the handler again.
+    /// Returns a smaller record, for a response that there is no room for. It has only the status
+    /// and the header `Location`. It still shows that the request has succeeded, so that a retry
+    /// does not run the handler again.
     pub(crate) fn without_response(&self) -> Self {
-        let location = self.location().map(|location| (header::LOCATION, location.clone()));
-        Self { headers: location.into_iter().collect(), body: None, ..self.clone() }
+        let location = self
+            .location()
+            .map(|location| (header::LOCATION, location.clone()));
+        Self {
+            headers: location.into_iter().collect(),
+            body: None,
+            ..self.clone()
+        }
     }
 }
 
-/// A unique number that a request sends with all its commands to the store. A store only checks whether two tokens are
-/// equal.
+/// A unique number that a request sends with all its commands to the store. A store only checks
+/// whether two tokens are equal.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token([u8; 16]);
 
@@ -97,8 +115,8 @@ impl Token {
     /// Makes a token that no other request has, in this process or in any other.
     #[must_use]
     pub fn unique() -> Self {
-        // A random number from the operating system. With a million processes, the probability that two of them have
-        // the same number is 1 in 37 million.
+        // A random number from the operating system. With a million processes, the probability that
+        // two of them have the same number is 1 in 37 million.
         static PROCESS: Lazy<u64> = Lazy::new(|| RandomState::new().build_hasher().finish());
         static COUNTER: AtomicU64 = AtomicU64::new(0);
         let count = COUNTER.fetch_add(1, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! The runtime of a service. It is built once, and then installed for the process or added to a router.
+//! The runtime of a service. It is built once, and then installed for the process or added to a
+//! router.
 
 #[cfg(feature = "_sql")]
 use std::any::Any;
@@ -36,19 +37,21 @@ pub enum Verdict {
     Store,
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
     Release,
-    /// Nobody knows whether the handler has taken effect, for example because a payment provider has not answered. A
-    /// retry gets a 409 until somebody [resolves](IdempotencyRuntime::resolve) the key. If nobody does, a retry runs
-    /// the handler after a week. If the handler has a transaction, the transaction is committed, so that the database
-    /// shows what was tried.
+    /// Nobody knows whether the handler has taken effect, for example because a payment provider
+    /// has not answered. A retry gets a 409 until somebody [resolves](IdempotencyRuntime::resolve)
+    /// the key. If nobody does, a retry runs the handler after a week. If the handler has a
+    /// transaction, the transaction is committed, so that the database shows what was tried.
     Withhold,
 }
 
 type Judge = dyn Fn(&Parts) -> Verdict + Send + Sync;
 
-/// Contains what all `#[idempotent]` handlers need: the store, the settings, and how to tell callers apart.
+/// Contains what all `#[idempotent]` handlers need: the store, the settings, and how to tell
+/// callers apart.
 ///
-/// All clones are the same runtime. [Install](Self::install) a runtime for the whole process, or add it to a router
-/// with `Extension(runtime)`. The handlers of this router then use it instead of the installed one:
+/// All clones are the same runtime. [Install](Self::install) a runtime for the whole process, or
+/// add it to a router with `Extension(runtime)`. The handlers of this router then use it instead of
+/// the installed one:
 ///
 /// ```
 /// use axum::{Extension, Router, routing::post};
@@ -83,18 +86,20 @@ pub(crate) struct Runtime {
 }
 
 impl IdempotencyRuntime {
-    /// Begins to configure a runtime. You must set the [`caller`](Builder::caller). Everything else has a default.
+    /// Begins to configure a runtime. You must set the [`caller`](Builder::caller). Everything else
+    /// has a default.
     pub fn builder() -> Builder {
         Builder::default()
     }
 
-    /// A runtime with default settings that keeps its records in the memory of this process. Other replicas do not see
-    /// the records, and a restart loses them.
+    /// A runtime with default settings that keeps its records in the memory of this process. Other
+    /// replicas do not see the records, and a restart loses them.
     pub fn embedded(caller: Caller) -> Self {
         Builder::default().assemble(caller)
     }
 
-    /// Makes this the runtime of all handlers in the process, except on routers with a runtime of their own.
+    /// Makes this the runtime of all handlers in the process, except on routers with a runtime of
+    /// their own.
     ///
     /// # Errors
     ///
@@ -108,12 +113,13 @@ impl IdempotencyRuntime {
         })
     }
 
-    /// Runs async work once, although several replicas start it, such as a nightly job. The others wait, and get its
-    /// result.
+    /// Runs async work once, although several replicas start it, such as a nightly job. The others
+    /// wait, and get its result.
     ///
-    /// Once the work has succeeded, its `key` stays taken until the retention is over. After a failure the key is free
-    /// again. The work finishes even if its caller is dropped. If the process dies, the work runs again, so its effects
-    /// can happen twice: see [`RunOnce::on_lost_run`]. The result is stored as JSON. The work must not wait for its own
+    /// Once the work has succeeded, its `key` stays taken until the retention is over. After a
+    /// failure the key is free again. The work finishes even if its caller is dropped. If the
+    /// process dies, the work runs again, so its effects can happen twice: see
+    /// [`RunOnce::on_lost_run`]. The result is stored as JSON. The work must not wait for its own
     /// key.
     ///
     /// ```
@@ -137,7 +143,8 @@ impl IdempotencyRuntime {
         RunOnce::new(&self.inner.engine, &self.inner.settings, key, work)
     }
 
-    /// The number of handlers that run now for requests with a key, including those whose client has left.
+    /// The number of handlers that run now for requests with a key, including those whose client
+    /// has left.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.inner.engine.in_flight()
@@ -145,13 +152,14 @@ impl IdempotencyRuntime {
 
     /// Checks whether the store accepts claims, for a readiness check.
     ///
-    /// This claims a key that no request uses, and releases the key again. So it sends two commands to the store. Each
-    /// command may take as long as `store_timeout`, or as the [time limit of the store](Store::timeout) if that is
-    /// longer. Stores that are only for [transactions](Builder::transactions) are not checked.
+    /// This claims a key that no request uses, and releases the key again. So it sends two commands
+    /// to the store. Each command may take as long as `store_timeout`, or as the [time limit of the
+    /// store](Store::timeout) if that is longer. Stores that are only for
+    /// [transactions](Builder::transactions) are not checked.
     ///
-    /// While [`Health::is_guarded`] is `false`, new requests are not protected against duplicates, or get a 503. If
-    /// your service accepts requests without this protection (`on_store_failure` is `open`), you can report it as ready
-    /// even then.
+    /// While [`Health::is_guarded`] is `false`, new requests are not protected against duplicates,
+    /// or get a 503. If your service accepts requests without this protection (`on_store_failure`
+    /// is `open`), you can report it as ready even then.
     ///
     /// ```
     /// use axum::{Extension, http::StatusCode};
@@ -166,12 +174,14 @@ impl IdempotencyRuntime {
         self.inner.engine.health().await
     }
 
-    /// Waits for all handlers of requests with a key or in a transaction. Then waits until the store has accepted their
-    /// results. Call this at shutdown, after the server has stopped accepting requests.
+    /// Waits for all handlers of requests with a key or in a transaction. Then waits until the
+    /// store has accepted their results. Call this at shutdown, after the server has stopped
+    /// accepting requests.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::StillRunning`] if this takes longer than `deadline`. The message says how many requests are left.
+    /// [`ErrorKind::StillRunning`] if this takes longer than `deadline`. The message says how many
+    /// requests are left.
     ///
     /// ```
     /// # async fn shut_down(runtime: idempotent_runtime::IdempotencyRuntime, app: axum::Router) -> Result<(), Box<dyn std::error::Error>> {
@@ -203,7 +213,8 @@ impl fmt::Debug for IdempotencyRuntime {
 }
 
 impl Runtime {
-    /// Decides whether a response is stored: with the function of [`Builder::verdict`], or by default if it is a 2xx.
+    /// Decides whether a response is stored: with the function of [`Builder::verdict`], or by
+    /// default if it is a 2xx.
     pub(crate) fn judge(&self, response: &Parts) -> Verdict {
         match &self.verdict {
             Some(verdict) => verdict(response),
@@ -212,25 +223,33 @@ impl Runtime {
         }
     }
 
-    /// The store whose transactions a `Tx<DB>` uses. `None` if the runtime has no store in a database of the kind `DB`.
+    /// The store whose transactions a `Tx<DB>` uses. `None` if the runtime has no store in a
+    /// database of the kind `DB`.
     #[cfg(feature = "_sql")]
     pub(crate) fn transactions<DB: SqlDatabase>(&self) -> Option<&SqlStore<DB>> {
-        // Searches from the end, because the stores from [`Builder::transactions`] come after the main store and take
-        // precedence.
-        let mut stores = self.engine.stores.iter().rev().map(|store| &**store as &dyn Any);
+        // Searches from the end, because the stores from [`Builder::transactions`] come after the
+        // main store and take precedence.
+        let mut stores = self
+            .engine
+            .stores
+            .iter()
+            .rev()
+            .map(|store| &**store as &dyn Any);
         stores.find_map(<dyn Any>::downcast_ref)
     }
 }
 
-/// Returns the runtime that was added to the router of a request. If there is none, returns the runtime that
-/// [`IdempotencyRuntime::install`] has set for the whole process.
+/// Returns the runtime that was added to the router of a request. If there is none, returns the
+/// runtime that [`IdempotencyRuntime::install`] has set for the whole process.
 pub(crate) fn of(extensions: &Extensions) -> Option<&Arc<Runtime>> {
     or_installed(extensions.get())
 }
 
 /// Returns `runtime`, or the installed one if `runtime` is `None`.
 pub(crate) fn or_installed(runtime: Option<&IdempotencyRuntime>) -> Option<&Arc<Runtime>> {
-    runtime.or_else(|| INSTALLED.get()).map(|runtime| &runtime.inner)
+    runtime
+        .or_else(|| INSTALLED.get())
+        .map(|runtime| &runtime.inner)
 }
 
 /// Configures an [`IdempotencyRuntime`].
@@ -260,7 +279,8 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// How the service tells callers apart. Each caller has idempotency keys of its own. There is no default.
+    /// How the service tells callers apart. Each caller has idempotency keys of its own. There is
+    /// no default.
     pub fn caller(mut self, caller: Caller) -> Self {
         self.caller = Some(caller);
         self
@@ -279,11 +299,12 @@ impl Builder {
     }
 
     /// Adds a store for `#[idempotent(transaction)]` handlers, if their database is not the main
-    /// [`store`](Self::store). A handler writes its data and its record in one transaction of this store. Call this
-    /// once for each kind of database.
+    /// [`store`](Self::store). A handler writes its data and its record in one transaction of this
+    /// store. Call this once for each kind of database.
     ///
-    /// A handler finds only the records in its own store. If a new version of your service adds the option
-    /// `transaction` to a handler or removes it, retries of earlier requests run the handler again.
+    /// A handler finds only the records in its own store. If a new version of your service adds the
+    /// option `transaction` to a handler or removes it, retries of earlier requests run the handler
+    /// again.
     ///
     /// ```no_run
     /// # #[cfg(all(feature = "redis", feature = "postgres"))]
@@ -307,9 +328,9 @@ impl Builder {
 
     /// Decides which responses are stored, so that a retry gets them again. Default: every 2xx.
     ///
-    /// Use this if a declined payment is a final result, if a 200 can contain an error, or if a 303 is a success. (A
-    /// handler cannot return Axum's `Redirect`, but its response can have the status 303.) The option `verdict` of a
-    /// handler replaces this function.
+    /// Use this if a declined payment is a final result, if a 200 can contain an error, or if a 303
+    /// is a success. (A handler cannot return Axum's `Redirect`, but its response can have the
+    /// status 303.) The option `verdict` of a handler replaces this function.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};
@@ -327,8 +348,8 @@ impl Builder {
         self
     }
 
-    /// Headers that belong to the key, such as a tenant or an API version. Two requests with the same key are
-    /// independent if these headers have different values. Default: none.
+    /// Headers that belong to the key, such as a tenant or an API version. Two requests with the
+    /// same key are independent if these headers have different values. Default: none.
     pub fn scope_headers<I>(mut self, names: I) -> Self
     where
         I: IntoIterator<Item: Into<String>>,
@@ -337,16 +358,16 @@ impl Builder {
         self
     }
 
-    /// The start of the field `type` in each error response (RFC 9457). The name of the problem follows, so end this
-    /// text with `/`, `#`, `:` or `=`. Default `urn:idempotency:`. With an `https://` address, clients can find your
-    /// own documentation.
+    /// The start of the field `type` in each error response (RFC 9457). The name of the problem
+    /// follows, so end this text with `/`, `#`, `:` or `=`. Default `urn:idempotency:`. With an
+    /// `https://` address, clients can find your own documentation.
     pub fn problem_base(mut self, base: impl Into<String>) -> Self {
         self.problem_base = Some(base.into());
         self
     }
 
-    /// The rules of an API standard for idempotency keys, such as the status of the response if a key was used for
-    /// another request. Default: the IETF draft.
+    /// The rules of an API standard for idempotency keys, such as the status of the response if a
+    /// key was used for another request. Default: the IETF draft.
     pub fn protocol(mut self, protocol: Protocol) -> Self {
         self.protocol = protocol;
         self
@@ -354,12 +375,13 @@ impl Builder {
 
     /// Checks all values and builds the runtime.
     ///
-    /// If you use the crate `metrics`, install its recorder before you call this. Otherwise the recorder does not get
-    /// the units and help texts of the metrics.
+    /// If you use the crate `metrics`, install its recorder before you call this. Otherwise the
+    /// recorder does not get the units and help texts of the metrics.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Configuration`] if values are missing or out of their bounds. The message names all of them.
+    /// [`ErrorKind::Configuration`] if values are missing or out of their bounds. The message names
+    /// all of them.
     pub fn build(mut self) -> Result<IdempotencyRuntime, Error> {
         let mut problems = self.settings.problems();
         let caller = self.caller.take();
@@ -369,8 +391,9 @@ impl Builder {
         problems.extend(caller.iter().flat_map(Caller::problems));
         for name in &self.scope_headers {
             if HeaderName::from_bytes(name.as_bytes()).is_err() {
-                problems
-                    .push(format!("`scope_headers` has \"{name}\", which is not a header name"));
+                problems.push(format!(
+                    "`scope_headers` has \"{name}\", which is not a header name"
+                ));
             }
         }
         if let Some(base) = &self.problem_base {
@@ -399,7 +422,10 @@ impl Builder {
         }
         Err(Error::new(
             ErrorKind::Configuration,
-            format!("the idempotency runtime cannot be built: {}", problems.join("; ")),
+            format!(
+                "the idempotency runtime cannot be built: {}",
+                problems.join("; ")
+            ),
         ))
     }
 

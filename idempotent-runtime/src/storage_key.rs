@@ -7,17 +7,18 @@ use sha2::{Digest, Sha256};
 #[cfg(any(feature = "redis", feature = "_sql"))]
 use crate::error::{Error, ErrorKind};
 
-/// The key under which a store keeps the entry of a request. It is a digest of the method, the route, the idempotency
-/// key, the caller, and the headers that the runtime lists in `scope_headers`. If the handler has the option `name`,
-/// this name replaces the route.
+/// The key under which a store keeps the entry of a request. It is a digest of the method, the
+/// route, the idempotency key, the caller, and the headers that the runtime lists in
+/// `scope_headers`. If the handler has the option `name`, this name replaces the route.
 ///
-/// Log lines show this digest and not the client's key, because whoever knows the client's key may get the response.
+/// Log lines show this digest and not the client's key, because whoever knows the client's key may
+/// get the response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StorageKey([u8; 32]);
 
 impl StorageKey {
-    /// Makes a storage key from a digest or from random bytes. A `MemoryStore` uses the first and the last bytes to
-    /// distribute the keys. So it is slower if they are often the same.
+    /// Makes a storage key from a digest or from random bytes. A `MemoryStore` uses the first and
+    /// the last bytes to distribute the keys. So it is slower if they are often the same.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
@@ -52,8 +53,9 @@ impl fmt::Debug for StorageKey {
     }
 }
 
-/// Says what a text in a [`Scope`] is, such as `R` for a route or `N` for the option `name`. This letter is part of the
-/// digest. So a route and a name with the same text give different storage keys.
+/// Says what a text in a [`Scope`] is, such as `R` for a route or `N` for the option `name`. This
+/// letter is part of the digest. So a route and a name with the same text give different storage
+/// keys.
 #[derive(Clone, Copy)]
 #[repr(u8)]
 pub(crate) enum Part {
@@ -66,7 +68,8 @@ pub(crate) enum Part {
     Route = b'R',
     Path = b'P',
     Name = b'N',
-    /// The name of some work: the first argument of [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once).
+    /// The name of some work: the first argument of
+    /// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once).
     Work = b'W',
     Subject = b'S',
     Bearer = b'A',
@@ -87,8 +90,8 @@ pub(crate) struct Scope {
     caller: Vec<u8>,
 }
 
-/// The first digested byte. Raise this number when the encoding of a [`Scope`] changes. Otherwise a request could get
-/// the storage key that a different request had before the change.
+/// The first digested byte. Raise this number when the encoding of a [`Scope`] changes. Otherwise a
+/// request could get the storage key that a different request had before the change.
 const LAYOUT_VERSION: u8 = 1;
 
 impl Scope {
@@ -96,7 +99,12 @@ impl Scope {
         // Long enough for a usual key.
         let mut request = Vec::with_capacity(128);
         request.push(LAYOUT_VERSION);
-        Self { request, key: 0..0, place: Vec::new(), caller: Vec::new() }
+        Self {
+            request,
+            key: 0..0,
+            place: Vec::new(),
+            caller: Vec::new(),
+        }
     }
 
     /// Adds a text that always becomes part of the storage key, whatever options the handler has.
@@ -138,8 +146,8 @@ impl Scope {
     }
 }
 
-/// Removes the names of the parameters from a route, such as `id` from `/orders/{id}`. So a retry still finds its
-/// record after a new version of the service has renamed a parameter.
+/// Removes the names of the parameters from a route, such as `id` from `/orders/{id}`. So a retry
+/// still finds its record after a new version of the service has renamed a parameter.
 pub(crate) fn without_names(route: &str) -> Cow<'_, [u8]> {
     if !route.contains('{') {
         return route.as_bytes().into();
@@ -158,7 +166,8 @@ pub(crate) fn without_names(route: &str) -> Cow<'_, [u8]> {
     nameless.into()
 }
 
-/// Writes the length before the bytes. Otherwise `ab` and `c` would give the same digest as `a` and `bc`.
+/// Writes the length before the bytes. Otherwise `ab` and `c` would give the same digest as `a` and
+/// `bc`.
 fn push(encoded: &mut Vec<u8>, part: Part, bytes: &[u8]) {
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
     encoded.reserve(1 + length.len() + bytes.len());
@@ -167,8 +176,8 @@ fn push(encoded: &mut Vec<u8>, part: Part, bytes: &[u8]) {
     encoded.extend_from_slice(bytes);
 }
 
-/// The name of a service. It separates the entries of this service from those of other services in the same database or
-/// on the same Redis server.
+/// The name of a service. It separates the entries of this service from those of other services in
+/// the same database or on the same Redis server.
 #[cfg(any(feature = "redis", feature = "_sql"))]
 #[derive(Debug, Clone)]
 pub(crate) struct Namespace(std::sync::Arc<str>);
@@ -221,8 +230,8 @@ mod tests {
         assert_ne!(base.digest(None, Some("v")), base.digest(None, None));
     }
 
-    /// If storage keys changed, a new version of this library would not find the records of the old version. Then
-    /// retries would run their handlers again.
+    /// If storage keys changed, a new version of this library would not find the records of the old
+    /// version. Then retries would run their handlers again.
     #[test]
     fn storage_keys_never_change() {
         let scope = scope(b"POST", b"k", b"/a", b"u");

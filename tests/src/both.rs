@@ -1,9 +1,12 @@
 //! The same tests on PostgreSQL and on SQLite.
 
-/// Makes a test of each function for each database. The test binary needs a type `shop::Shop` with the functions
-/// `postgres` and `sqlite`, and each function gets such a value.
+/// Makes a test of each function for each database. The test binary needs a type `shop::Shop` with
+/// the functions `postgres` and `sqlite`, and each function gets such a value.
 #[macro_export]
-#[expect(clippy::crate_in_macro_def, reason = "each test binary has a type with this name")]
+#[expect(
+    clippy::crate_in_macro_def,
+    reason = "each test binary has a type with this name"
+)]
 macro_rules! on_both {
     ($($test:ident)*) => {
         mod postgres {

@@ -22,7 +22,8 @@ const TIMEOUT: Duration = Duration::from_mins(1);
 /// The path of each program. Cargo builds only what has changed.
 static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
-    // Cargo sets these variables for this test. With them it would build `ring`, and all that depends on it, again.
+    // Cargo sets these variables for this test. With them it would build `ring`, and all that
+    // depends on it, again.
     let mut build = Command::new(cargo);
     for (name, _) in std::env::vars() {
         if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
@@ -61,7 +62,10 @@ pub fn workspace() -> PathBuf {
 /// The program cannot be built or started.
 #[must_use]
 pub fn run(program: &str, args: &[&str]) -> Output {
-    Command::new(&BINARIES[program]).args(args).output().expect("the example starts")
+    Command::new(&BINARIES[program])
+        .args(args)
+        .output()
+        .expect("the example starts")
 }
 
 /// The running program `orders`. It is killed when this value is dropped.
@@ -102,7 +106,10 @@ impl Orders {
     /// As [`start`](Self::start), or the file cannot be created.
     #[must_use]
     pub fn logging(args: &[&str], log: &Path) -> Self {
-        Self::launch(args, File::create(log).expect("the log can be created").into())
+        Self::launch(
+            args,
+            File::create(log).expect("the log can be created").into(),
+        )
     }
 
     fn launch(args: &[&str], stderr: Stdio) -> Self {
@@ -121,8 +128,17 @@ impl Orders {
             .strip_prefix("Listening on ")
             .unwrap_or_else(|| panic!("the first line has no address: {line:?}"))
             .to_owned();
-        let client = Client::builder().no_proxy().timeout(TIMEOUT).build().expect("a client");
-        Self { child, stdout, url, client }
+        let client = Client::builder()
+            .no_proxy()
+            .timeout(TIMEOUT)
+            .build()
+            .expect("a client");
+        Self {
+            child,
+            stdout,
+            url,
+            client,
+        }
     }
 
     /// `http://` and the address of the program.
@@ -207,14 +223,17 @@ impl Orders {
         }
     }
 
-    /// Waits until the program ends. Returns whether it succeeded, and what it has printed after its first line.
+    /// Waits until the program ends. Returns whether it succeeded, and what it has printed after
+    /// its first line.
     ///
     /// # Panics
     ///
     /// The output is not UTF-8.
     pub fn ended(&mut self) -> (bool, String) {
         let mut printed = String::new();
-        self.stdout.read_to_string(&mut printed).expect("output in UTF-8");
+        self.stdout
+            .read_to_string(&mut printed)
+            .expect("output in UTF-8");
         let status = self.child.wait().expect("an exit status");
         (status.success(), printed)
     }
@@ -240,7 +259,9 @@ pub fn sum_of_metrics(metrics: &str, name: &str) -> u64 {
         let is_whole_name = rest.starts_with([' ', '{', ',', '}']);
         is_whole_name.then(|| rest.rsplit(' ').next())?
     });
-    values.map(|value| value.parse::<u64>().expect("a number")).sum()
+    values
+        .map(|value| value.parse::<u64>().expect("a number"))
+        .sum()
 }
 
 /// Whether the response is a replay.

@@ -65,7 +65,10 @@ impl Embedded {
             .settings(settings)
             .store(store.clone())
             .build();
-        Self { runtime: runtime.expect("the settings are within their bounds"), store }
+        Self {
+            runtime: runtime.expect("the settings are within their bounds"),
+            store,
+        }
     }
 
     /// Adds the runtime to a router.
@@ -119,7 +122,9 @@ impl Reply {
     /// Whether the response has the replay header.
     #[must_use]
     pub fn is_replay(&self) -> bool {
-        self.headers.get("x-idempotent-replay").is_some_and(|value| value == "true")
+        self.headers
+            .get("x-idempotent-replay")
+            .is_some_and(|value| value == "true")
     }
 
     /// The body as text.
@@ -148,10 +153,20 @@ impl Reply {
 ///
 /// The body of the response fails.
 pub async fn send(app: &Router, request: Request) -> Reply {
-    let response = app.clone().oneshot(request).await.expect("a router never fails");
+    let response = app
+        .clone()
+        .oneshot(request)
+        .await
+        .expect("a router never fails");
     let (parts, body) = response.into_parts();
-    let body = to_bytes(body, usize::MAX).await.expect("the body is complete");
-    Reply { status: parts.status, headers: parts.headers, body }
+    let body = to_bytes(body, usize::MAX)
+        .await
+        .expect("the body is complete");
+    Reply {
+        status: parts.status,
+        headers: parts.headers,
+        body,
+    }
 }
 
 /// Sends a request whose client disconnects after this time.
@@ -161,7 +176,10 @@ pub async fn send(app: &Router, request: Request) -> Reply {
 /// The response comes earlier.
 pub async fn hang_up(app: &Router, request: Request, after: Duration) {
     let response = tokio::time::timeout(after, app.clone().oneshot(request)).await;
-    assert!(response.is_err(), "the response came before the client disconnected");
+    assert!(
+        response.is_err(),
+        "the response came before the client disconnected"
+    );
 }
 
 /// Returns when the condition is true.

@@ -13,7 +13,8 @@ use tracing::{
     subscriber::{self, DefaultGuard},
 };
 
-/// The log lines of this thread since [`begin`](Self::begin). Each has the form `LEVEL message field=value`.
+/// The log lines of this thread since [`begin`](Self::begin). Each has the form
+/// `LEVEL message field=value`.
 #[derive(Debug, Clone, Default)]
 pub struct Log(Arc<Mutex<Vec<String>>>);
 
@@ -45,8 +46,9 @@ impl Log {
     }
 }
 
-/// A second subscriber. With a single one, `tracing` asks only the first thread that reaches a log statement whether
-/// the statement is enabled, and keeps the answer for all threads. That thread may belong to a test without a log.
+/// A second subscriber. With a single one, `tracing` asks only the first thread that reaches a log
+/// statement whether the statement is enabled, and keeps the answer for all threads. That thread
+/// may belong to a test without a log.
 static SECOND: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(Log::default().subscriber()));
 
 struct Line(String);

@@ -23,8 +23,8 @@ use tokio::{
 
 /// A proxy on a free port, in front of one server. At first it forwards everything.
 ///
-/// It has its own thread and clock, so a test can use it without a runtime or with a paused clock. Each change is in
-/// effect when its method returns.
+/// It has its own thread and clock, so a test can use it without a runtime or with a paused clock.
+/// Each change is in effect when its method returns.
 #[derive(Debug)]
 pub struct Proxy {
     address: SocketAddr,
@@ -34,8 +34,8 @@ pub struct Proxy {
     thread: Option<JoinHandle<()>>,
 }
 
-/// What happens to a connection whose reply was lost. It never carries another reply, because a network does not lose
-/// the middle of a stream.
+/// What happens to a connection whose reply was lost. It never carries another reply, because a
+/// network does not lose the middle of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Then {
     /// The proxy closes the connection.
@@ -89,7 +89,12 @@ impl Proxy {
     pub fn to(server: SocketAddr) -> Self {
         let (changes, received) = tokio_mpsc::unbounded_channel();
         let (ready, address) = mpsc::channel();
-        let rules = Rules { network: Network::Working, stranded: 0, loss: None, stall_after: None };
+        let rules = Rules {
+            network: Network::Working,
+            stranded: 0,
+            loss: None,
+            stall_after: None,
+        };
         let connection = Connection {
             number: 0,
             server,
@@ -100,16 +105,26 @@ impl Proxy {
         let round_trips = Arc::clone(&connection.round_trips);
         let connections = Arc::clone(&connection.connections);
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
             runtime.expect("a runtime").block_on(async {
                 let port = Port::reserve();
                 let listener = port.listen();
-                ready.send(port.address).expect("the test waits for the address");
+                ready
+                    .send(port.address)
+                    .expect("the test waits for the address");
                 serve(&port, listener, &connection, received).await;
             });
         });
         let address = address.recv().expect("a free port");
-        Self { address, changes, round_trips, connections, thread: Some(thread) }
+        Self {
+            address,
+            changes,
+            round_trips,
+            connections,
+            thread: Some(thread),
+        }
     }
 
     /// The address for clients.
@@ -118,8 +133,8 @@ impl Proxy {
         self.address
     }
 
-    /// Repairs the network: connections are accepted, and delayed bytes arrive. Connections that are
-    /// [stranded](Self::strand) or have lost a reply stay broken.
+    /// Repairs the network: connections are accepted, and delayed bytes arrive. Connections that
+    /// are [stranded](Self::strand) or have lost a reply stay broken.
     pub fn pass(&self) {
         self.change(|rules| {
             rules.network = Network::Working;
@@ -137,8 +152,8 @@ impl Proxy {
         self.change(|rules| rules.network = Network::Cut);
     }
 
-    /// Accepts connections but carries nothing in either direction, until [`pass`](Self::pass). Then the delayed bytes
-    /// arrive.
+    /// Accepts connections but carries nothing in either direction, until [`pass`](Self::pass).
+    /// Then the delayed bytes arrive.
     pub fn stall(&self) {
         self.change(|rules| rules.network = Network::Stalled);
     }
@@ -150,14 +165,15 @@ impl Proxy {
         self.change(move |rules| rules.stall_after = Some(request));
     }
 
-    /// Keeps all present connections open, but never carries anything on them again. New connections work.
+    /// Keeps all present connections open, but never carries anything on them again. New
+    /// connections work.
     pub fn strand(&self) {
         let connections = Arc::clone(&self.connections);
         self.change(move |rules| rules.stranded = connections.load(Relaxed));
     }
 
-    /// Loses the next `count` replies of the server, on all connections. `usize::MAX` means all replies until
-    /// [`pass`](Self::pass).
+    /// Loses the next `count` replies of the server, on all connections. `usize::MAX` means all
+    /// replies until [`pass`](Self::pass).
     pub fn lose_replies(&self, count: usize, then: Then) {
         self.change(move |rules| rules.loss = Some((Loss::Next(count), then)));
     }
@@ -168,7 +184,8 @@ impl Proxy {
         self.change(move |rules| rules.loss = Some((Loss::To(request), then)));
     }
 
-    /// How often a client has sent something after a reply of the server. Commands that are sent together count once.
+    /// How often a client has sent something after a reply of the server. Commands that are sent
+    /// together count once.
     #[must_use]
     pub fn round_trips(&self) -> usize {
         self.round_trips.load(Relaxed)
@@ -182,7 +199,10 @@ impl Proxy {
 
     fn change(&self, apply: impl FnOnce(&mut Rules) + Send + 'static) {
         let (applied, confirmation) = mpsc::channel();
-        let sent = self.changes.send(Change { apply: Box::new(apply), applied });
+        let sent = self.changes.send(Change {
+            apply: Box::new(apply),
+            applied,
+        });
         assert!(sent.is_ok(), "the thread of the proxy has panicked");
         confirmation.recv().expect("the proxy applies the change");
     }
@@ -206,11 +226,16 @@ struct Port {
 impl Port {
     fn reserve() -> Self {
         let socket = Self::bind((Ipv4Addr::LOCALHOST, 0).into());
-        Self { address: socket.local_addr().expect("an address"), _reservation: socket }
+        Self {
+            address: socket.local_addr().expect("an address"),
+            _reservation: socket,
+        }
     }
 
     fn listen(&self) -> TcpListener {
-        Self::bind(self.address).listen(1024).expect("the socket is bound")
+        Self::bind(self.address)
+            .listen(1024)
+            .expect("the socket is bound")
     }
 
     fn bind(address: SocketAddr) -> TcpSocket {
@@ -289,7 +314,10 @@ impl Connection {
         }
         let (from_client, to_client) = client.into_split();
         let (from_server, to_server) = server.into_split();
-        let dialogue = watch::Sender::new(Dialogue { server_was_last: true, lost: None });
+        let dialogue = watch::Sender::new(Dialogue {
+            server_was_last: true,
+            lost: None,
+        });
         tokio::select! {
             () = self.forward_replies(from_server, to_client, &dialogue) => {}
             () = async {
@@ -383,7 +411,10 @@ impl Connection {
 
     fn stall_after(&self, request: &[u8]) {
         self.rules.send_if_modified(|rules| {
-            let stalls = rules.stall_after.take_if(|part| contains(request, part)).is_some();
+            let stalls = rules
+                .stall_after
+                .take_if(|part| contains(request, part))
+                .is_some();
             if stalls {
                 rules.network = Network::Stalled;
             }

@@ -46,7 +46,11 @@ impl RabbitServer {
     pub fn start() -> Self {
         // Another process may take a port before the server does.
         for _ in 0..10 {
-            let ports = Ports { clients: free_port(), epmd: free_port(), nodes: free_port() };
+            let ports = Ports {
+                clients: free_port(),
+                epmd: free_port(),
+                nodes: free_port(),
+            };
             let mut server = Self {
                 child: None,
                 epmd: start_epmd(ports.epmd),
@@ -60,8 +64,8 @@ impl RabbitServer {
         panic!("rabbitmq-server found no free port");
     }
 
-    /// The server that all tests of this process share, because a new one takes some seconds. It ends with the last
-    /// test that uses it.
+    /// The server that all tests of this process share, because a new one takes some seconds. It
+    /// ends with the last test that uses it.
     ///
     /// # Panics
     ///
@@ -87,10 +91,15 @@ impl RabbitServer {
             path
         };
         let program = Path::new(PROGRAM);
-        let program = if program.exists() { program } else { Path::new("rabbitmq-server") };
+        let program = if program.exists() {
+            program
+        } else {
+            Path::new("rabbitmq-server")
+        };
         let mut command = Command::new(program);
         command
-            // An Erlang shell reads the input. When the input ends, the shell and the server end too.
+            // An Erlang shell reads the input. When the input ends, the shell and the server end
+            // too.
             .env("RABBITMQ_ALLOW_INPUT", "1")
             .env("HOME", dir)
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
@@ -105,7 +114,10 @@ impl RabbitServer {
             .env("RABBITMQ_ENABLED_PLUGINS_FILE", write("plugins", "[]."))
             .env(
                 "RABBITMQ_CONFIG_FILE",
-                write("rabbitmq.conf", &format!("listeners.tcp.1 = 127.0.0.1:{port}\n")),
+                write(
+                    "rabbitmq.conf",
+                    &format!("listeners.tcp.1 = 127.0.0.1:{port}\n"),
+                ),
             );
         command
     }
@@ -171,7 +183,8 @@ impl RabbitServer {
         wait_until("the ports of RabbitMQ are free again", || self.run());
     }
 
-    /// Suspends a queue. It stores and confirms no message, like a queue that has lost most of its replicas.
+    /// Suspends a queue. It stores and confirms no message, like a queue that has lost most of its
+    /// replicas.
     ///
     /// # Panics
     ///
@@ -196,7 +209,8 @@ impl RabbitServer {
         });
     }
 
-    /// Creates a user that can use queues but cannot create them. Returns the address for this user.
+    /// Creates a user that can use queues but cannot create them. Returns the address for this
+    /// user.
     ///
     /// # Panics
     ///

@@ -36,7 +36,11 @@ impl<'a> Post<'a> {
     /// A request with JSON.
     #[must_use]
     pub const fn json(path: &'a str, body: &'a str) -> Self {
-        Self { path, content_type: "application/json", body }
+        Self {
+            path,
+            content_type: "application/json",
+            body,
+        }
     }
 
     /// Sends the request, with or without an idempotency key.
@@ -51,22 +55,41 @@ impl<'a> Post<'a> {
         if let Some(key) = key {
             request = request.header("idempotency-key", key);
         }
-        let request = request.body(Body::from(self.body.to_owned())).expect("a request");
-        let response = router.clone().oneshot(request).await.expect("a router never fails");
-        let (status, replayed) =
-            (response.status().as_u16(), response.headers().contains_key("x-idempotent-replay"));
-        let body = to_bytes(response.into_body(), usize::MAX).await.expect("a body");
-        Answer { status, replayed, body: String::from_utf8(body.to_vec()).expect("text") }
+        let request = request
+            .body(Body::from(self.body.to_owned()))
+            .expect("a request");
+        let response = router
+            .clone()
+            .oneshot(request)
+            .await
+            .expect("a router never fails");
+        let (status, replayed) = (
+            response.status().as_u16(),
+            response.headers().contains_key("x-idempotent-replay"),
+        );
+        let body = to_bytes(response.into_body(), usize::MAX)
+            .await
+            .expect("a body");
+        Answer {
+            status,
+            replayed,
+            body: String::from_utf8(body.to_vec()).expect("text"),
+        }
     }
 
-    /// Sends the request without a key, and twice with a new key. Returns the first response with a key.
+    /// Sends the request without a key, and twice with a new key. Returns the first response with a
+    /// key.
     ///
     /// # Panics
     ///
     /// The third response is not a replay of the second.
     pub async fn runs_and_replays(self, router: &Router) -> Answer {
         static KEYS: AtomicUsize = AtomicUsize::new(0);
-        let key = format!("replay-{}-{}", std::process::id(), KEYS.fetch_add(1, Ordering::Relaxed));
+        let key = format!(
+            "replay-{}-{}",
+            std::process::id(),
+            KEYS.fetch_add(1, Ordering::Relaxed)
+        );
         let plain = self.send(router, None).await;
         let first = self.send(router, Some(&key)).await;
         let again = self.send(router, Some(&key)).await;
@@ -82,7 +105,10 @@ impl<'a> Post<'a> {
         );
         assert_eq!(
             again,
-            Answer { replayed: true, ..first.clone() },
+            Answer {
+                replayed: true,
+                ..first.clone()
+            },
             "{}: the retry is not a replay",
             self.path
         );

@@ -16,13 +16,19 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 /// A port that no program uses now. Another process may take it before the server does.
 pub(crate) fn free_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener.local_addr().expect("the address of the listener").port()
+    listener
+        .local_addr()
+        .expect("the address of the listener")
+        .port()
 }
 
 /// Starts a program, which a package of Debian and Ubuntu installs.
 pub(crate) fn spawn(command: &mut Command, package: &str) -> Child {
     command.spawn().unwrap_or_else(|error| {
-        assert!(error.kind() == ErrorKind::NotFound, "{package} does not start: {error}");
+        assert!(
+            error.kind() == ErrorKind::NotFound,
+            "{package} does not start: {error}"
+        );
         panic!("install {package}, on Debian with `apt-get install {package}`")
     })
 }
@@ -38,8 +44,12 @@ pub(crate) fn kill(child: &mut Option<Child>) {
     child.wait().expect("a killed process ends");
 }
 
-/// Returns when the condition is true. It blocks the thread, because other processes do not follow a paused clock.
-#[expect(clippy::disallowed_methods, reason = "the condition depends on other processes")]
+/// Returns when the condition is true. It blocks the thread, because other processes do not follow
+/// a paused clock.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the condition depends on other processes"
+)]
 pub(crate) fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_true() {

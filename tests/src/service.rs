@@ -1,5 +1,5 @@
-//! Replicas of a service that share a store. A test decides how long each run takes, how it ends, and when a replica
-//! loses its connection to the store.
+//! Replicas of a service that share a store. A test decides how long each run takes, how it ends,
+//! and when a replica loses its connection to the store.
 
 use std::{any::Any, collections::VecDeque, sync::Arc, time::Duration};
 
@@ -27,7 +27,10 @@ pub const PANIC: u16 = 999;
 
 /// A service, and how often its handlers have run on all replicas.
 #[derive(Clone)]
-#[expect(missing_debug_implementations, reason = "a store need not implement `Debug`")]
+#[expect(
+    missing_debug_implementations,
+    reason = "a store need not implement `Debug`"
+)]
 pub struct Service {
     /// The settings of [`replica`](Self::replica).
     pub settings: Settings,
@@ -41,14 +44,17 @@ pub struct Service {
 
 /// One replica.
 #[derive(Clone)]
-#[expect(missing_debug_implementations, reason = "a store need not implement `Debug`")]
+#[expect(
+    missing_debug_implementations,
+    reason = "a store need not implement `Debug`"
+)]
 pub struct Replica {
     /// The replica's connection to the store. A [`MemoryStore`] is used without one.
     pub link: Faulty<dyn Store>,
     /// The runtime of the replica.
     pub runtime: IdempotencyRuntime,
-    /// The routes `/`, `/closed` (refuses requests while the store is down) and `/unknown` (does not repeat a run whose
-    /// outcome is unknown).
+    /// The routes `/`, `/closed` (refuses requests while the store is down) and `/unknown` (does
+    /// not repeat a run whose outcome is unknown).
     pub app: Router,
     work: Work,
 }
@@ -79,7 +85,11 @@ impl Work {
         }
         self.leases_lost.lock().push(context.lease_lost());
         self.guarded.lock().push(context.guarded());
-        (status, [(header::LOCATION, "/orders/1")], format!("run {run}"))
+        (
+            status,
+            [(header::LOCATION, "/orders/1")],
+            format!("run {run}"),
+        )
     }
 }
 
@@ -106,9 +116,12 @@ impl Default for Service {
 }
 
 impl Service {
-    /// A service on one store. Its replicas use these values in turn, so each can have connections of its own.
+    /// A service on one store. Its replicas use these values in turn, so each can have connections
+    /// of its own.
     pub fn on<S: Store>(stores: impl IntoIterator<Item = S>) -> Self {
-        let stores = stores.into_iter().map(|store| Arc::new(store) as Arc<dyn Store>);
+        let stores = stores
+            .into_iter()
+            .map(|store| Arc::new(store) as Arc<dyn Store>);
         Self {
             settings: Settings::default().lease(LEASE),
             runs: Runs::default(),
@@ -133,7 +146,9 @@ impl Service {
     pub fn replica_with(&self, settings: Settings) -> Replica {
         let number = self.replicas.add() - 1;
         let store = Arc::clone(&self.stores[number % self.stores.len()]);
-        let builder = IdempotencyRuntime::builder().caller(Caller::shared()).settings(settings);
+        let builder = IdempotencyRuntime::builder()
+            .caller(Caller::shared())
+            .settings(settings);
         let any: &dyn Any = &*store;
         let memory = any.downcast_ref::<MemoryStore>().cloned();
         let link = Faulty::from(store).awaiting();
@@ -141,7 +156,9 @@ impl Service {
             Some(memory) => builder.store(memory),
             None => builder.store(link.clone()),
         };
-        let runtime = builder.build().expect("the settings are within their bounds");
+        let runtime = builder
+            .build()
+            .expect("the settings are within their bounds");
         let work = Work {
             service: self.clone(),
             plans: Arc::default(),
@@ -155,7 +172,12 @@ impl Service {
             .route("/unknown", post(unknown))
             .with_state(work.clone())
             .layer(Extension(runtime.clone()));
-        Replica { link, runtime, app, work }
+        Replica {
+            link,
+            runtime,
+            app,
+            work,
+        }
     }
 }
 
@@ -165,7 +187,8 @@ fn plan(millis: u64, status: u16) -> Plan {
 }
 
 impl Replica {
-    /// Plans one run of this replica: its time in milliseconds, and its status. Several calls plan several runs.
+    /// Plans one run of this replica: its time in milliseconds, and its status. Several calls plan
+    /// several runs.
     #[must_use]
     pub fn plan(self, millis: u64, status: u16) -> Self {
         self.work.plans.lock().push_back(plan(millis, status));

@@ -39,7 +39,11 @@ pub fn fingerprint() -> Fingerprint {
 /// A claim with this token and a lease of 30 seconds.
 #[must_use]
 pub fn claim(token: Token) -> Claim {
-    Claim { token, fingerprint: fingerprint(), lease: Duration::from_secs(30) }
+    Claim {
+        token,
+        fingerprint: fingerprint(),
+        lease: Duration::from_secs(30),
+    }
 }
 
 /// A record whose body has this number of bytes.

@@ -92,7 +92,11 @@ async fn multipart_body() {
     #[idempotent]
     async fn h(mut form: Multipart) -> Result<String, StatusCode> {
         let mut names = String::new();
-        while let Some(field) = form.next_field().await.map_err(|_| StatusCode::BAD_REQUEST)? {
+        while let Some(field) = form
+            .next_field()
+            .await
+            .map_err(|_| StatusCode::BAD_REQUEST)?
+        {
             names.push_str(field.name().unwrap_or("?"));
             names.push_str(&field.text().await.map_err(|_| StatusCode::BAD_REQUEST)?);
         }
@@ -112,8 +116,14 @@ async fn request_extensions_and_uri() {
         request: Request,
     ) -> Result<String, StatusCode> {
         let also = request.extensions().get::<u8>().copied();
-        let body = Bytes::from_request(request, &()).await.map_err(|_| StatusCode::BAD_REQUEST)?;
-        Ok(format!("{seven} {also:?} {uri} {} {}", matched.as_str(), body.len()))
+        let body = Bytes::from_request(request, &())
+            .await
+            .map_err(|_| StatusCode::BAD_REQUEST)?;
+        Ok(format!(
+            "{seven} {also:?} {uri} {} {}",
+            matched.as_str(),
+            body.len()
+        ))
     }
     answers!(h, "abc" => 200 "7 Some(7) /h /h 3");
 }
@@ -177,7 +187,10 @@ async fn a_last_argument_that_leaves_the_body_alone() {
     answers!(state, "" => 200 "POST");
     answers!(unit, "" => 200 "/h");
     let router = protected(Router::new().route("/h/{id}", post(path)));
-    assert_eq!(Post::json("/h/9", "").runs_and_replays(&router).await.body, "9");
+    assert_eq!(
+        Post::json("/h/9", "").runs_and_replays(&router).await.body,
+        "9"
+    );
 }
 
 #[tokio::test]
@@ -250,9 +263,18 @@ async fn patterns() {
     ) -> String {
         format!("{a} {db} {} {x} {y}", q.a)
     }
-    let app = App { db: "db".into(), _other: 0 };
+    let app = App {
+        db: "db".into(),
+        _other: 0,
+    };
     let router = protected(Router::new().route("/{a}/{b}", post(h)).with_state(app));
-    assert_eq!(Post::json("/1/b?a=2", "[3,4]").runs_and_replays(&router).await.body, "1 db 2 3 4");
+    assert_eq!(
+        Post::json("/1/b?a=2", "[3,4]")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "1 db 2 3 4"
+    );
 }
 
 #[derive(Clone, Copy, Default)]
@@ -274,7 +296,10 @@ async fn patterns_that_bind_nothing_or_many() {
     }
     let router = Router::new().route("/h", post(unit)).layer(Extension(Unit));
     assert_eq!(
-        Post::json("/h", "[1,2]").runs_and_replays(&protected(router)).await.body,
+        Post::json("/h", "[1,2]")
+            .runs_and_replays(&protected(router))
+            .await
+            .body,
         "POST /h 1 2"
     );
     answers!(last, "" => 200 "last");
@@ -333,7 +358,9 @@ async fn a_type_that_takes_borrows_but_holds_none() {
         .route("/bound", post(bound))
         .route("/constant", post(constant))
         .layer(Extension(callback))
-        .layer(Extension(Hooks(str::trim as for<'a> fn(&'a str) -> &'a str)))
+        .layer(Extension(Hooks(
+            str::trim as for<'a> fn(&'a str) -> &'a str,
+        )))
         .layer(Extension(visit))
         .layer(Extension("text"));
     let router = protected(router);
@@ -344,7 +371,11 @@ async fn a_type_that_takes_borrows_but_holds_none() {
         ("/bound", "1"),
         ("/constant", "text"),
     ] {
-        assert_eq!(Post::json(path, "a").runs_and_replays(&router).await.body, want, "{path}");
+        assert_eq!(
+            Post::json(path, "a").runs_and_replays(&router).await.body,
+            want,
+            "{path}"
+        );
     }
 }
 

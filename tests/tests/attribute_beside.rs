@@ -16,7 +16,9 @@ struct Body {
 const JSON: &str = r#"{"n":1}"#;
 
 async fn answers(router: Router, path: &str) {
-    let answer = Post::json(path, JSON).runs_and_replays(&protected(router)).await;
+    let answer = Post::json(path, JSON)
+        .runs_and_replays(&protected(router))
+        .await;
     assert_eq!((answer.status, answer.body.as_str()), (200, JSON));
 }
 
@@ -60,7 +62,9 @@ async fn beside_debug_handler() {
     async fn below(State(()): State<()>, Json(body): Json<Body>) -> Json<Body> {
         Json(body)
     }
-    let router = Router::new().route("/above", post(above)).route("/below", post(below));
+    let router = Router::new()
+        .route("/above", post(above))
+        .route("/below", post(below));
     answers(router.clone(), "/above").await;
     answers(router, "/below").await;
 }
@@ -109,8 +113,13 @@ async fn beside_utoipa() {
             .get(path)
             .and_then(|item| item.post.as_ref())
             .and_then(|post| post.request_body.as_ref());
-        let Some(RefOr::T(body)) = body else { panic!("{path} documents its request body") };
-        assert!(body.content.contains_key("application/json"), "{path} documents its request body");
+        let Some(RefOr::T(body)) = body else {
+            panic!("{path} documents its request body")
+        };
+        assert!(
+            body.content.contains_key("application/json"),
+            "{path} documents its request body"
+        );
     }
 }
 
@@ -137,8 +146,20 @@ async fn beside_typed_path() {
         id.to_string()
     }
     let router = protected(Router::new().typed_post(first).typed_post(only));
-    assert_eq!(Post::json("/typed/7", JSON).runs_and_replays(&router).await.body, "7 1");
-    assert_eq!(Post::json("/only/7", JSON).runs_and_replays(&router).await.body, "7");
+    assert_eq!(
+        Post::json("/typed/7", JSON)
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "7 1"
+    );
+    assert_eq!(
+        Post::json("/only/7", JSON)
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "7"
+    );
 }
 
 #[tokio::test]
@@ -178,7 +199,9 @@ async fn non_idempotent_changes_nothing() {
     }
     let router = protected(Router::new().route("/h", post(h)));
     for _ in 0..2 {
-        let answer = Post::json("/h", JSON).send(&router, Some("non-idempotent")).await;
+        let answer = Post::json("/h", JSON)
+            .send(&router, Some("non-idempotent"))
+            .await;
         assert_eq!((answer.body.as_str(), answer.replayed), (JSON, false));
     }
     let Json(body) = h(Json(Body { n: 1 })).await;

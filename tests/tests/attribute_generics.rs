@@ -1,4 +1,5 @@
-//! `#[idempotent]` on generic handlers, on functions of types and traits, under every kind of state.
+//! `#[idempotent]` on generic handlers, on functions of types and traits, under every kind of
+//! state.
 
 use std::{future::Future, marker::PhantomData, sync::Arc};
 
@@ -22,7 +23,9 @@ struct App {
 
 impl App {
     fn new() -> Self {
-        Self { db: Db("db".into()) }
+        Self {
+            db: Db("db".into()),
+        }
     }
 }
 
@@ -85,8 +88,14 @@ where
 
 #[tokio::test]
 async fn no_bounds_but_the_authors_own() {
-    let router = protected(Router::new().route("/h", post(create::<Order>)).with_state(App::new()));
-    let answer = Post::json("/h", r#"{"n":1}"#).runs_and_replays(&router).await;
+    let router = protected(
+        Router::new()
+            .route("/h", post(create::<Order>))
+            .with_state(App::new()),
+    );
+    let answer = Post::json("/h", r#"{"n":1}"#)
+        .runs_and_replays(&router)
+        .await;
     assert_eq!((answer.status, answer.body.as_str()), (201, r#"{"n":2}"#));
 }
 
@@ -157,8 +166,15 @@ async fn impl_trait_in_arguments() {
     async fn routed(State(db): State<Db>, body: String) -> String {
         h(State(db), body.into()).original().await
     }
-    let router = protected(Router::new().route("/h", post(routed)).with_state(App::new()));
-    assert_eq!(Post::json("/h", "x").runs_and_replays(&router).await.body, "dbx");
+    let router = protected(
+        Router::new()
+            .route("/h", post(routed))
+            .with_state(App::new()),
+    );
+    assert_eq!(
+        Post::json("/h", "x").runs_and_replays(&router).await.body,
+        "dbx"
+    );
 }
 
 #[idempotent]
@@ -175,8 +191,14 @@ async fn a_router_generic_over_its_state() {
         Router::new().route("/h", post(with_db)).fallback(with_db)
     }
     let router = protected(routes().with_state(App::new()));
-    assert_eq!(Post::json("/h", "1").runs_and_replays(&router).await.body, "db1");
-    assert_eq!(Post::json("/elsewhere", "2").send(&router, None).await.body, "db2");
+    assert_eq!(
+        Post::json("/h", "1").runs_and_replays(&router).await.body,
+        "db1"
+    );
+    assert_eq!(
+        Post::json("/elsewhere", "2").send(&router, None).await.body,
+        "db2"
+    );
 }
 
 mod api {
@@ -202,7 +224,11 @@ mod api {
             fn longest<'a>(a: &'a str, b: &'a str) -> &'a str {
                 if a.len() > b.len() { a } else { b }
             }
-            let n = if longest("a", "bb") == "bb" { Next::of(new.n).get() } else { 0 };
+            let n = if longest("a", "bb") == "bb" {
+                Next::of(new.n).get()
+            } else {
+                0
+            };
             (StatusCode::CREATED, Json(NewOrder { n }))
         }
 
@@ -219,11 +245,21 @@ mod api {
 
 #[tokio::test]
 async fn associated_functions() {
-    let router =
-        Router::new().route("/h", post(api::Api::create)).route("/r", api::Api::restricted_route());
+    let router = Router::new()
+        .route("/h", post(api::Api::create))
+        .route("/r", api::Api::restricted_route());
     let router = protected(router);
-    assert_eq!(Post::json("/h", r#"{"n":1}"#).runs_and_replays(&router).await.body, r#"{"n":2}"#);
-    assert_eq!(Post::json("/r", "x").runs_and_replays(&router).await.body, "x");
+    assert_eq!(
+        Post::json("/h", r#"{"n":1}"#)
+            .runs_and_replays(&router)
+            .await
+            .body,
+        r#"{"n":2}"#
+    );
+    assert_eq!(
+        Post::json("/r", "x").runs_and_replays(&router).await.body,
+        "x"
+    );
 }
 
 macro_rules! handlers {
@@ -256,11 +292,26 @@ async fn made_by_macro_rules() {
         .route("/wrapped", post(wrapped));
     let router = protected(router);
     assert_eq!(
-        Post::json("/order", r#"{"n":1}"#).runs_and_replays(&router).await.body,
+        Post::json("/order", r#"{"n":1}"#)
+            .runs_and_replays(&router)
+            .await
+            .body,
         r#"{"n":1}"#
     );
-    assert_eq!(Post::json("/number", "5").runs_and_replays(&router).await.body, "5");
-    assert_eq!(Post::json("/wrapped", "5").runs_and_replays(&router).await.body, "5");
+    assert_eq!(
+        Post::json("/number", "5")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "5"
+    );
+    assert_eq!(
+        Post::json("/wrapped", "5")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "5"
+    );
 }
 
 #[tokio::test]
@@ -274,7 +325,10 @@ async fn recursive() {
         Json(n + rest)
     }
     let router = protected(Router::new().route("/h", post(sum)));
-    assert_eq!(Post::json("/h", "4").runs_and_replays(&router).await.body, "10");
+    assert_eq!(
+        Post::json("/h", "4").runs_and_replays(&router).await.body,
+        "10"
+    );
 }
 
 #[tokio::test]
@@ -290,7 +344,10 @@ async fn inside_a_function() {
         post(inside)
     }
     let router = protected(Router::new().route("/h", local()));
-    assert_eq!(Post::json("/h", "5").runs_and_replays(&router).await.body, "13");
+    assert_eq!(
+        Post::json("/h", "5").runs_and_replays(&router).await.body,
+        "13"
+    );
 }
 
 #[tokio::test]
@@ -303,10 +360,12 @@ async fn called_in_a_unit_test() {
     let answer: Result<Json<u32>, StatusCode> =
         h(State(Db("db".into())), Json(1).into()).original().await;
     assert_eq!(answer.map(|Json(n)| n), Ok(2));
-    let (_, Json(order)) =
-        create::<Order>(State(Repo::from_ref(&App::new())), Json(NewOrder { n: 1 }).into())
-            .original()
-            .await;
+    let (_, Json(order)) = create::<Order>(
+        State(Repo::from_ref(&App::new())),
+        Json(NewOrder { n: 1 }).into(),
+    )
+    .original()
+    .await;
     assert_eq!(order.n, 2);
 }
 
@@ -332,7 +391,11 @@ fn router<A: Api + 'static>() -> Router {
 
 #[tokio::test]
 async fn a_handler_of_a_trait() {
-    let post = Post { path: "/orders", content_type: "text/plain", body: "tea" };
+    let post = Post {
+        path: "/orders",
+        content_type: "text/plain",
+        body: "tea",
+    };
     let answer = post.runs_and_replays(&protected(router::<Shop>())).await;
     assert_eq!((answer.status, answer.body.as_str()), (201, "tea"));
 }

@@ -5,7 +5,11 @@ use idempotent_runtime::idempotent;
 use idempotent_tests::replay::{Post, protected};
 
 mod user_names {
-    #![allow(dead_code, unused_macros, reason = "names that are only there to be in the way")]
+    #![allow(
+        dead_code,
+        unused_macros,
+        reason = "names that are only there to be in the way"
+    )]
 
     type Result<T> = ::core::result::Result<T, ()>;
     struct Option;
@@ -62,9 +66,15 @@ mod user_names {
 #[tokio::test]
 async fn the_users_own_names() {
     let router = protected(Router::new().route("/h", post(user_names::h)));
-    assert_eq!(Post::json("/h", "5").runs_and_replays(&router).await.body, "5");
+    assert_eq!(
+        Post::json("/h", "5").runs_and_replays(&router).await.body,
+        "5"
+    );
     let router = protected(Router::new().route("/o", post(user_names::opaque)));
-    assert_eq!(Post::json("/o", "").send(&router, Some("names")).await.body, "opaque");
+    assert_eq!(
+        Post::json("/o", "").send(&router, Some("names")).await.body,
+        "opaque"
+    );
 }
 
 #[tokio::test]
@@ -83,9 +93,21 @@ async fn a_handler_named_like_an_argument() {
         format!("{uri}{arg1}")
     }
     let router = protected(Router::new().route("/login", post(login)));
-    assert_eq!(Post::json("/login", "\"me\"").runs_and_replays(&router).await.body, "me");
+    assert_eq!(
+        Post::json("/login", "\"me\"")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "me"
+    );
     let router = protected(Router::new().route("/both", post(both)));
-    assert_eq!(Post::json("/both", "\"me\"").runs_and_replays(&router).await.body, "/bothme");
+    assert_eq!(
+        Post::json("/both", "\"me\"")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "/bothme"
+    );
 }
 
 #[tokio::test]
@@ -100,7 +122,13 @@ async fn arguments_named_like_the_expansions() {
         format!("{keyed} {} {response}", subject.len())
     }
     let router = protected(Router::new().route("/{n}", post(request)));
-    assert_eq!(Post::json("/1?a=b", "5").runs_and_replays(&router).await.body, "1 1 5");
+    assert_eq!(
+        Post::json("/1?a=b", "5")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "1 1 5"
+    );
 }
 
 mod lower_case {
@@ -158,7 +186,10 @@ async fn statics_constants_and_modules_of_any_name() {
         .route("/{user}", post(lower_case::opaque).put(lower_case::nothing))
         .route("/{user}/orders", post(lower_case::transaction));
     let router = protected(router);
-    assert_eq!(Post::json("/7", "").runs_and_replays(&router).await.body, "7");
+    assert_eq!(
+        Post::json("/7", "").runs_and_replays(&router).await.body,
+        "7"
+    );
 }
 
 #[tokio::test]
@@ -169,7 +200,10 @@ async fn an_attribute_above_sees_the_names_of_the_arguments() {
         body
     }
     let router = protected(Router::new().route("/h", post(h)));
-    assert_eq!(Post::json("/h", "5").runs_and_replays(&router).await.body, "5");
+    assert_eq!(
+        Post::json("/h", "5").runs_and_replays(&router).await.body,
+        "5"
+    );
 }
 
 mod user_traits {
@@ -202,10 +236,25 @@ async fn traits_of_the_users_own() {
         body.verdict();
         body
     }
-    let router =
-        protected(Router::new().route("/check", post(check)).route("/verdict", post(verdict)));
-    assert_eq!(Post::json("/check", "5").send(&router, Some("traits")).await.body, "5");
-    assert_eq!(Post::json("/verdict", "5").runs_and_replays(&router).await.body, "5");
+    let router = protected(
+        Router::new()
+            .route("/check", post(check))
+            .route("/verdict", post(verdict)),
+    );
+    assert_eq!(
+        Post::json("/check", "5")
+            .send(&router, Some("traits"))
+            .await
+            .body,
+        "5"
+    );
+    assert_eq!(
+        Post::json("/verdict", "5")
+            .runs_and_replays(&router)
+            .await
+            .body,
+        "5"
+    );
 }
 
 #[tokio::test]
@@ -231,8 +280,16 @@ async fn raw_identifiers() {
             .route("/m", post(r#match))
             .route("/v/{n}", post(r#move)),
     );
-    assert_eq!(Post::json("/m", "5").runs_and_replays(&router).await.body, "5");
-    assert_eq!(Post::json("/v/2", "5").runs_and_replays(&router).await.body, "7");
-    let answer = Post::json("/never-raw", "5").runs_and_replays(&router).await;
+    assert_eq!(
+        Post::json("/m", "5").runs_and_replays(&router).await.body,
+        "5"
+    );
+    assert_eq!(
+        Post::json("/v/2", "5").runs_and_replays(&router).await.body,
+        "7"
+    );
+    let answer = Post::json("/never-raw", "5")
+        .runs_and_replays(&router)
+        .await;
     assert_eq!(answer.body, "never raw");
 }

@@ -18,9 +18,13 @@ impl<S: Sync> FromRequestParts<S> for User {
     type Rejection = StatusCode;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, StatusCode> {
-        let header = parts.headers.get("authorization").and_then(|value| value.to_str().ok());
-        let id =
-            header.and_then(|value| value.strip_prefix("Bearer ")).and_then(|id| id.parse().ok());
+        let header = parts
+            .headers
+            .get("authorization")
+            .and_then(|value| value.to_str().ok());
+        let id = header
+            .and_then(|value| value.strip_prefix("Bearer "))
+            .and_then(|id| id.parse().ok());
         id.map(|id| Self { id }).ok_or(StatusCode::UNAUTHORIZED)
     }
 }
@@ -97,7 +101,10 @@ async fn subjects() {
         ("/in-format-string", "only the subject has a use of n"),
     ] {
         assert_eq!(
-            Post::json(path, r#"{"n":1}"#).runs_and_replays(&router).await.body,
+            Post::json(path, r#"{"n":1}"#)
+                .runs_and_replays(&router)
+                .await
+                .body,
             want,
             "{path}"
         );
@@ -146,7 +153,9 @@ async fn subjects_of_every_form() {
         ("/beside-named", "1[2, 3]4"),
         ("/tuple", "124"),
     ] {
-        let answer = Post::json(path, "[1,2,3,4]").runs_and_replays(&router).await;
+        let answer = Post::json(path, "[1,2,3,4]")
+            .runs_and_replays(&router)
+            .await;
         assert_eq!(answer.body, want, "{path}");
     }
 }
@@ -162,9 +171,17 @@ async fn each_subject_has_its_own_keys() {
     let first = send(r#"{"n":1}"#).await;
     assert_eq!((first.status, first.replayed), (200, false));
     let other = send(r#"{"n":2}"#).await;
-    assert_eq!((other.status, other.replayed), (200, false), "another subject's key");
+    assert_eq!(
+        (other.status, other.replayed),
+        (200, false),
+        "another subject's key"
+    );
     assert!(send(r#"{"n":1}"#).await.replayed);
-    assert_eq!(send(r#"{"n":3}"#).await.status, 422, "the same subject's key");
+    assert_eq!(
+        send(r#"{"n":3}"#).await.status,
+        422,
+        "the same subject's key"
+    );
 }
 
 #[tokio::test]
@@ -182,19 +199,28 @@ async fn required() {
 }
 
 fn created_only(parts: &response::Parts) -> Verdict {
-    if parts.status == StatusCode::CREATED { Verdict::Store } else { Verdict::Release }
+    if parts.status == StatusCode::CREATED {
+        Verdict::Store
+    } else {
+        Verdict::Release
+    }
 }
 
 #[tokio::test]
 async fn verdict() {
     #[idempotent(verdict = created_only)]
     async fn h(Json(order): Json<Order>) -> StatusCode {
-        if order.n == 1 { StatusCode::CREATED } else { StatusCode::OK }
+        if order.n == 1 {
+            StatusCode::CREATED
+        } else {
+            StatusCode::OK
+        }
     }
     let router = protected(Router::new().route("/h", post(h)));
-    for (key, body, status, stored) in
-        [("a", r#"{"n":1}"#, 201, true), ("b", r#"{"n":2}"#, 200, false)]
-    {
+    for (key, body, status, stored) in [
+        ("a", r#"{"n":1}"#, 201, true),
+        ("b", r#"{"n":2}"#, 200, false),
+    ] {
         let first = Post::json("/h", body).send(&router, Some(key)).await;
         let again = Post::json("/h", body).send(&router, Some(key)).await;
         assert_eq!((first.status, first.replayed), (status, false));
@@ -210,13 +236,22 @@ async fn ignore() {
     }
     let router = protected(Router::new().route("/h", post(h)));
     assert!(
-        !Post::json("/h", r#"{"n":1,"tags":["a"]}"#).send(&router, Some("ignore")).await.replayed
+        !Post::json("/h", r#"{"n":1,"tags":["a"]}"#)
+            .send(&router, Some("ignore"))
+            .await
+            .replayed
     );
     assert!(
-        Post::json("/h", r#"{"n":1,"tags":["b"]}"#).send(&router, Some("ignore")).await.replayed
+        Post::json("/h", r#"{"n":1,"tags":["b"]}"#)
+            .send(&router, Some("ignore"))
+            .await
+            .replayed
     );
     assert_eq!(
-        Post::json("/h", r#"{"n":2,"tags":["a"]}"#).send(&router, Some("ignore")).await.status,
+        Post::json("/h", r#"{"n":2,"tags":["a"]}"#)
+            .send(&router, Some("ignore"))
+            .await
+            .status,
         422
     );
 }
@@ -236,7 +271,10 @@ async fn name() {
     let router = protected(router);
     for (path, status) in [("/one", 200), ("/other", 422), ("/third", 200)] {
         let answer = Post::json(path, "").send(&router, Some("name")).await;
-        assert_eq!(answer.status, status, "handlers of one name share their keys: {path}");
+        assert_eq!(
+            answer.status, status,
+            "handlers of one name share their keys: {path}"
+        );
     }
 }
 

@@ -14,7 +14,9 @@ use idempotent_runtime::idempotent;
 use idempotent_tests::replay::{Answer, Post, protected};
 
 async fn answer(router: Router, body: &str) -> Answer {
-    Post::json("/h", body).runs_and_replays(&protected(router)).await
+    Post::json("/h", body)
+        .runs_and_replays(&protected(router))
+        .await
 }
 
 macro_rules! answers {
@@ -45,8 +47,16 @@ async fn plain_types() {
         *b"ab"
     }
     #[idempotent]
-    async fn tuple() -> (StatusCode, [(header::HeaderName, &'static str); 1], Json<u8>) {
-        (StatusCode::ACCEPTED, [(header::LOCATION, "/orders/1")], Json(1))
+    async fn tuple() -> (
+        StatusCode,
+        [(header::HeaderName, &'static str); 1],
+        Json<u8>,
+    ) {
+        (
+            StatusCode::ACCEPTED,
+            [(header::LOCATION, "/orders/1")],
+            Json(1),
+        )
     }
     #[idempotent]
     async fn response(request: Request) -> Response {
@@ -76,7 +86,11 @@ async fn types_written_in_other_ways() {
     }
     #[idempotent]
     async fn both_opaque(body: String) -> Result<impl IntoResponse, impl IntoResponse> {
-        if body.is_empty() { Err(StatusCode::CONFLICT) } else { Ok(body) }
+        if body.is_empty() {
+            Err(StatusCode::CONFLICT)
+        } else {
+            Ok(body)
+        }
     }
     #[idempotent]
     async fn more_bounds(body: String) -> impl IntoResponse + Send + 'static {
@@ -166,7 +180,13 @@ async fn impl_trait() {
     answers!(capturing::<String>, "use" => 200 "use");
     answers!(looping, "a" => 200 "a!!");
     let router = protected(Router::new().route("/h", post(early)));
-    assert_eq!(Post::json("/h", "no").send(&router, Some("early")).await.status, 409);
+    assert_eq!(
+        Post::json("/h", "no")
+            .send(&router, Some("early"))
+            .await
+            .status,
+        409
+    );
 }
 
 #[tokio::test]
@@ -185,11 +205,22 @@ async fn early_return() {
             write!(out, "{c}")?;
         }
         let n: u8 = out.parse()?;
-        Ok(if n == 1 && first == '1' { StatusCode::ACCEPTED } else { StatusCode::OK })
+        Ok(if n == 1 && first == '1' {
+            StatusCode::ACCEPTED
+        } else {
+            StatusCode::OK
+        })
     }
     let router = protected(Router::new().route("/h", post(h)));
     for (body, status) in [("abc", 201), ("1", 202), ("2", 200)] {
-        assert_eq!(Post::json("/h", body).runs_and_replays(&router).await.status, status, "{body}");
+        assert_eq!(
+            Post::json("/h", body)
+                .runs_and_replays(&router)
+                .await
+                .status,
+            status,
+            "{body}"
+        );
     }
     for (body, status) in [("", 422), ("x", 400)] {
         for _ in 0..2 {

@@ -17,14 +17,20 @@ use idempotent_tests::http::{Runs, keyed, send};
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn build(settings: Settings) -> Result<IdempotencyRuntime, Error> {
-    IdempotencyRuntime::builder().caller(Caller::shared()).settings(settings).build()
+    IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .settings(settings)
+        .build()
 }
 
 #[test]
 fn a_caller_must_be_chosen() {
     let error = IdempotencyRuntime::builder().build().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Configuration);
-    assert!(error.to_string().contains(".caller("), "says which line to add: {error}");
+    assert!(
+        error.to_string().contains(".caller("),
+        "says which line to add: {error}"
+    );
 }
 
 #[test]
@@ -50,17 +56,41 @@ fn bounds_are_inclusive() {
     let tick = Duration::from_millis(1);
     let bad = [
         ("retention", Settings::default().retention(HOUR - tick)),
-        ("retention", Settings::default().retention(168 * HOUR + tick)),
+        (
+            "retention",
+            Settings::default().retention(168 * HOUR + tick),
+        ),
         ("retention", Settings::default().retention(Duration::MAX)),
-        ("lease", Settings::default().lease(Duration::from_millis(999))),
+        (
+            "lease",
+            Settings::default().lease(Duration::from_millis(999)),
+        ),
         ("lease", Settings::default().lease(HOUR + tick)),
-        ("wait", Settings::default().wait(Duration::from_secs(60) + tick)),
-        ("store_timeout", Settings::default().store_timeout(Duration::ZERO)),
-        ("max_request_bytes", Settings::default().max_request_bytes(0)),
-        ("max_response_bytes", Settings::default().max_response_bytes(usize::MAX)),
+        (
+            "wait",
+            Settings::default().wait(Duration::from_secs(60) + tick),
+        ),
+        (
+            "store_timeout",
+            Settings::default().store_timeout(Duration::ZERO),
+        ),
+        (
+            "max_request_bytes",
+            Settings::default().max_request_bytes(0),
+        ),
+        (
+            "max_response_bytes",
+            Settings::default().max_response_bytes(usize::MAX),
+        ),
         ("max_in_flight", Settings::default().max_in_flight(0)),
-        ("max_waiters_per_key", Settings::default().max_waiters_per_key(0)),
-        ("replay_header", Settings::default().replay_header("idempotency-key".parse().unwrap())),
+        (
+            "max_waiters_per_key",
+            Settings::default().max_waiters_per_key(0),
+        ),
+        (
+            "replay_header",
+            Settings::default().replay_header("idempotency-key".parse().unwrap()),
+        ),
     ];
     for (name, settings) in bad {
         let error = build(settings).unwrap_err();
@@ -108,7 +138,12 @@ fn a_wrong_credential_header_is_an_error() {
     assert!(with("X-Token").is_ok());
     let error = with("x token").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Configuration);
-    assert!(error.to_string().contains("`credential_headers` has \"x token\""), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("`credential_headers` has \"x token\""),
+        "{error}"
+    );
 }
 
 #[test]
@@ -145,10 +180,17 @@ fn settings_are_read_from_texts_and_numbers() {
         .header("x-request-key".parse().unwrap())
         .replay_header("x-replayed".parse().unwrap());
     assert_eq!(settings, expected);
-    assert_eq!(serde_json::from_str::<Settings>("{}").unwrap(), Settings::default());
-    let unknown =
-        serde_json::from_str::<Settings>(r#"{"retenton": "1h"}"#).unwrap_err().to_string();
-    assert!(unknown.contains("retenton") && unknown.contains("retention"), "{unknown}");
+    assert_eq!(
+        serde_json::from_str::<Settings>("{}").unwrap(),
+        Settings::default()
+    );
+    let unknown = serde_json::from_str::<Settings>(r#"{"retenton": "1h"}"#)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        unknown.contains("retenton") && unknown.contains("retention"),
+        "{unknown}"
+    );
 }
 
 #[idempotent]
@@ -167,19 +209,30 @@ async fn one_runtime_is_installed_and_others_stand_on_routers() {
     runtime.install().unwrap();
     let again = runtime.install().unwrap_err();
     assert_eq!(again.kind(), ErrorKind::AlreadyInstalled);
-    assert!(again.to_string().contains("Extension"), "says what else to do: {again}");
+    assert!(
+        again.to_string().contains("Extension"),
+        "says what else to do: {again}"
+    );
 
     let runs = Runs::default();
-    let router = Router::new().route("/", post(create)).with_state(runs.clone());
+    let router = Router::new()
+        .route("/", post(create))
+        .with_state(runs.clone());
     assert!(!send(&router, keyed("/", "k", "")).await.is_replay());
     assert!(send(&router, keyed("/", "k", "")).await.is_replay());
     assert_eq!((runs.count(), installed.len()), (1, 1));
 
     let own = MemoryStore::new();
-    let other =
-        IdempotencyRuntime::builder().caller(Caller::shared()).store(own.clone()).build().unwrap();
+    let other = IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .store(own.clone())
+        .build()
+        .unwrap();
     let router = router.layer(Extension(other));
-    assert!(!send(&router, keyed("/", "k", "")).await.is_replay(), "the router's runtime wins");
+    assert!(
+        !send(&router, keyed("/", "k", "")).await.is_replay(),
+        "the router's runtime wins"
+    );
     assert_eq!((runs.count(), installed.len(), own.len()), (2, 1, 1));
 }
 

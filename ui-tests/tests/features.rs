@@ -8,7 +8,10 @@ use support::Fixture;
 fn a_transaction_needs_a_database() {
     let output = Fixture::new("no_database").cargo(&["check"]);
     assert!(!output.success, "{}", output.stdout);
-    let mut lines = output.stderr.lines().skip_while(|line| !line.starts_with("error"));
+    let mut lines = output
+        .stderr
+        .lines()
+        .skip_while(|line| !line.starts_with("error"));
     let (error, place) = (lines.next(), lines.next());
     assert_eq!(
         error,

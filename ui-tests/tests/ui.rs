@@ -11,7 +11,11 @@ fn assert_cases(directory: &str, least: usize) {
         .filter_map(Result::ok)
         .filter(|entry| entry.path().extension().is_some_and(|end| end == "rs"));
     let cases = cases.count();
-    assert!(cases >= least, "{} holds {cases} cases, expected {least}", directory.display());
+    assert!(
+        cases >= least,
+        "{} holds {cases} cases, expected {least}",
+        directory.display()
+    );
 }
 
 #[test]

@@ -53,16 +53,22 @@ pub(crate) fn router(
     }));
     Router::new()
         .merge(orders)
-        .route("/refunds", post(resource::create::<Refund>).get(resource::list::<Refund>))
-        .route("/customers", post(resource::create::<Customer>).get(resource::list::<Customer>))
+        .route(
+            "/refunds",
+            post(resource::create::<Refund>).get(resource::list::<Refund>),
+        )
+        .route(
+            "/customers",
+            post(resource::create::<Customer>).get(resource::list::<Customer>),
+        )
         .with_state(shop)
         .layer(middleware::from_fn(caller::identify))
         .route("/health", get(health).with_state(runtime))
         .route("/metrics", get(scrape).with_state(metrics))
 }
 
-/// `guarded` is false while the store is down. The status is 200 then, too, because this shop sells without its store.
-/// A service with `on_store_failure = "closed"` can answer 503 instead.
+/// `guarded` is false while the store is down. The status is 200 then, too, because this shop sells
+/// without its store. A service with `on_store_failure = "closed"` can answer 503 instead.
 async fn health(State(runtime): State<IdempotencyRuntime>) -> Json<Value> {
     let health = runtime.health().await;
     Json(json!({

@@ -1,4 +1,5 @@
-//! The orders, if there is no database: in memory, or in a file that several copies of the program share.
+//! The orders, if there is no database: in memory, or in a file that several copies of the program
+//! share.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -19,8 +20,8 @@ pub(crate) enum Book {
     File(Lines),
 }
 
-/// A file with one JSON text in each line. Lines are only appended, so the copies need no lock. The number of an order
-/// is the position of its line, so two copies never use the same number.
+/// A file with one JSON text in each line. Lines are only appended, so the copies need no lock. The
+/// number of an order is the position of its line, so two copies never use the same number.
 pub(crate) struct Lines {
     path: PathBuf,
     file: Mutex<File>,
@@ -42,15 +43,19 @@ impl Book {
         };
         let file = OpenOptions::new().create(true).append(true).open(path);
         let file = file.map_err(|error| format!("cannot open {}: {error}", path.display()))?;
-        Ok(Self::File(Lines { path: path.to_owned(), file: Mutex::new(file) }))
+        Ok(Self::File(Lines {
+            path: path.to_owned(),
+            file: Mutex::new(file),
+        }))
     }
 
     pub(crate) fn insert(&self, order: Order) -> io::Result<Row<Order>> {
         match self {
             Self::Memory(table) => Ok(table.insert(order)),
-            Self::File(lines) => {
-                Ok(Row { id: lines.append(&Line::Order(order.clone()))?, fields: order })
-            }
+            Self::File(lines) => Ok(Row {
+                id: lines.append(&Line::Order(order.clone()))?,
+                fields: order,
+            }),
         }
     }
 
@@ -87,7 +92,8 @@ impl Book {
 }
 
 impl Lines {
-    /// Adds a line in one write. Returns its number: the position of its first byte, counted from 1.
+    /// Adds a line in one write. Returns its number: the position of its first byte, counted
+    /// from 1.
     fn append(&self, line: &Line) -> io::Result<usize> {
         let mut text = serde_json::to_vec(line)?;
         text.push(b'\n');

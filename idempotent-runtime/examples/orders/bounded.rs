@@ -1,4 +1,5 @@
-//! A number with bounds. Axum refuses a body with another number before the handler runs, and names the field.
+//! A number with bounds. Axum refuses a body with another number before the handler runs, and names
+//! the field.
 
 use serde::{
     Deserialize, Deserializer, Serialize,
@@ -28,7 +29,10 @@ impl<'de, const MIN: u64, const MAX: u64> Deserialize<'de> for Bounded<MIN, MAX>
             Ok(Self(number))
         } else {
             let expected = format!("a number from {MIN} to {MAX}");
-            Err(D::Error::invalid_value(Unexpected::Unsigned(number), &&*expected))
+            Err(D::Error::invalid_value(
+                Unexpected::Unsigned(number),
+                &&*expected,
+            ))
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Identifies the caller. FOR THE EXAMPLE ONLY: anybody who sends `Authorization: Bearer alice` counts as Alice.
-//! A real service verifies the token first.
+//! Identifies the caller. FOR THE EXAMPLE ONLY: anybody who sends `Authorization: Bearer alice`
+//! counts as Alice. A real service verifies the token first.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,5 @@
-//! The same handlers as in [`orders`](crate::orders), with a database. No order is created twice, even if the program
-//! is killed between the write and the response.
+//! The same handlers as in [`orders`](crate::orders), with a database. No order is created twice,
+//! even if the program is killed between the write and the response.
 
 use axum::{
     Extension, Json, Router,
@@ -27,8 +27,8 @@ pub(crate) async fn routes<DB: Orders>(pool: Pool<DB>) -> Result<Router<Shop>, s
         .layer(Extension(pool)))
 }
 
-/// The handler writes the order through `tx`. The order and the record of the response are committed together, so a
-/// crash leaves both or none.
+/// The handler writes the order through `tx`. The order and the record of the response are
+/// committed together, so a crash leaves both or none.
 ///
 /// A service with one database needs no type parameter: it uses `Tx<Postgres>`.
 #[idempotent(transaction)]
@@ -47,7 +47,11 @@ async fn create<DB: Orders>(
 /// An error response rolls the transaction back.
 #[idempotent(transaction)]
 async fn cancel<DB: Orders>(Path(id): Path<usize>, mut tx: Tx<DB>) -> Result<StatusCode, Failure> {
-    if DB::cancel(&mut tx, id).await? { Ok(StatusCode::NO_CONTENT) } else { Err(Failure::Unknown) }
+    if DB::cancel(&mut tx, id).await? {
+        Ok(StatusCode::NO_CONTENT)
+    } else {
+        Err(Failure::Unknown)
+    }
 }
 
 /// Reads need no transaction, so this handler takes a connection from the pool.

@@ -1,10 +1,14 @@
 //! A shop whose clients may send an order twice: `cargo run --example orders`.
 //!
-//! Read [`orders`] first: `#[idempotent]` stands on its handlers. [`serve`] and [`with_store`] below build the runtime.
-//! [`durable`] has the same handlers with a database, where an order and the record of its response are one
-//! transaction.
+//! Read [`orders`] first: `#[idempotent]` stands on its handlers. [`serve`] and [`with_store`]
+//! below build the runtime. [`durable`] has the same handlers with a database, where an order and
+//! the record of its response are one transaction.
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a program that talks to its user")]
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "a program that talks to its user"
+)]
 
 mod app;
 mod args;
@@ -125,7 +129,8 @@ async fn serve(args: Args) -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Gives the runtime its store, and returns the routes of the orders. A database keeps the orders, too.
+/// Gives the runtime its store, and returns the routes of the orders. A database keeps the orders,
+/// too.
 async fn with_store(
     builder: Builder,
     store: &str,
@@ -172,7 +177,8 @@ async fn listen(address: SocketAddr) -> Result<TcpListener, String> {
     })
 }
 
-/// Prints where the shop listens and what to try. Before that, a new user sees what becomes of duplicates.
+/// Prints where the shop listens and what to try. Before that, a new user sees what becomes of
+/// duplicates.
 async fn welcome(address: SocketAddr, new_user: bool) {
     let shop = format!("http://{address}");
     println!("Listening on {shop}");

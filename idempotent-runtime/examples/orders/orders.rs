@@ -48,7 +48,11 @@ async fn cancel(
     Extension(book): Extension<Arc<Book>>,
     Path(id): Path<usize>,
 ) -> Result<StatusCode, Failure> {
-    if book.cancel(id)? { Ok(StatusCode::NO_CONTENT) } else { Err(Failure::Unknown) }
+    if book.cancel(id)? {
+        Ok(StatusCode::NO_CONTENT)
+    } else {
+        Err(Failure::Unknown)
+    }
 }
 
 /// Lists the orders that were really created.
@@ -132,9 +136,16 @@ pub(crate) struct Receipt {
 
 pub(crate) fn created(order: Row<Order>) -> Created {
     let location = format!("/orders/{}", order.id);
-    let receipt =
-        Receipt { id: order.id, item: order.fields.item, quantity: order.fields.quantity };
-    (StatusCode::CREATED, [(header::LOCATION, location)], Json(receipt))
+    let receipt = Receipt {
+        id: order.id,
+        item: order.fields.item,
+        quantity: order.fields.quantity,
+    };
+    (
+        StatusCode::CREATED,
+        [(header::LOCATION, location)],
+        Json(receipt),
+    )
 }
 
 /// Why a handler has no order to return.

@@ -60,7 +60,11 @@ pub(crate) async fn create<R: Resource>(
 ) -> (StatusCode, [(HeaderName, String); 1], Json<Row<R>>) {
     let row = R::table(&shop).insert(fields);
     let location = format!("{}/{}", R::PATH, row.id);
-    (StatusCode::CREATED, [(header::LOCATION, location)], Json(row))
+    (
+        StatusCode::CREATED,
+        [(header::LOCATION, location)],
+        Json(row),
+    )
 }
 
 pub(crate) async fn list<R: Resource>(State(shop): State<Shop>) -> Json<Vec<Row<R>>> {

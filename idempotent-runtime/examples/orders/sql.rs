@@ -94,7 +94,8 @@ orders_in!(
     )"
 );
 
-// The lock lets copies that start together create the table one after another. PostgreSQL would fail otherwise.
+// The lock lets copies that start together create the table one after another. PostgreSQL would
+// fail otherwise.
 #[cfg(feature = "postgres")]
 orders_in!(
     sqlx::Postgres,

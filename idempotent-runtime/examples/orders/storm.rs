@@ -111,13 +111,18 @@ impl Storm {
         }
         let keys: HashSet<_> = rows.iter().map(|row| &row.key).collect();
 
-        println!("orders sent     {:>6}  {} times each", storm.orders, storm.duplicates);
+        println!(
+            "orders sent     {:>6}  {} times each",
+            storm.orders, storm.duplicates
+        );
         println!("handler runs    {runs:>6}");
         println!("replays         {replays:>6}");
         println!("failures        {:>6}", failures.len());
         println!("orders created  {:>6}", rows.len());
         if let Some(problem) = failures.first() {
-            return Err(format!("some requests failed, the first one with: {problem}"));
+            return Err(format!(
+                "some requests failed, the first one with: {problem}"
+            ));
         }
         if rows.len() > keys.len() || responses.len() > storm.orders {
             return Err("some orders were created more than once. Do all copies use the same store, such as `--store redis://127.0.0.1:6379`?".to_owned());
@@ -126,7 +131,8 @@ impl Storm {
         Ok(())
     }
 
-    /// Sends every 64th request, one after another. Returns the responses with their idempotency keys.
+    /// Sends every 64th request, one after another. Returns the responses with their idempotency
+    /// keys.
     async fn client(
         self: Arc<Self>,
         first: usize,

@@ -24,12 +24,21 @@ impl<T: Clone> Table<T> {
     pub(crate) fn insert(&self, fields: T) -> Row<T> {
         let mut rows = self.0.lock();
         rows.push(fields.clone());
-        Row { id: rows.len(), fields }
+        Row {
+            id: rows.len(),
+            fields,
+        }
     }
 
     pub(crate) fn all(&self) -> Vec<Row<T>> {
         let rows = self.0.lock();
-        (1..).zip(&*rows).map(|(id, fields)| Row { id, fields: fields.clone() }).collect()
+        (1..)
+            .zip(&*rows)
+            .map(|(id, fields)| Row {
+                id,
+                fields: fields.clone(),
+            })
+            .collect()
     }
 
     pub(crate) fn find(&self, id: usize) -> Option<Row<T>> {

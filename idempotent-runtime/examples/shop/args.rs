@@ -21,7 +21,8 @@ pub(crate) struct Args {
     #[arg(long, value_name = "URL")]
     pub(crate) database: Option<String>,
 
-    /// A RabbitMQ, such as `amqp://guest:guest@127.0.0.1:5672`. Default: no broker, events stay in this process.
+    /// A RabbitMQ, such as `amqp://guest:guest@127.0.0.1:5672`. Default: no broker, events stay in
+    /// this process.
     #[arg(long, value_name = "URL")]
     pub(crate) broker: Option<String>,
 }

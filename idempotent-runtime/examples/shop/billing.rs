@@ -8,13 +8,14 @@ use sqlx::Pool;
 
 use crate::{args::Args, database::Database, orders::OrderPlaced};
 
-/// Books an invoice for each order. Some events are delivered twice, and the inbox skips the second delivery.
+/// Books an invoice for each order. Some events are delivered twice, and the inbox skips the second
+/// delivery.
 pub(crate) async fn consumer<DB: Database>(
     pool: Pool<DB>,
     args: &Args,
 ) -> Result<Consumer<DB>, Error> {
-    // With a broker the inbox is on by default. Here it is needed without a broker, too, because this example repeats
-    // events.
+    // With a broker the inbox is on by default. Here it is needed without a broker, too, because
+    // this example repeats events.
     let settings = MessageBusSettings::default().enable_inbox(true);
     let transport = match args.broker {
         Some(_) => Transport::Broker,
@@ -22,10 +23,12 @@ pub(crate) async fn consumer<DB: Database>(
     };
     let inbox = Inbox::by_settings(pool, "billing", &settings, transport).await?;
     let consumer = Consumer::new(inbox, settings)?;
-    Ok(consumer.on(|placed: Delivery<OrderPlaced>, mut tx| async move {
-        DB::book_invoice(&mut tx, placed.order).await?;
-        Ok(())
-    }))
+    Ok(
+        consumer.on(|placed: Delivery<OrderPlaced>, mut tx| async move {
+            DB::book_invoice(&mut tx, placed.order).await?;
+            Ok(())
+        }),
+    )
 }
 
 /// How many events were delivered, repeated ones included. The library counts them in its metrics.

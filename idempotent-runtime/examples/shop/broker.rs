@@ -53,7 +53,8 @@ async fn rabbitmq<DB: Database>(
     Ok((Forgetful::new(publisher, lost), consuming))
 }
 
-/// Publishes every message, but loses some confirmations, as if the connection to the broker had failed.
+/// Publishes every message, but loses some confirmations, as if the connection to the broker had
+/// failed.
 pub(crate) struct Forgetful {
     broker: Arc<dyn Publisher>,
     /// How many percent of the confirmations are lost.
@@ -63,7 +64,11 @@ pub(crate) struct Forgetful {
 
 impl Forgetful {
     fn new(broker: impl Publisher, forgotten: u64) -> Self {
-        Self { broker: Arc::new(broker), forgotten, confirmed: AtomicU64::new(0) }
+        Self {
+            broker: Arc::new(broker),
+            forgotten,
+            confirmed: AtomicU64::new(0),
+        }
     }
 }
 

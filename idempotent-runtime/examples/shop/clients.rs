@@ -27,8 +27,9 @@ pub(crate) struct Bought {
 pub(crate) async fn buy(args: &Args, shop: SocketAddr) -> Result<Bought, Box<dyn Error>> {
     let http = reqwest::Client::builder().no_proxy().build()?;
     // `Retry` sends all attempts of an order with the same key and body.
-    let client =
-        ClientBuilder::new(http).with(Retry::new().timeout(Duration::from_secs(5))).build();
+    let client = ClientBuilder::new(http)
+        .with(Retry::new().timeout(Duration::from_secs(5)))
+        .build();
     let places = Arc::new(Semaphore::new(args.clients.into()));
     let mut orders = JoinSet::new();
     for number in 0..args.orders {
@@ -39,7 +40,10 @@ pub(crate) async fn buy(args: &Args, shop: SocketAddr) -> Result<Bought, Box<dyn
             place(&client, shop, number).await
         });
     }
-    let mut bought = Bought { sent: args.orders, ..Bought::default() };
+    let mut bought = Bought {
+        sent: args.orders,
+        ..Bought::default()
+    };
     let mut numbers = std::collections::HashSet::new();
     while let Some(order) = orders.join_next().await {
         let (order, attempts, replayed) = order??;
@@ -57,7 +61,9 @@ async fn place(
     number: u64,
 ) -> Result<(Order, u64, bool), String> {
     let item = format!("{number} pounds of tea");
-    let order = client.post(format!("http://{shop}/orders")).json(&NewOrder { item });
+    let order = client
+        .post(format!("http://{shop}/orders"))
+        .json(&NewOrder { item });
     let answer = order.send().await.map_err(|error| error.to_string())?;
     if answer.status() != StatusCode::CREATED {
         return Err(format!("an order was refused with {}", answer.status()));

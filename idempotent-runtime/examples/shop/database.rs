@@ -118,7 +118,11 @@ pub(crate) async fn orders<DB: Database>(pool: &Pool<DB>) -> Result<i64, sqlx::E
 
 /// How many events wait to be published.
 pub(crate) async fn events<DB: Database>(pool: &Pool<DB>) -> Result<i64, sqlx::Error> {
-    count(pool, "SELECT count(*) FROM outbox_messages WHERE namespace = 'shop-example'").await
+    count(
+        pool,
+        "SELECT count(*) FROM outbox_messages WHERE namespace = 'shop-example'",
+    )
+    .await
 }
 
 pub(crate) async fn invoices<DB: Database>(pool: &Pool<DB>) -> Result<i64, sqlx::Error> {

@@ -1,8 +1,9 @@
 //! Orders, events and invoices, with failures at every step: `cargo run --release -p shop`.
 //!
-//! Clients send orders through a proxy that loses responses, and retry. The handler writes the order and an event in
-//! one transaction. A relay publishes the event to a broker that loses confirmations, and a consumer books an invoice.
-//! At the end, each order exists once and has one invoice.
+//! Clients send orders through a proxy that loses responses, and retry. The handler writes the
+//! order and an event in one transaction. A relay publishes the event to a broker that loses
+//! confirmations, and a consumer books an invoice. At the end, each order exists once and has one
+//! invoice.
 //!
 //! Read [`orders`] first, then [`billing`].
 
@@ -49,7 +50,11 @@ async fn main() -> ExitCode {
     match open(&Args::parse()).await {
         Ok(tally) => {
             println!("{tally}");
-            if tally.is_right() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+            if tally.is_right() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::FAILURE
+            }
         }
         Err(error) => {
             eprintln!("shop: {error}");
@@ -72,15 +77,20 @@ async fn open(args: &Args) -> Result<Tally, Box<dyn Error>> {
     }
 }
 
-/// Hides the warnings about failures that this example causes, but not those about a broker that cannot be reached.
+/// Hides the warnings about failures that this example causes, but not those about a broker that
+/// cannot be reached.
 fn log() {
     let told = Targets::new()
         .with_default(LevelFilter::ERROR)
         .with_target("idempotent_runtime::messages::rabbitmq", LevelFilter::WARN);
-    tracing_subscriber::registry().with(fmt::layer().with_writer(io::stderr)).with(told).init();
+    tracing_subscriber::registry()
+        .with(fmt::layer().with_writer(io::stderr))
+        .with(told)
+        .init();
 }
 
-/// Opens the shop with this database, waits until all clients have their orders, and counts the rows.
+/// Opens the shop with this database, waits until all clients have their orders, and counts the
+/// rows.
 async fn sell<DB: Database>(args: &Args, pool: Pool<DB>) -> Result<Tally, Box<dyn Error>> {
     log();
     let metrics = PrometheusBuilder::new().install_recorder()?;

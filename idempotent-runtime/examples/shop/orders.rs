@@ -41,7 +41,9 @@ async fn create<DB: Database>(
     Json(new): Json<NewOrder>,
 ) -> Result<(StatusCode, Json<Order>), (StatusCode, String)> {
     let failed = |error: Box<dyn Error>| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
-    let id = DB::place_order(&mut tx, &new.item).await.map_err(|error| failed(error.into()))?;
+    let id = DB::place_order(&mut tx, &new.item)
+        .await
+        .map_err(|error| failed(error.into()))?;
     let published = outbox.publish(&mut tx, &OrderPlaced { order: id }).await;
     published.map_err(|error| failed(error.into()))?;
     Ok((StatusCode::CREATED, Json(Order { id })))

@@ -1,5 +1,5 @@
-//! The recipes of the guide as a service: webhooks of Stripe and GitHub, a nightly job, a payment in steps, and a
-//! checkout.
+//! The recipes of the guide as a service: webhooks of Stripe and GitHub, a nightly job, a payment
+//! in steps, and a checkout.
 //!
 //! `cargo run -p webhooks` starts it on port 3000, and prints requests to try.
 #![expect(
@@ -30,7 +30,10 @@ use tokio::net::TcpListener;
 
 use self::signature::Secrets;
 
-const SECRETS: Secrets = Secrets { stripe: "whsec_example", github: "example" };
+const SECRETS: Secrets = Secrets {
+    stripe: "whsec_example",
+    github: "example",
+};
 
 const REQUESTS: &str = r#"Send one of these requests twice:
 
@@ -67,7 +70,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 3000)).await?;
     println!("{REQUESTS}");
     // Everybody who can reach this port is one caller.
-    axum::serve(listener, app(IdempotencyRuntime::embedded(Caller::shared()))?).await?;
+    axum::serve(
+        listener,
+        app(IdempotencyRuntime::embedded(Caller::shared()))?,
+    )
+    .await?;
     Ok(())
 }
 
@@ -85,11 +92,24 @@ mod tests {
     use super::*;
 
     async fn send(app: &Router, request: Builder, body: &str) -> (u16, HeaderMap, String) {
-        let request = request.method("POST").header("content-type", "application/json");
-        let request = request.body(Body::from(body.to_owned())).expect("a request");
-        let (parts, body) = app.clone().oneshot(request).await.expect("a response").into_parts();
+        let request = request
+            .method("POST")
+            .header("content-type", "application/json");
+        let request = request
+            .body(Body::from(body.to_owned()))
+            .expect("a request");
+        let (parts, body) = app
+            .clone()
+            .oneshot(request)
+            .await
+            .expect("a response")
+            .into_parts();
         let body = to_bytes(body, usize::MAX).await.expect("a body");
-        (parts.status.as_u16(), parts.headers, String::from_utf8_lossy(&body).into())
+        (
+            parts.status.as_u16(),
+            parts.headers,
+            String::from_utf8_lossy(&body).into(),
+        )
     }
 
     fn sign(secret: &str, body: &str) -> String {
@@ -104,7 +124,9 @@ mod tests {
         let signature = sign(SECRETS.stripe, &format!("{time}.{event}"));
         // While a secret is being replaced, Stripe signs with both secrets.
         let signature = format!("t={time},v1={},v1={signature}", sign("old", event));
-        Request::builder().uri("/stripe").header("stripe-signature", signature)
+        Request::builder()
+            .uri("/stripe")
+            .header("stripe-signature", signature)
     }
 
     #[tokio::test]
@@ -115,27 +137,39 @@ mod tests {
         let event = r#"{"id":"evt_1","type":"payment"}"#;
         for again in [false, true] {
             let (status, headers, body) = send(&app, from_stripe(event, 0), event).await;
-            assert_eq!((status, is_replay(&headers), &*body), (200, again, "handled payment\n"));
+            assert_eq!(
+                (status, is_replay(&headers), &*body),
+                (200, again, "handled payment\n")
+            );
         }
         assert_eq!(send(&app, from_stripe(event, 301), event).await.0, 401);
         assert_eq!(send(&app, from_stripe("forged", 0), event).await.0, 401);
 
         let from_github = |secret| {
             let signature = format!("sha256={}", sign(secret, "{}"));
-            let request = Request::builder().uri("/github").header("x-github-delivery", "72d3162e");
+            let request = Request::builder()
+                .uri("/github")
+                .header("x-github-delivery", "72d3162e");
             request.header("x-hub-signature-256", signature)
         };
         assert_eq!(send(&app, from_github("forged"), "{}").await.0, 401);
         for again in [false, true] {
             let (status, headers, _) = send(&app, from_github(SECRETS.github), "{}").await;
             assert_eq!((status, is_replay(&headers)), (200, again));
-            let request = Request::builder().uri("/payments").header("idempotency-key", "order-1");
+            let request = Request::builder()
+                .uri("/payments")
+                .header("idempotency-key", "order-1");
             let (status, headers, body) = send(&app, request, "500").await;
             assert_eq!((status, is_replay(&headers)), (200, again), "{body}");
-            let request = Request::builder().uri("/checkouts").header("idempotency-key", "c");
+            let request = Request::builder()
+                .uri("/checkouts")
+                .header("idempotency-key", "c");
             let request = request.header("authorization", "Bearer agent");
             let (status, headers, _) = send(&app, request, r#"{"items":[1.0]}"#).await;
-            assert_eq!((status, headers.contains_key("idempotent-replayed")), (201, again));
+            assert_eq!(
+                (status, headers.contains_key("idempotent-replayed")),
+                (201, again)
+            );
             assert_eq!(headers["idempotency-key"], "c");
         }
         let (one, two) = tokio::join!(

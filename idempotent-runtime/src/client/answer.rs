@@ -19,18 +19,22 @@ use tokio::time::timeout;
 
 use crate::clock;
 
-/// The header that marks a replay, unless [`Retry::replay_header`](super::Retry::replay_header) names another one.
+/// The header that marks a replay, unless [`Retry::replay_header`](super::Retry::replay_header)
+/// names another one.
 pub(super) static REPLAY_HEADER: HeaderName = HeaderName::from_static("x-idempotent-replay");
 
-/// The client reads a body up to this length before it returns the response. So it can still retry if the connection
-/// breaks during the body. By default, servers do not record longer bodies, so a retry could not get them.
+/// The client reads a body up to this length before it returns the response. So it can still retry
+/// if the connection breaks during the body. By default, servers do not record longer bodies, so a
+/// retry could not get them.
 const MAX_BODY_BYTES: usize = 1024 * 1024;
-/// The client reads a body of unknown length for this time, so that a retry is possible if the connection breaks. A
-/// body that takes longer is probably a stream. The caller then reads the rest.
+/// The client reads a body of unknown length for this time, so that a retry is possible if the
+/// connection breaks. A body that takes longer is probably a stream. The caller then reads the
+/// rest.
 const UNKNOWN_LENGTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Parts of error texts, in lower case. A retry after such an error would fail in the same way. The client compares
-/// texts, because the error types are private, or belong to a TLS library that the application may not use.
+/// Parts of error texts, in lower case. A retry after such an error would fail in the same way. The
+/// client compares texts, because the error types are private, or belong to a TLS library that the
+/// application may not use.
 const PERMANENT_ERRORS: [&str; 5] = [
     // The URL begins with `https`, and `reqwest` was built without TLS.
     NO_TLS,
@@ -38,8 +42,8 @@ const PERMANENT_ERRORS: [&str; 5] = [
     "invalid dns name",
     // Errors about a certificate contain this word, for example if the certificate has expired.
     "certificate",
-    // The error of the library hyper begins with this text if it cannot send the request at all, for example because
-    // the request wants another version of HTTP.
+    // The error of the library hyper begins with this text if it cannot send the request at all,
+    // for example because the request wants another version of HTTP.
     "client error (user",
     "proxy authorization required",
 ];
@@ -56,15 +60,17 @@ pub(super) struct Attempt {
 pub(super) enum Decision {
     /// The response is final. It can be a success or an error.
     Settled,
-    /// A retry cannot help until somebody changes the credentials, the URL or the service. The request may still have
-    /// taken effect, for example if the server has answered with a redirect that cannot be followed.
+    /// A retry cannot help until somebody changes the credentials, the URL or the service. The
+    /// request may still have taken effect, for example if the server has answered with a redirect
+    /// that cannot be followed.
     Blocked,
     /// The same request may succeed later.
     Retry,
 }
 
 impl Attempt {
-    /// Waits for the answer to an attempt. `is_server_busy` is true if the server may still work on an earlier attempt.
+    /// Waits for the answer to an attempt. `is_server_busy` is true if the server may still work on
+    /// an earlier attempt.
     pub(super) async fn of(
         answer: impl Future<Output = Result<Response, Error>>,
         replay_header: &HeaderName,
@@ -75,12 +81,21 @@ impl Attempt {
         match read.await {
             Ok((response, problem)) => {
                 let decision = decide(&response, replay_header, problem.as_ref(), is_server_busy);
-                Self { result: Ok(response), decision }
+                Self {
+                    result: Ok(response),
+                    decision,
+                }
             }
             Err(error) => {
-                let decision =
-                    if is_permanent(&error) { Decision::Blocked } else { Decision::Retry };
-                Self { result: Err(error), decision }
+                let decision = if is_permanent(&error) {
+                    Decision::Blocked
+                } else {
+                    Decision::Retry
+                };
+                Self {
+                    result: Err(error),
+                    decision,
+                }
             }
         }
     }
@@ -89,7 +104,8 @@ impl Attempt {
     pub(super) fn may_be_received(&self, request_url: &Url) -> bool {
         match &self.result {
             Ok(_) => true,
-            // The error is about an invalid URL. If this URL comes from a redirect, a server has received the request.
+            // The error is about an invalid URL. If this URL comes from a redirect, a server has
+            // received the request.
             Err(error) if error.is_builder() => error.url() != Some(request_url),
             Err(error) => !error.is_connect(),
         }
@@ -98,20 +114,22 @@ impl Attempt {
     /// True if a server may still work on this attempt.
     pub(super) fn is_lost(&self, request_url: &Url) -> bool {
         match &self.result {
-            // Cloudflare answers 520 and 524 if the server behind it has answered badly or too late.
+            // Cloudflare answers 520 and 524 if the server behind it has answered badly or too
+            // late.
             Ok(response) => matches!(response.status().as_u16(), 408 | 502 | 504 | 520 | 524),
             Err(_) => self.may_be_received(request_url),
         }
     }
 
-    /// True if `reqwest` itself has failed, so that the request may be sent again. False if another middleware has
-    /// failed, or has turned a status into an error.
+    /// True if `reqwest` itself has failed, so that the request may be sent again. False if another
+    /// middleware has failed, or has turned a status into an error.
     pub(super) fn is_error(&self) -> bool {
         let error = self.result.as_ref().err();
         error.is_some_and(|error| !error.is_middleware() && !error.is_status())
     }
 
-    /// The pause that the server asks for in `Retry-After`. `None` if the header is missing or names no future time.
+    /// The pause that the server asks for in `Retry-After`. `None` if the header is missing or
+    /// names no future time.
     pub(super) fn retry_after(&self) -> Option<Duration> {
         let headers = self.result.as_ref().ok()?.headers();
         let text = |name| headers.get(name)?.to_str().ok().map(str::trim);
@@ -121,7 +139,8 @@ impl Attempt {
         {
             Duration::from_secs(retry_after.parse().unwrap_or(u64::MAX))
         } else {
-            // Compares two times of the server, because its clock may differ from the clock of this machine.
+            // Compares two times of the server, because its clock may differ from the clock of this
+            // machine.
             let now: SystemTime = date(header::DATE).unwrap_or_else(clock::system_time);
             date(header::RETRY_AFTER)?.duration_since(now).ok()?
         };
@@ -149,22 +168,29 @@ impl Attempt {
         format!("{what}: {causes}")
     }
 
-    /// Returns the response or the error. A response also gets the values for the methods of [`ResponseExt`], such as
-    /// the number of attempts.
+    /// Returns the response or the error. A response also gets the values for the methods of
+    /// [`ResponseExt`], such as the number of attempts.
     pub(super) fn finish(
         self,
         attempts: u32,
         replay_header: &HeaderName,
     ) -> Result<Response, Error> {
         let mut response = self.result?;
-        let (is_replay, is_settled) =
-            (is_replay(&response, replay_header), self.decision == Decision::Settled);
-        response.extensions_mut().insert(History { is_replay, is_settled, attempts });
+        let (is_replay, is_settled) = (
+            is_replay(&response, replay_header),
+            self.decision == Decision::Settled,
+        );
+        response.extensions_mut().insert(History {
+            is_replay,
+            is_settled,
+            attempts,
+        });
         Ok(response)
     }
 }
 
-/// The values that [`ResponseExt`] returns. [`Retry`](super::Retry) stores them in the extensions of the response.
+/// The values that [`ResponseExt`] returns. [`Retry`](super::Retry) stores them in the extensions
+/// of the response.
 #[derive(Clone, Copy)]
 struct History {
     is_replay: bool,
@@ -174,26 +200,32 @@ struct History {
 
 impl History {
     fn of(response: &Response) -> Self {
-        response.extensions().get().copied().unwrap_or_else(|| Self {
-            is_replay: is_replay(response, &REPLAY_HEADER),
-            is_settled: decide(response, &REPLAY_HEADER, None, false) == Decision::Settled,
-            attempts: 1,
-        })
+        response
+            .extensions()
+            .get()
+            .copied()
+            .unwrap_or_else(|| Self {
+                is_replay: is_replay(response, &REPLAY_HEADER),
+                is_settled: decide(response, &REPLAY_HEADER, None, false) == Decision::Settled,
+                attempts: 1,
+            })
     }
 }
 
 /// Methods that tell how the client got a response.
 ///
-/// If the client has no [`Retry`](super::Retry), these methods use only the status and the headers of the response.
+/// If the client has no [`Retry`](super::Retry), these methods use only the status and the headers
+/// of the response.
 pub trait ResponseExt {
-    /// True if the server has sent the recorded response of an earlier attempt, and has not done the work again.
+    /// True if the server has sent the recorded response of an earlier attempt, and has not done
+    /// the work again.
     fn replayed(&self) -> bool;
 
     /// True if the response is final. It can be a success or an error.
     ///
-    /// False if a later retry with the same key can still succeed. Either the client gave up before it got a final
-    /// response, or somebody must first change the credentials, the URL or the service: see the
-    /// [table](crate::client#what-is-retried).
+    /// False if a later retry with the same key can still succeed. Either the client gave up before
+    /// it got a final response, or somebody must first change the credentials, the URL or the
+    /// service: see the [table](crate::client#what-is-retried).
     fn settled(&self) -> bool;
 
     /// How many times the request was sent.
@@ -230,7 +262,10 @@ fn decide(
         return Decision::Settled;
     }
     let retry = problem.and_then(|problem| problem.retry.as_deref());
-    match (problem.map(|problem| &*problem.name), response.status().as_u16()) {
+    match (
+        problem.map(|problem| &*problem.name),
+        response.status().as_u16(),
+    ) {
         // The server asks for a new key, but the client never changes a key by itself.
         _ if matches!(retry, Some("never" | "new-key")) => Decision::Settled,
         (Some("response-unavailable" | "outcome-unknown"), _) => Decision::Settled,
@@ -240,22 +275,23 @@ fn decide(
         _ if retry == Some("same-key") => Decision::Retry,
         // Many servers answer a plain 409 while they work on an earlier attempt.
         (_, 409) if is_server_busy => Decision::Retry,
-        // For example a 403 because of too many requests, or a 413 because the server has no room now.
+        // For example a 403 because of too many requests, or a 413 because the server has no room
+        // now.
         (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,
         _ => Decision::Settled,
     }
 }
 
-/// True if a retry cannot help. An error of another middleware also counts, because that middleware can retry by
-/// itself.
+/// True if a retry cannot help. An error of another middleware also counts, because that middleware
+/// can retry by itself.
 fn is_permanent(error: &Error) -> bool {
     if error.is_middleware() || error.is_builder() || error.is_redirect() || error.is_status() {
         return true;
     }
     let causes = causes(error).to_lowercase();
     if causes.contains("dns error") {
-        // An unknown host may belong to a service that is still starting. So the error is permanent only if the host
-        // name is invalid.
+        // An unknown host may belong to a service that is still starting. So the error is permanent
+        // only if the host name is invalid.
         let host = error.url().and_then(Url::host_str);
         return host.is_some_and(|host| !is_domain_name(host));
     }
@@ -268,16 +304,20 @@ fn is_domain_name(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(|label| matches!(label.len(), 1..=63))
 }
 
-/// The texts of the causes of an error. Errors of `reqwest` are left out, because they show the URL, which may contain
-/// secrets.
+/// The texts of the causes of an error. Errors of `reqwest` are left out, because they show the
+/// URL, which may contain secrets.
 fn causes(error: &Error) -> String {
     let causes = successors(error.source(), |&cause| cause.source());
     let causes = causes.filter(|cause| !cause.is::<reqwest::Error>());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    causes
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
 }
 
-/// Reads a short body to its end, so that the client can still retry if the connection breaks meanwhile. The caller
-/// reads the rest of a longer body. Also returns the [`Problem`] that an error response may contain.
+/// Reads a short body to its end, so that the client can still retry if the connection breaks
+/// meanwhile. The caller reads the rest of a longer body. Also returns the [`Problem`] that an
+/// error response may contain.
 async fn read_body(
     mut response: Response,
     has_key: bool,
@@ -287,8 +327,9 @@ async fn read_body(
     let limit = match response.content_length() {
         _ if is_problem => Duration::MAX,
         Some(length) if length <= MAX_BODY_BYTES as u64 => Duration::MAX,
-        // The client reads the body here, so that it can retry if the connection breaks. A request without a key, such
-        // as a GET, does not need this, because the caller can safely send it again.
+        // The client reads the body here, so that it can retry if the connection breaks. A request
+        // without a key, such as a GET, does not need this, because the caller can safely send it
+        // again.
         None if has_key && !has_media_type(&response, "text/event-stream") => {
             UNKNOWN_LENGTH_TIMEOUT
         }
@@ -306,10 +347,17 @@ async fn read_body(
     };
     let is_complete = timeout(limit, read).await.unwrap_or(Ok(false))?;
     let body = body.freeze();
-    let problem = if is_problem { read_problem(&body) } else { None };
-    // The new response must keep the URL. `reqwest` reads the URL from an extension that only this builder can make.
+    let problem = if is_problem {
+        read_problem(&body)
+    } else {
+        None
+    };
+    // The new response must keep the URL. `reqwest` reads the URL from an extension that only this
+    // builder can make.
     let mut builder = http::Response::builder().url(response.url().clone());
-    response.extensions_mut().extend(builder.extensions_mut().map(mem::take).unwrap_or_default());
+    response
+        .extensions_mut()
+        .extend(builder.extensions_mut().map(mem::take).unwrap_or_default());
     let response = http::Response::from(response).map(|rest| {
         if is_complete {
             return Body::from(body);
@@ -329,12 +377,12 @@ fn has_media_type(response: &Response, media_type: &str) -> bool {
 /// What a problem (RFC 9457) says about a retry.
 #[derive(Deserialize)]
 struct Problem {
-    /// The type of the problem. `read_problem` keeps only its last part, such as `in-flight`, because each service
-    /// chooses the part before it.
+    /// The type of the problem. `read_problem` keeps only its last part, such as `in-flight`,
+    /// because each service chooses the part before it.
     #[serde(rename = "type")]
     name: String,
-    /// How the server wants the request to be repeated: with the `same-key`, with a `new-key`, or `never`. `None` if
-    /// the server does not say this.
+    /// How the server wants the request to be repeated: with the `same-key`, with a `new-key`, or
+    /// `never`. `None` if the server does not say this.
     retry: Option<String>,
 }
 
@@ -372,7 +420,11 @@ mod tests {
             .header(header::DATE, "Sun, 06 Nov 1994 08:49:37 GMT")
             .body("");
         let result = Ok(Response::from(response.unwrap()));
-        Attempt { result, decision: Decision::Retry }.retry_after()
+        Attempt {
+            result,
+            decision: Decision::Retry,
+        }
+        .retry_after()
     }
 
     #[test]
@@ -382,10 +434,15 @@ mod tests {
             (" 2 ", 2),
             ("99999999999", 99_999_999_999),
             ("99999999999999999999999", u64::MAX),
-            // This date is 3 s after the `Date` header of the response. The clock of the client does not matter.
+            // This date is 3 s after the `Date` header of the response. The clock of the client
+            // does not matter.
             ("Sun, 06 Nov 1994 08:49:40 GMT", 3),
         ] {
-            assert_eq!(retry_after(value), Some(Duration::from_secs(seconds)), "{value}");
+            assert_eq!(
+                retry_after(value),
+                Some(Duration::from_secs(seconds)),
+                "{value}"
+            );
         }
         for value in [
             "",

@@ -25,34 +25,37 @@ const STORED_HEADERS: [HeaderName; 5] = [
     header::CONTENT_TYPE,
 ];
 
-/// A request with its key. If you store it before you send it, a restarted process can send it again.
+/// A request with its key. If you store it before you send it, a restarted process can send it
+/// again.
 ///
 /// Store it in any format of [`serde`]. Keep this order:
 ///
-/// 1. **Store** the intent durably. If a database transaction makes the request necessary, store the intent in the same
-///    transaction.
+/// 1. **Store** the intent durably. If a database transaction makes the request necessary, store
+///    the intent in the same transaction.
 /// 2. **Send** it: [`client.send(&intent)`](ClientExt::send).
-/// 3. **Delete** it when the answer is [settled](super::ResponseExt::settled) and stored. After an error, keep the
-///    intent and send it again later.
+/// 3. **Delete** it when the answer is [settled](super::ResponseExt::settled) and stored. After an
+///    error, keep the intent and send it again later.
 ///
-/// When your process starts, it must send all stored intents. The [deadline](super::Retry::deadline) must be longer
-/// than the [timeout](super::Retry::timeout), because the server may still work on an attempt of the earlier process.
-/// The key is the same as before, so the server does the work once.
+/// When your process starts, it must send all stored intents. The
+/// [deadline](super::Retry::deadline) must be longer than the [timeout](super::Retry::timeout),
+/// because the server may still work on an attempt of the earlier process. The key is the same as
+/// before, so the server does the work once.
 ///
-/// The server stores its answer only for some time (`retention`, 24 h by default). So store the current time together
-/// with the intent. If an intent is older than the retention, do not send it again: ask the service for the result
-/// instead.
+/// The server stores its answer only for some time (`retention`, 24 h by default). So store the
+/// current time together with the intent. If an intent is older than the retention, do not send it
+/// again: ask the service for the result instead.
 ///
-/// The server also compares the callers. If it recognises them by their credentials, a request with other credentials
-/// is a new request: see [`Caller::authorization`](crate::Caller::authorization).
+/// The server also compares the callers. If it recognises them by their credentials, a request with
+/// other credentials is a new request: see [`Caller::authorization`](crate::Caller::authorization).
 ///
 /// # What it stores
 ///
-/// The key, the method, the URL, the body, and the headers `Accept`, `Accept-Language`, `Content-Type`,
-/// `Content-Encoding` and `Content-Language`. **It stores and sends no other header**, because other headers can have
-/// credentials. Let the client add them, by `default_headers` or by a middleware. [`header`](Self::header) adds a
-/// header that may be stored. User and password are removed from the URL, but its query is stored. The timeout of the
-/// request is not stored: see [`Retry::timeout`](super::Retry::timeout).
+/// The key, the method, the URL, the body, and the headers `Accept`, `Accept-Language`,
+/// `Content-Type`, `Content-Encoding` and `Content-Language`. **It stores and sends no other
+/// header**, because other headers can have credentials. Let the client add them, by
+/// `default_headers` or by a middleware. [`header`](Self::header) adds a header that may be stored.
+/// User and password are removed from the URL, but its query is stored. The timeout of the request
+/// is not stored: see [`Retry::timeout`](super::Retry::timeout).
 ///
 /// ```
 /// use idempotent_runtime::client::Intent;
@@ -80,8 +83,8 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// Makes an `Intent`, which you can store, from a request that was not sent yet. Its key comes from the
-    /// `Idempotency-Key` header. If there is no such header, the `Intent` gets a new key.
+    /// Makes an `Intent`, which you can store, from a request that was not sent yet. Its key comes
+    /// from the `Idempotency-Key` header. If there is no such header, the `Intent` gets a new key.
     ///
     /// # Errors
     ///
@@ -107,7 +110,9 @@ impl Intent {
             key: key.unwrap_or_else(IdempotencyKey::unique),
             method: request.method().clone(),
             url,
-            headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            headers: headers
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
             body,
             lost_at: LostAt::default(),
         })
@@ -116,38 +121,46 @@ impl Intent {
     /// Sends the request with your own idempotency key, such as the number of an order.
     #[must_use]
     pub fn keyed(self, key: IdempotencyKey) -> Self {
-        Self { key, lost_at: LostAt::default(), ..self }
+        Self {
+            key,
+            lost_at: LostAt::default(),
+            ..self
+        }
     }
 
-    /// Adds a header, such as a tenant or an API version. The header is sent, and stored without encryption. Add
-    /// credentials only if your store is safe enough for them.
+    /// Adds a header, such as a tenant or an API version. The header is sent, and stored without
+    /// encryption. Add credentials only if your store is safe enough for them.
     #[must_use]
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.insert(name, value);
         self
     }
 
-    /// The idempotency key of the request. If you store the request in a table, this key can be its id.
+    /// The idempotency key of the request. If you store the request in a table, this key can be its
+    /// id.
     #[must_use]
     pub fn key(&self) -> &IdempotencyKey {
         &self.key
     }
 
-    /// Returns the request with its key, for example to add a header that must not be stored. Prefer
-    /// [`send`](ClientExt::send) if you can: with `send`, a [`Retry`](super::Retry) knows about earlier attempts, and
-    /// retries a 409 while the server may still work on them.
+    /// Returns the request with its key, for example to add a header that must not be stored.
+    /// Prefer [`send`](ClientExt::send) if you can: with `send`, a [`Retry`](super::Retry) knows
+    /// about earlier attempts, and retries a 409 while the server may still work on them.
     #[must_use]
     pub fn request(&self) -> Request {
         let mut request = Request::new(self.method.clone(), self.url.clone());
         request.headers_mut().clone_from(&self.headers);
-        request.headers_mut().insert(&KEY_HEADER, self.key.to_header());
+        request
+            .headers_mut()
+            .insert(&KEY_HEADER, self.key.to_header());
         *request.body_mut() = self.body.clone().map(Body::from);
         request
     }
 }
 
 impl fmt::Debug for Intent {
-    /// Hides everything that may be secret: the key, the body, the headers, and the URL except its host.
+    /// Hides everything that may be secret: the key, the body, the headers, and the URL except its
+    /// host.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Intent")
             .field("method", &self.method)
@@ -158,8 +171,9 @@ impl fmt::Debug for Intent {
 
 /// Sends an [`Intent`].
 pub trait ClientExt {
-    /// Sends an [`Intent`], which is a request with its key. After an error or a restart of your process, you can send
-    /// the same intent again. If the client has a [`Retry`](super::Retry), it also retries by itself.
+    /// Sends an [`Intent`], which is a request with its key. After an error or a restart of your
+    /// process, you can send the same intent again. If the client has a [`Retry`](super::Retry), it
+    /// also retries by itself.
     ///
     /// # Errors
     ///
@@ -174,7 +188,8 @@ impl ClientExt for ClientWithMiddleware {
     async fn send(&self, intent: &Intent) -> Result<Response, reqwest_middleware::Error> {
         let mut extensions = Extensions::new();
         extensions.insert(LostAt::clone(&intent.lost_at));
-        self.execute_with_extensions(intent.request(), &mut extensions).await
+        self.execute_with_extensions(intent.request(), &mut extensions)
+            .await
     }
 }
 
@@ -188,7 +203,8 @@ struct StoredIntent {
     body: Option<StoredBytes>,
 }
 
-/// Bytes that are text are stored as text, because most formats write a list of bytes as a long list of numbers.
+/// Bytes that are text are stored as text, because most formats write a list of bytes as a long
+/// list of numbers.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum StoredBytes {
@@ -245,8 +261,8 @@ impl TryFrom<StoredIntent> for Intent {
             url: stored.url.parse()?,
             headers,
             body: stored.body.map(Bytes::from),
-            // Another process may have sent this request a moment ago, and the server may still work on it. So the
-            // client retries a 409 for a while after this time.
+            // Another process may have sent this request a moment ago, and the server may still
+            // work on it. So the client retries a 409 for a while after this time.
             lost_at: Mutex::new(Some(clock::now())).into(),
         })
     }

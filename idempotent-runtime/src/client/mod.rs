@@ -1,8 +1,8 @@
 //! A client that retries its requests, always with the same key (feature `client`).
 //!
-//! A request without an answer may have taken effect. [`Retry`] is a middleware for [`reqwest`] that sends such a
-//! request again, with the same key and the same body, until there is an answer. The server does the work once, and
-//! every attempt gets the same answer.
+//! A request without an answer may have taken effect. [`Retry`] is a middleware for [`reqwest`]
+//! that sends such a request again, with the same key and the same body, until there is an answer.
+//! The server does the work once, and every attempt gets the same answer.
 //!
 //! ```
 //! use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -42,14 +42,14 @@
 //! # }
 //! ```
 //!
-//! Add `reqwest` 0.13 and `reqwest-middleware` 0.5 to your `Cargo.toml`, with the features that you need: TLS (`rustls`
-//! or `native-tls`), `json`. This crate chooses none of them.
+//! Add `reqwest` 0.13 and `reqwest-middleware` 0.5 to your `Cargo.toml`, with the features that you
+//! need: TLS (`rustls` or `native-tls`), `json`. This crate chooses none of them.
 //!
 //! # The key
 //!
-//! Each call with POST, PUT, PATCH or DELETE gets a new `Idempotency-Key`, a UUID of version 7. GET, HEAD, OPTIONS and
-//! TRACE are retried without a key. If you need a key of your own, set the header, or put an
-//! [`IdempotencyKey`](crate::IdempotencyKey) into the extensions of the request:
+//! Each call with POST, PUT, PATCH or DELETE gets a new `Idempotency-Key`, a UUID of version 7.
+//! GET, HEAD, OPTIONS and TRACE are retried without a key. If you need a key of your own, set the
+//! header, or put an [`IdempotencyKey`](crate::IdempotencyKey) into the extensions of the request:
 //!
 //! ```
 //! # fn order(client: reqwest_middleware::ClientWithMiddleware) -> Result<(), idempotent_runtime::Error> {
@@ -62,7 +62,8 @@
 //! # }
 //! ```
 //!
-//! **Use [`Retry`] only for servers that know idempotency keys.** Other servers do the work again for each attempt.
+//! **Use [`Retry`] only for servers that know idempotency keys.** Other servers do the work again
+//! for each attempt.
 //!
 //! # What is retried
 //!
@@ -79,30 +80,33 @@
 //! | 401, 407, and 301, 302, 307, 308 that the client does not follow | returns it as not final: the request needs other credentials or another URL |
 //! | all others | returns it as final |
 //!
-//! If an attempt got no answer, or a 408, 502, 504, 520 or 524, the server may still work on it. The client assumes the
-//! same for an [`Intent`] that was sent before.
+//! If an attempt got no answer, or a 408, 502, 504, 520 or 524, the server may still work on it.
+//! The client assumes the same for an [`Intent`] that was sent before.
 //!
-//! Names such as `in-flight` are the last part of the `type` in a problem response (RFC 9457). The client waits as long
-//! as `Retry-After` says, up to a limit. Without this header the pauses grow.
+//! Names such as `in-flight` are the last part of the `type` in a problem response (RFC 9457). The
+//! client waits as long as `Retry-After` says, up to a limit. Without this header the pauses grow.
 //!
-//! At the [deadline](Retry::deadline), or after the last of the [attempts](Retry::attempts), the client returns the
-//! last response or error. If it is not final ([`settled`](ResponseExt::settled) is false), you can send the request
-//! again later, with the same key. For that, use a key of your own or an [`Intent`], because each new call gets a new
-//! key.
+//! At the [deadline](Retry::deadline), or after the last of the [attempts](Retry::attempts), the
+//! client returns the last response or error. If it is not final ([`settled`](ResponseExt::settled)
+//! is false), you can send the request again later, with the same key. For that, use a key of your
+//! own or an [`Intent`], because each new call gets a new key.
 //!
-//! A request whose body is a stream is refused before it is sent, because a stream can be sent only once.
+//! A request whose body is a stream is refused before it is sent, because a stream can be sent only
+//! once.
 //!
-//! The client reads an answer of up to 1 MiB before it returns the response, so that an answer that breaks off is
-//! retried. If the length is unknown, because the answer is chunked or compressed, the client reads for one second, and
-//! only if the request has a key. Longer answers and streams are returned before they are complete. Reading the rest
-//! can fail. It must end within the [timeout](Retry::timeout) of the attempt (30 s by default) and before the
+//! The client reads an answer of up to 1 MiB before it returns the response, so that an answer that
+//! breaks off is retried. If the length is unknown, because the answer is chunked or compressed,
+//! the client reads for one second, and only if the request has a key. Longer answers and streams
+//! are returned before they are complete. Reading the rest can fail. It must end within the
+//! [timeout](Retry::timeout) of the attempt (30 s by default) and before the
 //! [deadline](Retry::deadline). For long downloads and streams use a client without [`Retry`].
 //!
 //! # Redirects
 //!
-//! `reqwest` follows redirects. After a 307 or 308 it sends the same request to the other URL, with its key and its
-//! body. After a 301, 302 or 303 it turns a POST into a GET. A 200 then looks like success although the work was not
-//! done, for example if the URL has `http` instead of `https`. So let the client return these responses:
+//! `reqwest` follows redirects. After a 307 or 308 it sends the same request to the other URL, with
+//! its key and its body. After a 301, 302 or 303 it turns a POST into a GET. A 200 then looks like
+//! success although the work was not done, for example if the URL has `http` instead of `https`. So
+//! let the client return these responses:
 //!
 //! ```
 //! use reqwest::redirect::Policy;
@@ -118,19 +122,21 @@
 //!
 //! # Other middlewares
 //!
-//! Add [`Retry`] before middlewares that sign a request or refresh a token: they then run for each attempt. An error of
-//! such a middleware is final. **A middleware that was added before [`Retry`] must not send a request again**, because
-//! each time the request gets a new key, and the work can be done twice. If you need such a middleware, give the
-//! request a key of your own.
+//! Add [`Retry`] before middlewares that sign a request or refresh a token: they then run for each
+//! attempt. An error of such a middleware is final. **A middleware that was added before [`Retry`]
+//! must not send a request again**, because each time the request gets a new key, and the work can
+//! be done twice. If you need such a middleware, give the request a key of your own.
 //!
-//! If a server recognises its callers by their tokens ([`Caller::authorization`](crate::Caller::authorization)), a new
-//! token is a new caller, and the server does the work again. Such a server should recognise its callers by a
+//! If a server recognises its callers by their tokens
+//! ([`Caller::authorization`](crate::Caller::authorization)), a new token is a new caller, and the
+//! server does the work again. Such a server should recognise its callers by a
 //! [`Subject`](crate::Subject) instead.
 //!
 //! # If the client stops
 //!
-//! If the process dies or drops the future during a call, nobody knows whether the request has taken effect. An
-//! [`Intent`] is a request with its key that you store before you send it. The next process can send it again.
+//! If the process dies or drops the future during a call, nobody knows whether the request has
+//! taken effect. An [`Intent`] is a request with its key that you store before you send it. The
+//! next process can send it again.
 
 mod intent;
 mod retry;

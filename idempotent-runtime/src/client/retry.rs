@@ -1,4 +1,5 @@
-//! The middleware that sends a request until it has a final answer, always with the same key and body.
+//! The middleware that sends a request until it has a final answer, always with the same key and
+//! body.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,17 +21,17 @@ use crate::{
 /// The header with the key, unless [`Retry::header`] names another one.
 pub(super) static KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// The shortest and the longest pause. Each pause is doubled: zero would stay zero, and a very long pause would
-/// overflow.
+/// The shortest and the longest pause. Each pause is doubled: zero would stay zero, and a very long
+/// pause would overflow.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_hours(1);
 
-/// The end of the last attempt without an answer. The server may still work on this attempt, and answer the next one
-/// with a 409. So the client retries a 409 for a while after this time.
+/// The end of the last attempt without an answer. The server may still work on this attempt, and
+/// answer the next one with a 409. So the client retries a 409 for a while after this time.
 pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 
-/// A middleware for `reqwest` that sends a request until it has a final answer, always with the same key and the same
-/// body. See the [module](super).
+/// A middleware for `reqwest` that sends a request until it has a final answer, always with the
+/// same key and the same body. See the [module](super).
 ///
 /// If a setting is too small or too large, the nearest allowed value is used.
 ///
@@ -75,15 +76,16 @@ impl Retry {
         Self::default()
     }
 
-    /// The maximum number of attempts, including the first. Default: no limit before the [deadline](Self::deadline).
+    /// The maximum number of attempts, including the first. Default: no limit before the
+    /// [deadline](Self::deadline).
     pub fn attempts(mut self, attempts: u32) -> Self {
         self.attempts = attempts;
         self
     }
 
-    /// How long one attempt may take, including the body of the answer. Default 30 s. If the request has a timeout of
-    /// its own (`RequestBuilder::timeout`), this timeout is used instead. The timeout of the `reqwest::Client` is not
-    /// used.
+    /// How long one attempt may take, including the body of the answer. Default 30 s. If the
+    /// request has a timeout of its own (`RequestBuilder::timeout`), this timeout is used instead.
+    /// The timeout of the `reqwest::Client` is not used.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -91,46 +93,46 @@ impl Retry {
 
     /// How long all attempts may take together, including the pauses between them. Default 2 min.
     ///
-    /// An attempt that still runs at the deadline is stopped. The client does not retry if the pause would end after
-    /// the deadline. After a 5xx it also does not retry if the last attempt took longer than the time that is left: you
-    /// get this response, and not a timeout later. If another middleware of the client waits, the call can end after
-    /// the deadline.
+    /// An attempt that still runs at the deadline is stopped. The client does not retry if the
+    /// pause would end after the deadline. After a 5xx it also does not retry if the last attempt
+    /// took longer than the time that is left: you get this response, and not a timeout later. If
+    /// another middleware of the client waits, the call can end after the deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
         self
     }
 
-    /// The pause after the first attempt, and the longest pause. Each pause is twice as long as the one before, and
-    /// shortened at random. Default 200 ms and 10 s. Both can be 1 ms to 1 h.
+    /// The pause after the first attempt, and the longest pause. Each pause is twice as long as the
+    /// one before, and shortened at random. Default 200 ms and 10 s. Both can be 1 ms to 1 h.
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
         self.backoff = backoff(first, longest);
         self
     }
 
-    /// The longest pause that a server can ask for by `Retry-After`. If the server asks for a longer pause, the client
-    /// waits only for this time. Default 60 s.
+    /// The longest pause that a server can ask for by `Retry-After`. If the server asks for a
+    /// longer pause, the client waits only for this time. Default 60 s.
     pub fn max_retry_after(mut self, max: Duration) -> Self {
         self.max_retry_after = max;
         self
     }
 
-    /// The header with the key. Default `Idempotency-Key`. If the caller has put a key into `Idempotency-Key`, the key
-    /// is moved to this header.
+    /// The header with the key. Default `Idempotency-Key`. If the caller has put a key into
+    /// `Idempotency-Key`, the key is moved to this header.
     pub fn header(mut self, header: HeaderName) -> Self {
         self.header = header;
         self
     }
 
-    /// The header that marks a replay with the value `true`. Default `X-Idempotent-Replay`. Other services use other
-    /// names, such as `Idempotent-Replayed`. With the wrong name the client retries a recorded 5xx, which never
-    /// changes.
+    /// The header that marks a replay with the value `true`. Default `X-Idempotent-Replay`. Other
+    /// services use other names, such as `Idempotent-Replayed`. With the wrong name the client
+    /// retries a recorded 5xx, which never changes.
     pub fn replay_header(mut self, header: HeaderName) -> Self {
         self.replay_header = header;
         self
     }
 
-    /// Adds a key to the request if it has none, and returns the key. Requests with a safe method, such as GET, get no
-    /// key.
+    /// Adds a key to the request if it has none, and returns the key. Requests with a safe method,
+    /// such as GET, get no key.
     fn add_key(
         &self,
         request: &mut Request,
@@ -154,9 +156,11 @@ impl Retry {
     /// The pause after attempt number `attempts`.
     fn pause(&self, attempts: u32, last: &Attempt) -> Duration {
         match last.retry_after() {
-            // The random part spreads the retries. Otherwise all clients that were refused together would send their
-            // next requests together.
-            Some(pause) => pause.min(self.max_retry_after).saturating_add(self.random_pause(0)),
+            // The random part spreads the retries. Otherwise all clients that were refused together
+            // would send their next requests together.
+            Some(pause) => pause
+                .min(self.max_retry_after)
+                .saturating_add(self.random_pause(0)),
             None => self.random_pause(attempts - 1),
         }
     }
@@ -167,9 +171,11 @@ impl Retry {
             RetryDecision::Retry { execute_after } => execute_after,
             RetryDecision::DoNotRetry => now,
         };
-        // Somebody may set the clock between `now` and `should_retry`, which reads the clock again. Then the pause
-        // would be too long without a limit.
-        end.duration_since(now).unwrap_or_default().min(self.backoff.max_retry_interval)
+        // Somebody may set the clock between `now` and `should_retry`, which reads the clock again.
+        // Then the pause would be too long without a limit.
+        end.duration_since(now)
+            .unwrap_or_default()
+            .min(self.backoff.max_retry_interval)
     }
 }
 
@@ -189,7 +195,9 @@ impl Middleware for Retry {
         extensions: &mut Extensions,
         next: Next<'_>,
     ) -> Result<Response, Error> {
-        let key = self.add_key(&mut request, extensions).map_err(Error::middleware)?;
+        let key = self
+            .add_key(&mut request, extensions)
+            .map_err(Error::middleware)?;
         let key_end = key.as_ref().map(key_end);
         let lost_at = extensions.get::<LostAt>().cloned().unwrap_or_default();
         let timeout = request.timeout().copied().unwrap_or(self.timeout);
@@ -203,8 +211,9 @@ impl Middleware for Retry {
             let time_left = self.deadline.saturating_sub(start.elapsed());
             *copy.timeout_mut() = Some(timeout.min(time_left));
 
-            // The caller may drop this future during the attempt. Then the server may still work on the attempt, and
-            // the next call must know this. So `lost_at` is set now, to the latest time at which the attempt can end.
+            // The caller may drop this future during the attempt. Then the server may still work on
+            // the attempt, and the next call must know this. So `lost_at` is set now, to the latest
+            // time at which the attempt can end.
             let earlier = lost_at.lock().replace(clock::after(timeout));
             let is_server_busy = earlier.is_some_and(|end| end.elapsed() < timeout);
             let answer = next.clone().run(copy, extensions);
@@ -216,9 +225,13 @@ impl Middleware for Retry {
 
             let pause = self.pause(attempts, &attempt);
             let mut time_needed = start.elapsed().saturating_add(pause);
-            if attempt.result.as_ref().is_ok_and(|response| response.status().is_server_error()) {
-                // The next attempt may take as long as this one. If there is not enough time for it, the caller gets
-                // this 5xx now, and not a timeout later.
+            if attempt
+                .result
+                .as_ref()
+                .is_ok_and(|response| response.status().is_server_error())
+            {
+                // The next attempt may take as long as this one. If there is not enough time for
+                // it, the caller gets this 5xx now, and not a timeout later.
                 time_needed = time_needed.saturating_add(attempt_start.elapsed());
             }
             let is_over = attempts >= self.attempts || time_needed >= self.deadline;
@@ -229,8 +242,8 @@ impl Middleware for Retry {
                 return attempt.finish(attempts, &self.replay_header);
             }
             log_retry(&request, key_end, &attempt, attempts, pause);
-            // The body may not have been read to its end. Then dropping the answer closes its connection, which would
-            // otherwise stay open during the pause.
+            // The body may not have been read to its end. Then dropping the answer closes its
+            // connection, which would otherwise stay open during the pause.
             drop(attempt);
             sleep(pause).await;
         }
@@ -273,7 +286,11 @@ fn log_retry(
     attempts: u32,
     pause: Duration,
 ) {
-    let (method, host, answer) = (request.method(), request.url().host_str(), attempt.summary());
+    let (method, host, answer) = (
+        request.method(),
+        request.url().host_str(),
+        attempt.summary(),
+    );
     tracing::info!(
         %method, host, key, attempts, answer, ?pause,
         "a request is sent again after a pause"
@@ -288,7 +305,11 @@ fn log_end(
     attempts: u32,
     may_be_received: bool,
 ) {
-    let (method, host, answer) = (request.method(), request.url().host_str(), attempt.summary());
+    let (method, host, answer) = (
+        request.method(),
+        request.url().host_str(),
+        attempt.summary(),
+    );
     let reason = match attempt.decision {
         Decision::Retry => "the deadline or the maximum number of attempts is reached",
         _ => "the error is final",
@@ -314,7 +335,10 @@ mod tests {
         let retry = Retry::new().backoff(first, longest);
         assert!(retry.random_pause(0) <= first);
         assert!((0..100).any(|_| retry.random_pause(2) > first));
-        for (first, longest) in [(Duration::MAX, Duration::ZERO), (Duration::ZERO, Duration::MAX)] {
+        for (first, longest) in [
+            (Duration::MAX, Duration::ZERO),
+            (Duration::ZERO, Duration::MAX),
+        ] {
             let retry = Retry::new().backoff(first, longest);
             for retries in [0, 1, 31, 32, 33, u32::MAX - 1] {
                 let pause = retry.random_pause(retries);

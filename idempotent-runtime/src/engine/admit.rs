@@ -16,19 +16,21 @@ use crate::{
     store::claim_rules::ClaimOutcome,
 };
 
-/// The first pause before a key is claimed again, if another request has it. Each further pause is twice as long.
+/// The first pause before a key is claimed again, if another request has it. Each further pause is
+/// twice as long.
 const MIN_CLAIM_PAUSE: Duration = Duration::from_millis(10);
 const MAX_CLAIM_PAUSE: Duration = Duration::from_millis(250);
 
-/// Waits while another request with the same key is running. If the client disconnects, this future is dropped and the
-/// handler does not run.
+/// Waits while another request with the same key is running. If the client disconnects, this future
+/// is dropped and the handler does not run.
 pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     let engine = &request.engine;
     engine.start_background_task();
     let mut timer = WaitTimer::new(&request.policy);
     let mut saw_other_claim = false;
 
-    // The first request with a key in this process becomes the leader. The followers wait here for its record.
+    // The first request with a key in this process becomes the leader. The followers wait here for
+    // its record.
     let leader = loop {
         match engine.flights.join(request) {
             Role::Leader(leader) => break leader,
@@ -39,7 +41,8 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
         }
     };
 
-    // The leader claims the key in the store, so that no other process runs a request with the same key.
+    // The leader claims the key in the store, so that no other process runs a request with the same
+    // key.
     let mut lease = Lease::new(Arc::clone(request));
     let mut pause = MIN_CLAIM_PAUSE;
     let mut was_woken = false;
@@ -57,7 +60,10 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
                     Refusal::OutcomeUnknown
                 }));
             }
-            Ok(ClaimOutcome::InProgress { fingerprint, lease_left }) => (fingerprint, lease_left),
+            Ok(ClaimOutcome::InProgress {
+                fingerprint,
+                lease_left,
+            }) => (fingerprint, lease_left),
             Err(error) => {
                 let refusal = refusal_after_error(request, &error, saw_other_claim);
                 let Some(refusal) = refusal else {
@@ -80,9 +86,9 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
         }
         let next_claim = deadline.min(now + pause);
         if was_woken {
-            // `changed` ends the pause early if the store reports a change of the key. This has happened once, but
-            // another request still had the key. Now wait for the whole pause, so that the store does not get one claim
-            // after another.
+            // `changed` ends the pause early if the store reports a change of the key. This has
+            // happened once, but another request still had the key. Now wait for the whole pause,
+            // so that the store does not get one claim after another.
             sleep_until(next_claim).await;
         } else {
             let change = request.store().changed(&request.key);
@@ -98,10 +104,14 @@ fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
         events::retry_queue_full(request);
         return Admission::Refuse(Refusal::StoreUnavailable);
     }
-    // This request is counted before the number of running handlers is compared with `max_runs`. Otherwise two requests
-    // could both become the last one that is allowed.
+    // This request is counted before the number of running handlers is compared with `max_runs`.
+    // Otherwise two requests could both become the last one that is allowed.
     let is_step = request.policy.is_step;
-    let run = if is_step { engine.uncounted_runs.token() } else { engine.runs.token() };
+    let run = if is_step {
+        engine.uncounted_runs.token()
+    } else {
+        engine.runs.token()
+    };
     if engine.runs.len() > engine.max_runs && !is_step {
         return Admission::Refuse(Refusal::Overloaded);
     }
@@ -109,8 +119,8 @@ fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
     Admission::Run(lease)
 }
 
-/// Decides what happens to a request if the store returned an error for its claim. Returns `None` if the handler may
-/// run without a claim.
+/// Decides what happens to a request if the store returned an error for its claim. Returns `None`
+/// if the handler may run without a claim.
 fn refusal_after_error(
     request: &Request,
     error: &StoreError,

@@ -25,47 +25,55 @@ use crate::{
     store::{self, Entry, Put, Store},
 };
 
-/// The time limit of the first probe. Requests wait for this probe. The limit is enough to open a new connection. A
-/// store that asks for more [time](Store::timeout), such as a database, also gets more time for its probes.
+/// The time limit of the first probe. Requests wait for this probe. The limit is enough to open a
+/// new connection. A store that asks for more [time](Store::timeout), such as a database, also gets
+/// more time for its probes.
 const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time limit of all probes after the first one. No request waits for them, so they may take longer.
+/// The time limit of all probes after the first one. No request waits for them, so they may take
+/// longer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The first pause between two probes. Each further pause is twice as long.
 const MIN_PROBE_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// The minimum time limit if a command is sent a second time. The first limit may have been too short for an answer
-/// that contains a large response.
+/// The minimum time limit if a command is sent a second time. The first limit may have been too
+/// short for an answer that contains a large response.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A store with a time limit for each command.
 ///
-/// If a command gets no answer, its connection may be dead. So the store is probed, and the command is sent once more
-/// if the probe succeeds. If the probe fails, the store counts as down: all commands fail at once until a later probe
-/// succeeds.
+/// If a command gets no answer, its connection may be dead. So the store is probed, and the command
+/// is sent once more if the probe succeeds. If the probe fails, the store counts as down: all
+/// commands fail at once until a later probe succeeds.
 pub(super) struct CircuitBreaker {
     store: Arc<dyn Store>,
     /// The time limit of a command. A command that stores a large response gets more time.
     pub(super) timeout: Duration,
     circuit: watch::Sender<Circuit>,
-    /// How many commands and probes the store has answered. Starts at 1, because 0 in `Circuit::Closed` means "no
-    /// successful probe yet".
+    /// How many commands and probes the store has answered. Starts at 1, because 0 in
+    /// `Circuit::Closed` means "no successful probe yet".
     answers: AtomicU64,
-    /// How many claims and renewals of all requests got no answer. Such a claim can still reach the store later, even
-    /// after its release. So a request sends its release again if this number has changed since the request began.
+    /// How many claims and renewals of all requests got no answer. Such a claim can still reach the
+    /// store later, even after its release. So a request sends its release again if this number has
+    /// changed since the request began.
     pub(super) unanswered_claims: AtomicU64,
-    /// A reference for the task that probes. It is weak, so that the task ends when the circuit breaker is dropped.
+    /// A reference for the task that probes. It is weak, so that the task ends when the circuit
+    /// breaker is dropped.
     this: Weak<Self>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Circuit {
-    /// The store works, so commands are sent to it. `answers` is a copy of `CircuitBreaker::answers` from the last
-    /// successful probe, or 0 without such a probe. While the two are equal, the store has answered no command since.
+    /// The store works, so commands are sent to it. `answers` is a copy of
+    /// `CircuitBreaker::answers` from the last successful probe, or 0 without such a probe. While
+    /// the two are equal, the store has answered no command since.
     Closed { answers: u64 },
     /// A command has failed. New commands wait for the first probe.
     Probing,
     /// The store is down. Commands fail at once, with an error of this kind.
-    Open { since: Instant, error: StoreErrorKind },
+    Open {
+        since: Instant,
+        error: StoreErrorKind,
+    },
 }
 
 impl CircuitBreaker {
@@ -96,8 +104,8 @@ impl CircuitBreaker {
         drop(self.circuit.subscribe().wait_for(is_closed).await);
     }
 
-    /// Fails if the store is down. After the first failed command, a probe finds out whether it is. This function waits
-    /// for the result.
+    /// Fails if the store is down. After the first failed command, a probe finds out whether it is.
+    /// This function waits for the result.
     async fn check(&self) -> Result<(), StoreError> {
         let mut circuit = *self.circuit.borrow();
         if let Circuit::Probing = circuit {
@@ -138,11 +146,13 @@ impl CircuitBreaker {
                     StoreError::unavailable(format!("the store gave no answer within {limit:?}"))
                 }
             };
-            self.unanswered_claims.fetch_add(is_claim.into(), Ordering::Relaxed);
+            self.unanswered_claims
+                .fetch_add(is_claim.into(), Ordering::Relaxed);
             limit = limit.max(RETRY_TIMEOUT);
             if !is_retry && self.answers.load(Ordering::Relaxed) != answers {
-                // The store has answered another command or a probe meanwhile, so it works. This command is sent again
-                // without a new probe, because a probe of Redis closes the connection that other commands use.
+                // The store has answered another command or a probe meanwhile, so it works. This
+                // command is sent again without a new probe, because a probe of Redis closes the
+                // connection that other commands use.
                 is_retry = true;
                 continue;
             }
@@ -164,13 +174,18 @@ impl CircuitBreaker {
     fn start_probing(&self, is_timeout: bool) {
         let mut pause = Duration::ZERO;
         let is_first = self.circuit.send_if_modified(|circuit| {
-            let Circuit::Closed { answers } = *circuit else { return false };
+            let Circuit::Closed { answers } = *circuit else {
+                return false;
+            };
             *circuit = Circuit::Probing;
             if is_timeout && answers == self.answers.load(Ordering::Relaxed) {
-                // The store answers probes, but no commands. The error `Full` refuses new requests. With `Unavailable`,
-                // their handlers could run without a claim.
+                // The store answers probes, but no commands. The error `Full` refuses new requests.
+                // With `Unavailable`, their handlers could run without a claim.
                 pause = MAX_PROBE_PAUSE;
-                *circuit = Circuit::Open { since: clock::now(), error: StoreErrorKind::Full };
+                *circuit = Circuit::Open {
+                    since: clock::now(),
+                    error: StoreErrorKind::Full,
+                };
             }
             true
         });
@@ -180,16 +195,17 @@ impl CircuitBreaker {
     }
 }
 
-/// True if the store cannot be reached. A store that can be read but not written is no outage, because it still returns
-/// records.
+/// True if the store cannot be reached. A store that can be read but not written is no outage,
+/// because it still returns records.
 fn is_outage(error: &StoreError) -> bool {
     error.kind() == StoreErrorKind::Unavailable && !error.is_read_only()
 }
 
 /// Probes the store until it works.
 async fn probe(circuit_breaker: Weak<CircuitBreaker>, mut pause: Duration) {
-    // This task may end too early, because it panics or its Tokio runtime ends. Then the next command must find out
-    // whether the store works. Without this, the circuit would stay open for ever.
+    // This task may end too early, because it panics or its Tokio runtime ends. Then the next
+    // command must find out whether the store works. Without this, the circuit would stay open for
+    // ever.
     let close = guard(Weak::clone(&circuit_breaker), |circuit_breaker| {
         if let Some(this) = circuit_breaker.upgrade() {
             this.circuit.send_replace(Circuit::Closed { answers: 0 });
@@ -202,10 +218,16 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, mut pause: Duration) {
             sleep(pause).await;
         }
         pause = (pause * 2).clamp(MIN_PROBE_PAUSE, MAX_PROBE_PAUSE);
-        let Some(this) = circuit_breaker.upgrade() else { return };
+        let Some(this) = circuit_breaker.upgrade() else {
+            return;
+        };
         let needed = this.store.timeout();
         let first = this.timeout.min(FIRST_PROBE_TIMEOUT.max(needed / 2));
-        let limit = if is_first { first } else { PROBE_TIMEOUT.max(needed) };
+        let limit = if is_first {
+            first
+        } else {
+            PROBE_TIMEOUT.max(needed)
+        };
         let error = match timeout(limit, this.store.probe()).await {
             Ok(Ok(())) => {
                 let answers = this.answers.fetch_add(1, Ordering::Relaxed) + 1;
@@ -242,18 +264,24 @@ impl Store for CircuitBreaker {
         };
         tracing::trace!("{operation}: sent to the store");
         let is_claim = matches!(entry, Entry::Claim(_));
-        let put = self.send(limit, is_claim, || self.store.put(key, entry.clone(), lifetime));
+        let put = self.send(limit, is_claim, || {
+            self.store.put(key, entry.clone(), lifetime)
+        });
         let put = put.await;
         tracing::trace!("{operation}: answered by the store");
         put
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
-        self.send(self.timeout, false, || self.store.remove(key, token)).await
+        self.send(self.timeout, false, || self.store.remove(key, token))
+            .await
     }
 
     async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
-        self.send(self.timeout, false, || self.store.swap(key, new.clone(), lifetime)).await
+        self.send(self.timeout, false, || {
+            self.store.swap(key, new.clone(), lifetime)
+        })
+        .await
     }
 
     async fn changed(&self, key: &StorageKey) {

@@ -1,5 +1,5 @@
-//! Logs and counts what happens to requests. The log shows the handler and the storage key, which is a digest. It never
-//! shows what a client has sent.
+//! Logs and counts what happens to requests. The log shows the handler and the storage key, which
+//! is a digest. It never shows what a client has sent.
 
 use std::error::Error;
 
@@ -24,7 +24,13 @@ pub(super) fn store_failed(
 ) {
     request.policy.metrics.degraded(operation);
     let error = error as &(dyn Error + 'static);
-    log!(warn, request, operation, error, "a command to the store has failed: {consequence}");
+    log!(
+        warn,
+        request,
+        operation,
+        error,
+        "a command to the store has failed: {consequence}"
+    );
 }
 
 /// Reports an error if two requests with the same key may both have taken effect.
@@ -84,8 +90,9 @@ pub(super) fn incomparable(request: &Request, stored: &Fingerprint) {
     );
 }
 
-/// Reports a request that may have taken effect, and each of its retries. `record` says when the outcome became
-/// unknown. It is `None` if the process of the request has died, so that only an expired claim is left.
+/// Reports a request that may have taken effect, and each of its retries. `record` says when the
+/// outcome became unknown. It is `None` if the process of the request has died, so that only an
+/// expired claim is left.
 pub(crate) fn outcome_unknown(request: &Request, record: Option<&Record>) {
     let end = record
         .and_then(Record::time)

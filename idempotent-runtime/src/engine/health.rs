@@ -1,4 +1,5 @@
-//! Tells a readiness check whether the store accepts claims, and how many handlers and writes are unfinished.
+//! Tells a readiness check whether the store accepts claims, and how many handlers and writes are
+//! unfinished.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use crate::{
 /// The health check claims a test key with this lease, and releases the claim at once.
 const TEST_LEASE: Duration = Duration::from_secs(1);
 
-/// The state of a runtime: whether duplicates are prevented now, and how many handlers and writes are unfinished.
-/// Returned by [`health`](crate::IdempotencyRuntime::health).
+/// The state of a runtime: whether duplicates are prevented now, and how many handlers and writes
+/// are unfinished. Returned by [`health`](crate::IdempotencyRuntime::health).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
@@ -26,7 +27,8 @@ pub struct Health {
     pub store: StoreHealth,
     /// The number of handlers that run now, including those whose client has left.
     pub in_flight: usize,
-    /// The number of records and removals of claims that the store has not accepted yet. They are sent again.
+    /// The number of records and removals of claims that the store has not accepted yet. They are
+    /// sent again.
     pub pending_writes: usize,
     /// The approximate size of the pending writes in memory, in bytes.
     pub pending_bytes: usize,
@@ -38,17 +40,19 @@ pub struct Health {
 pub enum StoreHealth {
     /// The store has accepted a claim.
     Up,
-    /// The store has not accepted a claim. If the store cannot be reached or is read-only, `on_store_failure` decides
-    /// whether requests run without protection against duplicates or get a 503. If the store is full, requests get a
-    /// 503.
+    /// The store has not accepted a claim. If the store cannot be reached or is read-only,
+    /// `on_store_failure` decides whether requests run without protection against duplicates or get
+    /// a 503. If the store is full, requests get a 503.
     Down {
-        /// The time since the store stopped answering. Zero if the store answers, but accepts no claims.
+        /// The time since the store stopped answering. Zero if the store answers, but accepts no
+        /// claims.
         since: Duration,
     },
 }
 
 impl Health {
-    /// True if the store accepts claims, so that a handler that begins now is protected against duplicates.
+    /// True if the store accepts claims, so that a handler that begins now is protected against
+    /// duplicates.
     #[must_use]
     pub fn is_guarded(&self) -> bool {
         self.store == StoreHealth::Up
@@ -58,9 +62,16 @@ impl Health {
 impl Engine {
     pub(crate) async fn health(&self) -> Health {
         let is_up = self.try_claim().await.is_ok();
-        let down_since = self.circuit_breaker.as_ref().and_then(|store| store.down_since());
+        let down_since = self
+            .circuit_breaker
+            .as_ref()
+            .and_then(|store| store.down_since());
         let since = down_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let store = if is_up { StoreHealth::Up } else { StoreHealth::Down { since } };
+        let store = if is_up {
+            StoreHealth::Up
+        } else {
+            StoreHealth::Down { since }
+        };
         Health {
             store,
             in_flight: self.in_flight(),
@@ -69,11 +80,15 @@ impl Engine {
         }
     }
 
-    /// Claims a test key that no request uses, and releases it. A read would not show whether the store accepts writes.
+    /// Claims a test key that no request uses, and releases it. A read would not show whether the
+    /// store accepts writes.
     async fn try_claim(&self) -> Result<(), StoreError> {
         let (key, token) = (StorageKey::from_bytes([0; 32]), Token::unique());
-        let claim =
-            Claim { token, fingerprint: Fingerprint::from_parts(0, [0; 32]), lease: TEST_LEASE };
+        let claim = Claim {
+            token,
+            fingerprint: Fingerprint::from_parts(0, [0; 32]),
+            lease: TEST_LEASE,
+        };
         // If another replica has the test claim now, the store accepts claims too.
         if claim_rules::claim(&*self.store, &key, claim, TEST_LEASE).await? == ClaimOutcome::Claimed
         {

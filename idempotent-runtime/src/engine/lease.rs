@@ -1,5 +1,5 @@
-//! The claim of one request, from the first attempt to claim the key until the claim is released or replaced by a
-//! record.
+//! The claim of one request, from the first attempt to claim the key until the claim is released or
+//! replaced by a record.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,32 +22,36 @@ use crate::{
     store::claim_rules::{self, ClaimOutcome},
 };
 
-/// The last write of a request stores its record or releases its claim. The client waits at most this long for the
-/// store. Then the client gets its response, and the retry queue sends the write again.
+/// The last write of a request stores its record or releases its claim. The client waits at most
+/// this long for the store. Then the client gets its response, and the retry queue sends the write
+/// again.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The claim of one request, with its lease. This value is created before the claim is sent to the store.
+/// The claim of one request, with its lease. This value is created before the claim is sent to the
+/// store.
 ///
-/// Call [`complete`](Self::complete) after a success, and [`release`](Self::release) after a failure. If the handler
-/// panics, or the client leaves before the handler begins, neither is called. Then dropping the lease releases the
-/// claim. If the store does not answer, the retry queue sends the record or the release again.
+/// Call [`complete`](Self::complete) after a success, and [`release`](Self::release) after a
+/// failure. If the handler panics, or the client leaves before the handler begins, neither is
+/// called. Then dropping the lease releases the claim. If the store does not answer, the retry
+/// queue sends the record or the release again.
 pub(crate) struct Lease {
     request: Arc<Request>,
-    /// The write that the store still needs at the end of this request: its record, or the removal of its claim. `None`
-    /// if the store has no claim of this request.
+    /// The write that the store still needs at the end of this request: its record, or the removal
+    /// of its claim. `None` if the store has no claim of this request.
     last_write: Option<LastWrite>,
-    /// When the claim was sent. `None` if the request has no claim, or if its claim needs no renewal, because the store
-    /// is in this process or the claim is in a transaction.
+    /// When the claim was sent. `None` if the request has no claim, or if its claim needs no
+    /// renewal, because the store is in this process or the claim is in a transaction.
     claimed_at: Option<Instant>,
-    /// What [`Request::unanswered_claims`] returned when this request began. If it returns something else now, a claim
-    /// of this request may still reach the store. `None` is written here while such a claim is on its way.
+    /// What [`Request::unanswered_claims`] returned when this request began. If it returns
+    /// something else now, a claim of this request may still reach the store. `None` is written
+    /// here while such a claim is on its way.
     unanswered_claims: Option<u64>,
     leader: Option<Leader>,
     renewal: Option<LeaseRenewal>,
     /// While this value exists, [`Engine::drain`](super::Engine::drain) waits for this request.
     run: Option<TaskTrackerToken>,
-    /// True while a [step](crate::Step) runs whose `unknown_if` says that it must not be repeated after an error like a
-    /// timeout. If such a step is dropped now, its outcome is unknown.
+    /// True while a [step](crate::Step) runs whose `unknown_if` says that it must not be repeated
+    /// after an error like a timeout. If such a step is dropped now, its outcome is unknown.
     pub(crate) is_unknown_if_dropped: bool,
 }
 
@@ -72,21 +76,23 @@ impl Lease {
             if self.claimed_at.is_none_or(|sent| sent.elapsed() < lease) {
                 return outcome;
             }
-            // The store answered after the lease had expired, so another request may have run meanwhile. So the key is
-            // claimed again.
+            // The store answered after the lease had expired, so another request may have run
+            // meanwhile. So the key is claimed again.
             self.claimed_at = None;
         }
-        Err(StoreError::full("the store needs longer than `lease` for a claim: raise `lease`"))
+        Err(StoreError::full(
+            "the store needs longer than `lease` for a claim: raise `lease`",
+        ))
     }
 
     async fn send_claim(&mut self) -> Result<ClaimOutcome, StoreError> {
         let request = &*self.request;
         let sent = request.leased_store().map(|_| clock::now());
-        // This future may be dropped before the answer arrives, or the answer may be lost. Then the store may have the
-        // claim. So if this request ends now, it must send a release.
+        // This future may be dropped before the answer arrives, or the answer may be lost. Then the
+        // store may have the claim. So if this request ends now, it must send a release.
         let earlier_write = self.last_write.replace(LastWrite::Release);
-        // `None` means that a claim may still reach the store. If this future is dropped now, the field keeps this
-        // value.
+        // `None` means that a claim may still reach the store. If this future is dropped now, the
+        // field keeps this value.
         let unanswered_claims = self.unanswered_claims.take();
         let (claim, lifetime) = (request.claim(), request.claim_lifetime());
         let outcome = claim_rules::claim(request.store(), &request.key, claim, lifetime).await;
@@ -111,21 +117,22 @@ impl Lease {
         self.run = Some(run);
     }
 
-    /// True if the key was claimed before the handler began. Always true for a store in this process and in a
-    /// transaction.
+    /// True if the key was claimed before the handler began. Always true for a store in this
+    /// process and in a transaction.
     pub(crate) fn is_guarded(&self) -> bool {
         self.claimed_at.is_some() || self.request.leased_store().is_none()
     }
 
-    /// Tells the handler whether its claim is lost. `None` if the claim needs no renewal, because the store is in this
-    /// process or the claim is in a transaction.
+    /// Tells the handler whether its claim is lost. `None` if the claim needs no renewal, because
+    /// the store is in this process or the claim is in a transaction.
     pub(crate) fn running_claim(&self) -> Option<Arc<RunningClaim>> {
         self.renewal.as_ref().map(|renewal| Arc::clone(&renewal.0))
     }
 
-    /// Call this as soon as the handler has succeeded. After this call, dropping the lease stores a record. If the body
-    /// of the response is not known yet, the record has no body, and a retry gets a 409 instead of a second run. In a
-    /// transaction, the drop rolls everything back, also the claim.
+    /// Call this as soon as the handler has succeeded. After this call, dropping the lease stores a
+    /// record. If the body of the response is not known yet, the record has no body, and a retry
+    /// gets a 409 instead of a second run. In a transaction, the drop rolls everything back, also
+    /// the claim.
     pub(crate) fn record_success(
         &mut self,
         status: StatusCode,
@@ -135,11 +142,15 @@ impl Lease {
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
     }
 
-    /// Call this instead of [`record_success`](Self::record_success) if nobody knows whether the handler has succeeded.
-    /// Dropping the lease then stores the record, even if the transaction of the request was not committed.
+    /// Call this instead of [`record_success`](Self::record_success) if nobody knows whether the
+    /// handler has succeeded. Dropping the lease then stores the record, even if the transaction of
+    /// the request was not committed.
     pub(crate) fn record_unknown(&mut self) {
         let record = Record::new(self.request.fingerprint, StatusCode::CONFLICT, [], None);
-        let record = Record { is_unknown: true, ..record.ending_now() };
+        let record = Record {
+            is_unknown: true,
+            ..record.ending_now()
+        };
         events::outcome_unknown(&self.request, Some(&record));
         self.request.policy.metrics.outcome_unknown();
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
@@ -147,19 +158,20 @@ impl Lease {
 
     /// Stores the response after a [success](Self::record_success).
     ///
-    /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded first. Both clients
-    /// then get the response of the duplicate.
+    /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded
+    /// first. Both clients then get the response of the duplicate.
     ///
     /// # Errors
     ///
-    /// Only a request in a transaction can fail here: the transaction was not committed, or the answer to the commit
-    /// was lost. Without a transaction, and for an unknown outcome, the record is sent again until the store accepts
-    /// it.
+    /// Only a request in a transaction can fail here: the transaction was not committed, or the
+    /// answer to the commit was lost. Without a transaction, and for an unknown outcome, the record
+    /// is sent again until the store accepts it.
     pub(crate) async fn complete(
         &mut self,
         body: Option<Bytes>,
     ) -> Result<Option<Arc<Record>>, Refusal> {
-        // A renewal may still be on its way to the store. It does no harm, because a renewal never replaces a record.
+        // A renewal may still be on its way to the store. It does no harm, because a renewal never
+        // replaces a record.
         self.renewal = None;
         let mut is_unknown = false;
         if let Some(LastWrite::Complete(record)) = &mut self.last_write {
@@ -171,8 +183,9 @@ impl Lease {
             Err(_) if is_unknown || self.request.transaction.is_none() => Ok(None),
             Err(error) => {
                 let refusal = match error.kind() {
-                    // The answer to the commit was lost, so the transaction may have been committed. After a 503 the
-                    // client retries, and gets the record if there is one.
+                    // The answer to the commit was lost, so the transaction may have been
+                    // committed. After a 503 the client retries, and gets the record if there is
+                    // one.
                     StoreErrorKind::Unavailable => Refusal::StoreUnavailable,
                     _ => Refusal::TransactionFailed,
                 };
@@ -184,8 +197,8 @@ impl Lease {
 
     /// Frees the key after a failure, so that a retry can run.
     ///
-    /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded. This client then
-    /// gets the response of the duplicate.
+    /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded.
+    /// This client then gets the response of the duplicate.
     pub(crate) async fn release(&mut self) -> Option<Arc<Record>> {
         let mut is_stopped = true;
         if let Some(renewal) = &self.renewal {
@@ -193,18 +206,19 @@ impl Lease {
         }
         let was_renewed = self.renewal.as_ref().is_some_and(LeaseRenewal::was_sent);
         if was_renewed {
-            // The handler may have begun without a claim, because the store was down. Then a renewal has claimed the
-            // key later, and this claim must be released now.
+            // The handler may have begun without a claim, because the store was down. Then a
+            // renewal has claimed the key later, and this claim must be released now.
             self.last_write = Some(LastWrite::Release);
         }
-        // If a renewal is still on its way to the store, a background task waits for it, and then releases the claim.
+        // If a renewal is still on its way to the store, a background task waits for it, and then
+        // releases the claim.
         let mut released = None;
         if is_stopped {
             self.renewal = None;
             released = self.send_last_write().await.ok();
         }
-        // The store has not answered, so a renewal may still reach it after the release, and write the claim again.
-        // `None` means this.
+        // The store has not answered, so a renewal may still reach it after the release, and write
+        // the claim again. `None` means this.
         if released.is_none() && was_renewed {
             self.unanswered_claims = None;
         }
@@ -212,19 +226,23 @@ impl Lease {
     }
 
     async fn send_last_write(&mut self) -> Result<Option<Arc<Record>>, StoreError> {
-        let Some(last_write) = &self.last_write else { return Ok(None) };
+        let Some(last_write) = &self.last_write else {
+            return Ok(None);
+        };
         let request = &*self.request;
         let sent = last_write.send(request, Duration::ZERO);
         let stored = if request.leased_store().is_some() {
             let no_answer = |_| Err(StoreError::unavailable("no answer yet"));
-            let stored = timeout(LAST_WRITE_TIMEOUT, sent).await.unwrap_or_else(no_answer);
+            let stored = timeout(LAST_WRITE_TIMEOUT, sent)
+                .await
+                .unwrap_or_else(no_answer);
             stored.inspect_err(|error| last_write.report_failure(request, error))?
         } else {
             sent.await?
         };
         let Some(record) = stored else {
-            // The claim is removed. But if a late claim of this request may still reach the store, `last_write` is
-            // kept, and the retry queue sends the release again.
+            // The claim is removed. But if a late claim of this request may still reach the store,
+            // `last_write` is kept, and the retry queue sends the release again.
             if !request.may_have_late_claim(self.unanswered_claims) {
                 self.last_write = None;
             }
@@ -250,7 +268,8 @@ impl Drop for Lease {
             request.policy.metrics.run_ends();
         }
         let last_write = match self.last_write.take() {
-            // Even if the transaction was not committed, the handler may have had an effect on another service.
+            // Even if the transaction was not committed, the handler may have had an effect on
+            // another service.
             Some(LastWrite::Complete(record)) if record.is_unknown => LastWrite::Complete(record),
             // The transaction was not committed, so the handler has changed nothing.
             Some(_) if request.transaction.is_some() => LastWrite::Release,
@@ -259,8 +278,8 @@ impl Drop for Lease {
             None => return,
         };
         if request.store().is_in_process() {
-            // A store in this process answers at once and needs no task. So this works even while the Tokio runtime
-            // shuts down.
+            // A store in this process answers at once and needs no task. So this works even while
+            // the Tokio runtime shuts down.
             drop(last_write.send(request, Duration::ZERO).now_or_never());
             return;
         }

@@ -28,29 +28,32 @@ use crate::{
     store::claim_rules::RenewOutcome,
 };
 
-/// If the store was down, a handler runs without a claim. The first attempt to claim its key follows after this time,
-/// or after a tenth of the lease if that is shorter.
+/// If the store was down, a handler runs without a claim. The first attempt to claim its key
+/// follows after this time, or after a tenth of the lease if that is shorter.
 const CLAIM_PAUSE: Duration = Duration::from_millis(250);
-/// `start_renewals` looks for new requests at this interval. That is often enough, because even the shortest lease is
-/// first renewed after 333 ms.
+/// `start_renewals` looks for new requests at this interval. That is often enough, because even the
+/// shortest lease is first renewed after 333 ms.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(100);
 /// This many renewals are sent at the same time, so that a store is not overloaded after an outage.
 const MAX_CONCURRENT_RENEWALS: usize = 32;
 
 /// Starts the renewals of running requests when they are due.
 ///
-/// A request gets a task only when its first renewal is due. Most requests end earlier. With a task for every request,
-/// twice as many thread switches were measured on PostgreSQL.
+/// A request gets a task only when its first renewal is due. Most requests end earlier. With a task
+/// for every request, twice as many thread switches were measured on PostgreSQL.
 pub(super) struct RenewalQueue {
-    /// The running requests whose first renewal is not due yet, sorted by the time when it is due. Then the request
-    /// gets a task of its own, which also sends all later renewals.
+    /// The running requests whose first renewal is not due yet, sorted by the time when it is due.
+    /// Then the request gets a task of its own, which also sends all later renewals.
     waiting: Mutex<BTreeMap<(Instant, Token), Arc<RunningClaim>>>,
     permits: Semaphore,
 }
 
 impl Default for RenewalQueue {
     fn default() -> Self {
-        Self { waiting: Mutex::default(), permits: Semaphore::new(MAX_CONCURRENT_RENEWALS) }
+        Self {
+            waiting: Mutex::default(),
+            permits: Semaphore::new(MAX_CONCURRENT_RENEWALS),
+        }
     }
 }
 
@@ -70,7 +73,8 @@ pub(crate) struct RunningClaim {
 }
 
 impl LeaseRenewal {
-    /// `claimed_at` is `None` if the request runs without a claim. Then the first renewal claims the key.
+    /// `claimed_at` is `None` if the request runs without a claim. Then the first renewal claims
+    /// the key.
     pub(super) fn start(request: &Arc<Request>, claimed_at: Option<Instant>) -> Self {
         let lease = request.policy.lease;
         let first_renewal = match claimed_at {
@@ -86,18 +90,21 @@ impl LeaseRenewal {
             task: Mutex::new(None),
         });
         let waiting = &request.engine.renewal_queue.waiting;
-        waiting.lock().insert((first_renewal, request.token), Arc::clone(&renewal));
+        waiting
+            .lock()
+            .insert((first_renewal, request.token), Arc::clone(&renewal));
         Self(renewal)
     }
 
-    /// True if a renewal may have been sent. A renewal also claims the key for a request that began without a claim, so
-    /// this claim must be released at the end.
+    /// True if a renewal may have been sent. A renewal also claims the key for a request that began
+    /// without a claim, so this claim must be released at the end.
     pub(super) fn was_sent(&self) -> bool {
         self.0.task.lock().is_some()
     }
 
-    /// Stops the renewals. If a renewal is already on its way to the store, this waits for its end. Otherwise the
-    /// renewal could arrive after the release of the claim, and write the claim again.
+    /// Stops the renewals. If a renewal is already on its way to the store, this waits for its end.
+    /// Otherwise the renewal could arrive after the release of the claim, and write the claim
+    /// again.
     ///
     /// If this future is dropped too early, the method can be called again.
     pub(super) async fn stop(&self) {
@@ -113,7 +120,11 @@ impl LeaseRenewal {
 impl Drop for LeaseRenewal {
     fn drop(&mut self) {
         self.0.end();
-        let RunningClaim { request, first_renewal, .. } = &*self.0;
+        let RunningClaim {
+            request,
+            first_renewal,
+            ..
+        } = &*self.0;
         let waiting = &request.engine.renewal_queue.waiting;
         waiting.lock().remove(&(*first_renewal, request.token));
     }
@@ -126,8 +137,8 @@ impl RunningClaim {
         self.is_lost.load(Ordering::Relaxed) || self.lease_end.lock().is_some_and(is_over)
     }
 
-    /// Stops the renewals, because the handler has ended. If the lease expires from now on, this is not reported as a
-    /// lost claim.
+    /// Stops the renewals, because the handler has ended. If the lease expires from now on, this is
+    /// not reported as a lost claim.
     fn end(&self) {
         self.stop.notify_one();
         if self.is_lost() {
@@ -143,16 +154,18 @@ impl RunningClaim {
     }
 }
 
-/// Starts the renewals that are due. This task looks for new requests at intervals. Handlers do not wake it, because
-/// Tokio would then run it on the thread of the handler. A handler that blocks its thread would delay the renewals of
-/// all requests.
+/// Starts the renewals that are due. This task looks for new requests at intervals. Handlers do not
+/// wake it, because Tokio would then run it on the thread of the handler. A handler that blocks its
+/// thread would delay the renewals of all requests.
 pub(super) async fn start_renewals(engine: Weak<Engine>) {
     let mut next_look = clock::now();
     loop {
         sleep_until(next_look).await;
-        // Without a circuit breaker, the store is in the memory of this process. Its claims disappear together with the
-        // process, so they need no renewal.
-        let engine = engine.upgrade().filter(|engine| engine.circuit_breaker.is_some());
+        // Without a circuit breaker, the store is in the memory of this process. Its claims
+        // disappear together with the process, so they need no renewal.
+        let engine = engine
+            .upgrade()
+            .filter(|engine| engine.circuit_breaker.is_some());
         let Some(engine) = engine else { return };
         let now = clock::now();
         let mut waiting = engine.renewal_queue.waiting.lock();
@@ -163,8 +176,8 @@ pub(super) async fn start_renewals(engine: Weak<Engine>) {
                 break;
             }
             let renewal = first.remove();
-            // `stop` needs this lock too. If `stop` comes later, it waits for the new task. If `stop` came earlier, the
-            // new task ends at once.
+            // `stop` needs this lock too. If `stop` comes later, it waits for the new task. If
+            // `stop` came earlier, the new task ends at once.
             let mut task = renewal.task.lock();
             *task = Some(Handle::current().spawn(renew(Arc::clone(&renewal))));
         }
@@ -204,7 +217,8 @@ async fn renew(renewal: Arc<RunningClaim>) {
                     events::claim_restored(request);
                 }
             }
-            // The renewals continue. If the other request releases its claim, this request gets the claim back.
+            // The renewals continue. If the other request releases its claim, this request gets the
+            // claim back.
             Ok(RenewOutcome::Lost) => {
                 renewal.lose("another request with the same idempotency key has the claim now");
             }

@@ -15,8 +15,9 @@
 //!
 //! If the record or the running request has another fingerprint, the request is refused (422).
 //!
-//! The function [`admit`](admit()) does everything before the run. If the request may run, it returns a [`Lease`]. The
-//! introduction of `lib.rs` explains the words claim, lease, record, leader and follower.
+//! The function [`admit`](admit()) does everything before the run. If the request may run, it
+//! returns a [`Lease`]. The introduction of `lib.rs` explains the words claim, lease, record,
+//! leader and follower.
 
 mod admit;
 mod lease;
@@ -67,8 +68,8 @@ use crate::{
 
 /// The store, the limits and the queues that all requests of one runtime share.
 pub(crate) struct Engine {
-    /// The circuit breaker around the store. A store in the memory of this process needs no circuit breaker, and is
-    /// used directly.
+    /// The circuit breaker around the store. A store in the memory of this process needs no circuit
+    /// breaker, and is used directly.
     store: Arc<dyn Store>,
     circuit_breaker: Option<Arc<CircuitBreaker>>,
     flights: SingleFlight,
@@ -76,15 +77,16 @@ pub(crate) struct Engine {
     /// Counts the running handlers.
     runs: TaskTracker,
     max_runs: usize,
-    /// The running steps, and the transactions of requests without a key. They do not count towards `max_runs`, but
-    /// [`drain`](Self::drain) waits for them.
+    /// The running steps, and the transactions of requests without a key. They do not count towards
+    /// `max_runs`, but [`drain`](Self::drain) waits for them.
     pub(crate) uncounted_runs: TaskTracker,
     retry_queue: RetryQueue,
     renewal_queue: RenewalQueue,
     /// The first is the store of the runtime. The others are databases that only transactions use.
     pub(crate) stores: Arc<[Arc<dyn Store>]>,
-    /// The task that starts renewals and removes expired entries. The first request starts the task, in the Tokio
-    /// runtime that serves requests. If that runtime ends, the next request starts the task again.
+    /// The task that starts renewals and removes expired entries. The first request starts the
+    /// task, in the Tokio runtime that serves requests. If that runtime ends, the next request
+    /// starts the task again.
     background_task: Mutex<Option<JoinHandle<((), ())>>>,
 }
 
@@ -100,7 +102,8 @@ pub(crate) struct Request {
     transaction: Option<Arc<dyn TransactionStore>>,
 }
 
-/// The options of one handler. If its attribute does not set an option, the setting of the runtime is used.
+/// The options of one handler. If its attribute does not set an option, the setting of the runtime
+/// is used.
 #[derive(Clone, Copy)]
 pub(crate) struct Policy {
     pub(crate) retention: Duration,
@@ -116,8 +119,8 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// The options of [`once`](crate::IdempotencyRuntime::once). Handlers and steps begin with the same options, and
-    /// then change some of them.
+    /// The options of [`once`](crate::IdempotencyRuntime::once). Handlers and steps begin with the
+    /// same options, and then change some of them.
     pub(crate) fn new(settings: &Settings, name: &'static str, wait: Duration) -> Self {
         Self {
             retention: settings.retention,
@@ -149,25 +152,28 @@ pub(crate) enum Refusal {
     /// An earlier request with the same key was interrupted by a crash. It may have succeeded.
     OutcomeUnknown,
     StoreUnavailable,
-    /// The entry that is stored under the key cannot be read, or its fingerprint was written by another version of this
-    /// library and cannot be compared.
+    /// The entry that is stored under the key cannot be read, or its fingerprint was written by
+    /// another version of this library and cannot be compared.
     RecordUnreadable,
-    /// The handler has succeeded, but its transaction was probably not committed, because the database gave an error or
-    /// no answer. A retry finds out.
+    /// The handler has succeeded, but its transaction was probably not committed, because the
+    /// database gave an error or no answer. A retry finds out.
     TransactionFailed,
     /// The maximum number of handlers is running.
     Overloaded,
 }
 
 impl Engine {
-    /// `store` is the store of the runtime. `other_stores` are further databases, which only handlers with a
-    /// transaction use.
+    /// `store` is the store of the runtime. `other_stores` are further databases, which only
+    /// handlers with a transaction use.
     pub(crate) fn new(
         store: Arc<dyn Store>,
         other_stores: Vec<Arc<dyn Store>>,
         settings: &Settings,
     ) -> Arc<Self> {
-        let stores = [Arc::clone(&store)].into_iter().chain(other_stores).collect();
+        let stores = [Arc::clone(&store)]
+            .into_iter()
+            .chain(other_stores)
+            .collect();
         let circuit_breaker = (!store.is_in_process())
             .then(|| CircuitBreaker::new(Arc::clone(&store), settings.store_timeout));
         Arc::new(Self {
@@ -206,8 +212,8 @@ impl Engine {
         self.runs.len()
     }
 
-    /// Waits until no handler runs and the store has accepted every write. After `limit` this fails, with the number of
-    /// handlers and writes that are left.
+    /// Waits until no handler runs and the store has accepted every write. After `limit` this
+    /// fails, with the number of handlers and writes that are left.
     pub(crate) async fn drain(&self, limit: Duration) -> Result<(), usize> {
         // The writes come last, because a handler that ends can add a write to the retry queue.
         let all = [&self.runs, &self.uncounted_runs, &self.retry_queue.tasks];
@@ -238,22 +244,31 @@ impl Request {
         if transaction.is_some() {
             // The handler writes through its transaction, so it cannot run while the store is down.
             policy.on_store_failure = OnStoreFailure::Closed;
-            // A claim in a transaction disappears if the connection is lost, so it needs no lease. Other requests see
-            // the claim only if the handler has committed the transaction itself. Then a retry must not run, because
-            // nobody knows what the handler has written.
+            // A claim in a transaction disappears if the connection is lost, so it needs no lease.
+            // Other requests see the claim only if the handler has committed the transaction
+            // itself. Then a retry must not run, because nobody knows what the handler has written.
             policy.lease = Duration::ZERO;
             policy.on_lost_run = OnLostRun::Unknown;
         }
-        Arc::new(Self { engine, key, fingerprint, token: Token::unique(), policy, transaction })
+        Arc::new(Self {
+            engine,
+            key,
+            fingerprint,
+            token: Token::unique(),
+            policy,
+            transaction,
+        })
     }
 
     fn store(&self) -> &dyn Store {
-        self.transaction.as_ref().map_or(&*self.engine.store, |transaction| &**transaction as _)
+        self.transaction
+            .as_ref()
+            .map_or(&*self.engine.store, |transaction| &**transaction as _)
     }
 
-    /// The store of this request with its circuit breaker, if a claim in this store needs a lease. Returns `None` for a
-    /// store in this process and for a transaction, where a claim disappears together with the process or the
-    /// connection.
+    /// The store of this request with its circuit breaker, if a claim in this store needs a lease.
+    /// Returns `None` for a store in this process and for a transaction, where a claim disappears
+    /// together with the process or the connection.
     fn leased_store(&self) -> Option<&CircuitBreaker> {
         match self.transaction {
             Some(_) => None,
@@ -261,7 +276,8 @@ impl Request {
         }
     }
 
-    /// Replays `record` if it has the fingerprint of this request. Otherwise the request is refused.
+    /// Replays `record` if it has the fingerprint of this request. Otherwise the request is
+    /// refused.
     fn answer(&self, record: Arc<Record>) -> Admission {
         match self.compare(&record.fingerprint) {
             Ok(()) if record.is_unknown => {
@@ -285,22 +301,24 @@ impl Request {
         }
     }
 
-    /// False if the results of steps could not be stored while the handler runs. This is the case if they and the
-    /// transaction of the handler are both in SQLite, where only one transaction can write at a time.
+    /// False if the results of steps could not be stored while the handler runs. This is the case
+    /// if they and the transaction of the handler are both in SQLite, where only one transaction
+    /// can write at a time.
     pub(crate) fn can_have_steps(&self) -> bool {
         let both = self.transaction.iter().zip(&*self.engine.stores).next();
         both.is_none_or(|(transaction, store)| !transaction.locks(&**store))
     }
 
-    /// The total number of claims and renewals without an answer, from all requests. Such a claim may still reach the
-    /// store after its request has released it. `None` for a store in this process and in a transaction, where this
-    /// cannot happen.
+    /// The total number of claims and renewals without an answer, from all requests. Such a claim
+    /// may still reach the store after its request has released it. `None` for a store in this
+    /// process and in a transaction, where this cannot happen.
     fn unanswered_claims(&self) -> Option<u64> {
-        self.leased_store().map(|store| store.unanswered_claims.load(Ordering::Relaxed))
+        self.leased_store()
+            .map(|store| store.unanswered_claims.load(Ordering::Relaxed))
     }
 
-    /// True if `unanswered_claims` has changed since this request began, when it was `earlier`. Then a claim of this
-    /// request may still reach the store, even after its release.
+    /// True if `unanswered_claims` has changed since this request began, when it was `earlier`.
+    /// Then a claim of this request may still reach the store, even after its release.
     fn may_have_late_claim(&self, earlier: Option<u64>) -> bool {
         self.unanswered_claims() != earlier
     }
@@ -311,11 +329,15 @@ impl Request {
     }
 
     fn claim(&self) -> Claim {
-        Claim { token: self.token, fingerprint: self.fingerprint, lease: self.policy.lease }
+        Claim {
+            token: self.token,
+            fingerprint: self.fingerprint,
+            lease: self.policy.lease,
+        }
     }
 
-    /// How long the store keeps a claim that is not renewed. With `OnLostRun::Unknown` the claim stays after its lease,
-    /// so that a retry after a crash finds the claim and gets a 409.
+    /// How long the store keeps a claim that is not renewed. With `OnLostRun::Unknown` the claim
+    /// stays after its lease, so that a retry after a crash finds the claim and gets a 409.
     fn claim_lifetime(&self) -> Duration {
         match self.policy.on_lost_run {
             OnLostRun::Retry => self.policy.lease,

@@ -13,10 +13,12 @@ use crate::{clock, error::StoreError};
 
 /// The usual pause between two purges.
 const INTERVAL: Duration = Duration::from_mins(1);
-/// After a purge that has removed at least this many entries, the next purge follows soon, because more may be left.
+/// After a purge that has removed at least this many entries, the next purge follows soon, because
+/// more may be left.
 const MANY: u64 = 100;
 const SHORT_INTERVAL: Duration = Duration::from_millis(100);
-/// The time limit of one purge. Without it, a purge would wait for ever for a server that has disappeared.
+/// The time limit of one purge. Without it, a purge would wait for ever for a server that has
+/// disappeared.
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Removes expired entries from time to time, until the engine is dropped.

@@ -1,7 +1,7 @@
 //! Sends the last write of a request again if the store did not accept it.
 //!
-//! The record of a successful request stays in this queue until the store accepts it, its retention is over or the
-//! process ends. Without the record, a retry would run the handler a second time.
+//! The record of a successful request stays in this queue until the store accepts it, its retention
+//! is over or the process ends. Without the record, a retry would run the handler a second time.
 
 use std::{
     sync::{
@@ -23,11 +23,11 @@ use crate::{
     store::claim_rules::{self, CompleteOutcome},
 };
 
-/// If the pending writes take more bytes than this, new records in this queue are stored without their response. A
-/// retry of such a request gets a 409.
+/// If the pending writes take more bytes than this, new records in this queue are stored without
+/// their response. A retry of such a request gets a 409.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
-/// If the pending writes take more bytes than this, new requests get a 503, because their success could not be
-/// recorded.
+/// If the pending writes take more bytes than this, new requests get a 503, because their success
+/// could not be recorded.
 const MAX_BYTES: usize = 80 << 20;
 /// The measured size of a pending write without its response, in bytes.
 const WRITE_OVERHEAD: usize = 1400;
@@ -35,21 +35,22 @@ const WRITE_OVERHEAD: usize = 1400;
 const MAX_CONCURRENT_WRITES: usize = 32;
 /// The first pause before a write is sent again. Each further pause is twice as long.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The longest pause before a write is sent again, while at most a thousand writes are pending. With more, it is one
-/// millisecond for each pending write.
+/// The longest pause before a write is sent again, while at most a thousand writes are pending.
+/// With more, it is one millisecond for each pending write.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The last write of a request to the store.
 pub(super) enum LastWrite {
-    /// The handler has succeeded: store its response. Or its outcome is unknown: store a record that says so.
+    /// The handler has succeeded: store its response. Or its outcome is unknown: store a record
+    /// that says so.
     Complete(Arc<Record>),
     /// The handler has failed or has not begun: remove the claim.
     Release,
 }
 
 impl LastWrite {
-    /// How long the store keeps the record, or a claim that is not removed. After this time the write is not sent
-    /// again, because the entry would have expired.
+    /// How long the store keeps the record, or a claim that is not removed. After this time the
+    /// write is not sent again, because the entry would have expired.
     fn lifetime(&self, request: &Request) -> Duration {
         match self {
             Self::Release => request.claim_lifetime(),
@@ -58,8 +59,8 @@ impl LastWrite {
         }
     }
 
-    /// Returns the record that the store has for the key after this write, if there is one. `age` is the time since the
-    /// request has ended. The record expires earlier by this time.
+    /// Returns the record that the store has for the key after this write, if there is one. `age`
+    /// is the time since the request has ended. The record expires earlier by this time.
     pub(super) async fn send(
         &self,
         request: &Request,
@@ -70,7 +71,10 @@ impl LastWrite {
         let Self::Complete(record) = self else {
             return claim_rules::release(store, key, *token).await;
         };
-        let (sent, lifetime) = (Arc::clone(record), self.lifetime(request).saturating_sub(age));
+        let (sent, lifetime) = (
+            Arc::clone(record),
+            self.lifetime(request).saturating_sub(age),
+        );
         let outcome = claim_rules::complete(store, key, *token, sent, lifetime).await?;
         events::completed(request, &outcome);
         Ok(Some(match outcome {
@@ -99,7 +103,8 @@ pub(super) struct PendingWrite {
     pub(super) last_write: LastWrite,
     /// Gives the record to duplicates in this process.
     pub(super) leader: Option<Leader>,
-    /// The renewal is stopped before the claim is released. Otherwise a late renewal would write the claim again.
+    /// The renewal is stopped before the claim is released. Otherwise a late renewal would write
+    /// the claim again.
     pub(super) renewal: Option<LeaseRenewal>,
     /// Copied from [`Lease`](super::Lease), where this field is explained.
     pub(super) unanswered_claims: Option<u64>,
@@ -125,7 +130,9 @@ impl Default for RetryQueue {
 impl RetryQueue {
     pub(super) fn push(&self, mut write: PendingWrite) {
         // Nothing can be sent without a Tokio runtime. This happens only while the process ends.
-        let Ok(runtime) = Handle::try_current() else { return };
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
         let mut bytes = WRITE_OVERHEAD;
         if let LastWrite::Complete(record) = &mut write.last_write {
             let has_body = record.body.is_some();
@@ -190,7 +197,8 @@ impl PendingWrite {
             let Err(error) = self.last_write.send(&request, age).await else {
                 break;
             };
-            // If the write was not sent, because the store is known to be down, there is nothing new to report.
+            // If the write was not sent, because the store is known to be down, there is nothing
+            // new to report.
             if !error.was_never_sent() {
                 self.last_write.report_failure(&request, &error);
             }
@@ -198,7 +206,8 @@ impl PendingWrite {
                 // Dropping the leader lets the next request in this process claim the key.
                 self.leader = None;
             } else if now >= next_renewal && request.renew().await.is_ok() {
-                // Until the store has the record, the claim must prevent duplicates in other processes.
+                // Until the store has the record, the claim must prevent duplicates in other
+                // processes.
                 next_renewal = now + renewal_pause;
             }
             drop(permit);
@@ -206,14 +215,16 @@ impl PendingWrite {
             if let Some(store) = request.leased_store() {
                 store.until_closed().await;
             }
-            // The pause grows with the number of pending writes, so that only about a thousand are sent in a second.
+            // The pause grows with the number of pending writes, so that only about a thousand are
+            // sent in a second.
             let max_pause = Duration::from_millis(queue.tasks.len() as u64).max(MAX_RETRY_PAUSE);
             pause = (pause * 2).min(max_pause).min(renewal_pause);
         }
         let has_late_claim = request.may_have_late_claim(self.unanswered_claims);
         if is_release && has_late_claim && request.policy.on_lost_run == OnLostRun::Unknown {
-            // A claim that got no answer may reach the store after its release. With `on_lost_run = "unknown"`, such a
-            // claim would block the key for the whole retention. So the release is repeated for one lease.
+            // A claim that got no answer may reach the store after its release. With
+            // `on_lost_run = "unknown"`, such a claim would block the key for the whole retention.
+            // So the release is repeated for one lease.
             self.leader = None;
             for _ in 0..4 {
                 sleep(request.policy.lease / 4).await;

@@ -1,7 +1,8 @@
 //! Lets only one of several requests with the same key ask the store and run its handler.
 //!
-//! The first request in this process is the leader. The others are its followers: they wait for the leader's record.
-//! This works without the store, so it prevents duplicates in this process even while the store is down.
+//! The first request in this process is the leader. The others are its followers: they wait for the
+//! leader's record. This works without the store, so it prevents duplicates in this process even
+//! while the store is down.
 
 use std::{
     ops::ControlFlow,
@@ -32,8 +33,8 @@ pub(super) struct SingleFlight(Mutex<HashMap<StorageKey, Arc<Flight>>>);
 pub(super) struct Flight {
     progress: Mutex<Progress>,
     progress_changed: Notify,
-    /// True if the leader has found the claim of another process in the store. Then no follower may run without a
-    /// claim.
+    /// True if the leader has found the claim of another process in the store. Then no follower may
+    /// run without a claim.
     saw_other_claim: AtomicBool,
 }
 
@@ -41,9 +42,10 @@ pub(super) struct Flight {
 enum Progress {
     /// The store has not answered the leader's claim yet.
     Undecided,
-    /// A request with this key is running, in this process or in another process, or the store still has its claim.
-    /// Followers with the same fingerprint wait for its record. Followers with a different fingerprint are refused. The
-    /// fingerprint is `None` if the claim is in an open transaction, where nobody can read it.
+    /// A request with this key is running, in this process or in another process, or the store
+    /// still has its claim. Followers with the same fingerprint wait for its record. Followers with
+    /// a different fingerprint are refused. The fingerprint is `None` if the claim is in an open
+    /// transaction, where nobody can read it.
     Running(Option<Fingerprint>),
     Succeeded(Arc<Record>),
     /// The store did not carry out the claim of the leader, so the followers get a 503 too.
@@ -74,34 +76,36 @@ impl SingleFlight {
     }
 }
 
-/// While this value exists, no other request in this process asks the store about the same key. If it is dropped
-/// without a record, one of the followers becomes the next leader.
+/// While this value exists, no other request in this process asks the store about the same key. If
+/// it is dropped without a record, one of the followers becomes the next leader.
 pub(super) struct Leader {
     flight: Arc<Flight>,
     request: Arc<Request>,
 }
 
 impl Leader {
-    /// Tells the followers to wait for the leader, and refuses followers with another fingerprint. `None` refuses
-    /// nobody: the leader has failed, and its claim is still being removed. After that, any request can use the key.
+    /// Tells the followers to wait for the leader, and refuses followers with another fingerprint.
+    /// `None` refuses nobody: the leader has failed, and its claim is still being removed. After
+    /// that, any request can use the key.
     pub(super) fn report_run(&self, fingerprint: Option<Fingerprint>) {
         self.flight.set_progress(Progress::Running(fingerprint));
     }
 
-    /// Tells the followers that a request of another process has the claim. `fingerprint` belongs to that request. The
-    /// followers must not run without a claim, even if the store fails later.
+    /// Tells the followers that a request of another process has the claim. `fingerprint` belongs
+    /// to that request. The followers must not run without a claim, even if the store fails later.
     pub(super) fn report_other_claim(&self, fingerprint: Option<Fingerprint>) {
         self.flight.saw_other_claim.store(true, Ordering::Relaxed);
         self.flight.set_progress(Progress::Running(fingerprint));
     }
 
-    /// Refuses all followers, because the store has failed. Otherwise they would ask the store one after another, and
-    /// the last follower would wait for the sum of all time limits.
+    /// Refuses all followers, because the store has failed. Otherwise they would ask the store one
+    /// after another, and the last follower would wait for the sum of all time limits.
     pub(super) fn report_unavailable_store(&self) {
         self.flight.set_progress(Progress::StoreUnavailable);
     }
 
-    /// Gives the record to all followers, also to those that join later, until the leader is dropped.
+    /// Gives the record to all followers, also to those that join later, until the leader is
+    /// dropped.
     pub(super) fn publish(&self, record: Arc<Record>) {
         self.flight.set_progress(Progress::Succeeded(record));
     }
@@ -111,8 +115,10 @@ impl Drop for Leader {
     fn drop(&mut self) {
         let Request { engine, key, .. } = &*self.request;
         engine.flights.0.lock().remove(key);
-        let has_ended =
-            !matches!(*self.flight.progress.lock(), Progress::Undecided | Progress::Running(_));
+        let has_ended = !matches!(
+            *self.flight.progress.lock(),
+            Progress::Undecided | Progress::Running(_)
+        );
         if !has_ended {
             self.flight.set_progress(Progress::Failed);
         }
@@ -125,9 +131,10 @@ impl Flight {
         self.progress_changed.notify_waiters();
     }
 
-    /// Waits for the record of the leader. `Continue` means that the leader has ended without a record, so the caller
-    /// must call [`SingleFlight::join`] again. With `Continue(true)`, the leader has found the claim of another process
-    /// in the store, so this request must not run without a claim.
+    /// Waits for the record of the leader. `Continue` means that the leader has ended without a
+    /// record, so the caller must call [`SingleFlight::join`] again. With `Continue(true)`, the
+    /// leader has found the claim of another process in the store, so this request must not run
+    /// without a claim.
     pub(super) async fn follow(
         self: Arc<Self>,
         request: &Request,
@@ -135,13 +142,13 @@ impl Flight {
     ) -> ControlFlow<Admission, bool> {
         let mut is_waiting = false;
         loop {
-            // Listens for a change before the progress is read. In the other order, a change between the two would be
-            // missed.
+            // Listens for a change before the progress is read. In the other order, a change
+            // between the two would be missed.
             let change = self.progress_changed.notified();
             let progress = self.progress.lock().clone();
             let fingerprint = match progress {
-                // The leader has not claimed the key yet. This wait needs no time limit, because each command of the
-                // leader to the store has one.
+                // The leader has not claimed the key yet. This wait needs no time limit, because
+                // each command of the leader to the store has one.
                 Progress::Undecided => {
                     change.await;
                     continue;
@@ -162,7 +169,8 @@ impl Flight {
             if let Some(Err(refusal)) = fingerprint.map(|running| request.compare(&running)) {
                 return ControlFlow::Break(Admission::Refuse(refusal));
             }
-            // The map and the leader have one reference each. All other references belong to followers.
+            // The map and the leader have one reference each. All other references belong to
+            // followers.
             let followers = Arc::strong_count(&self).saturating_sub(2);
             let is_full = !is_waiting && followers > request.engine.max_waiters_per_key;
             is_waiting = true;
@@ -174,7 +182,8 @@ impl Flight {
     }
 }
 
-/// Limits how long a request waits for an earlier request with the same key. Records the waiting time as a metric.
+/// Limits how long a request waits for an earlier request with the same key. Records the waiting
+/// time as a metric.
 pub(super) struct WaitTimer {
     limit: Duration,
     metrics: &'static RouteMetrics,
@@ -184,10 +193,15 @@ pub(super) struct WaitTimer {
 
 impl WaitTimer {
     pub(super) fn new(policy: &Policy) -> Self {
-        Self { limit: policy.wait, metrics: policy.metrics, began: None }
+        Self {
+            limit: policy.wait,
+            metrics: policy.metrics,
+            began: None,
+        }
     }
 
-    /// The time at which the request stops waiting. The first call of this method starts the waiting time.
+    /// The time at which the request stops waiting. The first call of this method starts the
+    /// waiting time.
     pub(super) fn deadline(&mut self) -> Instant {
         *self.began.get_or_insert_with(clock::now) + self.limit
     }

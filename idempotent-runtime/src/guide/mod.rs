@@ -16,15 +16,17 @@
 //! | [`limits`] | What must I take care of myself? |
 //! | [`how_it_works`] | What happens inside? |
 
-// In the repository, the links of these pages lead to other files. In rustdoc they must lead to modules. So each link
-// is defined again here, above the text of the page, and rustdoc uses the first definition.
+// In the repository, the links of these pages lead to other files. In rustdoc they must lead to
+// modules. So each link is defined again here, above the text of the page, and rustdoc uses the
+// first definition.
 //
-// All pages are always shown. If the examples of a page need a feature, they are tested only with this feature.
+// All pages are always shown. If the examples of a page need a feature, they are tested only with
+// this feature.
 
 /// All settings, and the options of the attribute.
 ///
-/// Reference: [`Settings`](crate::Settings), [`Builder`](crate::Builder), [`Caller`](crate::Caller),
-/// [`#[idempotent]`](macro@crate::idempotent).
+/// Reference: [`Settings`](crate::Settings), [`Builder`](crate::Builder),
+/// [`Caller`](crate::Caller), [`#[idempotent]`](macro@crate::idempotent).
 ///
 /// [errors]: errors
 /// [recipes]: recipes
@@ -106,14 +108,20 @@ pub mod steps {}
 
 /// Events that are published after their commit, and messages that take effect once.
 ///
-#[cfg_attr(feature = "_sql", doc = "Reference: the module [`messages`](crate::messages).")]
+#[cfg_attr(
+    feature = "_sql",
+    doc = "Reference: the module [`messages`](crate::messages)."
+)]
 ///
 #[cfg_attr(any(not(doctest), all(feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
 
 /// A client for calls to other services. It sends a request again with the same key.
 ///
-#[cfg_attr(feature = "client", doc = "Reference: the module [`client`](crate::client).")]
+#[cfg_attr(
+    feature = "client",
+    doc = "Reference: the module [`client`](crate::client)."
+)]
 ///
 #[cfg_attr(any(not(doctest), feature = "client"), doc = include_str!("client.md"))]
 pub mod client {}
@@ -132,7 +140,10 @@ pub mod metrics {}
 
 /// Tests of handlers, and of a store of your own.
 ///
-#[cfg_attr(feature = "testing", doc = "Reference: the module [`testing`](crate::testing).")]
+#[cfg_attr(
+    feature = "testing",
+    doc = "Reference: the module [`testing`](crate::testing)."
+)]
 ///
 #[cfg_attr(any(not(doctest), feature = "testing"), doc = include_str!("testing.md"))]
 pub mod testing {}

@@ -1,5 +1,5 @@
-//! Remembers which request has run steps with an idempotency key, so that another request with this key cannot get
-//! their results.
+//! Remembers which request has run steps with an idempotency key, so that another request with this
+//! key cannot get their results.
 
 use std::sync::Arc;
 
@@ -16,21 +16,22 @@ use crate::{
     store::{Entry, Put, Store},
 };
 
-/// An entry in the store that says which request has begun steps with an idempotency key, so that a request with
-/// another body cannot get their results. The claim is not enough for this, because it is removed if the handler fails.
+/// An entry in the store that says which request has begun steps with an idempotency key, so that a
+/// request with another body cannot get their results. The claim is not enough for this, because it
+/// is removed if the handler fails.
 ///
-/// This value is the token of the entry. The storage keys of the results are made from it, so that all results expire
-/// together with the entry.
+/// This value is the token of the entry. The storage keys of the results are made from it, so that
+/// all results expire together with the entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Binding(Token);
 
-/// Marks the record that says which request has begun steps with a key. No handler returns this status, so this record
-/// cannot be taken for a response.
+/// Marks the record that says which request has begun steps with a key. No handler returns this
+/// status, so this record cannot be taken for a response.
 pub(super) const BINDING_STATUS: StatusCode = StatusCode::CONTINUE;
 
 impl Binding {
-    /// Returns the storage key of the entry that says which request has begun steps. The key `request` itself is
-    /// for the claim and the record of the request.
+    /// Returns the storage key of the entry that says which request has begun steps. The key
+    /// `request` itself is for the claim and the record of the request.
     pub(super) fn storage_key(request: &StorageKey) -> StorageKey {
         let digest = Sha256::new().chain_update(b"idempotent steps 1\n");
         StorageKey::from_bytes(digest.chain_update(request.as_bytes()).finalize().into())
@@ -40,8 +41,8 @@ impl Binding {
         Self(entry.token())
     }
 
-    /// Finds out whether an earlier request with this key has begun steps. Fails if that request had another
-    /// fingerprint.
+    /// Finds out whether an earlier request with this key has begun steps. Fails if that request
+    /// had another fingerprint.
     pub(super) async fn find(
         runtime: &Runtime,
         request: &Request,
@@ -50,25 +51,41 @@ impl Binding {
         if !options.has_steps || !request.can_have_steps() {
             return Ok(None);
         }
-        match runtime.engine.store().find(&Self::storage_key(&request.key)).await {
+        match runtime
+            .engine
+            .store()
+            .find(&Self::storage_key(&request.key))
+            .await
+        {
             Ok(Some(entry)) => Self::read(&entry, request).map(Some),
-            // No request has begun steps with this key, or the store has failed. The handler runs in both cases. If it
-            // begins a step, the store is asked again.
+            // No request has begun steps with this key, or the store has failed. The handler runs
+            // in both cases. If it begins a step, the store is asked again.
             _ => Ok(None),
         }
     }
 
-    /// Writes a binding into the store: from now on, only this request can run steps with its key. If an earlier
-    /// attempt has written the binding already, returns that one.
+    /// Writes a binding into the store: from now on, only this request can run steps with its key.
+    /// If an earlier attempt has written the binding already, returns that one.
     ///
     /// # Errors
     ///
-    /// A request with another fingerprint has begun steps with this key, or the store cannot be used.
+    /// A request with another fingerprint has begun steps with this key, or the store cannot be
+    /// used.
     pub(super) async fn create(store: &dyn Store, request: &Request) -> Result<Self, Refusal> {
         let record =
             Arc::new(Record::new(request.fingerprint, BINDING_STATUS, [], None).ending_now());
-        let entry = Entry::Record { token: Token::unique(), record };
-        match store.put(&Self::storage_key(&request.key), entry.clone(), MAX_RETENTION).await {
+        let entry = Entry::Record {
+            token: Token::unique(),
+            record,
+        };
+        match store
+            .put(
+                &Self::storage_key(&request.key),
+                entry.clone(),
+                MAX_RETENTION,
+            )
+            .await
+        {
             Ok(Put::Written { .. }) => Self::read(&entry, request),
             Ok(Put::Refused { stored }) => Self::read(&stored, request),
             _ => Err(Refusal::StoreUnavailable),
@@ -76,7 +93,9 @@ impl Binding {
     }
 
     fn read(entry: &Entry, request: &Request) -> Result<Self, Refusal> {
-        request.compare(entry.fingerprint()).map(|()| Self::of(entry))
+        request
+            .compare(entry.fingerprint())
+            .map(|()| Self::of(entry))
     }
 
     /// The storage key for the result of the step with this name.

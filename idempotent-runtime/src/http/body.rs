@@ -23,8 +23,8 @@ pub(super) struct Buffer {
     first: Option<Bytes>,
     rest: BytesMut,
     free: usize,
-    /// The shortest length that the body can have, such as its `Content-Length`. If fewer bytes arrive, the body was
-    /// cut off.
+    /// The shortest length that the body can have, such as its `Content-Length`. If fewer bytes
+    /// arrive, the body was cut off.
     length: u64,
 }
 
@@ -39,7 +39,12 @@ pub(super) enum End {
 
 impl Buffer {
     pub(super) fn new(limit: usize, body: &Body) -> Self {
-        Self { first: None, rest: BytesMut::new(), free: limit, length: body.size_hint().lower() }
+        Self {
+            first: None,
+            rest: BytesMut::new(),
+            free: limit,
+            length: body.size_hint().lower(),
+        }
     }
 
     /// Over HTTP/2, a body that was cut off can end without an error.
@@ -109,30 +114,37 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// `max` is `max_request_bytes`. If the service has raised Axum's `DefaultBodyLimit` above it, `max` is that limit.
+    /// `max` is `max_request_bytes`. If the service has raised Axum's `DefaultBodyLimit` above it,
+    /// `max` is that limit.
     pub(super) fn of(extensions: &Extensions, max_request_bytes: usize) -> Self {
-        // Axum has no method that returns the limit of this route. So this code gives Axum an endless body. Axum wraps
-        // the body with the limit, and the size hint of the wrapped body is the limit.
+        // Axum has no method that returns the limit of this route. So this code gives Axum an
+        // endless body. Axum wraps the body with the limit, and the size hint of the wrapped body
+        // is the limit.
         let endless = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
         let mut probe = Request::new(Body::new(endless));
         *probe.extensions_mut() = extensions.clone();
         let limit = probe.with_limited_body().body().size_hint().upper();
-        let extractor =
-            limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+        let extractor = limit.map_or(usize::MAX, |limit| {
+            usize::try_from(limit).unwrap_or(usize::MAX)
+        });
         let is_raised = limit.is_some() && extractor > AXUM_LIMIT;
-        let max = if is_raised { extractor.max(max_request_bytes) } else { max_request_bytes };
+        let max = if is_raised {
+            extractor.max(max_request_bytes)
+        } else {
+            max_request_bytes
+        };
         Self { extractor, max }
     }
 }
 
 /// Sends a body to the extractor of a handler while a copy is kept.
 ///
-/// The body is read only as fast as the extractor asks for it. So an extractor with a lower limit refuses a large body
-/// before it is in memory.
+/// The body is read only as fast as the extractor asks for it. So an extractor with a lower limit
+/// refuses a large body before it is in memory.
 pub(super) struct BodySender(Sender<Result<Frame<Bytes>, BoxError>>);
 
-/// The channel has room for three frames: `copy` sends one at a time, and `finish` sends the rest of the body and its
-/// trailers.
+/// The channel has room for three frames: `copy` sends one at a time, and `finish` sends the rest
+/// of the body and its trailers.
 const MAX_FRAMES: usize = 3;
 
 impl BodySender {
@@ -142,12 +154,13 @@ impl BodySender {
         (Self(sender), Body::new(StreamBody::new(frames)))
     }
 
-    /// Passes `body` on to the extractor, and keeps a copy. The caller runs this future and the extractor at the same
-    /// time, until one of them ends. If the extractor drops its body, this future waits for ever, so that the extractor
-    /// ends first.
+    /// Passes `body` on to the extractor, and keeps a copy. The caller runs this future and the
+    /// extractor at the same time, until one of them ends. If the extractor drops its body, this
+    /// future waits for ever, so that the extractor ends first.
     pub(super) async fn copy(&self, body: &mut Body, copy: &mut Buffer) -> End {
         loop {
-            // Waits until the extractor has taken every frame. Then all places in the channel are free.
+            // Waits until the extractor has taken every frame. Then all places in the channel are
+            // free.
             let Ok(mut places) = self.0.reserve_many(MAX_FRAMES).await else {
                 return pending().await;
             };

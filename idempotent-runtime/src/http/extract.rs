@@ -1,4 +1,5 @@
-//! The extractor of the last argument of a handler. It reads the key and the body, and then extracts the argument.
+//! The extractor of the last argument of a handler. It reads the key and the body, and then
+//! extracts the argument.
 
 use std::{
     any::type_name,
@@ -31,15 +32,16 @@ use super::{
 };
 use crate::runtime::{self, IdempotencyRuntime};
 
-/// Finding out the limit of Axum's extractors takes time, so it is done only for a body that is longer than this. If
-/// the extractor has a lower limit, it refuses the body itself.
+/// Finding out the limit of Axum's extractors takes time, so it is done only for a body that is
+/// longer than this. If the extractor has a lower limit, it refuses the body itself.
 const SMALL_BODY: usize = 64 << 10;
 
 /// The last argument of an `#[idempotent]` handler. The attribute wraps the argument in this type.
 ///
-/// This extracts the original argument, an `L`, and reads the idempotency key of the request. To call the handler in a
-/// unit test, wrap its last argument with `.into()`. If the handler has no arguments, pass `().into()`. Then
-/// [`original`](crate::Run::original) returns the future of the handler itself:
+/// This extracts the original argument, an `L`, and reads the idempotency key of the request. To
+/// call the handler in a unit test, wrap its last argument with `.into()`. If the handler has no
+/// arguments, pass `().into()`. Then [`original`](crate::Run::original) returns the future of the
+/// handler itself:
 ///
 /// ```
 /// use axum::Json;
@@ -57,7 +59,8 @@ const SMALL_BODY: usize = 64 << 10;
 /// # }
 /// ```
 ///
-/// `KEY_IS_ARGUMENT` is true if the attribute has the option `key`. Then the request needs no header with a key.
+/// `KEY_IS_ARGUMENT` is true if the attribute has the option `key`. Then the request needs no
+/// header with a key.
 pub struct Idempotent<L, const KEY_IS_ARGUMENT: bool = false> {
     pub(super) inner: L,
     pub(super) key: Key,
@@ -65,13 +68,14 @@ pub struct Idempotent<L, const KEY_IS_ARGUMENT: bool = false> {
 
 /// The idempotency key of a request.
 pub(super) enum Key {
-    /// An [`IdempotencyLayer`](crate::IdempotencyLayer) around the handler has used the key of this request.
+    /// An [`IdempotencyLayer`](crate::IdempotencyLayer) around the handler has used the key of this
+    /// request.
     UsedByLayer(Option<IdempotencyRuntime>),
-    /// The request has a safe method such as GET, the option `key` of the handler is `None` for this request, or a test
-    /// has called the handler directly.
+    /// The request has a safe method such as GET, the option `key` of the handler is `None` for
+    /// this request, or a test has called the handler directly.
     NotNeeded(Option<IdempotencyContext>),
-    /// The request has no key. The runtime is for the error response if the handler requires a key. The context is for
-    /// a handler that has it as an argument.
+    /// The request has no key. The runtime is for the error response if the handler requires a key.
+    /// The context is for a handler that has it as an argument.
     Absent(Option<IdempotencyRuntime>, Option<IdempotencyContext>),
     Present(Box<KeyedRequest>),
 }
@@ -84,7 +88,10 @@ impl<L: fmt::Debug, const K: bool> fmt::Debug for Idempotent<L, K> {
 
 impl<L, const K: bool> From<L> for Idempotent<L, K> {
     fn from(inner: L) -> Self {
-        Self { inner, key: Key::NotNeeded(None) }
+        Self {
+            inner,
+            key: Key::NotNeeded(None),
+        }
     }
 }
 
@@ -96,8 +103,8 @@ impl<L, const K: bool> Deref for Idempotent<L, K> {
     }
 }
 
-/// `typed_post(handler)` takes the route from the first argument of the handler. The attribute wraps the last argument.
-/// If this is also the first one, the wrapper must have the route too.
+/// `typed_post(handler)` takes the route from the first argument of the handler. The attribute
+/// wraps the last argument. If this is also the first one, the wrapper must have the route too.
 #[cfg(feature = "typed-routing")]
 impl<P: axum_extra::routing::TypedPath, const K: bool> axum_extra::routing::TypedPath
     for Idempotent<P, K>
@@ -112,14 +119,15 @@ impl<P: axum_extra::routing::TypedPath, const K: bool> fmt::Display for Idempote
     }
 }
 
-/// Axum's marker type `M` says whether an extractor reads the body. [`Idempotent`] needs a marker type of its own,
-/// because with `M` its implementation would overlap with one in Axum.
+/// Axum's marker type `M` says whether an extractor reads the body. [`Idempotent`] needs a marker
+/// type of its own, because with `M` its implementation would overlap with one in Axum.
 #[derive(Debug)]
 pub struct Via<M>(PhantomData<M>);
 
-// Axum allocates the future of the whole handler, and glibc allocates more than 1,032 bytes slowly. Two things keep
-// this future small: the future of the wrapped extractor is boxed, and this function returns an `async` block. An
-// `async fn` would store its arguments twice. Without both, a request without a key was measured to take 10 % longer.
+// Axum allocates the future of the whole handler, and glibc allocates more than 1,032 bytes slowly.
+// Two things keep this future small: the future of the wrapped extractor is boxed, and this
+// function returns an `async` block. An `async fn` would store its arguments twice. Without both, a
+// request without a key was measured to take 10 % longer.
 #[diagnostic::do_not_recommend]
 impl<S, M, L, const K: bool> FromRequest<S, Via<M>> for Idempotent<L, K>
 where
@@ -154,8 +162,8 @@ where
     }
 }
 
-/// Returns the reason why a request has no key for this handler, such as its method. Returns `None` if the request may
-/// have a key.
+/// Returns the reason why a request has no key for this handler, such as its method. Returns `None`
+/// if the request may have a key.
 fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
     static DEFAULT_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
     let runtime = runtime::of(request.extensions());
@@ -177,7 +185,8 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
     Some(Key::Absent(request.extensions().get().cloned(), context()))
 }
 
-/// Reads everything but the body of a request with a key. `L` is the type of the handler's last argument.
+/// Reads everything but the body of a request with a key. `L` is the type of the handler's last
+/// argument.
 fn read_head<L>(
     parts: &mut Parts,
     body: &Body,
@@ -194,8 +203,8 @@ fn read_head<L>(
     };
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_is_argument)?;
     if key_is_argument {
-        // With the option `key`, such as `key = event.id`, the body is not compared. So the extractor reads it
-        // directly, as if there were no attribute.
+        // With the option `key`, such as `key = event.id`, the body is not compared. So the
+        // extractor reads it directly, as if there were no attribute.
         return Ok(keyed);
     }
     let length = body.size_hint().exact();
@@ -208,23 +217,29 @@ fn read_head<L>(
         }
         keyed.body_limit = limits.extractor.min(limits.max);
         if !is_within(keyed.body_limit) {
-            // The body may be too large for the extractor. So it is not read in advance: `extract_large` lets the
-            // extractor read it, and keeps a copy for the fingerprint.
+            // The body may be too large for the extractor. So it is not read in advance:
+            // `extract_large` lets the extractor read it, and keeps a copy for the fingerprint.
             (keyed.is_large, keyed.body_limit) = (true, limits.max);
         }
     }
     Ok(keyed)
 }
 
-/// True if the last argument may need an [`IdempotencyContext`]. The arguments before it are already extracted. Common
-/// types never need a context, and without one a replay was measured to take 6 % less time.
+/// True if the last argument may need an [`IdempotencyContext`]. The arguments before it are
+/// already extracted. Common types never need a context, and without one a replay was measured to
+/// take 6 % less time.
 fn may_have_context<L>() -> bool {
-    let others = ["axum::json::Json<", "bytes::bytes::Bytes", "alloc::string::String", "()"];
+    let others = [
+        "axum::json::Json<",
+        "bytes::bytes::Bytes",
+        "alloc::string::String",
+        "()",
+    ];
     !others.iter().any(|name| type_name::<L>().starts_with(name))
 }
 
-/// Reads a body for the fingerprint, and replaces it by a copy for the extractor. For a large body, [`extract_large`]
-/// is called instead.
+/// Reads a body for the fingerprint, and replaces it by a copy for the extractor. For a large body,
+/// [`extract_large`] is called instead.
 async fn read_body(body: &mut Body, keyed: &mut KeyedRequest) -> Result<(), Response> {
     let mut buffer = Buffer::new(keyed.body_limit, body);
     let trailers = match buffer.read(body).await {
@@ -265,8 +280,8 @@ where
         }
     };
     let inner = match first {
-        // The extractor has returned before the end of the body. Its value may contain the body as a stream, so the
-        // rest of the body is sent to this stream.
+        // The extractor has returned before the end of the body. Its value may contain the body as
+        // a stream, so the rest of the body is sent to this stream.
         Either::Left(argument) => {
             let inner = argument?;
             let start = buffer.len();
@@ -277,8 +292,12 @@ where
             };
             keyed.body = buffer.into_bytes();
             let rest = Frame::data(keyed.body.slice(start..));
-            sender
-                .finish([Some(rest), trailers.map(Frame::trailers)].into_iter().flatten().map(Ok));
+            sender.finish(
+                [Some(rest), trailers.map(Frame::trailers)]
+                    .into_iter()
+                    .flatten()
+                    .map(Ok),
+            );
             inner
         }
         Either::Right(End::Complete(_)) => {
@@ -302,7 +321,10 @@ fn too_large(limit: usize, keyed: &KeyedRequest) -> Response {
 }
 
 fn unreadable(error: &axum::Error, keyed: &KeyedRequest) -> Response {
-    let problem =
-        if is_over_limit(error) { Problem::BodyOverLimit } else { Problem::BodyUnreadable };
+    let problem = if is_over_limit(error) {
+        Problem::BodyOverLimit
+    } else {
+        Problem::BodyUnreadable
+    };
     problem.response(Some(&keyed.runtime))
 }

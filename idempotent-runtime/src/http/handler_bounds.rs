@@ -1,17 +1,19 @@
-//! The attribute `#[idempotent]` adds these checks to a handler, so that the compiler explains mistakes.
+//! The attribute `#[idempotent]` adds these checks to a handler, so that the compiler explains
+//! mistakes.
 //!
-//! The attribute sees only the name of a type, not the type itself: `Reply` may be an alias of `Redirect`. So the
-//! generated code asks the compiler, with a [`Probe`] of the type:
+//! The attribute sees only the name of a type, not the type itself: `Reply` may be an alias of
+//! `Redirect`. So the generated code asks the compiler, with a [`Probe`] of the type:
 //!
 //! ```text
 //! require_replayable((&&&Probe::<Reply>::NEW).__idempotent_response());
 //! ```
 //!
-//! The method takes `&self`, so the compiler looks for it on `&&Probe` first, then on `&Probe`, then on `Probe`. It
-//! takes the first implementation whose bounds hold. So the implementation for `Probe` is the default, and the
-//! implementations for `&Probe` and `&&Probe` are exceptions. The method returns a probe of the type that must be
-//! refused, or a probe of `()` if everything is allowed. `require_replayable` accepts only `()`. For any other type,
-//! the compiler shows the error text of the trait [`Replayable`].
+//! The method takes `&self`, so the compiler looks for it on `&&Probe` first, then on `&Probe`,
+//! then on `Probe`. It takes the first implementation whose bounds hold. So the implementation for
+//! `Probe` is the default, and the implementations for `&Probe` and `&&Probe` are exceptions. The
+//! method returns a probe of the type that must be refused, or a probe of `()` if everything is
+//! allowed. `require_replayable` accepts only `()`. For any other type, the compiler shows the
+//! error text of the trait [`Replayable`].
 
 use std::{any::type_name, borrow::Borrow, fmt::Display, future::Future, marker::PhantomData};
 
@@ -34,8 +36,8 @@ impl<T> Probe<T> {
     pub const NEW: Self = Self(PhantomData);
 }
 
-/// Returns a [`Probe`], with which the compiler checks the type of this value. Only needed for a type that has no name,
-/// such as `impl IntoResponse`.
+/// Returns a [`Probe`], with which the compiler checks the type of this value. Only needed for a
+/// type that has no name, such as `impl IntoResponse`.
 #[must_use]
 pub fn probe_of<T>(_: &T) -> Probe<T> {
     Probe::NEW
@@ -59,8 +61,8 @@ impl<T> CheckResponse for Probe<T> {
     type Refused = ();
 }
 
-/// The compiler shows this error text for a response that cannot be stored for a retry. Only `()` implements this
-/// trait: it stands for every response that can be stored.
+/// The compiler shows this error text for a response that cannot be stored for a retry. Only `()`
+/// implements this trait: it stands for every response that can be stored.
 #[diagnostic::on_unimplemented(
     message = "`#[idempotent]` can't store and replay a response of the type `{Self}`",
     label = "a retry could not get this response",
@@ -72,20 +74,21 @@ pub trait Replayable {}
 impl Replayable for () {}
 pub fn require_replayable<T: Replayable>(_: Probe<T>) {}
 
-/// A response that cannot be stored for a retry, such as [`Sse`]. The error text below is for another mistake: the
-/// handler never returns, so its response has no type.
+/// A response that cannot be stored for a retry, such as [`Sse`]. The error text below is for
+/// another mistake: the handler never returns, so its response has no type.
 #[diagnostic::on_unimplemented(
     message = "the compiler can't find out the type of this handler's response",
     label = "this handler never returns a response",
     note = "`impl IntoResponse` names no type, so return a response, or write a type such as `StatusCode` instead"
 )]
 pub trait NeverReplayable {
-    /// The part that the compiler names in its error, such as the `Redirect` in `(StatusCode, Redirect)`.
+    /// The part that the compiler names in its error, such as the `Redirect` in
+    /// `(StatusCode, Redirect)`.
     type Part;
 }
 
-/// Accepts a handler that never returns, such as one with `todo!()`. Up to Rust edition 2021, the response of such a
-/// handler has the type `()`.
+/// Accepts a handler that never returns, such as one with `todo!()`. Up to Rust edition 2021, the
+/// response of such a handler has the type `()`.
 impl NeverReplayable for () {
     type Part = ();
 }
@@ -102,8 +105,8 @@ impl<T: NeverReplayable, E> NeverReplayable for Result<T, E> {
     type Part = T::Part;
 }
 
-/// The last element of a tuple becomes the body of the response, so only this element decides whether the response can
-/// be stored.
+/// The last element of a tuple becomes the body of the response, so only this element decides
+/// whether the response can be stored.
 macro_rules! tuples {
     ($(($($first:ident)*))*) => {$(
         impl<$($first,)* T: NeverReplayable> NeverReplayable for ($($first,)* T,) {
@@ -129,8 +132,8 @@ impl<T> CheckTx for Probe<T> {
     type Refused = ();
 }
 
-/// The compiler shows this error text for a `Tx` without the option `transaction`. Only `()` implements this trait: it
-/// means that the check has found no mistake.
+/// The compiler shows this error text for a `Tx` without the option `transaction`. Only `()`
+/// implements this trait: it means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` needs `#[idempotent(transaction)]`",
     label = "this handler has no transaction for a `Tx`",
@@ -141,8 +144,8 @@ pub trait NeedsNoOption {}
 impl NeedsNoOption for () {}
 pub fn require_no_tx<T: NeedsNoOption>(_: Probe<T>) {}
 
-/// The compiler shows this error text for a second `Tx`. Only `()` implements this trait: it means that the check has
-/// found no mistake.
+/// The compiler shows this error text for a second `Tx`. Only `()` implements this trait: it means
+/// that the check has found no mistake.
 #[diagnostic::on_unimplemented(
     message = "a handler can't have two `Tx` arguments",
     label = "this is a second `Tx`",
@@ -153,8 +156,8 @@ pub trait OnlyTransaction {}
 impl OnlyTransaction for () {}
 pub fn require_one_tx<T: OnlyTransaction>(_: Probe<T>) {}
 
-/// Finds out whether an argument before the `Tx` reads the body. This is a mistake, because only the last argument can
-/// read the body.
+/// Finds out whether an argument before the `Tx` reads the body. This is a mistake, because only
+/// the last argument can read the body.
 pub trait CheckBody {
     /// The type of the argument if it reads the body, otherwise `()`.
     type Refused;
@@ -172,8 +175,8 @@ impl<T> CheckBody for Probe<T> {
     type Refused = ();
 }
 
-/// The compiler shows this error text for an argument that reads the body, but stands before the `Tx`. Only `()`
-/// implements this trait: it means that the check has found no mistake.
+/// The compiler shows this error text for an argument that reads the body, but stands before the
+/// `Tx`. Only `()` implements this trait: it means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
     message = "the `Tx` must stand before the body",
     label = "move this argument before `{Self}`, which reads the body and must be the last argument"
@@ -215,8 +218,9 @@ fn text<T: Display + ?Sized>(value: &T) -> Option<String> {
 #[derive(Debug)]
 pub struct KeyValue<'a, T: ?Sized>(pub &'a T);
 
-/// Reads the value of the option `key`, which can be a text, a header or an `Option`. Ordinary implementations for
-/// these types would overlap. So each one is for another number of `&`, and the compiler takes the first one that fits.
+/// Reads the value of the option `key`, which can be a text, a header or an `Option`. Ordinary
+/// implementations for these types would overlap. So each one is for another number of `&`, and the
+/// compiler takes the first one that fits.
 pub trait ReadKey {
     fn __idempotent_key(&self) -> Option<String>;
 }
@@ -246,7 +250,8 @@ impl<T: Borrow<HeaderValue>> ReadKey for &KeyValue<'_, Option<T>> {
     }
 }
 impl<T> KeyValue<'_, T> {
-    /// The compiler chooses this method for a value that cannot be a key, and shows the error text of [`IsKey`].
+    /// The compiler chooses this method for a value that cannot be a key, and shows the error text
+    /// of [`IsKey`].
     #[must_use]
     pub fn __idempotent_key(&self) -> Option<String>
     where
@@ -267,8 +272,8 @@ fn header_text(value: &HeaderValue) -> String {
 )]
 pub trait IsKey {}
 
-/// Joins the values of the option `compare`, which are compared instead of the body. Each value follows its length, so
-/// that `1, 23` and `12, 3` differ.
+/// Joins the values of the option `compare`, which are compared instead of the body. Each value
+/// follows its length, so that `1, 23` and `12, 3` differ.
 pub fn compared(values: &[&dyn Display]) -> Vec<u8> {
     let mut joined = String::new();
     for value in values.iter().map(ToString::to_string) {
@@ -277,15 +282,15 @@ pub fn compared(values: &[&dyn Display]) -> Vec<u8> {
     joined.into()
 }
 
-/// Checks the function of the option `verdict`, which decides whether a response is stored. If its signature is wrong,
-/// the compiler shows the signature of the parameter `decide`.
+/// Checks the function of the option `verdict`, which decides whether a response is stored. If its
+/// signature is wrong, the compiler shows the signature of the parameter `decide`.
 #[must_use]
 pub const fn verdict(decide: fn(&Parts) -> Verdict) -> Option<fn(&Parts) -> Verdict> {
     Some(decide)
 }
 
-/// Refuses `#[idempotent(transaction)]` if this crate has no database feature. The attribute cannot check this itself,
-/// because it is in another crate.
+/// Refuses `#[idempotent(transaction)]` if this crate has no database feature. The attribute cannot
+/// check this itself, because it is in another crate.
 #[cfg(not(feature = "_sql"))]
 #[doc(hidden)]
 #[macro_export]

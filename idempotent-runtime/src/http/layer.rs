@@ -40,14 +40,15 @@ use crate::{
 /// ```
 ///
 /// **Authentication must be in a layer around this one**:
-/// `.route_layer(IdempotencyLayer::new()).layer(authentication)`. A retry gets the stored response, and nothing below
-/// this layer sees the request, neither another layer nor an extractor.
+/// `.route_layer(IdempotencyLayer::new()).layer(authentication)`. A retry gets the stored response,
+/// and nothing below this layer sees the request, neither another layer nor an extractor.
 ///
-/// Only a 2xx is stored. If the routes answer a success with a redirect, say so with [`verdict`](Self::verdict).
+/// Only a 2xx is stored. If the routes answer a success with a redirect, say so with
+/// [`verdict`](Self::verdict).
 ///
-/// Add it with `route_layer`, so that it is only used for requests that have a route. A handler below it needs no
-/// `#[idempotent]`. An attribute without options is ignored there. One with options is a mistake: requests get a 500,
-/// and the log names the options.
+/// Add it with `route_layer`, so that it is only used for requests that have a route. A handler
+/// below it needs no `#[idempotent]`. An attribute without options is ignored there. One with
+/// options is a mistake: requests get a 500, and the log names the options.
 #[derive(Debug, Clone, Copy)]
 #[must_use = "a layer has no effect until it is added to a router"]
 pub struct IdempotencyLayer(&'static Options);
@@ -75,20 +76,26 @@ impl IdempotencyLayer {
         Self(const { &Options::new("IdempotencyLayer") })
     }
 
-    /// A request needs options that live for ever, so their memory is never freed. Layers are only made at start-up.
+    /// A request needs options that live for ever, so their memory is never freed. Layers are only
+    /// made at start-up.
     fn with(options: Options) -> Self {
         Self(Box::leak(Box::new(options)))
     }
 
-    /// Refuses a POST, PUT, PATCH or DELETE request without a key. While the store is down, requests get a 503,
-    /// whatever `on_store_failure` says in the settings.
+    /// Refuses a POST, PUT, PATCH or DELETE request without a key. While the store is down,
+    /// requests get a 503, whatever `on_store_failure` says in the settings.
     pub fn required(self) -> Self {
-        Self::with(Options { required: true, given: &["required"], ..*self.0 })
+        Self::with(Options {
+            required: true,
+            given: &["required"],
+            ..*self.0
+        })
     }
 
     options! {
-        /// Keys belong to this name, not to the route. So you can rename the route later, and a late retry does not run
-        /// the handler again. If you add or change the name, retries of earlier requests run again.
+        /// Keys belong to this name, not to the route. So you can rename the route later, and a
+        /// late retry does not run the handler again. If you add or change the name, retries of
+        /// earlier requests run again.
         name = |name: &'static str| Some(name);
         /// JSON pointers to the members that a retry may change.
         ignore = |pointers: &'static [&'static str]| pointers;
@@ -111,7 +118,10 @@ impl<S> Layer<S> for IdempotencyLayer {
     type Service = IdempotencyService<S>;
 
     fn layer(&self, inner: S) -> IdempotencyService<S> {
-        IdempotencyService { inner, options: self.0 }
+        IdempotencyService {
+            inner,
+            options: self.0,
+        }
     }
 }
 
@@ -148,7 +158,9 @@ where
             };
             let run = Run::new(options, request, |mut request: Request, _| {
                 request.extensions_mut().insert(BelowLayer);
-                (FromArguments::default(), async move { inner.call(request).await })
+                (FromArguments::default(), async move {
+                    inner.call(request).await
+                })
             });
             Ok(run.await)
         })

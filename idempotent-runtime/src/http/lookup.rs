@@ -21,26 +21,29 @@ use crate::{
     store::{Entry, Store},
 };
 
-/// To remove a record, it is overwritten with this short lifetime. Some stores cannot write a lifetime of zero.
+/// To remove a record, it is overwritten with this short lifetime. Some stores cannot write a
+/// lifetime of zero.
 const AT_ONCE: Duration = Duration::from_millis(1);
 
-/// What the store knows about a request. A time is `None` if the process has died before it could store one, or if an
-/// older version of this library has written the record.
+/// What the store knows about a request. A time is `None` if the process has died before it could
+/// store one, or if an older version of this library has written the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyState {
-    /// A request with this key is running, or its process has died and its lease has not expired yet.
+    /// A request with this key is running, or its process has died and its lease has not expired
+    /// yet.
     Running,
-    /// A request has succeeded with this status, at this time if it is known. A retry gets its response, or a 409 if
-    /// the response was not stored, for example because it was too large.
+    /// A request has succeeded with this status, at this time if it is known. A retry gets its
+    /// response, or a 409 if the response was not stored, for example because it was too large.
     Succeeded(StatusCode, Option<SystemTime>),
-    /// A request ended at this time, if it is known, and may have taken effect. A retry gets a 409 until somebody
-    /// [resolves](IdempotencyRuntime::resolve) it.
+    /// A request ended at this time, if it is known, and may have taken effect. A retry gets a 409
+    /// until somebody [resolves](IdempotencyRuntime::resolve) it.
     OutcomeUnknown(Option<SystemTime>),
-    /// The handler has begun its first [step](crate::IdempotencyContext::step) at this time, if it is known, and there
-    /// is no response: the handler has failed, its response has expired, or it still runs in a transaction, which
-    /// nobody else can see. The next run of the handler does not repeat the steps that have succeeded. If the outcome
-    /// of a step is unknown, [resolve](IdempotencyRuntime::resolve) this step by its name.
+    /// The handler has begun its first [step](crate::IdempotencyContext::step) at this time, if it
+    /// is known, and there is no response: the handler has failed, its response has expired, or it
+    /// still runs in a transaction, which nobody else can see. The next run of the handler does not
+    /// repeat the steps that have succeeded. If the outcome of a step is unknown,
+    /// [resolve](IdempotencyRuntime::resolve) this step by its name.
     Unfinished(Option<SystemTime>),
 }
 
@@ -51,8 +54,9 @@ pub enum Resolution {
     Succeeded(StatusCode, Value),
     /// The request has not taken effect. A retry runs the handler.
     Failed,
-    /// The [step](crate::IdempotencyContext::step) with this name has taken effect. A retry gets this result for it, so
-    /// write the JSON that the step would return. A wrong result can be replaced by another one.
+    /// The [step](crate::IdempotencyContext::step) with this name has taken effect. A retry gets
+    /// this result for it, so write the JSON that the step would return. A wrong result can be
+    /// replaced by another one.
     StepSucceeded(String, Value),
     /// The step with this name has not taken effect. A retry runs it again.
     StepFailed(String),
@@ -60,25 +64,27 @@ pub enum Resolution {
 
 /// For support staff. `find`, `forget` and `resolve` have these arguments in common:
 ///
-/// `caller` is the `Subject` of the request, or `None` with `Caller::shared()`. For `subject = "stripe"` it is
-/// `Subject::new("stripe")`. The keys of callers without a `Subject` cannot be looked up: these are the callers of
-/// `Caller::peer()` and `Caller::authorization()`.
+/// `caller` is the `Subject` of the request, or `None` with `Caller::shared()`. For
+/// `subject = "stripe"` it is `Subject::new("stripe")`. The keys of callers without a `Subject`
+/// cannot be looked up: these are the callers of `Caller::peer()` and `Caller::authorization()`.
 ///
-/// `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the option `name`, it is the
-/// method with this name: `POST create-order`. A name that begins with `/` cannot be looked up, because it counts as a
-/// route. With `Protocol::acp()`, keys belong to a path, so write the path: `POST /orders/7`.
+/// `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the option
+/// `name`, it is the method with this name: `POST create-order`. A name that begins with `/` cannot
+/// be looked up, because it counts as a route. With `Protocol::acp()`, keys belong to a path, so
+/// write the path: `POST /orders/7`.
 ///
-/// `key` is the key as the client has sent it, or the value of the option `key`: `"evt_1"` with quotes if it is a
-/// `serde_json::Value`. The keys of `once` cannot be looked up.
+/// `key` is the key as the client has sent it, or the value of the option `key`: `"evt_1"` with
+/// quotes if it is a `serde_json::Value`. The keys of `once` cannot be looked up.
 impl IdempotencyRuntime {
-    /// Says what happened to a key. `None` means that the key is free: no request has used it, the last request has
-    /// failed, or its record has expired. A running handler with `transaction` cannot be seen either, before it
-    /// commits.
+    /// Says what happened to a key. `None` means that the key is free: no request has used it, the
+    /// last request has failed, or its record has expired. A running handler with `transaction`
+    /// cannot be seen either, before it commits.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): the route has no method, or the runtime has `scope_headers`, so
-    /// that a key also depends on the headers of its request. [`Store`](ErrorKind::Store): the store cannot be used.
+    /// [`Configuration`](ErrorKind::Configuration): the route has no method, or the runtime has
+    /// `scope_headers`, so that a key also depends on the headers of its request.
+    /// [`Store`](ErrorKind::Store): the store cannot be used.
     pub async fn find(
         &self,
         caller: Option<&Subject>,
@@ -89,11 +95,11 @@ impl IdempotencyRuntime {
         Ok(found.map(|(.., entry)| state(&entry)))
     }
 
-    /// Removes the record of a key, so that the next request with this key runs. The results of steps stay,
-    /// so the next run does not repeat them.
+    /// Removes the record of a key, so that the next request with this key runs. The results of
+    /// steps stay, so the next run does not repeat them.
     ///
-    /// Returns the state that the key had before. Only [`KeyState::Succeeded`] is removed. While a request is running,
-    /// or if its outcome is unknown, nothing changes.
+    /// Returns the state that the key had before. Only [`KeyState::Succeeded`] is removed. While a
+    /// request is running, or if its outcome is unknown, nothing changes.
     ///
     /// # Errors
     ///
@@ -112,8 +118,9 @@ impl IdempotencyRuntime {
         Ok(state)
     }
 
-    /// Decides an unknown outcome. Returns true if this has changed something, and false if there was nothing to
-    /// decide. [`StepSucceeded`](Resolution::StepSucceeded) also replaces a result that is already stored.
+    /// Decides an unknown outcome. Returns true if this has changed something, and false if there
+    /// was nothing to decide. [`StepSucceeded`](Resolution::StepSucceeded) also replaces a result
+    /// that is already stored.
     ///
     /// # Errors
     ///
@@ -132,10 +139,13 @@ impl IdempotencyRuntime {
             Resolution::StepFailed(name) => (Some(name), true, StatusCode::OK, Value::Null),
         };
         let found = self.look_up(caller, route, key, step.as_deref()).await?;
-        let Some((store, key, entry)) = found else { return Ok(false) };
+        let Some((store, key, entry)) = found else {
+            return Ok(false);
+        };
         match state(&entry) {
             KeyState::OutcomeUnknown(_) => {}
-            // The step has a result already, but somebody may have entered a wrong one. So the result can be replaced.
+            // The step has a result already, but somebody may have entered a wrong one. So the
+            // result can be replaced.
             KeyState::Succeeded(..) if step.is_some() && !has_failed => {}
             _ => return Ok(false),
         }
@@ -145,14 +155,26 @@ impl IdempotencyRuntime {
             let removed = store.remove(&key, claim.token).await?;
             return Ok(removed.is_some_and(|removed| removed.token() == claim.token));
         }
-        let headers = [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+        let headers = [(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        )];
         let body = Some(json.to_string().into());
         let mut record = Record::new(*entry.fingerprint(), status, headers, body).ending_now();
-        // A store cannot remove a record. So after a failure, a new record replaces the old one, and expires after a
-        // millisecond. Until then the new record must not be replayed.
+        // A store cannot remove a record. So after a failure, a new record replaces the old one,
+        // and expires after a millisecond. Until then the new record must not be replayed.
         record.is_unknown = has_failed;
-        let record = Entry::Record { token: entry.token(), record: Arc::new(record) };
-        swap(store, &key, record, if has_failed { AT_ONCE } else { MAX_RETENTION }).await
+        let record = Entry::Record {
+            token: entry.token(),
+            record: Arc::new(record),
+        };
+        swap(
+            store,
+            &key,
+            record,
+            if has_failed { AT_ONCE } else { MAX_RETENTION },
+        )
+        .await
     }
 
     /// Finds the entry of a request, or of a step of its handler.
@@ -184,8 +206,8 @@ impl IdempotencyRuntime {
         Ok(None)
     }
 
-    /// All storage keys that this request may have. The right one depends on the options of the handler, so all are
-    /// tried.
+    /// All storage keys that this request may have. The right one depends on the options of the
+    /// handler, so all are tried.
     fn storage_keys(
         &self,
         caller: Option<&Subject>,
@@ -206,10 +228,15 @@ impl IdempotencyRuntime {
         // `key` may be copied from a request header, where it has quotes.
         let header = parse_value(key.as_bytes()).unwrap_or_else(|_| key.as_bytes().into());
         let header = (Part::Key, &*header);
-        // Most storage keys contain the route. Some contain the path instead, for example those of a fallback handler,
-        // which has no route.
+        // Most storage keys contain the route. Some contain the path instead, for example those of
+        // a fallback handler, which has no route.
         let (route, path) = (Part::Route, Part::Path);
-        let possible = [(header, route), (header, path), (argument, route), (argument, path)];
+        let possible = [
+            (header, route),
+            (header, path),
+            (argument, route),
+            (argument, path),
+        ];
         Ok(possible.map(|((key_part, key), place_part)| {
             let mut scope = Scope::new();
             scope.push(Part::Method, method.as_bytes());

@@ -1,8 +1,8 @@
 //! The code that runs before and after a handler with `#[idempotent]`.
 //!
-//! [`Idempotent`] reads the key and the body of a request, and then extracts the last argument of the handler. [`Run`]
-//! claims the key, runs the handler and records its response. For a retry, [`Run`] returns the recorded response, and
-//! the handler does not run.
+//! [`Idempotent`] reads the key and the body of a request, and then extracts the last argument of
+//! the handler. [`Run`] claims the key, runs the handler and records its response. For a retry,
+//! [`Run`] returns the recorded response, and the handler does not run.
 
 mod layer;
 #[cfg(feature = "_sql")]

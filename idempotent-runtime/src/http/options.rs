@@ -19,15 +19,17 @@ pub struct Options {
     /// The Rust path of the handler, such as `shop::create_order`, for log lines.
     pub handler: &'static str,
     /// The names of the options that the user has written in the attribute. If an
-    /// [`IdempotencyLayer`](crate::IdempotencyLayer) is around the handler, they are an error, because the layer
-    /// ignores them.
+    /// [`IdempotencyLayer`](crate::IdempotencyLayer) is around the handler, they are an error,
+    /// because the layer ignores them.
     pub given: &'static [&'static str],
-    /// True if the code of the handler contains the word `step`. Then the runtime checks before the handler runs
-    /// whether another request has begun steps with the same key. Otherwise the first step checks this.
+    /// True if the code of the handler contains the word `step`. Then the runtime checks before the
+    /// handler runs whether another request has begun steps with the same key. Otherwise the first
+    /// step checks this.
     pub has_steps: bool,
     /// True if a request without a key is refused.
     pub required: bool,
-    /// A part of the storage key, so that handlers do not share keys. If it is `None`, the route is used.
+    /// A part of the storage key, so that handlers do not share keys. If it is `None`, the route is
+    /// used.
     pub name: Option<&'static str>,
     /// JSON pointers to the members of the request body that a retry may change.
     pub ignore: &'static [&'static str],
@@ -67,9 +69,13 @@ impl Options {
 
     /// Decides whether a response is stored.
     pub(super) fn judge(&self, runtime: &Runtime, response: &Parts) -> Verdict {
-        let verdict = || self.verdict.map_or_else(|| runtime.judge(response), |it| it(response));
-        // The response of a `StepError` is not stored, so that a retry runs the handler again. Only if the work of the
-        // step has failed (`StepError::Failed`), `verdict` can say that the outcome is unknown.
+        let verdict = || {
+            self.verdict
+                .map_or_else(|| runtime.judge(response), |it| it(response))
+        };
+        // The response of a `StepError` is not stored, so that a retry runs the handler again. Only
+        // if the work of the step has failed (`StepError::Failed`), `verdict` can say that the
+        // outcome is unknown.
         match response.extensions.get::<Problem<'static>>() {
             None => verdict(),
             Some(Problem::StepFailed) if verdict() == Verdict::Withhold => Verdict::Withhold,
@@ -79,7 +85,10 @@ impl Options {
 
     /// Returns the first option that contradicts the [`Protocol`] of the runtime.
     pub(super) fn breaks(&self, protocol: &Protocol) -> Option<&'static str> {
-        if self.retention.is_some_and(|retention| retention < protocol.min_retention) {
+        if self
+            .retention
+            .is_some_and(|retention| retention < protocol.min_retention)
+        {
             return Some("retention");
         }
         if protocol.has_keys_per_path && self.name.is_some() {
@@ -90,10 +99,13 @@ impl Options {
     }
 
     pub(super) fn policy(&self, settings: &Settings, metrics: &'static RouteMetrics) -> Policy {
-        // A handler that requires a key needs protection against duplicates. So by default it does not run while the
-        // store is down.
-        let by_default =
-            if self.required { OnStoreFailure::Closed } else { settings.on_store_failure };
+        // A handler that requires a key needs protection against duplicates. So by default it does
+        // not run while the store is down.
+        let by_default = if self.required {
+            OnStoreFailure::Closed
+        } else {
+            settings.on_store_failure
+        };
         let wait = self.wait.unwrap_or(settings.wait);
         Policy {
             retention: self.retention.unwrap_or(settings.retention),

@@ -23,15 +23,17 @@ pub(super) enum Problem<'a> {
     KeyMissing,
     /// The reason. In the response it follows the name of the header, for example: "is blank".
     KeyMalformed(&'static str),
-    /// The value of the option `key` cannot be a key. `None` if it is missing, although the handler requires a key.
+    /// The value of the option `key` cannot be a key. `None` if it is missing, although the handler
+    /// requires a key.
     KeyInRequest(Option<&'a Error>),
     CallerUnidentified,
-    /// The service cannot handle any request of this kind, until somebody changes its code. The log says what is
-    /// missing.
+    /// The service cannot handle any request of this kind, until somebody changes its code. The log
+    /// says what is missing.
     SetupMistake,
     /// The engine does not let the request run.
     Refused(Refusal),
-    /// An earlier attempt has succeeded, but the body of its response was not stored. This is its record.
+    /// An earlier attempt has succeeded, but the body of its response was not stored. This is its
+    /// record.
     ResponseUnavailable(&'a Record),
     /// A step of the handler has failed.
     StepFailed,
@@ -39,7 +41,8 @@ pub(super) enum Problem<'a> {
     StepWithoutResult,
     /// The body has more than this many bytes.
     BodyTooLarge(usize),
-    /// A layer around the handler, such as `RequestBodyLimitLayer`, does not accept a body of this size.
+    /// A layer around the handler, such as `RequestBodyLimitLayer`, does not accept a body of this
+    /// size.
     BodyOverLimit,
     BodyUnreadable,
 }
@@ -78,16 +81,24 @@ impl Problem<'_> {
                 let detail = "The request body is larger than this operation accepts.";
                 (413, BLANK, "Content Too Large", detail)
             }
-            Self::BodyUnreadable => {
-                (400, BLANK, "Bad Request", "The request body ended before it was complete.")
-            }
+            Self::BodyUnreadable => (
+                400,
+                BLANK,
+                "Bad Request",
+                "The request body ended before it was complete.",
+            ),
             Self::CallerUnidentified => {
                 let detail = "The service cannot identify the caller, so it cannot use the key. The request was not processed.";
                 (500, "caller-unidentified", "Caller unidentified", detail)
             }
             Self::SetupMistake => {
                 let detail = "The service has a mistake in its set-up, which its log explains. When this is repaired, send the request again with the same key. If it has no key, first find out whether it has taken effect.";
-                (500, "runtime-missing", "Service not set up correctly", detail)
+                (
+                    500,
+                    "runtime-missing",
+                    "Service not set up correctly",
+                    detail,
+                )
             }
             Self::StepFailed => {
                 let detail = "A part of this request has failed. Send it again with the same key. If it has no key, first find out whether it has taken effect.";
@@ -102,8 +113,8 @@ impl Problem<'_> {
         (status, kind, title, detail.to_owned())
     }
 
-    /// The name of the key header and the prefix of the problem types are settings of `runtime`. Without a runtime, the
-    /// defaults are used.
+    /// The name of the key header and the prefix of the problem types are settings of `runtime`.
+    /// Without a runtime, the defaults are used.
     pub(super) fn response(&self, runtime: Option<&Runtime>) -> Response {
         let (base, header) = runtime.map_or(("urn:idempotency:", "idempotency-key"), |runtime| {
             (&*runtime.problem_base, runtime.settings.header.as_str())
@@ -118,7 +129,11 @@ impl Problem<'_> {
         let status = reused.map_or(status, |status| status.as_u16());
         let document = ProblemDetails {
             name: kind,
-            r#type: if kind == BLANK { kind.to_owned() } else { format!("{base}{kind}") },
+            r#type: if kind == BLANK {
+                kind.to_owned()
+            } else {
+                format!("{base}{kind}")
+            },
             title,
             status,
             detail,
@@ -132,7 +147,10 @@ impl Problem<'_> {
         };
         let (body, content_type) = match runtime.and_then(|runtime| runtime.protocol.error_body) {
             Some(write) => (write(&document).into(), "application/json"),
-            None => (serde_json::to_vec(&document).unwrap_or_default(), "application/problem+json"),
+            None => (
+                serde_json::to_vec(&document).unwrap_or_default(),
+                "application/problem+json",
+            ),
         };
         let mut response = Response::new(Body::from(body));
         *response.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
@@ -149,8 +167,8 @@ impl Problem<'_> {
 }
 
 impl Problem<'static> {
-    /// True if the response still has the status and the headers of this problem. False if the handler has made its own
-    /// response from a `StepError`. The body is not compared.
+    /// True if the response still has the status and the headers of this problem. False if the
+    /// handler has made its own response from a `StepError`. The body is not compared.
     pub(super) fn is_unchanged(self, response: &Response) -> bool {
         let own = self.response(None);
         own.status() == response.status() && own.headers() == response.headers()
@@ -174,7 +192,12 @@ fn describe_refusal(refusal: Refusal) -> (u16, &'static str, &'static str, &'sta
         }
         Refusal::StoreUnavailable | Refusal::RecordUnreadable => {
             let detail = "The service cannot use its idempotency store now. Send this request again, with the same key if it has one.";
-            (503, "store-unavailable", "Idempotency store unavailable", detail)
+            (
+                503,
+                "store-unavailable",
+                "Idempotency store unavailable",
+                detail,
+            )
         }
         Refusal::Overloaded => {
             let detail = "The service is processing too many requests: retry with the same key.";
@@ -198,7 +221,8 @@ pub(super) fn refuse(refusal: Refusal, runtime: &Runtime, metrics: &RouteMetrics
     Problem::Refused(refusal).response(Some(runtime))
 }
 
-/// Returns a 500 for a request that has a key or needs a transaction, because no runtime is installed.
+/// Returns a 500 for a request that has a key or needs a transaction, because no runtime is
+/// installed.
 pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
     let route = extensions.get::<MatchedPath>().map(MatchedPath::as_str);
     tracing::error!(
@@ -211,8 +235,8 @@ pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
     Problem::SetupMistake.response(None)
 }
 
-/// Warns once that no runtime is installed. Requests without a key still work, so without this warning nobody would
-/// notice the mistake until a request with a key gets a 500.
+/// Warns once that no runtime is installed. Requests without a key still work, so without this
+/// warning nobody would notice the mistake until a request with a key gets a 500.
 #[cold]
 pub(super) fn warn_of_missing_runtime() {
     static WARNED: Once = Once::new();

@@ -31,22 +31,23 @@ pub(super) struct KeyedRequest {
     pub(super) context: Option<IdempotencyContext>,
     pub(super) body: Bytes,
     pub(super) body_limit: usize,
-    /// True if the body may be too large for the extractor of the handler. Then the extractor reads the body itself, so
-    /// that it can refuse the body early.
+    /// True if the body may be too large for the extractor of the handler. Then the extractor reads
+    /// the body itself, so that it can refuse the body early.
     pub(super) is_large: bool,
     key_is_argument: bool,
     scope: Scope,
     caller: Result<Found, Box<Response>>,
     /// The path and the query.
     target: Vec<u8>,
-    /// The `Content-Type` of a multipart form. It contains the boundary, which the fingerprint leaves out.
+    /// The `Content-Type` of a multipart form. It contains the boundary, which the fingerprint
+    /// leaves out.
     multipart: Option<HeaderValue>,
 }
 
 impl KeyedRequest {
-    /// Reads the head of a request, and refuses a malformed key. An unknown caller is refused later, after the
-    /// extractors of the handler. So if an extractor also refuses the request, the client gets the response of the
-    /// extractor.
+    /// Reads the head of a request, and refuses a malformed key. An unknown caller is refused
+    /// later, after the extractors of the handler. So if an extractor also refuses the request, the
+    /// client gets the response of the extractor.
     pub(super) fn read(
         runtime: Arc<Runtime>,
         parts: &Parts,
@@ -66,8 +67,9 @@ impl KeyedRequest {
             for value in parts.headers.get_all(name) {
                 scope.push(Part::HeaderValue, value.as_bytes());
             }
-            // Services that separate tenants by their host have `host` in `scope_headers`. An HTTP/2 request can have
-            // the host in its URI instead of a header (RFC 9113, section 8.3.1).
+            // Services that separate tenants by their host have `host` in `scope_headers`. An
+            // HTTP/2 request can have the host in its URI instead of a header (RFC 9113, section
+            // 8.3.1).
             if name == header::HOST
                 && !parts.headers.contains_key(name)
                 && let Some(host) = parts.uri.authority()
@@ -90,7 +92,9 @@ impl KeyedRequest {
         };
         let caller = runtime.caller.identify(parts, &mut scope, key_is_argument);
         let content_type = parts.headers.get(header::CONTENT_TYPE);
-        let multipart = content_type.filter(|value| is_multipart(value.as_bytes())).cloned();
+        let multipart = content_type
+            .filter(|value| is_multipart(value.as_bytes()))
+            .cloned();
         Ok(Box::new(Self {
             context,
             runtime,
@@ -106,8 +110,8 @@ impl KeyedRequest {
         }))
     }
 
-    /// Sets the key from the option `key`. Retries are compared by `compared`, the values of the option `compare`,
-    /// instead of the body. Fails if the key is malformed.
+    /// Sets the key from the option `key`. Retries are compared by `compared`, the values of the
+    /// option `compare`, instead of the body. Fails if the key is malformed.
     pub(super) fn set_key(&mut self, key: &str, compared: Vec<u8>) -> Result<(), Response> {
         if let Err(error) = key.parse::<IdempotencyKey>() {
             return Err(Problem::KeyInRequest(Some(&error)).response(Some(&self.runtime)));
@@ -117,8 +121,8 @@ impl KeyedRequest {
         Ok(())
     }
 
-    /// Computes the storage key and the fingerprint, and returns the [`Request`] for the engine. `subject` names the
-    /// caller, if the attribute has this option.
+    /// Computes the storage key and the fingerprint, and returns the [`Request`] for the engine.
+    /// `subject` names the caller, if the attribute has this option.
     pub(super) fn identify(
         &mut self,
         options: &Options,
@@ -126,9 +130,9 @@ impl KeyedRequest {
         transaction: Option<Arc<dyn TransactionStore>>,
     ) -> Result<Arc<Request>, Response> {
         let caller = match subject {
-            Some(subject) if subject.name().is_none() => {
-                Ok(Found::Nobody("the value of the option `subject` is blank".to_owned()))
-            }
+            Some(subject) if subject.name().is_none() => Ok(Found::Nobody(
+                "the value of the option `subject` is blank".to_owned(),
+            )),
             Some(_) => Ok(Found::Caller),
             None => mem::replace(&mut self.caller, Ok(Found::Caller)),
         };
@@ -178,8 +182,8 @@ impl KeyedRequest {
     }
 }
 
-/// The path and the query that the client has sent. If a layer has changed them, a second line contains the path and
-/// the query that the handler sees.
+/// The path and the query that the client has sent. If a layer has changed them, a second line
+/// contains the path and the query that the handler sees.
 fn target(parts: &Parts) -> Vec<u8> {
     let original = parts.extensions.get::<OriginalUri>();
     let original = original.map_or(&parts.uri, |original| &original.0);
@@ -191,15 +195,17 @@ fn target(parts: &Parts) -> Vec<u8> {
     target
 }
 
-/// True if `inner` is the end of `original`, as in a nested router. Then the fingerprint leaves out `inner`, so that it
-/// stays the same if a new version of the service nests its routers in another way.
+/// True if `inner` is the end of `original`, as in a nested router. Then the fingerprint leaves out
+/// `inner`, so that it stays the same if a new version of the service nests its routers in another
+/// way.
 fn is_nested(original: &Uri, inner: &Uri) -> bool {
     let is_whole_path = inner.path() == "/" && inner.query() == original.query();
     is_whole_path || path_and_query(original).ends_with(path_and_query(inner))
 }
 
 fn path_and_query(uri: &Uri) -> &[u8] {
-    uri.path_and_query().map_or(b"/", |target| target.as_str().as_bytes())
+    uri.path_and_query()
+        .map_or(b"/", |target| target.as_str().as_bytes())
 }
 
 /// A target without its query.

@@ -18,19 +18,22 @@ use super::{
 };
 use crate::{clock, metrics::RouteMetrics, record::Record, runtime::Runtime};
 
-/// The time limit for reading a response body before it is sent to the client. If the body takes longer, the response
-/// is sent, but its body is not recorded.
+/// The time limit for reading a response body before it is sent to the client. If the body takes
+/// longer, the response is sent, but its body is not recorded.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reads the body of a response, to record it. The response stays the same for the client. Returns `None` if the body
-/// cannot be recorded.
+/// Reads the body of a response, to record it. The response stays the same for the client. Returns
+/// `None` if the body cannot be recorded.
 pub(super) async fn read_body(
     response: &mut Response,
     limit: usize,
     metrics: &RouteMetrics,
 ) -> Option<Bytes> {
     let mut body = mem::take(response.body_mut());
-    if matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) {
+    if matches!(
+        response.status(),
+        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
+    ) {
         // HTTP allows no body in these responses, so the client never gets one.
         body = Body::empty();
     }
@@ -38,7 +41,11 @@ pub(super) async fn read_body(
     if length.is_none_or(|length| length > limit as u64) {
         // A body of unknown length may never end, so it is not read.
         *response.body_mut() = body;
-        let reason = if length.is_none() { "unknown_length" } else { "too_large" };
+        let reason = if length.is_none() {
+            "unknown_length"
+        } else {
+            "too_large"
+        };
         return unreplayable(reason, metrics);
     }
     let mut buffer = Buffer::new(limit, &body);
@@ -50,8 +57,8 @@ pub(super) async fn read_body(
     }
     let bytes = buffer.into_bytes();
     if let Some(End::Complete(None)) = end {
-        // Copied, because these bytes may be a small part of a large buffer. The record would keep the whole buffer in
-        // memory.
+        // Copied, because these bytes may be a small part of a large buffer. The record would keep
+        // the whole buffer in memory.
         let record = Some(Bytes::copy_from_slice(&bytes));
         *response.body_mut() = Body::from(bytes);
         return record;
@@ -74,7 +81,9 @@ fn continue_body(bytes: Bytes, end: Option<End>, body: Body) -> Body {
     };
     let read = [Some(Ok(Frame::data(bytes))), next];
     let rest = stream::iter(rest).flatten();
-    Body::new(StreamBody::new(stream::iter(read.into_iter().flatten()).chain(rest)))
+    Body::new(StreamBody::new(
+        stream::iter(read.into_iter().flatten()).chain(rest),
+    ))
 }
 
 fn unreplayable(reason: &'static str, metrics: &RouteMetrics) -> Option<Bytes> {
@@ -89,8 +98,8 @@ fn unreplayable(reason: &'static str, metrics: &RouteMetrics) -> Option<Bytes> {
     None
 }
 
-/// Returns the headers that a replay sends again. Leaves out headers that belong only to the first response, such as
-/// `Date` and `Set-Cookie`.
+/// Returns the headers that a replay sends again. Leaves out headers that belong only to the first
+/// response, such as `Date` and `Set-Cookie`.
 pub(super) fn recorded_headers(headers: &HeaderMap) -> Box<[(HeaderName, HeaderValue)]> {
     let has_connection = headers.contains_key(header::CONNECTION);
     let mut recorded = Vec::with_capacity(headers.len());
@@ -98,10 +107,11 @@ pub(super) fn recorded_headers(headers: &HeaderMap) -> Box<[(HeaderName, HeaderV
         if is_transient(name) || has_connection && is_named_by_connection(headers, name) {
             continue;
         }
-        // The value may be a slice of a large network buffer, which would stay in memory with it. So it is copied.
+        // The value may be a slice of a large network buffer, which would stay in memory with it.
+        // So it is copied.
         let mut copy = match value.as_bytes() {
-            // The most common value needs no copy. Without this case, a request with a new key was measured to take 7 %
-            // longer.
+            // The most common value needs no copy. Without this case, a request with a new key was
+            // measured to take 7 % longer.
             b"application/json" => HeaderValue::from_static("application/json"),
             bytes => HeaderValue::from_bytes(bytes).unwrap_or_else(|_| value.clone()),
         };
@@ -111,12 +121,16 @@ pub(super) fn recorded_headers(headers: &HeaderMap) -> Box<[(HeaderName, HeaderV
     recorded.into_boxed_slice()
 }
 
-/// True if the header `Connection` contains `name`. Then the header `name` belongs to one connection, and is not
-/// recorded.
+/// True if the header `Connection` contains `name`. Then the header `name` belongs to one
+/// connection, and is not recorded.
 fn is_named_by_connection(headers: &HeaderMap, name: &HeaderName) -> bool {
     let lines = headers.get_all(header::CONNECTION).iter();
     let mut names = lines.flat_map(|line| line.as_bytes().split(|&byte| byte == b','));
-    names.any(|other| other.trim_ascii().eq_ignore_ascii_case(name.as_str().as_bytes()))
+    names.any(|other| {
+        other
+            .trim_ascii()
+            .eq_ignore_ascii_case(name.as_str().as_bytes())
+    })
 }
 
 fn is_transient(name: &HeaderName) -> bool {
@@ -141,8 +155,8 @@ fn is_transient(name: &HeaderName) -> bool {
     .contains(name)
 }
 
-/// Returns the recorded response, with the header that marks a replay. If the record has no response, the client gets a
-/// 409.
+/// Returns the recorded response, with the header that marks a replay. If the record has no
+/// response, the client gets a 409.
 pub(super) fn replay(record: &Record, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
     let Some(body) = &record.body else {
         metrics.conflict("response_unavailable");
@@ -151,8 +165,8 @@ pub(super) fn replay(record: &Record, runtime: &Runtime, metrics: &RouteMetrics)
     metrics.replayed();
     let mut response = Response::new(Body::from(body.clone()));
     *response.status_mut() = record.status;
-    // This fails for a very large number of headers. They still fit into an empty map, because they come from a map of
-    // the same type.
+    // This fails for a very large number of headers. They still fit into an empty map, because they
+    // come from a map of the same type.
     let mut headers = HeaderMap::try_with_capacity(record.headers.len() + 2).unwrap_or_default();
     for (name, value) in &record.headers {
         headers.append(name.clone(), value.clone());

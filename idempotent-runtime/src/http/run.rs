@@ -32,10 +32,11 @@ use crate::{
 };
 
 pin_project! {
-    /// Runs an `#[idempotent]` handler, or replays the response of an earlier attempt. This future returns the
-    /// response.
+    /// Runs an `#[idempotent]` handler, or replays the response of an earlier attempt. This future
+    /// returns the response.
     ///
-    /// If the request has no key and the handler has no transaction, this future only runs the handler.
+    /// If the request has no key and the handler has no transaction, this future only runs the
+    /// handler.
     #[must_use = "futures do nothing unless you `.await` or poll them"]
     pub struct Run<F> {
         #[pin]
@@ -62,25 +63,30 @@ enum Start {
     Refused(Box<Response>),
 }
 
-/// The transaction that [`Run`] must begin before the handler. `None` if the handler has no transaction, or if a unit
-/// test of the user calls the handler with a transaction of its own.
-#[expect(missing_debug_implementations, reason = "only generated code uses this type")]
+/// The transaction that [`Run`] must begin before the handler. `None` if the handler has no
+/// transaction, or if a unit test of the user calls the handler with a transaction of its own.
+#[expect(
+    missing_debug_implementations,
+    reason = "only generated code uses this type"
+)]
 pub struct RunIn(pub(super) Option<(Arc<Runtime>, Arc<dyn TransactionStore>)>);
 
-/// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as `user.id`.
+/// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as
+/// `user.id`.
 #[derive(Debug, Default)]
 pub struct FromArguments {
     /// The value of the option `subject`, which names the caller.
     pub subject: Option<Subject>,
     /// `None` without the option `key`, and `Some(None)` if its value is `None`.
     pub key: Option<Option<String>>,
-    /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the body.
+    /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the
+    /// body.
     pub compared: Vec<u8>,
 }
 
 impl<F> Run<F> {
-    /// For unit tests: returns the future of the handler itself, which has the return type that the handler declares.
-    /// That future ignores the idempotency key of the request.
+    /// For unit tests: returns the future of the handler itself, which has the return type that the
+    /// handler declares. That future ignores the idempotency key of the request.
     ///
     /// # Panics
     ///
@@ -88,14 +94,18 @@ impl<F> Run<F> {
     #[expect(clippy::panic, reason = "documented, and only for tests")]
     pub fn original(self) -> F {
         match self.state {
-            State::Plain { handler } | State::Ready { handler: Some(handler), .. } => handler,
+            State::Plain { handler }
+            | State::Ready {
+                handler: Some(handler),
+                ..
+            } => handler,
             _ => panic!("`Run::original` was called too late: call it before you poll the `Run`"),
         }
     }
 
-    /// `make` is a closure that calls the handler. It contains all arguments except the last one, which it gets here.
-    /// The second argument of `make` is true if the request may have a key. Then `make` also reads the values of the
-    /// options `subject`, `key` and `compare`.
+    /// `make` is a closure that calls the handler. It contains all arguments except the last one,
+    /// which it gets here. The second argument of `make` is true if the request may have a key.
+    /// Then `make` also reads the values of the options `subject`, `key` and `compare`.
     #[doc(hidden)]
     pub fn new<L, const K: bool>(
         options: &'static Options,
@@ -108,9 +118,9 @@ impl<F> Run<F> {
         })
     }
 
-    /// Like [`new`](Self::new), for a handler in a transaction. `make` also returns the object that begins the
-    /// transaction before the handler runs. In a unit test this is `RunIn(None)`, because the test has begun the
-    /// transaction itself.
+    /// Like [`new`](Self::new), for a handler in a transaction. `make` also returns the object that
+    /// begins the transaction before the handler runs. In a unit test this is `RunIn(None)`,
+    /// because the test has begun the transaction itself.
     #[doc(hidden)]
     pub fn transactional<L, const K: bool>(
         options: &'static Options,
@@ -118,20 +128,24 @@ impl<F> Run<F> {
         make: impl FnOnce(L, bool) -> (FromArguments, RunIn, F),
     ) -> Self {
         let is_keyed = matches!(last.key, Key::Present(_));
-        // `make` is called in only one place of the code, because a debug build reserves memory for the handler's
-        // future at each such place.
+        // `make` is called in only one place of the code, because a debug build reserves memory for
+        // the handler's future at each such place.
         let (values, run_in, handler) = make(last.inner, is_keyed);
         let start = Start::new(options, last.key, values, run_in);
         let state = match start.unwrap_or_else(|refused| Some(Start::Refused(Box::new(refused)))) {
             None => State::Plain { handler },
-            start => State::Ready { start, handler: Some(handler) },
+            start => State::Ready {
+                start,
+                handler: Some(handler),
+            },
         };
         Self { state }
     }
 }
 
 impl Start {
-    /// Returns `None` if the handler needs neither a claim nor a transaction, and an error response if it must not run.
+    /// Returns `None` if the handler needs neither a claim nor a transaction, and an error response
+    /// if it must not run.
     fn new(
         options: &'static Options,
         key: Key,
@@ -196,13 +210,16 @@ where
                 Projected::Running { response } => return response.as_mut().poll(cx),
                 Projected::Ready { start, handler } => (start.take(), handler.take()),
             };
-            // The first poll takes both values. They are missing only if this future is polled again after it has
-            // panicked or ended, and then there is no response.
-            let (Some(start), Some(handler)) = (start, handler) else { return Poll::Pending };
+            // The first poll takes both values. They are missing only if this future is polled
+            // again after it has panicked or ended, and then there is no response.
+            let (Some(start), Some(handler)) = (start, handler) else {
+                return Poll::Pending;
+            };
             let response: BoxFuture<'static, Response> = match start {
                 Start::Keyed(request, keyed, options) => {
                     let returned_key = keyed.returned_key();
-                    // This is no `async fn`, because the future of an `async fn` contains its arguments twice.
+                    // This is no `async fn`, because the future of an `async fn` contains its
+                    // arguments twice.
                     let response = async move {
                         let (runtime, metrics) = (&keyed.runtime, keyed.metrics);
                         let mut lease = match admit(&request).await {
@@ -249,9 +266,12 @@ where
     }
 }
 
-/// Records the response of the handler after a success, and frees the key after a failure. If the outcome is unknown,
-/// the record says so, and retries are refused.
-#[expect(clippy::manual_async_fn, reason = "an `async fn` would store its arguments twice")]
+/// Records the response of the handler after a success, and frees the key after a failure. If the
+/// outcome is unknown, the record says so, and retries are refused.
+#[expect(
+    clippy::manual_async_fn,
+    reason = "an `async fn` would store its arguments twice"
+)]
 fn finish(
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
@@ -260,15 +280,17 @@ fn finish(
 ) -> impl Future<Output = Response> + Send {
     async move {
         let (runtime, metrics) = (&*keyed.runtime, keyed.metrics);
-        // The handler may return a response of another service that contains the replay header. Here the response is
-        // not a replay, so the header is removed.
-        response.headers_mut().remove(&runtime.settings.replay_header);
+        // The handler may return a response of another service that contains the replay header.
+        // Here the response is not a replay, so the header is removed.
+        response
+            .headers_mut()
+            .remove(&runtime.settings.replay_header);
         let verdict = {
             let (parts, body) = mem::take(&mut response).into_parts();
             let verdict = catch_unwind(AssertUnwindSafe(|| options.judge(runtime, &parts)));
             if !matches!(verdict, Ok(Verdict::Release | Verdict::Withhold)) {
-                // A panic in the user's function `verdict` also counts as a success: the handler may have done its
-                // work, and a retry must not repeat it.
+                // A panic in the user's function `verdict` also counts as a success: the handler
+                // may have done its work, and a retry must not repeat it.
                 lease.record_success(parts.status, recorded_headers(&parts.headers));
             }
             response = Response::from_parts(parts, body);
@@ -276,8 +298,8 @@ fn finish(
         };
         let problem = response.extensions().get::<Problem<'static>>().copied();
         if let Some(problem) = problem.filter(|problem| problem.is_unchanged(&response)) {
-            // The handler has returned a `StepError`, which does not know the settings of the runtime. So its response
-            // is written again with these settings.
+            // The handler has returned a `StepError`, which does not know the settings of the
+            // runtime. So its response is written again with these settings.
             response = problem.response(Some(runtime));
         }
         let completed = match verdict {
@@ -321,10 +343,14 @@ where
         if options.judge(&runtime, &parts) == Verdict::Release {
             transaction.roll_back().await;
         } else if let Err(error) = transaction.commit().await {
-            // The transaction may have been committed. The request has no key, so a retry would write everything again.
-            // So the client never gets a 503, after which it would retry.
+            // The transaction may have been committed. The request has no key, so a retry would
+            // write everything again. So the client never gets a 503, after which it would retry.
             engine::transaction_failed(options.handler, &error, Refusal::TransactionFailed);
-            return refuse(Refusal::TransactionFailed, &runtime, RouteMetrics::unknown());
+            return refuse(
+                Refusal::TransactionFailed,
+                &runtime,
+                RouteMetrics::unknown(),
+            );
         }
         Response::from_parts(parts, body)
     };

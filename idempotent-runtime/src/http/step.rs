@@ -19,11 +19,13 @@ use crate::{
 };
 
 impl IdempotencyContext {
-    /// Runs one step of the handler, such as a call to a payment provider. If the handler fails later, or its process
-    /// dies, a retry gets the stored result of the step, and goes on from there.
+    /// Runs one step of the handler, such as a call to a payment provider. If the handler fails
+    /// later, or its process dies, a retry gets the stored result of the step, and goes on from
+    /// there.
     ///
-    /// **Send the key to the provider.** `run` gets a key that is the same on every retry. If the process dies while
-    /// the step runs, the step runs again, and only this key keeps the provider from charging twice.
+    /// **Send the key to the provider.** `run` gets a key that is the same on every retry. If the
+    /// process dies while the step runs, the step runs again, and only this key keeps the provider
+    /// from charging twice.
     ///
     /// ```
     /// use axum::Json;
@@ -39,12 +41,13 @@ impl IdempotencyContext {
     /// }
     /// ```
     ///
-    /// From the first step on, the idempotency key belongs to this request: a retry with another body gets a 422, even
-    /// if the handler has failed. All results expire together, a week after the first step began. A retry after that is
-    /// a new request. If the client has sent no key, the step just runs, with a random key.
+    /// From the first step on, the idempotency key belongs to this request: a retry with another
+    /// body gets a 422, even if the handler has failed. All results expire together, a week after
+    /// the first step began. A retry after that is a new request. If the client has sent no key,
+    /// the step just runs, with a random key.
     ///
-    /// Each step of a handler needs a `name` of its own. Call this only in the handler: in an extractor, the key of the
-    /// request is not known yet.
+    /// Each step of a handler needs a `name` of its own. Call this only in the handler: in an
+    /// extractor, the key of the request is not known yet.
     ///
     /// # Errors
     ///
@@ -55,7 +58,12 @@ impl IdempotencyContext {
         F: FnOnce(String) -> Fut,
         Fut: Future<Output = Result<T, E>>,
     {
-        Step { context: self, name, run, is_unknown: None }
+        Step {
+            context: self,
+            name,
+            run,
+            is_unknown: None,
+        }
     }
 }
 
@@ -63,7 +71,10 @@ type IsUnknown<'a, E> = dyn Fn(&E) -> bool + Send + Sync + 'a;
 
 /// A step of a handler: see [`IdempotencyContext::step`]. It begins when you `.await` this value.
 #[must_use = "the step begins when you `.await` it"]
-#[expect(missing_debug_implementations, reason = "functions of the user have no `Debug`")]
+#[expect(
+    missing_debug_implementations,
+    reason = "functions of the user have no `Debug`"
+)]
 pub struct Step<'a, F, E> {
     context: &'a IdempotencyContext,
     name: &'a str,
@@ -72,10 +83,11 @@ pub struct Step<'a, F, E> {
 }
 
 impl<'a, F, E> Step<'a, F, E> {
-    /// Names the errors after which nobody knows whether the step has taken effect, such as a timeout. Such a step is
-    /// not repeated: this call and each retry return [`StepError::OutcomeUnknown`]. The same happens if the step panics
-    /// or is dropped before it ends, for example by a `timeout` around it. If the process dies, the unknown outcome
-    /// cannot be stored, and the step runs again.
+    /// Names the errors after which nobody knows whether the step has taken effect, such as a
+    /// timeout. Such a step is not repeated: this call and each retry return
+    /// [`StepError::OutcomeUnknown`]. The same happens if the step panics or is dropped before it
+    /// ends, for example by a `timeout` around it. If the process dies, the unknown outcome cannot
+    /// be stored, and the step runs again.
     pub fn unknown_if(mut self, is_unknown: impl Fn(&E) -> bool + Send + Sync + 'a) -> Self {
         self.is_unknown = Some(Box::new(is_unknown));
         self
@@ -94,7 +106,12 @@ where
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let Self { context, name, run, is_unknown } = self;
+            let Self {
+                context,
+                name,
+                run,
+                is_unknown,
+            } = self;
             if !context.begin_step(name) {
                 return Err(StepError::misuse(format!(
                     "the step `{name}` runs already, or has succeeded in this request: keep this name for the first call, and use another name for each further call, such as `{name} 2`"
@@ -102,8 +119,8 @@ where
             }
             // This runs when the step ends, and also if its future is dropped.
             let mut has_succeeded = guard(false, |it| context.end_step(name, it));
-            // The provider gets this key. It depends only on the request, so it stays the same if the store loses its
-            // data.
+            // The provider gets this key. It depends only on the request, so it stays the same if
+            // the store loses its data.
             let key = context.child_key(&format!("step {name}"));
             let work = async { run(key).await };
             let result = match context.keyed_run() {
@@ -157,44 +174,52 @@ async fn run_with_key<T: Serialize + DeserializeOwned, E>(
 
 fn step_request(keyed: &KeyedRun, binding: &Binding, name: &str) -> Arc<Request> {
     let Policy { lease, handler, .. } = keyed.request.policy;
-    // If another attempt still runs this step, the handler waits for it, and may keep a connection of the database
-    // meanwhile. So this is short.
+    // If another attempt still runs this step, the handler waits for it, and may keep a connection
+    // of the database meanwhile. So this is short.
     let wait = Duration::from_secs(1);
     let mut policy = Policy::new(&keyed.runtime.settings, handler, wait);
     policy.is_step = true;
     policy.retention = MAX_RETENTION;
-    // A handler with `transaction` has no lease, because the database frees its claim after a crash. Then the step uses
-    // the lease of the settings.
+    // A handler with `transaction` has no lease, because the database frees its claim after a
+    // crash. Then the step uses the lease of the settings.
     if !lease.is_zero() {
         policy.lease = lease;
     }
     let engine = Arc::clone(&keyed.runtime.engine);
-    Request::new(engine, binding.step(name), keyed.request.fingerprint, policy, None)
+    Request::new(
+        engine,
+        binding.step(name),
+        keyed.request.fingerprint,
+        policy,
+        None,
+    )
 }
 
-/// Why a [step](IdempotencyContext::step) has no result. As a response, each variant is a problem (RFC 9457).
+/// Why a [step](IdempotencyContext::step) has no result. As a response, each variant is a problem
+/// (RFC 9457).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StepError<E> {
-    /// The step has failed with this error. A retry of the request runs the step again, and the provider gets the same
-    /// key. As a response, this is a 502.
+    /// The step has failed with this error. A retry of the request runs the step again, and the
+    /// provider gets the same key. As a response, this is a 502.
     #[error("{0}")]
     Failed(E),
-    /// Nobody knows whether the step has taken effect: see [`Step::unknown_if`]. It does not run again.
+    /// Nobody knows whether the step has taken effect: see [`Step::unknown_if`]. It does not run
+    /// again.
     #[error("nobody knows whether the step has taken effect")]
     OutcomeUnknown,
-    /// The step did not run, because a request with another body has begun steps with the same key. Usually the runtime
-    /// refuses such a request before the handler runs.
+    /// The step did not run, because a request with another body has begun steps with the same key.
+    /// Usually the runtime refuses such a request before the handler runs.
     #[error("the idempotency key was used for another request")]
     KeyReused,
-    /// The step did not run, because an earlier attempt still runs it. After a crash this lasts until the lease is
-    /// over.
+    /// The step did not run, because an earlier attempt still runs it. After a crash this lasts
+    /// until the lease is over.
     #[error("the step did not run, because an earlier attempt still runs it")]
     StillRunning,
     /// The step did not run, because the store cannot be used.
     #[error("the step did not run, because the store cannot be used")]
     StoreUnavailable,
-    /// The step has succeeded, but its result is too large, cannot be written as JSON, or was written by another
-    /// release of your service. It does not run again.
+    /// The step has succeeded, but its result is too large, cannot be written as JSON, or was
+    /// written by another release of your service. It does not run again.
     #[error("the step has succeeded, but its result is not available")]
     ResultUnavailable,
     /// The step cannot work as it is written. The text says what to change.
@@ -221,8 +246,9 @@ impl<E> IntoResponse for StepError<E> {
             Self::Misuse(_) => Problem::SetupMistake,
         };
         let mut response = problem.response(None);
-        // The settings of the runtime can change the form of an error response, but they are not known here. So the
-        // code that calls the handler finds the problem in the extensions, and writes the response again.
+        // The settings of the runtime can change the form of an error response, but they are not
+        // known here. So the code that calls the handler finds the problem in the extensions, and
+        // writes the response again.
         response.extensions_mut().insert(problem);
         response
     }

@@ -1,4 +1,5 @@
-//! The extractor for the `Tx` argument of a handler. The transaction begins later, after all extractors.
+//! The extractor for the `Tx` argument of a handler. The transaction begins later, after all
+//! extractors.
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ use crate::{
     transaction::{OpenTransaction, Tx},
 };
 
-/// The type of the transaction argument in an `#[idempotent(transaction)]` function. Only [`Tx`] implements this trait.
+/// The type of the transaction argument in an `#[idempotent(transaction)]` function. Only [`Tx`]
+/// implements this trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not the transaction of `#[idempotent(transaction)]`",
     label = "expected `Tx<Postgres>` or `Tx<Sqlite>`",
@@ -28,16 +30,20 @@ impl<DB: Database> IsTx for Tx<DB> {}
 /// Makes the `Tx` for a handler after the transaction has begun.
 type MakeTx<T> = Box<dyn FnOnce() -> T + Send>;
 
-/// A [`Tx`] whose transaction has not begun yet. `#[idempotent(transaction)]` changes the type of the `Tx` argument to
-/// this type. In a unit test, `tx.into()` makes a `PendingTx`.
-#[expect(missing_debug_implementations, reason = "the closure `make_tx` has no `Debug`")]
+/// A [`Tx`] whose transaction has not begun yet. `#[idempotent(transaction)]` changes the type of
+/// the `Tx` argument to this type. In a unit test, `tx.into()` makes a `PendingTx`.
+#[expect(
+    missing_debug_implementations,
+    reason = "the closure `make_tx` has no `Debug`"
+)]
 pub struct PendingTx<T: IsTx> {
     make_tx: MakeTx<T>,
     run_in: RunIn,
 }
 
 impl<T: IsTx> PendingTx<T> {
-    /// Returns a function that makes the `Tx` for the handler, and a [`RunIn`] that must begin the transaction first.
+    /// Returns a function that makes the `Tx` for the handler, and a [`RunIn`] that must begin the
+    /// transaction first.
     #[doc(hidden)]
     #[must_use]
     pub fn split(self) -> (MakeTx<T>, RunIn) {
@@ -47,7 +53,10 @@ impl<T: IsTx> PendingTx<T> {
 
 impl<DB: Database> From<Tx<DB>> for PendingTx<Tx<DB>> {
     fn from(tx: Tx<DB>) -> Self {
-        Self { make_tx: Box::new(|| tx), run_in: RunIn(None) }
+        Self {
+            make_tx: Box::new(|| tx),
+            run_in: RunIn(None),
+        }
     }
 }
 

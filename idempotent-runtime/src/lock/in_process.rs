@@ -17,9 +17,10 @@ use crate::error::StoreError;
 
 /// A lock for each key, in the memory of this process.
 ///
-/// For a service with one replica, and for tests. Other replicas do not see this lock, and its first use logs a warning
-/// about this. If several owners wait for a key, they get the lock in the order in which they have asked. The `ttl` has
-/// no effect, because the lock disappears together with its process.
+/// For a service with one replica, and for tests. Other replicas do not see this lock, and its
+/// first use logs a warning about this. If several owners wait for a key, they get the lock in the
+/// order in which they have asked. The `ttl` has no effect, because the lock disappears together
+/// with its process.
 ///
 /// Clones share their locks.
 ///
@@ -44,8 +45,8 @@ pub struct InProcessLock {
     locks: Arc<parking_lot::Mutex<Locks>>,
 }
 
-/// The references are weak: a lock exists only while somebody holds it or waits for it. When the map is full, the keys
-/// that nobody holds or waits for are removed.
+/// The references are weak: a lock exists only while somebody holds it or waits for it. When the
+/// map is full, the keys that nobody holds or waits for are removed.
 type Locks = HashMap<Box<str>, Weak<Mutex<()>>>;
 
 impl InProcessLock {
@@ -59,7 +60,10 @@ impl InProcessLock {
     #[must_use]
     pub fn len(&self) -> usize {
         let locks = self.locks.lock();
-        locks.values().filter(|lock| lock.strong_count() > 0).count()
+        locks
+            .values()
+            .filter(|lock| lock.strong_count() > 0)
+            .count()
     }
 
     /// True if nobody holds a key or waits for a key.
@@ -75,8 +79,8 @@ impl InProcessLock {
         }
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
-            // `retain` is slow, because it reads all keys, and it runs when the map is full. So the map gets room for
-            // as many new keys as it has now.
+            // `retain` is slow, because it reads all keys, and it runs when the map is full. So the
+            // map gets room for as many new keys as it has now.
             let room = locks.len().max(16);
             locks.reserve(room);
         }
@@ -105,7 +109,8 @@ impl DistributedLock for InProcessLock {
 }
 
 pub(super) async fn acquire(lock: Arc<Mutex<()>>, wait: Duration) -> Option<Box<dyn Guard>> {
-    // `timeout` tries the lock once before it looks at the time. So a free lock is taken even if `wait` is zero.
+    // `timeout` tries the lock once before it looks at the time. So a free lock is taken even if
+    // `wait` is zero.
     let guard = timeout(wait, lock.lock_owned()).await.ok()?;
     Some(Box::new(guard))
 }

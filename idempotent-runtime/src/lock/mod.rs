@@ -1,8 +1,8 @@
 //! Locks: only one owner at a time has the lock of a key.
 //!
-//! [`try_acquire`](DistributedLock::try_acquire) returns a [`Guard`], which its owner holds until the work is done. If
-//! another owner has the lock, `try_acquire` returns `None`. If the lock does not work, for example because Redis is
-//! down, `try_acquire` returns an error.
+//! [`try_acquire`](DistributedLock::try_acquire) returns a [`Guard`], which its owner holds until
+//! the work is done. If another owner has the lock, `try_acquire` returns `None`. If the lock does
+//! not work, for example because Redis is down, `try_acquire` returns an error.
 //!
 //! ```
 //! use std::time::Duration;
@@ -33,9 +33,10 @@
 //!
 //! # Limits
 //!
-//! * If a lock server fails over to its replica, a lock can be lost. Then a second owner can get it.
-//! * Work that takes longer than the `ttl` of its lock is not exclusive any more. [Renew](Guard::renew) the lock in
-//!   time, or choose a longer `ttl`.
+//! * If a lock server fails over to its replica, a lock can be lost. Then a second owner can get
+//!   it.
+//! * Work that takes longer than the `ttl` of its lock is not exclusive any more.
+//!   [Renew](Guard::renew) the lock in time, or choose a longer `ttl`.
 //! * A lock is not reentrant: an owner that asks for its own key again gets `None`.
 //!
 //! If something must never happen twice, a lock is not enough. Keep a record of what was done, as a
@@ -54,16 +55,16 @@ use crate::error::StoreError;
 /// A lock for each key. See the [module](self).
 #[async_trait]
 pub trait DistributedLock: Send + Sync + 'static {
-    /// Takes the lock of `key`. If another owner has the lock, this waits for up to `wait`. If the lock is not free by
-    /// then, this returns `None`.
+    /// Takes the lock of `key`. If another owner has the lock, this waits for up to `wait`. If the
+    /// lock is not free by then, this returns `None`.
     ///
-    /// The lock is free again when its guard is released or dropped. If the process of the owner dies, a lock on a
-    /// server is free again after `ttl`.
+    /// The lock is free again when its guard is released or dropped. If the process of the owner
+    /// dies, a lock on a server is free again after `ttl`.
     ///
     /// # Errors
     ///
-    /// The lock does not work, for example because its server cannot be reached. It is unknown whether the lock is
-    /// free.
+    /// The lock does not work, for example because its server cannot be reached. It is unknown
+    /// whether the lock is free.
     async fn try_acquire(
         &self,
         key: &str,
@@ -71,8 +72,8 @@ pub trait DistributedLock: Send + Sync + 'static {
         wait: Duration,
     ) -> Result<Option<Box<dyn Guard>>, StoreError>;
 
-    /// Checks whether the lock works again after a failure. A lock with a network connection can open a new connection
-    /// here. By default, this takes the lock of the key `probe` for a moment.
+    /// Checks whether the lock works again after a failure. A lock with a network connection can
+    /// open a new connection here. By default, this takes the lock of the key `probe` for a moment.
     ///
     /// # Errors
     ///
@@ -87,12 +88,13 @@ pub trait DistributedLock: Send + Sync + 'static {
 #[must_use = "the lock is free again as soon as its guard is dropped"]
 #[async_trait]
 pub trait Guard: Send + Sync {
-    /// Keeps the lock for another `ttl` from now. Returns false if the lock was lost. Then its `ttl` has expired, and
-    /// another owner may have taken the lock.
+    /// Keeps the lock for another `ttl` from now. Returns false if the lock was lost. Then its
+    /// `ttl` has expired, and another owner may have taken the lock.
     ///
     /// # Errors
     ///
-    /// The lock server has not answered. The owner still has the lock, at least until the previous `ttl` expires.
+    /// The lock server has not answered. The owner still has the lock, at least until the previous
+    /// `ttl` expires.
     async fn renew(&self, ttl: Duration) -> Result<bool, StoreError>;
 
     /// Frees the lock, and waits until that is done. Returns false if the lock was lost before.

@@ -16,12 +16,12 @@ const STRIPES: usize = 256;
 
 /// 256 locks in the memory of this process, shared by all keys.
 ///
-/// This type needs the same memory for any number of keys. But two keys can share a lock, and then only one of them can
-/// be held at a time. If an owner needs two keys at a time, use [`InProcessLock`](super::InProcessLock). With a
-/// `StripedLock` the owner could wait for itself.
+/// This type needs the same memory for any number of keys. But two keys can share a lock, and then
+/// only one of them can be held at a time. If an owner needs two keys at a time, use
+/// [`InProcessLock`](super::InProcessLock). With a `StripedLock` the owner could wait for itself.
 ///
-/// Each process assigns the keys to the locks at random. So a client cannot choose keys that block the keys of other
-/// clients. The `ttl` has no effect. Clones share their locks.
+/// Each process assigns the keys to the locks at random. So a client cannot choose keys that block
+/// the keys of other clients. The `ttl` has no effect. Clones share their locks.
 ///
 /// ```
 /// use std::time::Duration;
@@ -47,7 +47,10 @@ impl StripedLock {
     /// 256 locks that nobody holds.
     #[must_use]
     pub fn new() -> Self {
-        Self { stripes: (0..STRIPES).map(|_| Arc::default()).collect(), hasher: RandomState::new() }
+        Self {
+            stripes: (0..STRIPES).map(|_| Arc::default()).collect(),
+            hasher: RandomState::new(),
+        }
     }
 }
 

@@ -25,21 +25,23 @@ use crate::{
 
 /// Some .NET services write these bytes before the JSON. `serde_json` does not accept them.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-/// A failure of the database does not count as a failure of the message. But if it happens this many times while the
-/// handler of the same message runs, the handler may be the cause, and it counts as one.
+/// A failure of the database does not count as a failure of the message. But if it happens this
+/// many times while the handler of the same message runs, the handler may be the cause, and it
+/// counts as one.
 const MAX_OUTAGES: u32 = 5;
-/// If this process has no handler for a message, the message is delivered again after this time at the latest. The time
-/// is short, because a new replica may have a handler.
+/// If this process has no handler for a message, the message is delivered again after this time at
+/// the latest. The time is short, because a new replica may have a handler.
 pub(super) const MAX_UNHANDLED_PAUSE: Duration = Duration::from_secs(30);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
-/// The consumer counts the database failures of each message: see `MAX_OUTAGES`. When this many messages have a count,
-/// all counts are deleted, to limit the memory.
+/// The consumer counts the database failures of each message: see `MAX_OUTAGES`. When this many
+/// messages have a count, all counts are deleted, to limit the memory.
 const MAX_COUNTED_MESSAGES: usize = 1024;
 
-/// Handles messages: calls the handler for the type of the event, and skips duplicates with an [`Inbox`].
+/// Handles messages: calls the handler for the type of the event, and skips duplicates with an
+/// [`Inbox`].
 ///
-/// `RabbitMq` (feature `rabbitmq`) or an [`InProcessBus`](super::InProcessBus) delivers the messages. For another
-/// broker, call [`deliver`](Self::deliver) yourself.
+/// `RabbitMq` (feature `rabbitmq`) or an [`InProcessBus`](super::InProcessBus) delivers the
+/// messages. For another broker, call [`deliver`](Self::deliver) yourself.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -86,21 +88,22 @@ pub struct Consumer<DB: SqlDatabase> {
     outages: Mutex<HashMap<String, u32>>,
 }
 
-/// Parses the event in a message. Returns a copy of the message with its [fact](Event::fact), such as
-/// `order-17-placed`, and a function that calls the handler. The inbox skips a second message with the same fact.
+/// Parses the event in a message. Returns a copy of the message with its [fact](Event::fact), such
+/// as `order-17-placed`, and a function that calls the handler. The inbox skips a second message
+/// with the same fact.
 type Handler<DB> =
     Box<dyn Fn(&Message) -> Result<(Message, HandlerCall<DB>), Failure> + Send + Sync>;
 type HandlerCall<DB> = Box<dyn FnOnce(Tx<DB>) -> BoxFuture<'static, Outcome> + Send>;
 
-/// What a handler gets: an event and its message. The fields of the event can be read directly, because this type
-/// derefs to the event.
+/// What a handler gets: an event and its message. The fields of the event can be read directly,
+/// because this type derefs to the event.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Delivery<E> {
     /// The event.
     pub event: E,
-    /// The message of the event. Its id stays the same if the message is delivered again. So use the id as the
-    /// idempotency key if you call another service.
+    /// The message of the event. Its id stays the same if the message is delivered again. So use
+    /// the id as the idempotency key if you call another service.
     pub message: Message,
 }
 
@@ -109,7 +112,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): settings are out of their bounds. The error names all of them.
+    /// [`Configuration`](ErrorKind::Configuration): settings are out of their bounds. The error
+    /// names all of them.
     pub fn new(mut inbox: Inbox<DB>, mut settings: MessageBusSettings) -> Result<Self, Error> {
         let problems = settings.problems();
         if !problems.is_empty() {
@@ -129,11 +133,11 @@ impl<DB: SqlDatabase> Consumer<DB> {
         })
     }
 
-    /// Adds the handler for events of the type `E`. The writes of the handler through its `Tx` take effect once. Other
-    /// effects, such as a call to another service, can happen again.
+    /// Adds the handler for events of the type `E`. The writes of the handler through its `Tx` take
+    /// effect once. Other effects, such as a call to another service, can happen again.
     ///
-    /// An event type can have only one handler. If it has two, `RabbitMq::run` returns an error, and
-    /// [`deliver`](Self::deliver) fails for every message.
+    /// An event type can have only one handler. If it has two, `RabbitMq::run` returns an error,
+    /// and [`deliver`](Self::deliver) fails for every message.
     #[must_use]
     pub fn on<E, H, F>(mut self, handler: H) -> Self
     where
@@ -144,9 +148,17 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let handler = Arc::new(handler);
         let read = move |message: &Message| {
             let event: E = read_json(message)?;
-            let message = Message { fact: event.fact(), ..message.clone() };
-            let (handler, delivery) =
-                (Arc::clone(&handler), Delivery { event, message: message.clone() });
+            let message = Message {
+                fact: event.fact(),
+                ..message.clone()
+            };
+            let (handler, delivery) = (
+                Arc::clone(&handler),
+                Delivery {
+                    event,
+                    message: message.clone(),
+                },
+            );
             let call: HandlerCall<DB> = Box::new(move |tx| Box::pin(handler(delivery, tx)));
             Ok((message, call))
         };
@@ -161,12 +173,13 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// # Errors
     ///
     /// Do not acknowledge a message that has failed: deliver it again after the pause that
-    /// [`count_failure`](Self::count_failure) returns. It is also an error if this process has no handler for the
-    /// message, because another replica may have a handler.
+    /// [`count_failure`](Self::count_failure) returns. It is also an error if this process has no
+    /// handler for the message, because another replica may have a handler.
     pub async fn deliver(&self, message: &Message) -> Outcome {
-        // If an event type has two handlers, the code must be corrected. An `Outage` makes all messages wait until
-        // then, and they never become dead letters.
-        self.check().map_err(|error| Failure::Outage(error.to_string()))?;
+        // If an event type has two handlers, the code must be corrected. An `Outage` makes all
+        // messages wait until then, and they never become dead letters.
+        self.check()
+            .map_err(|error| Failure::Outage(error.to_string()))?;
         let Some(handler) = self.handlers.get(&*message.event_type) else {
             metrics::inbox("inbox.unhandled");
             return Err(Failure::Temporary(format!(
@@ -189,14 +202,16 @@ impl<DB: SqlDatabase> Consumer<DB> {
         outcome.map(drop)
     }
 
-    /// Counts the failure in `message`, and returns the pause before the next delivery. `None` means that the message
-    /// must not be delivered again: store it as a dead letter.
+    /// Counts the failure in `message`, and returns the pause before the next delivery. `None`
+    /// means that the message must not be delivered again: store it as a dead letter.
     ///
-    /// The pauses grow with each failure. They are partly random, so that messages that fail at the same time are not
-    /// all delivered again at the same time.
+    /// The pauses grow with each failure. They are partly random, so that messages that fail at the
+    /// same time are not all delivered again at the same time.
     pub fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
-        let (min_pause, max_pause) =
-            (self.settings.retry_min_interval, self.settings.retry_max_interval);
+        let (min_pause, max_pause) = (
+            self.settings.retry_min_interval,
+            self.settings.retry_max_interval,
+        );
         match failure {
             Failure::Outage(_) => return Some(clock::jittered(OUTAGE_PAUSE)),
             Failure::Temporary(_) if !self.handles(&message.event_type) => {
@@ -269,16 +284,21 @@ impl<DB: SqlDatabase> Consumer<DB> {
 }
 
 fn read_json<E: Event + DeserializeOwned>(message: &Message) -> Result<E, Failure> {
-    let json = message.body.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&message.body);
+    let json = message
+        .body
+        .strip_prefix(BYTE_ORDER_MARK)
+        .unwrap_or(&message.body);
     serde_json::from_slice(json).map_err(|error| {
         let mut problem = error.to_string();
-        // Only the text "missing field .." is safe. Other error texts of `serde_json` may quote the body, which must
-        // not appear in logs.
+        // Only the text "missing field .." is safe. Other error texts of `serde_json` may quote the
+        // body, which must not appear in logs.
         if !problem.starts_with("missing field") {
             problem = format!("see line {}, column {}", error.line(), error.column());
         }
         let event_type = E::TYPE;
-        Failure::Permanent(format!("the body is not a valid event `{event_type}`: {problem}"))
+        Failure::Permanent(format!(
+            "the body is not a valid event `{event_type}`: {problem}"
+        ))
     })
 }
 

@@ -24,11 +24,12 @@ use crate::{
 /// A statement that conflicts with other transactions is sent up to this many times.
 const MAX_ATTEMPTS: usize = 10;
 const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
-/// If a message is delivered twice at the same time, the second delivery waits up to this time for the end of the
-/// first.
+/// If a message is delivered twice at the same time, the second delivery waits up to this time for
+/// the end of the first.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// An SQL statement in two versions: the first for PostgreSQL, the second for SQLite. Both have the same parameters.
+/// An SQL statement in two versions: the first for PostgreSQL, the second for SQLite. Both have the
+/// same parameters.
 pub(super) type Statement = [&'static str; 2];
 
 pub(super) fn text<DB: SqlDatabase>([postgres, sqlite]: Statement) -> &'static str {
@@ -44,15 +45,19 @@ pub(super) struct Database<DB: SqlDatabase> {
 
 impl<DB: SqlDatabase> Database<DB> {
     pub(super) fn new(pool: Pool<DB>, table: &'static str) -> Self {
-        Self { pool: SqlPool::new(pool), table: Table::named(table) }
+        Self {
+            pool: SqlPool::new(pool),
+            table: Table::named(table),
+        }
     }
 
-    /// Checks that the table has all columns: runs a `statement` that uses them and changes nothing.
+    /// Checks that the table has all columns: runs a `statement` that uses them and changes
+    /// nothing.
     ///
     /// # Errors
     ///
-    /// The table cannot be used, for example because a column is missing. If the database cannot be reached, this logs
-    /// a warning and returns no error.
+    /// The table cannot be used, for example because a column is missing. If the database cannot be
+    /// reached, this logs a warning and returns no error.
     pub(super) async fn check(&self, statement: &'static str) -> Result<(), Error> {
         let checked = async {
             let (mut connection, _turn) = self.pool.writer(TRANSACTION_QUEUE_TIMEOUT).await?;
@@ -65,8 +70,9 @@ impl<DB: SqlDatabase> Database<DB> {
         Ok(())
     }
 
-    /// Runs a statement that changes the table. `send` is the function that sends the statement: `DB::execute` returns
-    /// the number of changed rows, `DB::messages` returns the messages that were changed.
+    /// Runs a statement that changes the table. `send` is the function that sends the statement:
+    /// `DB::execute` returns the number of changed rows, `DB::messages` returns the messages that
+    /// were changed.
     pub(super) async fn write<T>(
         &self,
         statement: Statement,
@@ -75,8 +81,11 @@ impl<DB: SqlDatabase> Database<DB> {
     ) -> Result<T, Failure> {
         let statement = text::<DB>(statement).into_sql_str();
         let write = || async {
-            let wait =
-                if DB::ONE_WRITER { TRANSACTION_QUEUE_TIMEOUT } else { COMMAND_QUEUE_TIMEOUT };
+            let wait = if DB::ONE_WRITER {
+                TRANSACTION_QUEUE_TIMEOUT
+            } else {
+                COMMAND_QUEUE_TIMEOUT
+            };
             let (mut connection, _turn) = self.pool.writer(wait).await?;
             let written = within(TIMEOUT, send(&mut connection.0, &statement, values)).await;
             connection.close_if_read_only(written)
@@ -98,11 +107,12 @@ impl<DB: SqlDatabase> Database<DB> {
         repeat_after_conflict(select).await
     }
 
-    /// Begins a transaction and runs `insert` in it. Returns `None` if the row exists already. If another open
-    /// transaction has inserted the same row, this waits for the end of that transaction.
+    /// Begins a transaction and runs `insert` in it. Returns `None` if the row exists already. If
+    /// another open transaction has inserted the same row, this waits for the end of that
+    /// transaction.
     ///
-    /// PostgreSQL rolls the transaction back if nothing happens in it for `idle_timeout`. Otherwise a process that
-    /// hangs would block the next delivery of its message for ever.
+    /// PostgreSQL rolls the transaction back if nothing happens in it for `idle_timeout`. Otherwise
+    /// a process that hangs would block the next delivery of its message for ever.
     pub(super) async fn begin(
         &self,
         idle_timeout: Duration,
@@ -111,8 +121,8 @@ impl<DB: SqlDatabase> Database<DB> {
         let begin_and_insert = || async {
             let connection = self.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
             let (transaction, turn) = self.pool.begin(connection, idle_timeout + TIMEOUT).await?;
-            // If the insert fails or is cancelled, the database may not answer any more, and a rollback could hang. So
-            // the connection is closed instead.
+            // If the insert fails or is cancelled, the database may not answer any more, and a
+            // rollback could hang. So the connection is closed instead.
             let mut transaction = guard(transaction, close::<DB>);
             let inserted = match insert {
                 Some((statement, values)) => {
@@ -138,8 +148,8 @@ impl<DB: SqlDatabase> Database<DB> {
     }
 }
 
-/// Creates the table if it is missing. If the table exists, but lacks one of the `columns` (a JSON array of names), the
-/// statement `upgrade` adds them.
+/// Creates the table if it is missing. If the table exists, but lacks one of the `columns` (a JSON
+/// array of names), the statement `upgrade` adds them.
 pub(super) async fn migrate<DB: SqlDatabase>(
     pool: &Pool<DB>,
     table: &'static str,
@@ -170,5 +180,9 @@ fn is_conflict(error: &sqlx::Error) -> bool {
 }
 
 fn outage(error: &sqlx::Error) -> Failure {
-    Failure::Outage(format!("{} ({})", SqlErrorKind::of(error).advice(), describe(error)))
+    Failure::Outage(format!(
+        "{} ({})",
+        SqlErrorKind::of(error).advice(),
+        describe(error)
+    ))
 }

@@ -19,12 +19,14 @@ const UNSUBSCRIBED_PAUSE: Duration = Duration::from_secs(5);
 
 /// Delivers the events of a [`Relay`](super::Relay) to the consumers in this process.
 ///
-/// An event stays in the outbox until the handlers of all its consumers have succeeded. So it is not lost if the
-/// process dies. If a handler fails, the event is delivered again after a pause, and other events do not wait for it.
-/// After the last retry the event becomes a dead letter in the outbox. The [settings](crate::MessageBusSettings) say
-/// how many retries there are, and how long the pauses are.
+/// An event stays in the outbox until the handlers of all its consumers have succeeded. So it is
+/// not lost if the process dies. If a handler fails, the event is delivered again after a pause,
+/// and other events do not wait for it. After the last retry the event becomes a dead letter in the
+/// outbox. The [settings](crate::MessageBusSettings) say how many retries there are, and how long
+/// the pauses are.
 ///
-/// An event without a handler in this process is also delivered again, because another replica may have a handler.
+/// An event without a handler in this process is also delivered again, because another replica may
+/// have a handler.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -69,23 +71,24 @@ const UNSUBSCRIBED_PAUSE: Duration = Duration::from_secs(5);
 ///
 /// # Duplicates
 ///
-/// With this bus, [`Inbox::by_settings`](super::Inbox::by_settings) makes an inbox that is off by default. Then a
-/// handler can run twice for one event:
+/// With this bus, [`Inbox::by_settings`](super::Inbox::by_settings) makes an inbox that is off by
+/// default. Then a handler can run twice for one event:
 ///
 /// - The process dies before the event is deleted from the outbox.
 /// - Another consumer of the event fails.
-/// - A handler on SQLite writes for longer than the [lease](super::Relay::lease) of the relay. The relay cannot renew
-///   the lease meanwhile.
+/// - A handler on SQLite writes for longer than the [lease](super::Relay::lease) of the relay. The
+///   relay cannot renew the lease meanwhile.
 ///
-/// If a second run would do harm, turn the inbox on with [`enable_inbox`](crate::MessageBusSettings::enable_inbox), or
-/// make it with [`Inbox::new`](super::Inbox::new).
+/// If a second run would do harm, turn the inbox on with
+/// [`enable_inbox`](crate::MessageBusSettings::enable_inbox), or make it with
+/// [`Inbox::new`](super::Inbox::new).
 #[derive(Debug, Clone, Default)]
 pub struct InProcessBus {
     consumers: Vec<Arc<dyn Subscriber>>,
 }
 
-/// The methods of a [`Consumer`] that the bus needs. With this trait, one list can hold consumers with different
-/// databases.
+/// The methods of a [`Consumer`] that the bus needs. With this trait, one list can hold consumers
+/// with different databases.
 #[async_trait]
 trait Subscriber: Debug + Send + Sync {
     fn handles(&self, event_type: &str) -> bool;
@@ -105,7 +108,8 @@ impl<DB: SqlDatabase> Subscriber for Consumer<DB> {
         let outcome = self.deliver(message).await;
         outcome.map_err(|failure| {
             let reason = format!("the consumer `{}`: {failure}", self.inbox.consumer);
-            // Each consumer has its own retry limit. After its last retry a consumer reports a permanent failure.
+            // Each consumer has its own retry limit. After its last retry a consumer reports a
+            // permanent failure.
             match failure {
                 _ if self.count_failure(&mut message.clone(), &failure).is_none() => {
                     Failure::Permanent(reason)
@@ -138,31 +142,40 @@ impl InProcessBus {
         self
     }
 
-    /// Delivers a message to all consumers that have a handler for it, and waits until the handlers have ended.
+    /// Delivers a message to all consumers that have a handler for it, and waits until the handlers
+    /// have ended.
     ///
-    /// Do not call this in a transaction, because the handlers may wait for the end of this transaction. Store the
-    /// event in an [`Outbox`](super::Outbox) instead.
+    /// Do not call this in a transaction, because the handlers may wait for the end of this
+    /// transaction. Store the event in an [`Outbox`](super::Outbox) instead.
     ///
     /// # Errors
     ///
-    /// A handler has failed, or no consumer has a handler. If several consumers fail, this returns only one failure. It
-    /// is [`Permanent`](Failure::Permanent) only if all failures are permanent. The bus does not deliver the message
-    /// again. If you need retries, use a [`Relay`](super::Relay).
+    /// A handler has failed, or no consumer has a handler. If several consumers fail, this returns
+    /// only one failure. It is [`Permanent`](Failure::Permanent) only if all failures are
+    /// permanent. The bus does not deliver the message again. If you need retries, use a
+    /// [`Relay`](super::Relay).
     pub async fn publish(&self, message: &Message) -> Outcome {
         let consumers = self.consumers(&message.event_type);
         let outcomes = join_all(consumers.map(|consumer| consumer.deliver(message))).await;
         outcomes.into_iter().max().unwrap_or_else(|| {
             let event_type = &message.event_type;
-            Err(Failure::Temporary(format!("no consumer of the bus handles `{event_type}`")))
+            Err(Failure::Temporary(format!(
+                "no consumer of the bus handles `{event_type}`"
+            )))
         })
     }
 
-    /// Returns the consumers that have a handler for this event. If no consumer has a handler, the event waits in the
-    /// outbox for another replica. Then this returns all consumers, because their settings say how long the event may
-    /// wait.
+    /// Returns the consumers that have a handler for this event. If no consumer has a handler, the
+    /// event waits in the outbox for another replica. Then this returns all consumers, because
+    /// their settings say how long the event may wait.
     fn consumers(&self, event_type: &str) -> impl Iterator<Item = &Arc<dyn Subscriber>> {
-        let is_handled = self.consumers.iter().any(|consumer| consumer.handles(event_type));
-        self.consumers.iter().filter(move |consumer| !is_handled || consumer.handles(event_type))
+        let is_handled = self
+            .consumers
+            .iter()
+            .any(|consumer| consumer.handles(event_type));
+        self.consumers
+            .iter()
+            .filter(move |consumer| !is_handled || consumer.handles(event_type))
     }
 }
 
@@ -183,8 +196,8 @@ impl Publisher for InProcessBus {
         Ok(outcomes)
     }
 
-    /// Counts the failure for each consumer, because their settings for retries can differ. Returns the longest of
-    /// their pauses.
+    /// Counts the failure for each consumer, because their settings for retries can differ. Returns
+    /// the longest of their pauses.
     fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
         let counted = self.consumers(&message.event_type).map(|consumer| {
             let mut message = message.clone();

@@ -19,14 +19,16 @@ use crate::{
 };
 
 const TABLE: &str = "inbox_messages";
-const SCHEMA: Statement =
-    [include_str!("sql/postgres/inbox_schema.sql"), include_str!("sql/sqlite/inbox_schema.sql")];
+const SCHEMA: Statement = [
+    include_str!("sql/postgres/inbox_schema.sql"),
+    include_str!("sql/sqlite/inbox_schema.sql"),
+];
 const CHECK: &str = "INSERT INTO inbox_messages (consumer, message_id, event_type, fact) SELECT '', '', '', NULL WHERE false";
-/// Returns 1 if the message is new. Returns no row if its id is stored already, or if another message has reported the
-/// same [fact](super::Event::fact), such as `order-17-placed`.
+/// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
+/// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
 const INSERT: &str = "INSERT INTO inbox_messages (consumer, message_id, event_type, fact) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING RETURNING CAST(1 AS bigint)";
-/// `ARRAY` makes PostgreSQL run the inner `SELECT` only once, so that its `LIMIT` holds. `SKIP LOCKED` leaves out rows
-/// that another replica is deleting.
+/// `ARRAY` makes PostgreSQL run the inner `SELECT` only once, so that its `LIMIT` holds.
+/// `SKIP LOCKED` leaves out rows that another replica is deleting.
 const PURGE: Statement = [
     "DELETE FROM inbox_messages WHERE consumer = $2 AND message_id = ANY (ARRAY (
         SELECT message_id FROM inbox_messages
@@ -38,16 +40,18 @@ const PURGE: Statement = [
         LIMIT 500)",
 ];
 const PURGE_INTERVAL: Duration = Duration::from_hours(1);
-/// A handler may not run longer than this, because RabbitMQ waits only 30 minutes for an acknowledgement.
+/// A handler may not run longer than this, because RabbitMQ waits only 30 minutes for an
+/// acknowledgement.
 const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 
-/// Makes sure that a consumer handles each message only once. The inbox stores the ids of handled messages in the table
-/// `inbox_messages`, in the database that the handlers write to.
+/// Makes sure that a consumer handles each message only once. The inbox stores the ids of handled
+/// messages in the table `inbox_messages`, in the database that the handlers write to.
 ///
-/// A broker delivers a message again if it does not know that the message was handled. [`process`](Self::process)
-/// stores the message id in the transaction of the handler. So the id is stored if, and only if, the writes of the
-/// handler are committed. If the id is stored already, `process` skips the message. In both cases, acknowledge the
-/// message after `process` has returned.
+/// A broker delivers a message again if it does not know that the message was handled.
+/// [`process`](Self::process) stores the message id in the transaction of the handler. So the id is
+/// stored if, and only if, the writes of the handler are committed. If the id is stored already,
+/// `process` skips the message. In both cases, acknowledge the message after `process` has
+/// returned.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -76,24 +80,25 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 ///
 /// # Partitions
 ///
-/// In PostgreSQL the table may be partitioned by `consumer`: add `PARTITION BY LIST (consumer)` to the `CREATE TABLE`
-/// of [`SCHEMA`](Self::SCHEMA), and create a partition for each consumer. Do not partition it by another column:
-/// PostgreSQL could not find a duplicate in another partition.
+/// In PostgreSQL the table may be partitioned by `consumer`: add `PARTITION BY LIST (consumer)` to
+/// the `CREATE TABLE` of [`SCHEMA`](Self::SCHEMA), and create a partition for each consumer. Do not
+/// partition it by another column: PostgreSQL could not find a duplicate in another partition.
 #[derive(Debug)]
 pub struct Inbox<DB: SqlDatabase> {
     database: Database<DB>,
     /// The name of the consumer.
     pub(super) consumer: String,
     is_on: bool,
-    /// PostgreSQL rolls back a transaction that gets no statement for this time, because its process may have lost the
-    /// connection. For a `Consumer` this is its `handler_timeout`.
+    /// PostgreSQL rolls back a transaction that gets no statement for this time, because its
+    /// process may have lost the connection. For a `Consumer` this is its `handler_timeout`.
     pub(super) handler_timeout: Duration,
     retention: Duration,
     next_purge: Mutex<Instant>,
 }
 
 impl<DB: SqlDatabase> Inbox<DB> {
-    /// The SQL that creates the table. Use it in your own migrations, instead of [`migrate`](Self::migrate).
+    /// The SQL that creates the table. Use it in your own migrations, instead of
+    /// [`migrate`](Self::migrate).
     pub const SCHEMA: &'static str = if DB::ONE_WRITER { SCHEMA[1] } else { SCHEMA[0] };
 
     /// Creates the table `inbox_messages` if it is missing.
@@ -105,23 +110,24 @@ impl<DB: SqlDatabase> Inbox<DB> {
         migrate(pool, TABLE, r#"["message_id"]"#, [SCHEMA; 2]).await
     }
 
-    /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the table. So if two
-    /// consumers get the same message, each of them handles it once.
+    /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the
+    /// table. So if two consumers get the same message, each of them handles it once.
     ///
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the name is empty or longer than 255 bytes.
-    /// [`Store`](ErrorKind::Store): the table is missing or cannot be used. If the database cannot be reached, this
-    /// logs a warning and returns no error.
+    /// [`Store`](ErrorKind::Store): the table is missing or cannot be used. If the database cannot
+    /// be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, consumer: &str) -> Result<Self, Error> {
         let inbox = Self::open(pool, consumer, true)?;
         inbox.database.check(CHECK).await?;
         Ok(inbox)
     }
 
-    /// Opens the inbox like [`new`](Self::new) if the setting [`enable_inbox`](MessageBusSettings::enable_inbox) is on.
-    /// Otherwise makes an inbox that [skips no duplicates](NoopInbox). By default the setting is on with a broker, and
-    /// off with an [`InProcessBus`](super::InProcessBus).
+    /// Opens the inbox like [`new`](Self::new) if the setting
+    /// [`enable_inbox`](MessageBusSettings::enable_inbox) is on. Otherwise makes an inbox that
+    /// [skips no duplicates](NoopInbox). By default the setting is on with a broker, and off with
+    /// an [`InProcessBus`](super::InProcessBus).
     ///
     /// # Errors
     ///
@@ -157,27 +163,29 @@ impl<DB: SqlDatabase> Inbox<DB> {
         })
     }
 
-    /// How long the id of a handled message is stored. Default 7 days. If the message is delivered again after this
-    /// time, it takes effect a second time. This can happen if somebody moves an old dead letter back to the queue.
+    /// How long the id of a handled message is stored. Default 7 days. If the message is delivered
+    /// again after this time, it takes effect a second time. This can happen if somebody moves an
+    /// old dead letter back to the queue.
     #[must_use]
     pub fn retention(mut self, retention: Duration) -> Self {
         self.retention = retention;
         self
     }
 
-    /// Runs the handler and returns its value. If this message was handled before, returns `None` and does not run the
-    /// handler.
+    /// Runs the handler and returns its value. If this message was handled before, returns `None`
+    /// and does not run the handler.
     ///
-    /// The writes of the handler through its `Tx` are committed together with the message id. If the handler fails, or
-    /// if this future is dropped, nothing is committed. If the same message is delivered a second time meanwhile, the
-    /// second delivery waits for the end of the first. If this takes longer than a minute, the second delivery fails.
+    /// The writes of the handler through its `Tx` are committed together with the message id. If
+    /// the handler fails, or if this future is dropped, nothing is committed. If the same message
+    /// is delivered a second time meanwhile, the second delivery waits for the end of the first. If
+    /// this takes longer than a minute, the second delivery fails.
     ///
     /// Other effects of the handler, such as a call to another service, can happen again.
     ///
     /// # Errors
     ///
-    /// The handler or the database has failed. [`Permanent`](Failure::Permanent): the message id is empty, longer than
-    /// 255 bytes, or has control characters.
+    /// The handler or the database has failed. [`Permanent`](Failure::Permanent): the message id is
+    /// empty, longer than 255 bytes, or has control characters.
     pub async fn process<T, E, H, F>(
         &self,
         message: &Message,
@@ -203,10 +211,11 @@ impl<DB: SqlDatabase> Inbox<DB> {
         }
     }
 
-    /// Begins a transaction and stores the message id in it. Returns `None` if this message was handled before.
+    /// Begins a transaction and stores the message id in it. Returns `None` if this message was
+    /// handled before.
     ///
-    /// Use this instead of [`process`](Self::process) if your handler is not one function. Write through the
-    /// transaction, and then [complete](Staged::complete) it.
+    /// Use this instead of [`process`](Self::process) if your handler is not one function. Write
+    /// through the transaction, and then [complete](Staged::complete) it.
     ///
     /// # Errors
     ///
@@ -227,8 +236,9 @@ impl<DB: SqlDatabase> Inbox<DB> {
         Ok(begun.map(|(tx, transaction)| Staged { tx, transaction }))
     }
 
-    /// Deletes the message ids of this consumer that are older than the [retention](Self::retention), and returns their
-    /// number. A [`Consumer`](super::Consumer) deletes these ids itself, after it has handled a message.
+    /// Deletes the message ids of this consumer that are older than the
+    /// [retention](Self::retention), and returns their number. A [`Consumer`](super::Consumer)
+    /// deletes these ids itself, after it has handled a message.
     ///
     /// # Errors
     ///
@@ -246,8 +256,8 @@ impl<DB: SqlDatabase> Inbox<DB> {
         self.database.write(PURGE, &values, DB::execute).await
     }
 
-    /// Deletes one batch of old message ids. The delivery of a message waits until this returns, so the next batch is
-    /// left for the next delivery.
+    /// Deletes one batch of old message ids. The delivery of a message waits until this returns, so
+    /// the next batch is left for the next delivery.
     pub(super) async fn purge_if_due(&self) {
         let now = clock::now();
         {
@@ -266,11 +276,13 @@ impl<DB: SqlDatabase> Inbox<DB> {
         }
     }
 
-    /// How many messages can be handled at the same time. Each message needs a connection of the pool. One connection
-    /// stays free for other queries of the application.
+    /// How many messages can be handled at the same time. Each message needs a connection of the
+    /// pool. One connection stays free for other queries of the application.
     pub(super) fn max_concurrency(&self) -> u16 {
         let connections = self.database.pool.max_connections();
-        u16::try_from(connections.saturating_sub(1)).unwrap_or(u16::MAX).max(1)
+        u16::try_from(connections.saturating_sub(1))
+            .unwrap_or(u16::MAX)
+            .max(1)
     }
 
     /// True if duplicates are skipped.
@@ -280,13 +292,14 @@ impl<DB: SqlDatabase> Inbox<DB> {
     }
 }
 
-/// An inbox that is turned off, for handlers that may run twice without harm. It does not recognise duplicates, so the
-/// handler runs for each delivery. The handler still gets a transaction.
+/// An inbox that is turned off, for handlers that may run twice without harm. It does not recognise
+/// duplicates, so the handler runs for each delivery. The handler still gets a transaction.
 #[derive(Debug)]
 pub struct NoopInbox;
 
 impl NoopInbox {
-    /// An inbox for handlers that may run twice without harm. It does not skip duplicates, and needs no table.
+    /// An inbox for handlers that may run twice without harm. It does not skip duplicates, and
+    /// needs no table.
     ///
     /// # Errors
     ///
@@ -297,8 +310,8 @@ impl NoopInbox {
     }
 }
 
-/// A message that is being handled: see [`Inbox::try_begin`]. If you drop this value, the transaction is rolled back,
-/// and the next delivery of the message is handled.
+/// A message that is being handled: see [`Inbox::try_begin`]. If you drop this value, the
+/// transaction is rolled back, and the next delivery of the message is handled.
 #[derive(Debug)]
 pub struct Staged<DB: SqlDatabase> {
     /// Write through this transaction.
@@ -311,8 +324,9 @@ impl<DB: SqlDatabase> Staged<DB> {
     ///
     /// # Errors
     ///
-    /// The commit has failed, or the answer of the database was lost. Do not acknowledge the message. If only the
-    /// answer was lost and the commit has succeeded, the next delivery is skipped.
+    /// The commit has failed, or the answer of the database was lost. Do not acknowledge the
+    /// message. If only the answer was lost and the commit has succeeded, the next delivery is
+    /// skipped.
     pub async fn complete(self) -> Outcome {
         drop(self.tx);
         Ok(self.transaction.commit(TIMEOUT).await?)

@@ -27,14 +27,16 @@ pub(super) const MAX_NAME_LENGTH: usize = 255;
 /// }
 /// ```
 ///
-/// To publish the event, its type needs [`Serialize`]. To handle the event, its type needs `Deserialize`.
+/// To publish the event, its type needs [`Serialize`]. To handle the event, its type needs
+/// `Deserialize`.
 pub trait Event: Send + 'static {
     /// The name of this type of event. With RabbitMQ it is also the routing key.
     const TYPE: &'static str;
 
-    /// The business fact that the event reports, such as `order-17-placed`. Set this if several messages with different
-    /// ids may report the same fact, for example because their producer may run twice. A consumer handles each fact of
-    /// an event type only once. 1 to 255 bytes. Default: none, so only messages with the same id are duplicates.
+    /// The business fact that the event reports, such as `order-17-placed`. Set this if several
+    /// messages with different ids may report the same fact, for example because their producer may
+    /// run twice. A consumer handles each fact of an event type only once. 1 to 255 bytes. Default:
+    /// none, so only messages with the same id are duplicates.
     fn fact(&self) -> Option<String> {
         None
     }
@@ -43,8 +45,9 @@ pub trait Event: Send + 'static {
 /// An event with its id and its headers, as a broker stores it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
-    /// The [inbox](super::Inbox) recognises duplicates by this id. All copies of a message have the same id, and all
-    /// other messages have different ids. 1 to 255 bytes without control characters.
+    /// The [inbox](super::Inbox) recognises duplicates by this id. All copies of a message have the
+    /// same id, and all other messages have different ids. 1 to 255 bytes without control
+    /// characters.
     pub id: String,
     /// The [type](Event::TYPE) of the event.
     pub event_type: String,
@@ -54,14 +57,15 @@ pub struct Message {
     pub headers: Vec<(String, String)>,
     /// See [`ordered_by`](Self::ordered_by).
     pub ordering_key: Option<String>,
-    /// What the event reports, such as `order-17-placed`: see [`Event::fact`]. The inbox skips a second message with
-    /// the same fact. A [`Consumer`](super::Consumer) reads the fact from the event, so it is not sent to a broker.
+    /// What the event reports, such as `order-17-placed`: see [`Event::fact`]. The inbox skips a
+    /// second message with the same fact. A [`Consumer`](super::Consumer) reads the fact from the
+    /// event, so it is not sent to a broker.
     pub fact: Option<String>,
     /// How often the relay could not publish this message, or the consumer could not handle it.
     pub(super) failures: u32,
-    /// How long this message has waited for a replica that has a handler for it. During a deployment, only the new
-    /// replicas may have one. This is the sum of the pauses between its deliveries. A start time would be wrong,
-    /// because the clocks of the replicas differ.
+    /// How long this message has waited for a replica that has a handler for it. During a
+    /// deployment, only the new replicas may have one. This is the sum of the pauses between its
+    /// deliveries. A start time would be wrong, because the clocks of the replicas differ.
     pub(super) unhandled_for: Duration,
 }
 
@@ -72,8 +76,8 @@ impl Message {
     ///
     /// The event cannot be written as JSON.
     pub fn of<E: Event + Serialize>(event: &E) -> serde_json::Result<Self> {
-        // An id of version 7 begins with the time. So new rows are next to each other in the index, which makes inserts
-        // fast.
+        // An id of version 7 begins with the time. So new rows are next to each other in the index,
+        // which makes inserts fast.
         let id = Uuid::now_v7().to_string();
         Ok(Self::new(id, E::TYPE, serde_json::to_vec(event)?))
     }
@@ -103,19 +107,20 @@ impl Message {
         self
     }
 
-    /// Messages with the same ordering key, such as a customer number, are published in the order in which the outbox
-    /// has stored them. If one of them cannot be published yet, the later ones with this key wait. Default: no key, and
-    /// no order.
+    /// Messages with the same ordering key, such as a customer number, are published in the order
+    /// in which the outbox has stored them. If one of them cannot be published yet, the later ones
+    /// with this key wait. Default: no key, and no order.
     ///
-    /// The messages of two transactions that run at the same time have no order. If you need an order, lock the same
-    /// row in both transactions before you publish.
+    /// The messages of two transactions that run at the same time have no order. If you need an
+    /// order, lock the same row in both transactions before you publish.
     #[must_use]
     pub fn ordered_by(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());
         self
     }
 
-    /// Checks the message id, the event type and the header names. A broker refuses empty and very long texts there.
+    /// Checks the message id, the event type and the header names. A broker refuses empty and very
+    /// long texts there.
     pub(super) fn check(&self) -> Result<(), Failure> {
         check_name("message id", &self.id)?;
         check_name("event type", &self.event_type)?;

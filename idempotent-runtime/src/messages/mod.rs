@@ -1,8 +1,9 @@
-//! Handles each message only once, and publishes an event if, and only if, the transaction of its producer commits.
+//! Handles each message only once, and publishes an event if, and only if, the transaction of its
+//! producer commits.
 //!
-//! A broker may deliver a message twice. A service that publishes an event before its commit can report something that
-//! never happened. If it publishes the event after its commit, a crash in between loses the event. So this module uses
-//! two transactions:
+//! A broker may deliver a message twice. A service that publishes an event before its commit can
+//! report something that never happened. If it publishes the event after its commit, a crash in
+//! between loses the event. So this module uses two transactions:
 //!
 //! ```text
 //!   transaction of the producer         broker          transaction of the consumer
@@ -12,25 +13,29 @@
 //!   └──────────────────────────┘                        └──────────────────────────┘
 //! ```
 //!
-//! - An [`Outbox`] stores the event, and a [`Relay`] publishes it after the commit, to a broker or to an
-//!   [`InProcessBus`].
-//! - An [`Inbox`] stores the id of each message in the transaction of its handler, and skips duplicates.
-//! - A [`Consumer`] calls the handler for each type of event, and decides when a failed message is delivered again.
+//! - An [`Outbox`] stores the event, and a [`Relay`] publishes it after the commit, to a broker or
+//!   to an [`InProcessBus`].
+//! - An [`Inbox`] stores the id of each message in the transaction of its handler, and skips
+//!   duplicates.
+//! - A [`Consumer`] calls the handler for each type of event, and decides when a failed message is
+//!   delivered again.
 //!
-//! With the feature `rabbitmq`, `RabbitPublisher` publishes the events to RabbitMQ, and `RabbitMq` delivers the
-//! messages of a queue to a consumer.
+//! With the feature `rabbitmq`, `RabbitPublisher` publishes the events to RabbitMQ, and `RabbitMq`
+//! delivers the messages of a queue to a consumer.
 //!
 //! # Message ids
 //!
-//! The inbox recognises a duplicate by the message id, which the producer sets. The outbox sets this id for you. Most
-//! clients of RabbitMQ do not set it (pika, kombu, celery, dramatiq, amqplib and `rabbitmq-client` among them), so set
-//! the property `message_id` there. Do not use the delivery tag as the id, because it changes with each delivery. Do
-//! not use the correlation id, because several messages share it.
+//! The inbox recognises a duplicate by the message id, which the producer sets. The outbox sets
+//! this id for you. Most clients of RabbitMQ do not set it (pika, kombu, celery, dramatiq, amqplib
+//! and `rabbitmq-client` among them), so set the property `message_id` there. Do not use the
+//! delivery tag as the id, because it changes with each delivery. Do not use the correlation id,
+//! because several messages share it.
 //!
 //! # A loop of your own
 //!
-//! For another broker, call [`Consumer::deliver`] or [`Inbox::process`] for each message, and acknowledge the message
-//! after that. A record of Kafka has no id, so use its topic, partition and offset as the id:
+//! For another broker, call [`Consumer::deliver`] or [`Inbox::process`] for each message, and
+//! acknowledge the message after that. A record of Kafka has no id, so use its topic, partition and
+//! offset as the id:
 //!
 //! ```
 //! # struct Record { topic: String, partition: i32, offset: i64, payload: Vec<u8> }

@@ -13,8 +13,10 @@ use super::{
 use crate::{error::Error, storage_key::Namespace, store::SqlDatabase, transaction::depth};
 
 const TABLE: &str = "outbox_messages";
-const SCHEMA: Statement =
-    [include_str!("sql/postgres/outbox_schema.sql"), include_str!("sql/sqlite/outbox_schema.sql")];
+const SCHEMA: Statement = [
+    include_str!("sql/postgres/outbox_schema.sql"),
+    include_str!("sql/sqlite/outbox_schema.sql"),
+];
 const CHECK: &str = "UPDATE outbox_messages SET namespace = namespace, message_id = message_id, event_type = event_type, body = body, headers = headers, ordering_key = ordering_key, attempts = attempts, failures = failures, due_at = due_at, leased_by = leased_by, last_error = last_error, published_at = published_at, dead_at = dead_at, paused_at = paused_at, unhandled_ms = unhandled_ms WHERE false";
 const INSERT: &str = "INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key) VALUES ($1, $2, $3, $4, $5, $6)";
 const NEWEST_COLUMNS: &str = r#"["paused_at", "unhandled_ms"]"#;
@@ -23,12 +25,13 @@ const ADD_COLUMNS: Statement = [
     "ALTER TABLE outbox_messages ADD COLUMN paused_at INTEGER; ALTER TABLE outbox_messages ADD COLUMN unhandled_ms INTEGER NOT NULL DEFAULT 0",
 ];
 
-/// A table of events that wait until they are published. It is in the database that the producer writes to.
+/// A table of events that wait until they are published. It is in the database that the producer
+/// writes to.
 ///
-/// [`publish`](Self::publish) stores the event in your transaction. After the commit a [`Relay`](super::Relay)
-/// publishes the event, and tries again until the broker has stored it. Then the relay deletes the event from the
-/// table. So an event is published if, and only if, your transaction commits. It can be published more than once,
-/// always with the same id.
+/// [`publish`](Self::publish) stores the event in your transaction. After the commit a
+/// [`Relay`](super::Relay) publishes the event, and tries again until the broker has stored it.
+/// Then the relay deletes the event from the table. So an event is published if, and only if, your
+/// transaction commits. It can be published more than once, always with the same id.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -64,7 +67,8 @@ pub struct Outbox<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> Outbox<DB> {
-    /// The SQL that creates the table. Use it in your own migrations, instead of [`migrate`](Self::migrate).
+    /// The SQL that creates the table. Use it in your own migrations, instead of
+    /// [`migrate`](Self::migrate).
     ///
     /// If an earlier version of this library has created the table, add the new columns too:
     ///
@@ -74,8 +78,9 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// ```
     pub const SCHEMA: &'static str = if DB::ONE_WRITER { SCHEMA[1] } else { SCHEMA[0] };
 
-    /// Creates the table `outbox_messages` if it is missing. If an earlier version of this library has created the
-    /// table, this adds the missing columns. Replicas with the earlier version can still use the table.
+    /// Creates the table `outbox_messages` if it is missing. If an earlier version of this library
+    /// has created the table, this adds the missing columns. Replicas with the earlier version can
+    /// still use the table.
     ///
     /// # Errors
     ///
@@ -86,30 +91,37 @@ impl<DB: SqlDatabase> Outbox<DB> {
 
     /// Opens the outbox of a service.
     ///
-    /// All replicas of the service use the same `namespace`. Services that share a table need different namespaces: a
-    /// relay publishes only the events of its own namespace. The namespace has 1 to 64 characters of printable ASCII
-    /// without spaces and braces.
+    /// All replicas of the service use the same `namespace`. Services that share a table need
+    /// different namespaces: a relay publishes only the events of its own namespace. The namespace
+    /// has 1 to 64 characters of printable ASCII without spaces and braces.
     ///
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
-    /// [`Store`](crate::ErrorKind::Store): the table is missing, lacks a column or cannot be used. If the database
-    /// cannot be reached, this logs a warning and returns no error.
+    /// [`Store`](crate::ErrorKind::Store): the table is missing, lacks a column or cannot be used.
+    /// If the database cannot be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
         let database = Database::new(pool, TABLE);
         database.check(CHECK).await?;
-        Ok(Self { database: Arc::new(database), namespace, stored: Arc::default() })
+        Ok(Self {
+            database: Arc::new(database),
+            namespace,
+            stored: Arc::default(),
+        })
     }
 
-    /// Publishes the event if, and only if, this transaction commits. Returns the id of the message.
+    /// Publishes the event if, and only if, this transaction commits. Returns the id of the
+    /// message.
     ///
-    /// `transaction` is the [`Tx`](crate::Tx) of a handler, or a transaction that you have begun with `pool.begin()`.
+    /// `transaction` is the [`Tx`](crate::Tx) of a handler, or a transaction that you have begun
+    /// with `pool.begin()`.
     ///
     /// # Errors
     ///
-    /// The database has failed. [`Encode`](sqlx::Error::Encode): the event cannot be written as JSON, or `transaction`
-    /// is a connection without an open transaction. After an error do not commit, because the event is not stored.
+    /// The database has failed. [`Encode`](sqlx::Error::Encode): the event cannot be written as
+    /// JSON, or `transaction` is a connection without an open transaction. After an error do not
+    /// commit, because the event is not stored.
     pub async fn publish<E: Event + Serialize>(
         &self,
         transaction: &mut DB::Connection,
@@ -120,21 +132,23 @@ impl<DB: SqlDatabase> Outbox<DB> {
         Ok(message.id)
     }
 
-    /// Like [`publish`](Self::publish), but for a message that you have made yourself, with headers, your own id or an
-    /// [ordering key](Message::ordered_by).
+    /// Like [`publish`](Self::publish), but for a message that you have made yourself, with
+    /// headers, your own id or an [ordering key](Message::ordered_by).
     ///
     /// # Errors
     ///
-    /// The same errors as [`publish`](Self::publish). Also an error if the message id, the event type or the name of a
-    /// header is empty, longer than 255 bytes or has control characters.
+    /// The same errors as [`publish`](Self::publish). Also an error if the message id, the event
+    /// type or the name of a header is empty, longer than 255 bytes or has control characters.
     pub async fn send(
         &self,
         transaction: &mut DB::Connection,
         message: &Message,
     ) -> sqlx::Result<()> {
-        // The relay, which publishes the stored messages, checks them too. But it does so only after the commit, when
-        // the caller cannot see the error any more.
-        message.check().map_err(|failure| sqlx::Error::Encode(failure.to_string().into()))?;
+        // The relay, which publishes the stored messages, checks them too. But it does so only
+        // after the commit, when the caller cannot see the error any more.
+        message
+            .check()
+            .map_err(|failure| sqlx::Error::Encode(failure.to_string().into()))?;
         let headers = serde_json::to_string(&message.headers)
             .map_err(|error| sqlx::Error::Encode(error.into()))?;
         let values = [
@@ -146,17 +160,22 @@ impl<DB: SqlDatabase> Outbox<DB> {
             Value::OptionalText(message.ordering_key.as_deref()),
         ];
         if DB::ONE_WRITER {
-            // `ping` waits until SQLite has rolled back a savepoint that was dropped before. Otherwise this rollback
-            // could undo the insert.
+            // `ping` waits until SQLite has rolled back a savepoint that was dropped before.
+            // Otherwise this rollback could undo the insert.
             within(TIMEOUT, transaction.ping()).await?;
         }
         if depth::<DB>(transaction) == 0 {
-            // Without a transaction the event would be published even if the other writes of the caller fail.
+            // Without a transaction the event would be published even if the other writes of the
+            // caller fail.
             return Err(sqlx::Error::Encode(
                 "an event can only be published in a transaction, and this connection has no open transaction".into(),
             ));
         }
-        within(TIMEOUT, DB::execute(transaction, &INSERT.into_sql_str(), &values)).await?;
+        within(
+            TIMEOUT,
+            DB::execute(transaction, &INSERT.into_sql_str(), &values),
+        )
+        .await?;
         self.stored.notify_one();
         Ok(())
     }

@@ -8,15 +8,15 @@ use crate::store::sql::SqlErrorKind;
 
 /// The outcome of handling or publishing a message.
 ///
-/// After handling, `Ok` means that the message has taken effect, now or at an earlier delivery. After publishing, `Ok`
-/// means that the broker has stored the message.
+/// After handling, `Ok` means that the message has taken effect, now or at an earlier delivery.
+/// After publishing, `Ok` means that the broker has stored the message.
 pub type Outcome = Result<(), Failure>;
 
 /// Why a message was not handled or not published, with the reason as text.
 ///
-/// The operator `?` turns any error into a `Failure`: an [`Outage`](Self::Outage) if a `sqlx::Error` says that the
-/// database could not be reached, [`Temporary`](Self::Temporary) otherwise. An `anyhow::Error` hides the `sqlx::Error`,
-/// so it is always temporary.
+/// The operator `?` turns any error into a `Failure`: an [`Outage`](Self::Outage) if a
+/// `sqlx::Error` says that the database could not be reached, [`Temporary`](Self::Temporary)
+/// otherwise. An `anyhow::Error` hides the `sqlx::Error`, so it is always temporary.
 ///
 /// ```
 /// use idempotent_runtime::messages::{Failure, Outcome};
@@ -31,26 +31,32 @@ pub type Outcome = Result<(), Failure>;
 /// assert!(matches!(check("tea"), Err(Failure::Temporary(_))));
 /// ```
 //
-// The order of the variants matters. If several consumers of an `InProcessBus` fail to handle a message, the bus
-// returns the failure that is listed last here.
+// The order of the variants matters. If several consumers of an `InProcessBus` fail to handle a
+// message, the bus returns the failure that is listed last here.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Failure {
     /// A retry cannot help. The message becomes a dead letter.
     Permanent(String),
-    /// The message is delivered again after a pause. After too many failures it becomes a dead letter.
+    /// The message is delivered again after a pause. After too many failures it becomes a dead
+    /// letter.
     Temporary(String),
-    /// The database or the broker cannot be reached. The message is delivered again after a pause, and this does not
-    /// count as a failure. But the message may cause the outage itself. So if five outages happen while a
-    /// [`Consumer`](super::Consumer) handles the same message, they count as one failure.
+    /// The database or the broker cannot be reached. The message is delivered again after a pause,
+    /// and this does not count as a failure. But the message may cause the outage itself. So if
+    /// five outages happen while a [`Consumer`](super::Consumer) handles the same message, they
+    /// count as one failure.
     Outage(String),
 }
 
 impl Failure {
     /// The first 1000 characters of the reason. They are stored with the failed message.
     pub(super) fn short_reason(&self) -> String {
-        // RabbitMQ limits the total size of the headers of a message. PostgreSQL cannot store the character NUL in a
-        // text.
-        self.to_string().replace('\0', "").chars().take(1000).collect()
+        // RabbitMQ limits the total size of the headers of a message. PostgreSQL cannot store the
+        // character NUL in a text.
+        self.to_string()
+            .replace('\0', "")
+            .chars()
+            .take(1000)
+            .collect()
     }
 }
 
@@ -102,5 +108,8 @@ fn is_locked_file(error: &sqlx::Error) -> bool {
 /// True if the database has caused the error, not the message.
 fn is_outage(error: &sqlx::Error) -> bool {
     use SqlErrorKind::{Busy, Conflict, NoFreeConnection, Outage};
-    matches!(SqlErrorKind::of(error), Outage | NoFreeConnection | Busy | Conflict)
+    matches!(
+        SqlErrorKind::of(error),
+        Outage | NoFreeConnection | Busy | Conflict
+    )
 }

@@ -28,19 +28,21 @@ use super::{
 };
 use crate::{clock, metrics, store::SqlDatabase};
 
-/// Leases the messages that are due, so that other replicas do not publish them too. Parameters: `$1` the namespace,
-/// `$2` the maximum number of messages, `$3` the id of the lease, `$4` the length of the lease, `$5` the maximum size
-/// of all bodies.
-const LEASE: Statement =
-    [include_str!("sql/postgres/lease.sql"), include_str!("sql/sqlite/lease.sql")];
+/// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
+/// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the lease, `$4` the
+/// length of the lease, `$5` the maximum size of all bodies.
+const LEASE: Statement = [
+    include_str!("sql/postgres/lease.sql"),
+    include_str!("sql/sqlite/lease.sql"),
+];
 const RENEW: Statement = [
     "UPDATE outbox_messages SET paused_at = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $3)
     WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))",
     "UPDATE outbox_messages SET paused_at = CAST(unixepoch('subsec') * 1000 AS INTEGER), due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $3
     WHERE leased_by = $1 AND id IN (SELECT value FROM json_each($2))",
 ];
-/// Deletes published messages, except those that another relay has leased meanwhile. That relay is publishing them
-/// again, and later messages with the same ordering key must wait for it.
+/// Deletes published messages, except those that another relay has leased meanwhile. That relay is
+/// publishing them again, and later messages with the same ordering key must wait for it.
 const DELETE: Statement = [
     "DELETE FROM outbox_messages
     WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))",
@@ -50,15 +52,15 @@ const WRITE_FAILURES: Statement = [
     include_str!("sql/postgres/write_failures.sql"),
     include_str!("sql/sqlite/write_failures.sql"),
 ];
-/// A failed message waits from `paused_at` to `due_at` before it is published again. If somebody sets the clock of the
-/// database back, a stored pause seems to begin in the future, and would last too long. This statement ends such
-/// pauses.
+/// A failed message waits from `paused_at` to `due_at` before it is published again. If somebody
+/// sets the clock of the database back, a stored pause seems to begin in the future, and would last
+/// too long. This statement ends such pauses.
 ///
-/// If `due_at` is earlier than `paused_at`, a replica of an earlier version has written `due_at` after the clock was
-/// set back. Such a `due_at` is correct, and stays.
+/// If `due_at` is earlier than `paused_at`, a replica of an earlier version has written `due_at`
+/// after the clock was set back. Such a `due_at` is correct, and stays.
 ///
-/// `clock_timestamp()` reads the clock again for each row. With the time at which the statement began, a pause that
-/// another relay writes meanwhile would seem to begin in the future.
+/// `clock_timestamp()` reads the clock again for each row. With the time at which the statement
+/// began, a pause that another relay writes meanwhile would seem to begin in the future.
 const END_FUTURE_PAUSES: Statement = [
     "UPDATE outbox_messages SET due_at = clock_timestamp() WHERE id = ANY (ARRAY (
         SELECT id FROM outbox_messages
@@ -69,7 +71,8 @@ const END_FUTURE_PAUSES: Statement = [
     WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL AND due_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
         AND coalesce(paused_at, enqueued_at) > CAST(unixepoch('subsec') * 1000 AS INTEGER) AND coalesce(paused_at, enqueued_at) <= due_at",
 ];
-/// Deletes expired dead letters, and the published messages that replicas of an earlier version leave in the table.
+/// Deletes expired dead letters, and the published messages that replicas of an earlier version
+/// leave in the table.
 const PURGE: Statement = [
     "DELETE FROM outbox_messages WHERE id = ANY (ARRAY (
         SELECT id FROM outbox_messages
@@ -89,13 +92,14 @@ const AGE_IN_MS: Statement = [
 
 /// The relay reads the next batch from the database while the broker confirms the previous one.
 const BATCHES_AT_ONCE: usize = 2;
-/// If the broker takes longer than this for a batch, the relay begins the next batch without waiting.
+/// If the broker takes longer than this for a batch, the relay begins the next batch without
+/// waiting.
 const SLOW_BATCH: Duration = Duration::from_millis(250);
 const MAX_SLOW_BATCHES: usize = 32;
 /// In bytes. After a batch has reached this size, no more messages are added.
 const MAX_BATCH_SIZE: i64 = 8 << 20;
-/// [`Outbox::send`] wakes the relay before the transaction has committed. The relay cannot see the message yet, so it
-/// looks again after this time.
+/// [`Outbox::send`] wakes the relay before the transaction has committed. The relay cannot see the
+/// message yet, so it looks again after this time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MIN_LEASE: Duration = Duration::from_millis(100);
 /// The pause after the first failure. It becomes longer with each further failure.
@@ -113,23 +117,25 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 pub trait Publisher: Send + Sync + 'static {
     /// Publishes these messages and returns the outcome of each one, in the same order.
     ///
-    /// `Ok` means that the broker has stored the message. Then the relay deletes it from the outbox.
+    /// `Ok` means that the broker has stored the message. Then the relay deletes it from the
+    /// outbox.
     ///
-    /// Other replicas do not publish these messages until this future ends. So use a time limit, in case the broker
-    /// never answers.
+    /// Other replicas do not publish these messages until this future ends. So use a time limit, in
+    /// case the broker never answers.
     ///
     /// # Errors
     ///
-    /// Return a [`Failure::Outage`] if the broker cannot be reached. Then the relay pauses, and publishes all of these
-    /// messages later. Any other error counts as a failure of each message.
+    /// Return a [`Failure::Outage`] if the broker cannot be reached. Then the relay pauses, and
+    /// publishes all of these messages later. Any other error counts as a failure of each message.
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure>;
 
-    /// Counts the failure in `message`, and returns the pause before the message is published again. `None` means that
-    /// the message stays in the outbox as a dead letter. The relay does not call this method after an
-    /// [outage](Failure::Outage).
+    /// Counts the failure in `message`, and returns the pause before the message is published
+    /// again. `None` means that the message stays in the outbox as a dead letter. The relay does
+    /// not call this method after an [outage](Failure::Outage).
     ///
-    /// By default, a message is published again after each temporary failure, without a limit. Only a
-    /// [permanent](Failure::Permanent) failure makes it a dead letter. The pauses grow from 1 s to 1 min.
+    /// By default, a message is published again after each temporary failure, without a limit. Only
+    /// a [permanent](Failure::Permanent) failure makes it a dead letter. The pauses grow from 1 s
+    /// to 1 min.
     fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
         if let Failure::Permanent(_) = failure {
             return None;
@@ -141,9 +147,10 @@ pub trait Publisher: Send + Sync + 'static {
 
 /// Publishes the messages of an [`Outbox`].
 ///
-/// Run one relay in each replica of the service. The relays share the work. A relay can die after the broker has stored
-/// a message, and before the message is deleted from the outbox. Then another relay publishes the message again with
-/// the same id, and the [inbox](super::Inbox) of the consumer skips it.
+/// Run one relay in each replica of the service. The relays share the work. A relay can die after
+/// the broker has stored a message, and before the message is deleted from the outbox. Then another
+/// relay publishes the message again with the same id, and the [inbox](super::Inbox) of the
+/// consumer skips it.
 ///
 /// ```no_run
 /// use idempotent_runtime::{messages::{Outbox, Publisher, Relay}, store::SqlDatabase};
@@ -153,19 +160,21 @@ pub trait Publisher: Send + Sync + 'static {
 /// # }
 /// ```
 ///
-/// `ctrl_c()` catches the signal, so the signal does not end the process any more. Stop the server on this signal too.
-/// If the server writes events, stop the relay after the server, and wait for the relay at the end of `main`: see [the
-/// guide](crate::guide::messages).
+/// `ctrl_c()` catches the signal, so the signal does not end the process any more. Stop the server
+/// on this signal too. If the server writes events, stop the relay after the server, and wait for
+/// the relay at the end of `main`: see [the guide](crate::guide::messages).
 ///
 /// # Messages that cannot be published
 ///
 /// While the broker or the database cannot be reached, all messages wait.
 ///
-/// If the broker does not accept a message, for example because no queue receives it, the relay publishes the message
-/// again later. The pauses grow up to a minute. Only messages with the same ordering key wait for this message.
+/// If the broker does not accept a message, for example because no queue receives it, the relay
+/// publishes the message again later. The pauses grow up to a minute. Only messages with the same
+/// ordering key wait for this message.
 ///
-/// If the broker will never accept a message, the message becomes a dead letter: its row stays in the table, with
-/// `dead_at` and `last_error`. To publish it again, set `dead_at` to `NULL`, and `failures` and `unhandled_ms` to 0.
+/// If the broker will never accept a message, the message becomes a dead letter: its row stays in
+/// the table, with `dead_at` and `last_error`. To publish it again, set `dead_at` to `NULL`, and
+/// `failures` and `unhandled_ms` to 0.
 ///
 /// Monitor the metrics `outbox.lag` (the age of the oldest waiting message) and `outbox.failed`.
 pub struct Relay<DB: SqlDatabase> {
@@ -177,13 +186,15 @@ pub struct Relay<DB: SqlDatabase> {
     dead_retention: Duration,
     /// How often the broker could not be reached since it last stored a message.
     broker_outages: AtomicU32,
-    /// How often the database could not be reached since the relay last read messages from the outbox.
+    /// How often the database could not be reached since the relay last read messages from the
+    /// outbox.
     database_outages: AtomicU32,
 }
 
 /// Messages that are published together.
 struct Batch {
-    /// The rows of this batch have this id in the column `leased_by`, until another relay leases them.
+    /// The rows of this batch have this id in the column `leased_by`, until another relay leases
+    /// them.
     lease: Uuid,
     /// The ids of the rows, in the order of the messages.
     rows: Vec<i64>,
@@ -206,26 +217,28 @@ impl<DB: SqlDatabase> Relay<DB> {
         }
     }
 
-    /// How many messages are published together. Default 200, at least 1. A batch of large messages is smaller: it ends
-    /// at about 8 MiB.
+    /// How many messages are published together. Default 200, at least 1. A batch of large messages
+    /// is smaller: it ends at about 8 MiB.
     #[must_use]
     pub fn batch(mut self, messages: u16) -> Self {
         self.batch = messages.max(1);
         self
     }
 
-    /// How long a relay reserves the messages that it is publishing. If the relay dies, other relays publish them after
-    /// this time. If the broker takes longer, the relay renews the lease. Default 30 s, at least 100 ms.
+    /// How long a relay reserves the messages that it is publishing. If the relay dies, other
+    /// relays publish them after this time. If the broker takes longer, the relay renews the lease.
+    /// Default 30 s, at least 100 ms.
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
         self.lease = lease.max(MIN_LEASE);
         self
     }
 
-    /// How often the relay looks for messages that other processes have stored, and for messages whose pause has ended.
-    /// Default 1 s. A message that this process stores through the same [`Outbox`] or a clone of it is usually
-    /// published immediately after its commit. If the transaction stays open for long after it has stored the message,
-    /// the relay finds the message at the next interval.
+    /// How often the relay looks for messages that other processes have stored, and for messages
+    /// whose pause has ended. Default 1 s. A message that this process stores through the same
+    /// [`Outbox`] or a clone of it is usually published immediately after its commit. If the
+    /// transaction stays open for long after it has stored the message, the relay finds the message
+    /// at the next interval.
     #[must_use]
     pub fn poll(mut self, interval: Duration) -> Self {
         self.poll = interval.max(MIN_POLL_INTERVAL);
@@ -239,12 +252,14 @@ impl<DB: SqlDatabase> Relay<DB> {
         self
     }
 
-    /// Publishes messages until the future `shutdown` ends, for example `tokio::signal::ctrl_c()`. Then publishes the
-    /// last messages, for example of requests that have just ended, and returns after one [lease](Self::lease) at the
-    /// latest. Some messages stay in the outbox until the next start if many are waiting, or if several have the same
-    /// ordering key, because these are published one after another.
+    /// Publishes messages until the future `shutdown` ends, for example `tokio::signal::ctrl_c()`.
+    /// Then publishes the last messages, for example of requests that have just ended, and returns
+    /// after one [lease](Self::lease) at the latest. Some messages stay in the outbox until the
+    /// next start if many are waiting, or if several have the same ordering key, because these are
+    /// published one after another.
     ///
-    /// If you drop this future, other relays publish its current messages again when the lease has expired.
+    /// If you drop this future, other relays publish its current messages again when the lease has
+    /// expired.
     pub async fn run(self, shutdown: impl Future) {
         metrics::describe_outbox();
         let (stop, turns) = (CancellationToken::new(), Semaphore::new(BATCHES_AT_ONCE));
@@ -263,9 +278,9 @@ impl<DB: SqlDatabase> Relay<DB> {
         }
     }
 
-    /// Publishes one batch after another. Many of these loops run at the same time, but only a loop with a permit of
-    /// `turns` may begin a batch. If the batch is slow, the loop returns its permit, so that another loop can begin the
-    /// next batch.
+    /// Publishes one batch after another. Many of these loops run at the same time, but only a loop
+    /// with a permit of `turns` may begin a batch. If the batch is slow, the loop returns its
+    /// permit, so that another loop can begin the next batch.
     async fn publish_batches(&self, stop: &CancellationToken, turns: &Semaphore) {
         let mut turn = turns.acquire().await;
         let mut pause = MIN_POLL_INTERVAL;
@@ -290,7 +305,8 @@ impl<DB: SqlDatabase> Relay<DB> {
                     } else {
                         drop(turn);
                         let published = publishing.await;
-                        // Messages with the same ordering keys have waited for this batch. They can be published now.
+                        // Messages with the same ordering keys have waited for this batch. They can
+                        // be published now.
                         self.outbox.stored.notify_one();
                         turn = turns.acquire().await;
                         published
@@ -317,10 +333,18 @@ impl<DB: SqlDatabase> Relay<DB> {
             Value::Time(self.lease),
             Value::Number(MAX_BATCH_SIZE),
         ];
-        let mut leased = self.outbox.database.write(LEASE, &values, DB::messages).await?;
+        let mut leased = self
+            .outbox
+            .database
+            .write(LEASE, &values, DB::messages)
+            .await?;
         end_outage(&self.database_outages);
         leased.sort_unstable_by_key(|row| row.0);
-        let mut batch = Batch { lease, rows: Vec::new(), messages: Vec::new() };
+        let mut batch = Batch {
+            lease,
+            rows: Vec::new(),
+            messages: Vec::new(),
+        };
         for row in leased {
             let id = row.0;
             let (message, checked) = read(row);
@@ -335,7 +359,8 @@ impl<DB: SqlDatabase> Relay<DB> {
         Ok(batch)
     }
 
-    /// Publishes a batch. If the broker cannot be reached, returns the pause before the next attempt.
+    /// Publishes a batch. If the broker cannot be reached, returns the pause before the next
+    /// attempt.
     async fn publish_batch(&self, batch: &Batch) -> Option<Duration> {
         select! {
             outage_pause = self.publish_and_delete(batch) => outage_pause,
@@ -344,7 +369,11 @@ impl<DB: SqlDatabase> Relay<DB> {
     }
 
     async fn publish_and_delete(&self, batch: &Batch) -> Option<Duration> {
-        let Batch { lease, rows, messages } = batch;
+        let Batch {
+            lease,
+            rows,
+            messages,
+        } = batch;
         let publishing = AssertUnwindSafe(self.publisher.publish(messages)).catch_unwind();
         let published = publishing.await.unwrap_or_else(|_| Ok(Vec::new()));
         tracing::trace!("the broker has answered");
@@ -378,7 +407,8 @@ impl<DB: SqlDatabase> Relay<DB> {
         outage.map(|outage| count_outage(&self.broker_outages, &outage))
     }
 
-    /// Counts and logs the failure of a message. Returns the parameters of `write_failures.sql` for this message.
+    /// Counts and logs the failure of a message. Returns the parameters of `write_failures.sql` for
+    /// this message.
     fn failed_row(&self, id: i64, message: &Message, failure: &Failure) -> Json {
         let mut counted = message.clone();
         let pause = match failure {
@@ -410,7 +440,12 @@ impl<DB: SqlDatabase> Relay<DB> {
             sleep(self.lease / 3).await;
             let lease = Value::Bytes(batch.lease.as_bytes());
             let values = [lease, Value::Text(&rows), Value::Time(self.lease)];
-            if let Err(failure) = self.outbox.database.write(RENEW, &values, DB::execute).await {
+            if let Err(failure) = self
+                .outbox
+                .database
+                .write(RENEW, &values, DB::execute)
+                .await
+            {
                 tracing::debug!(
                     "the relay could not renew the lease of a batch, so another relay may publish it too: {failure}"
                 );
@@ -418,12 +453,17 @@ impl<DB: SqlDatabase> Relay<DB> {
         }
     }
 
-    /// Runs the statement, and repeats it until the database answers. The statement changes only rows that still have
-    /// this lease.
+    /// Runs the statement, and repeats it until the database answers. The statement changes only
+    /// rows that still have this lease.
     async fn write(&self, statement: Statement, lease: Uuid, rows: Json) {
         let rows = rows.to_string();
         let values = [Value::Bytes(lease.as_bytes()), Value::Text(&rows)];
-        while let Err(outage) = self.outbox.database.write(statement, &values, DB::execute).await {
+        while let Err(outage) = self
+            .outbox
+            .database
+            .write(statement, &values, DB::execute)
+            .await
+        {
             sleep(count_outage(&self.database_outages, &outage)).await;
         }
     }
@@ -436,8 +476,8 @@ impl<DB: SqlDatabase> Relay<DB> {
                     "the relay could not count the waiting messages or delete the expired ones: {failure}"
                 );
             }
-            // The metrics need the number of waiting messages, and counting reads all of them. If this takes long, the
-            // pause is longer too, to limit the load on the database.
+            // The metrics need the number of waiting messages, and counting reads all of them. If
+            // this takes long, the pause is longer too, to limit the load on the database.
             sleep(MAINTENANCE_INTERVAL.max(begun.elapsed() * 20)).await;
         }
     }
@@ -446,9 +486,16 @@ impl<DB: SqlDatabase> Relay<DB> {
         let database = &self.outbox.database;
         let count = database.number(COUNT, &[self.namespace()]).await?;
         let age = database.number(AGE_IN_MS, &[self.namespace()]).await?;
-        metrics::outbox_waits(count, Duration::from_millis(age.try_into().unwrap_or_default()));
+        metrics::outbox_waits(
+            count,
+            Duration::from_millis(age.try_into().unwrap_or_default()),
+        );
         if count > 0 {
-            while database.write(END_FUTURE_PAUSES, &[self.namespace()], DB::execute).await? > 0 {}
+            while database
+                .write(END_FUTURE_PAUSES, &[self.namespace()], DB::execute)
+                .await?
+                > 0
+            {}
         }
         let values = [self.namespace(), Value::Time(self.dead_retention)];
         while database.write(PURGE, &values, DB::execute).await? > 0 {}
@@ -475,8 +522,8 @@ fn count_outage(outages: &AtomicU32, outage: &Failure) -> Duration {
     clock::backoff(MIN_PAUSE, MAX_OUTAGE_PAUSE, outages)
 }
 
-/// Converts a row to a message, and checks whether a broker would accept this message. [`Outbox::send`] stores only
-/// such messages, but another program may have written the row.
+/// Converts a row to a message, and checks whether a broker would accept this message.
+/// [`Outbox::send`] stores only such messages, but another program may have written the row.
 fn read(row: Enqueued) -> (Message, Outcome) {
     let (_, id, event_type, body, headers, ordering_key, failures, unhandled_ms) = row;
     let headers = serde_json::from_str(&headers);
@@ -496,6 +543,10 @@ fn read(row: Enqueued) -> (Message, Outcome) {
 
 impl<DB: SqlDatabase> fmt::Debug for Relay<DB> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Relay for the outbox of the namespace `{}`", self.outbox.namespace.as_str())
+        write!(
+            f,
+            "Relay for the outbox of the namespace `{}`",
+            self.outbox.namespace.as_str()
+        )
     }
 }

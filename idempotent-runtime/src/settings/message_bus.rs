@@ -12,8 +12,9 @@ use super::{HOUR, SECOND, Setting};
 pub enum Transport {
     /// A broker. It delivers a message again until a consumer acknowledges it.
     Broker,
-    /// An [`InProcessBus`](crate::messages::InProcessBus), which calls the handlers in this process. It delivers a
-    /// message again only after a handler has failed, or after a restart if the process has died.
+    /// An [`InProcessBus`](crate::messages::InProcessBus), which calls the handlers in this
+    /// process. It delivers a message again only after a handler has failed, or after a restart if
+    /// the process has died.
     InProcess,
 }
 
@@ -21,8 +22,9 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const MAX_PREFIX_LENGTH: usize = 100;
 
 settings! {
-    /// How a consumer treats its messages. Each setting has a default. If values are out of their bounds,
-    /// [`Consumer::new`](crate::messages::Consumer::new) returns one error that names all of them.
+    /// How a consumer treats its messages. Each setting has a default. If values are out of their
+    /// bounds, [`Consumer::new`](crate::messages::Consumer::new) returns one error that names all
+    /// of them.
     ///
     /// | setting | default | bounds |
     /// |---|---|---|
@@ -35,7 +37,8 @@ settings! {
     /// | `handler_timeout` | 5 min | 1 s to 25 min |
     /// | `endpoint_prefix` | none | up to 100 letters, digits, `-`, `_` and `.` |
     ///
-    /// In a configuration file durations are texts with a unit, as in [`Settings`](crate::Settings).
+    /// In a configuration file durations are texts with a unit, as in
+    /// [`Settings`](crate::Settings).
     MessageBusSettings {
         enable_inbox: Option<bool> = None;
         retry_limit: u32 = 5, 0..=20;
@@ -43,8 +46,8 @@ settings! {
         retry_max_interval: Duration = 30 * SECOND, MILLISECOND..=24 * HOUR;
         unhandled_timeout: Duration = HOUR, Duration::ZERO..=7 * 24 * HOUR;
         prefetch: u16 = 10, 1..=1000;
-        // RabbitMQ delivers a message again if it gets no acknowledgement within 30 minutes. So a handler must end
-        // earlier.
+        // RabbitMQ delivers a message again if it gets no acknowledgement within 30 minutes. So a
+        // handler must end earlier.
         handler_timeout: Duration = Duration::from_mins(5), SECOND..=Duration::from_mins(25);
         endpoint_prefix: String = String::new();
     }
@@ -52,31 +55,33 @@ settings! {
 
 impl MessageBusSettings {
     setters! {
-        /// How often a message is delivered again if its handler fails. Default 5, from 0 to 20. After that the message
-        /// becomes a dead letter, with the reason.
+        /// How often a message is delivered again if its handler fails. Default 5, from 0 to 20.
+        /// After that the message becomes a dead letter, with the reason.
         retry_limit: u32,
         /// The pause before the first retry. Each further pause is twice as long. Default 1 s.
         retry_min_interval: Duration,
         /// The longest pause before a retry. Default 30 s.
         retry_max_interval: Duration,
-        /// How long a message is delivered again if there is no handler for it. Default 1 h, at most 7 days. After that
-        /// the message becomes a dead letter, with the reason. These deliveries do not count towards the
-        /// [`retry_limit`](Self::retry_limit).
+        /// How long a message is delivered again if there is no handler for it. Default 1 h, at
+        /// most 7 days. After that the message becomes a dead letter, with the reason. These
+        /// deliveries do not count towards the [`retry_limit`](Self::retry_limit).
         ///
-        /// During a deployment old and new replicas share their messages, and only the new ones have a handler for a
-        /// new type of event. So this time must be longer than a deployment takes.
+        /// During a deployment old and new replicas share their messages, and only the new ones
+        /// have a handler for a new type of event. So this time must be longer than a deployment
+        /// takes.
         unhandled_timeout: Duration,
-        /// How many messages are handled at the same time. Default 10, from 1 to 1000. Each of them uses a connection
-        /// of the database pool, so the pool must have more connections than this number.
+        /// How many messages are handled at the same time. Default 10, from 1 to 1000. Each of them
+        /// uses a connection of the database pool, so the pool must have more connections than this
+        /// number.
         prefetch: u16,
-        /// How long a handler may take for one message. Default 5 min, from 1 s to 25 min. After that the handler is
-        /// stopped, and the message has failed.
+        /// How long a handler may take for one message. Default 5 min, from 1 s to 25 min. After
+        /// that the handler is stopped, and the message has failed.
         handler_timeout: Duration,
     }
 
-    /// Whether an [`Inbox`](crate::messages::Inbox) skips messages that were handled before. Default: `true` with a
-    /// broker, because a broker often delivers a message twice, and `false` within the process. If you set `false` with
-    /// a broker, a warning is logged.
+    /// Whether an [`Inbox`](crate::messages::Inbox) skips messages that were handled before.
+    /// Default: `true` with a broker, because a broker often delivers a message twice, and `false`
+    /// within the process. If you set `false` with a broker, a warning is logged.
     #[must_use]
     pub fn enable_inbox(mut self, enable: bool) -> Self {
         self.enable_inbox = Some(enable);
@@ -90,7 +95,8 @@ impl MessageBusSettings {
         self
     }
 
-    /// True if an inbox skips messages that were handled before, when they arrive through `transport`.
+    /// True if an inbox skips messages that were handled before, when they arrive through
+    /// `transport`.
     #[must_use]
     pub fn is_inbox_enabled(&self, transport: Transport) -> bool {
         self.enable_inbox.unwrap_or(transport == Transport::Broker)

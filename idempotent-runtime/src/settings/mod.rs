@@ -9,10 +9,11 @@ use serde::{
 };
 use serde_json::Value;
 
-/// Defines a struct of settings from a table: name, type, default, and the range of allowed values if there is one.
+/// Defines a struct of settings from a table: name, type, default, and the range of allowed values
+/// if there is one.
 ///
-/// A configuration file can be loaded even if it contains an unreadable value. `problems` reports this value later,
-/// together with all other wrong settings.
+/// A configuration file can be loaded even if it contains an unreadable value. `problems` reports
+/// this value later, together with all other wrong settings.
 macro_rules! settings {
     (
         $(#[$attribute:meta])*
@@ -85,24 +86,28 @@ pub use self::message_bus::{MessageBusSettings, Transport};
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum OnStoreFailure {
-    /// If the store fails, the handler runs without protection against duplicates. This is counted and logged.
+    /// If the store fails, the handler runs without protection against duplicates. This is counted
+    /// and logged.
     Open,
-    /// If the store fails, the client gets a 503 with `Retry-After: 1`, and the handler does not run.
+    /// If the store fails, the client gets a 503 with `Retry-After: 1`, and the handler does not
+    /// run.
     Closed,
 }
 
-/// What happens to a retry if nobody knows how the earlier attempt ended. This is the case if the process of the
-/// earlier attempt died, or could not reach the store for longer than the lease.
+/// What happens to a retry if nobody knows how the earlier attempt ended. This is the case if the
+/// process of the earlier attempt died, or could not reach the store for longer than the lease.
 ///
 /// Set this option on a handler: `#[idempotent(on_lost_run = "unknown")]`. It has no effect with a
-/// [`MemoryStore`](crate::MemoryStore), because a crash also deletes what this store knows about the earlier attempt.
+/// [`MemoryStore`](crate::MemoryStore), because a crash also deletes what this store knows about
+/// the earlier attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnLostRun {
     /// The retry runs the handler again.
     Retry,
-    /// The retry gets a 409, because the earlier attempt may have taken effect. This ends when the process of the
-    /// earlier attempt has stored its response after all, or when the retention of the key is over.
+    /// The retry gets a 409, because the earlier attempt may have taken effect. This ends when the
+    /// process of the earlier attempt has stored its response after all, or when the retention of
+    /// the key is over.
     Unknown,
 }
 
@@ -130,8 +135,8 @@ settings! {
     /// | `header` | `Idempotency-Key` | a header name |
     /// | `replay_header` | `X-Idempotent-Replay` | a header name |
     ///
-    /// A configuration file can set them too, in any format that `serde` reads. There, durations are texts with a unit,
-    /// such as `"24h"`, `"5s"` or `"1h 30m"`:
+    /// A configuration file can set them too, in any format that `serde` reads. There, durations
+    /// are texts with a unit, such as `"24h"`, `"5s"` or `"1h 30m"`:
     ///
     /// ```
     /// use std::time::Duration;
@@ -165,34 +170,40 @@ impl Settings {
     setters! {
         /// How long the record of a finished request is kept. Default 24 h, from 1 h to 168 h.
         retention: Duration,
-        /// How long a claim stays valid after its process has died. After this time a retry can run the handler. While
-        /// a handler runs, its claim is renewed after each third of this time. Default 30 s, from 1 s to 1 h. A
-        /// [`MemoryStore`](crate::MemoryStore) needs no lease, because its claims disappear together with the process.
+        /// How long a claim stays valid after its process has died. After this time a retry can run
+        /// the handler. While a handler runs, its claim is renewed after each third of this time.
+        /// Default 30 s, from 1 s to 1 h. A [`MemoryStore`](crate::MemoryStore) needs no lease,
+        /// because its claims disappear together with the process.
         lease: Duration,
-        /// How long a duplicate waits for the first request with the same key. After this time the duplicate gets a
+        /// How long a duplicate waits for the first request with the same key. After this time the
+        /// duplicate gets a
         /// 409. Default 5 s, from 0 to 60 s.
         wait: Duration,
-        /// How long a request waits until the store has answered one command. Default 100 ms, from 1 ms to 60 s. A
-        /// store that is always slower, such as a database, can ask for [more time](crate::store::Store::timeout). If
-        /// the process was suspended meanwhile, for example with its virtual machine, the answer may have arrived but
-        /// was not read yet. Then the request waits once more for this time.
+        /// How long a request waits until the store has answered one command. Default 100 ms, from
+        /// 1 ms to 60 s. A store that is always slower, such as a database, can ask for [more
+        /// time](crate::store::Store::timeout). If the process was suspended meanwhile, for example
+        /// with its virtual machine, the answer may have arrived but was not read yet. Then the
+        /// request waits once more for this time.
         store_timeout: Duration,
-        /// The largest request body of a request with a key. Default 16 MiB. A request with a larger body gets a 413. A
-        /// higher `DefaultBodyLimit` raises this limit. The extractor of the handler may have a lower limit. This limit
-        /// applies even if the handler does not read the body, because the body is always compared with the body of a
-        /// retry.
+        /// The largest request body of a request with a key. Default 16 MiB. A request with a
+        /// larger body gets a 413. A higher `DefaultBodyLimit` raises this limit. The extractor of
+        /// the handler may have a lower limit. This limit applies even if the handler does not read
+        /// the body, because the body is always compared with the body of a retry.
         max_request_bytes: usize,
-        /// The largest response body that is stored. Default 1 MiB. The first client still gets a larger response, but
-        /// a retry gets a 409. The store has half a second to return a stored response, or `store_timeout` if that is
-        /// longer. So raise `store_timeout` together with this limit.
+        /// The largest response body that is stored. Default 1 MiB. The first client still gets a
+        /// larger response, but a retry gets a 409. The store has half a second to return a stored
+        /// response, or `store_timeout` if that is longer. So raise `store_timeout` together with
+        /// this limit.
         max_response_bytes: usize,
-        /// How many handlers of requests with a key run at the same time. Default 4096. Further requests get a 503.
+        /// How many handlers of requests with a key run at the same time. Default 4096. Further
+        /// requests get a 503.
         max_in_flight: usize,
-        /// How many duplicates wait for the same key at the same time. Default 1000. Further duplicates get a 409 at
-        /// once.
+        /// How many duplicates wait for the same key at the same time. Default 1000. Further
+        /// duplicates get a 409 at once.
         max_waiters_per_key: usize,
-        /// What happens to a request if the store fails before the handler has run. Default [`OnStoreFailure::Open`].
-        /// Handlers with the option `required` ignore this setting, and their requests get a 503.
+        /// What happens to a request if the store fails before the handler has run. Default
+        /// [`OnStoreFailure::Open`]. Handlers with the option `required` ignore this setting, and
+        /// their requests get a 503.
         on_store_failure: OnStoreFailure,
         /// The header with the key. Default `Idempotency-Key`.
         header: HeaderName,
@@ -205,8 +216,8 @@ impl Settings {
         is_same.then(|| format!("`header` and `replay_header` are both `{}`", self.header))
     }
 
-    /// Warns if a single slow renewal can let a claim expire. `needed` is the time that the store needs for one
-    /// command.
+    /// Warns if a single slow renewal can let a claim expire. `needed` is the time that the store
+    /// needs for one command.
     pub(crate) fn warn_of_short_leases(&self, needed: Duration) {
         let store_timeout = self.store_timeout.max(needed);
         if store_timeout > self.lease / 3 {
@@ -258,8 +269,8 @@ macro_rules! parsed_settings {
 
 parsed_settings!(bool, u16, u32, usize, String, HeaderName);
 
-/// Reads a value from a configuration file. A number may be written as a text, because formats such as environment
-/// variables contain only texts.
+/// Reads a value from a configuration file. A number may be written as a text, because formats such
+/// as environment variables contain only texts.
 fn read<T: Setting>(
     name: &str,
     value: Option<Value>,
@@ -267,7 +278,9 @@ fn read<T: Setting>(
     unreadable: &mut Vec<String>,
 ) {
     let Some(value) = value else { return };
-    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned);
     match T::parse(&text) {
         Ok(parsed) => *setting = parsed,
         Err(reason) => unreadable.push(format!("`{name}` is {value}: {reason}")),
@@ -280,7 +293,11 @@ fn check_range<T: Setting + PartialOrd>(
     range: &RangeInclusive<T>,
 ) -> Option<String> {
     (!range.contains(value)).then(|| {
-        let (value, min, max) = (value.to_text(), range.start().to_text(), range.end().to_text());
+        let (value, min, max) = (
+            value.to_text(),
+            range.start().to_text(),
+            range.end().to_text(),
+        );
         format!("`{name}` is {value}, not between {min} and {max}")
     })
 }

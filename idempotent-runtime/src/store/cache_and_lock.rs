@@ -17,17 +17,18 @@ use crate::{
 
 /// A write to the cache fails after this time. Then the lock is released.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// If a process dies, its locks expire after this time. It is longer than `WRITE_TIMEOUT`, so that no lock expires
-/// during a write.
+/// If a process dies, its locks expire after this time. It is longer than `WRITE_TIMEOUT`, so that
+/// no lock expires during a write.
 const LOCK_TTL: Duration = Duration::from_secs(20);
-/// How long a command waits for the lock of its key. The time limit of the command is longer, so the command still
-/// gives an answer if the lock stays busy.
+/// How long a command waits for the lock of its key. The time limit of the command is longer, so
+/// the command still gives an answer if the lock stays busy.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
-/// While a command waits for the lock of a key, it reads the entry of this key again at this interval. If another
-/// request has stored a record in the meantime, the command no longer needs the lock.
+/// While a command waits for the lock of a key, it reads the entry of this key again at this
+/// interval. If another request has stored a record in the meantime, the command no longer needs
+/// the lock.
 const LOCK_INTERVAL: Duration = Duration::from_millis(10);
-/// A cache does not tell when a value expires. So the store reports this remaining lease for every valid claim. The
-/// engine uses it only to see that the lease has not expired.
+/// A cache does not tell when a value expires. So the store reports this remaining lease for every
+/// valid claim. The engine uses it only to see that the lease has not expired.
 const LEASE_LEFT: Duration = Duration::from_millis(100);
 const BUSY: &str = "other requests hold the lock of this key for too long";
 /// Some caches refuse a shorter expiry.
@@ -35,10 +36,11 @@ const MIN_EXPIRY: Duration = Duration::from_millis(1);
 
 /// A cache of your own, in which a [`LockedStore`] keeps claims and records.
 ///
-/// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. The other methods have
-/// defaults.
+/// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. The
+/// other methods have defaults.
 ///
-/// The cache must keep each value until its expiry, even if the cache is full. Otherwise requests run a second time.
+/// The cache must keep each value until its expiry, even if the cache is full. Otherwise requests
+/// run a second time.
 pub trait Cache: Send + Sync + 'static {
     /// Returns the value of `key`, byte for byte, or `None` if `key` has no value.
     ///
@@ -47,13 +49,14 @@ pub trait Cache: Send + Sync + 'static {
     /// The cache has failed. Never return `None` then, because the request would run again.
     fn get(&self, key: &str) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
 
-    /// Writes the value of `key`, and replaces an earlier value. The value expires after `expiry`. This is at least one
-    /// millisecond, and at most the sum of the longest lease and the longest retention.
+    /// Writes the value of `key`, and replaces an earlier value. The value expires after `expiry`.
+    /// This is at least one millisecond, and at most the sum of the longest lease and the longest
+    /// retention.
     ///
     /// # Errors
     ///
-    /// The cache has failed, but it may have written the value. After it has returned this error, it must not write the
-    /// value any more, because this could replace a newer value.
+    /// The cache has failed, but it may have written the value. After it has returned this error,
+    /// it must not write the value any more, because this could replace a newer value.
     fn set(
         &self,
         key: &str,
@@ -65,18 +68,19 @@ pub trait Cache: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The cache has failed, but it may have removed the value. After it has returned this error, it must not remove
-    /// the value any more, because this could remove a newer value.
+    /// The cache has failed, but it may have removed the value. After it has returned this error,
+    /// it must not remove the value any more, because this could remove a newer value.
     fn remove(&self, key: &str) -> impl Future<Output = Result<(), StoreError>> + Send;
 
-    /// The lock that a [`LockedStore`] holds while it changes a value in this cache. All replicas that use the cache
-    /// must share the lock. The default is `None`: then set a lock with [`LockedStore::lock`].
+    /// The lock that a [`LockedStore`] holds while it changes a value in this cache. All replicas
+    /// that use the cache must share the lock. The default is `None`: then set a lock with
+    /// [`LockedStore::lock`].
     fn lock(&self) -> Option<Arc<dyn DistributedLock>> {
         None
     }
 
-    /// Checks whether the cache works again after a failure. A cache with a network connection can open a new one here.
-    /// By default, this method reads a value.
+    /// Checks whether the cache works again after a failure. A cache with a network connection can
+    /// open a new one here. By default, this method reads a value.
     ///
     /// # Errors
     ///
@@ -88,16 +92,17 @@ pub trait Cache: Send + Sync + 'static {
 
 /// A store that uses your [`Cache`] and your [lock](crate::lock).
 ///
-/// Claims and records are values in the cache. A request holds the lock only while it reads, compares and writes a
-/// value. Set the lock with [`lock`](Self::lock). Otherwise the store uses [the lock of the cache](Cache::lock). If the
-/// cache has none, the store uses a [`StripedLock`] and logs a warning, because other replicas do not share such a
-/// lock.
+/// Claims and records are values in the cache. A request holds the lock only while it reads,
+/// compares and writes a value. Set the lock with [`lock`](Self::lock). Otherwise the store uses
+/// [the lock of the cache](Cache::lock). If the cache has none, the store uses a [`StripedLock`]
+/// and logs a warning, because other replicas do not share such a lock.
 ///
-/// A lock can expire before its owner has written, for example if a server or this process hangs for ten seconds. Then
-/// two requests with the same key can run. Use another store if that must not happen.
+/// A lock can expire before its owner has written, for example if a server or this process hangs
+/// for ten seconds. Then two requests with the same key can run. Use another store if that must not
+/// happen.
 ///
-/// The metric `idempotency.degraded` counts failures of the cache as `read` and `write`, and failures of the lock as
-/// `lock`.
+/// The metric `idempotency.degraded` counts failures of the cache as `read` and `write`, and
+/// failures of the lock as `lock`.
 ///
 /// # Examples
 ///
@@ -164,13 +169,20 @@ impl<C: Cache> LockedStore<C> {
     /// Makes a store that uses this cache and [its lock](Cache::lock).
     pub fn new(cache: C) -> Self {
         RouteMetrics::unknown().begin_failures(&["read", "write", "lock"]);
-        Self { lock: cache.lock(), cache: Arc::new(cache) }
+        Self {
+            lock: cache.lock(),
+            cache: Arc::new(cache),
+        }
     }
 
-    /// Uses this lock instead of the lock of the cache. All replicas that use the cache must share the lock.
+    /// Uses this lock instead of the lock of the cache. All replicas that use the cache must share
+    /// the lock.
     #[must_use]
     pub fn lock(self, lock: impl DistributedLock) -> Self {
-        Self { lock: Some(Arc::new(lock)), ..self }
+        Self {
+            lock: Some(Arc::new(lock)),
+            ..self
+        }
     }
 
     async fn acquire(&self, key: &str) -> Result<Option<Box<dyn Guard>>, StoreError> {
@@ -185,12 +197,18 @@ impl<C: Cache> LockedStore<C> {
             None => &*PROCESS_LOCK,
         };
         let acquired = lock.try_acquire(key, LOCK_TTL, LOCK_INTERVAL);
-        counted("lock", "the lock has failed, so the key could not be locked", acquired).await
+        counted(
+            "lock",
+            "the lock has failed, so the key could not be locked",
+            acquired,
+        )
+        .await
     }
 
-    /// Reads the entry of a key. Also takes the lock of the key if there is no entry, or if `may_change` returns true
-    /// for the entry. Most duplicates need no lock. Returns a guard if it has the lock. Without a guard, the caller
-    /// must not write: no lock was needed, or the lock stayed busy.
+    /// Reads the entry of a key. Also takes the lock of the key if there is no entry, or if
+    /// `may_change` returns true for the entry. Most duplicates need no lock. Returns a guard if it
+    /// has the lock. Without a guard, the caller must not write: no lock was needed, or the lock
+    /// stayed busy.
     async fn read_locked(
         &self,
         key: &str,
@@ -213,7 +231,9 @@ impl<C: Cache> LockedStore<C> {
             let value = self.cache.get(key);
             counted("read", "the cache could not be read", value).await
         };
-        let Some(value) = get(key).await? else { return Ok(None) };
+        let Some(value) = get(key).await? else {
+            return Ok(None);
+        };
         let mut is_kept = false;
         let mut entry = format::read(format_args!("{key} in the cache"), &value, |kept| {
             is_kept = !kept.is_zero();
@@ -229,14 +249,16 @@ impl<C: Cache> LockedStore<C> {
     }
 }
 
-/// With `on_lost_run = "unknown"`, the cache keeps a claim longer than its lease. Then a second value, which expires
-/// together with the lease, shows whether the lease is still valid. This is the key of the second value.
+/// With `on_lost_run = "unknown"`, the cache keeps a claim longer than its lease. Then a second
+/// value, which expires together with the lease, shows whether the lease is still valid. This is
+/// the key of the second value.
 fn lease_key(key: &str) -> String {
     format!("{key}:lease")
 }
 
-/// Changes the cache, and then releases the lock. Its own task holds the lock until the change is done, even if the
-/// caller is dropped before. Otherwise the change could overwrite the entry of another request.
+/// Changes the cache, and then releases the lock. Its own task holds the lock until the change is
+/// done, even if the caller is dropped before. Otherwise the change could overwrite the entry of
+/// another request.
 async fn finish(
     guard: Box<dyn Guard>,
     change: impl Future<Output = Result<(), StoreError>> + Send + 'static,
@@ -250,12 +272,13 @@ async fn finish(
         |error| Err(StoreError::unavailable("a write to the cache did not finish").because(error));
     let changed = async { change.await.unwrap_or_else(ended) };
     let changed = counted("write", "the cache could not be written", changed).await;
-    // The cache was read without an error just before, so only writes fail. Retries still get their records.
+    // The cache was read without an error just before, so only writes fail. Retries still get their
+    // records.
     changed.map_err(StoreError::read_only)
 }
 
-/// Runs a command. If the command fails, counts the failure and returns an error with the message `failure`. A command
-/// that is dropped before its answer also counts as a failure.
+/// Runs a command. If the command fails, counts the failure and returns an error with the message
+/// `failure`. A command that is dropped before its answer also counts as a failure.
 async fn counted<T>(
     operation: &'static str,
     failure: &'static str,
@@ -287,10 +310,13 @@ impl<C: Cache> Store for LockedStore<C> {
                     cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await
                 };
                 finish(guard, change).await?;
-                Ok(Put::Written { replaced: stored.map(|stored| stored.token()) })
+                Ok(Put::Written {
+                    replaced: stored.map(|stored| stored.token()),
+                })
             }
-            // The lock stays busy although the key has no entry. So an earlier version of this library may be running
-            // this request. That version stores no claim, but holds the lock until the handler has ended.
+            // The lock stays busy although the key has no entry. So an earlier version of this
+            // library may be running this request. That version stores no claim, but holds the lock
+            // until the handler has ended.
             (None, None) if matches!(entry, Entry::Claim(_)) => Ok(Put::Locked),
             _ => Err(StoreError::full(BUSY)),
         }
@@ -323,9 +349,14 @@ impl<C: Cache> Store for LockedStore<C> {
     }
 
     async fn probe(&self) -> Result<(), StoreError> {
-        self.cache.probe().await.map_err(|error| error.with_message("the cache does not work"))?;
+        self.cache
+            .probe()
+            .await
+            .map_err(|error| error.with_message("the cache does not work"))?;
         if let Some(lock) = &self.lock {
-            lock.probe().await.map_err(|error| error.with_message("the lock does not work"))?;
+            lock.probe()
+                .await
+                .map_err(|error| error.with_message("the lock does not work"))?;
         }
         Ok(())
     }
@@ -338,7 +369,10 @@ impl<C: Cache> Store for LockedStore<C> {
 
 impl<C> Clone for LockedStore<C> {
     fn clone(&self) -> Self {
-        Self { cache: Arc::clone(&self.cache), lock: self.lock.clone() }
+        Self {
+            cache: Arc::clone(&self.cache),
+            lock: self.lock.clone(),
+        }
     }
 }
 

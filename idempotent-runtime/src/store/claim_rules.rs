@@ -1,5 +1,5 @@
-//! The steps of a request in a store: claim the key, renew the claim, then replace the claim by a record or release it.
-//! All stores share this code.
+//! The steps of a request in a store: claim the key, renew the claim, then replace the claim by a
+//! record or release it. All stores share this code.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,15 +14,16 @@ pub enum ClaimOutcome {
     Completed(Arc<Record>),
     /// Another request with this key is running.
     InProgress {
-        /// The fingerprint of the other request. If that request is in a transaction that is still open, its
-        /// fingerprint cannot be read, and this is the fingerprint of your own request.
+        /// The fingerprint of the other request. If that request is in a transaction that is still
+        /// open, its fingerprint cannot be read, and this is the fingerprint of your own request.
         fingerprint: Fingerprint,
-        /// The time until the lease of the other request expires. `None` if the claim of the other request cannot be
-        /// read, because it is in a transaction that is still open.
+        /// The time until the lease of the other request expires. `None` if the claim of the other
+        /// request cannot be read, because it is in a transaction that is still open.
         lease_left: Option<Duration>,
     },
-    /// The lease of another request with this key has expired. Nobody knows whether that request has succeeded. This is
-    /// only possible if the store keeps claims longer than their lease, as with `on_lost_run = "unknown"`.
+    /// The lease of another request with this key has expired. Nobody knows whether that request
+    /// has succeeded. This is only possible if the store keeps claims longer than their lease, as
+    /// with `on_lost_run = "unknown"`.
     LeaseExpired {
         /// The fingerprint of the other request.
         fingerprint: Fingerprint,
@@ -47,17 +48,18 @@ pub enum RenewOutcome {
 pub enum CompleteOutcome {
     /// The record is stored.
     Stored,
-    /// The record is stored. It has replaced the claim of another request, so the handler has run for both requests.
+    /// The record is stored. It has replaced the claim of another request, so the handler has run
+    /// for both requests.
     ReplacedOther,
     /// Another request has succeeded first. This is its record, which stays in the store.
     Completed(Arc<Record>),
 }
 
-/// Claims the key for a request. Also succeeds if the store already has a claim of the same request. This happens if
-/// the answer to an earlier command was lost.
+/// Claims the key for a request. Also succeeds if the store already has a claim of the same
+/// request. This happens if the answer to an earlier command was lost.
 ///
-/// The store keeps the claim for `lifetime`. If `lifetime` is longer than the lease, a request that arrives after the
-/// lease gets [`ClaimOutcome::LeaseExpired`].
+/// The store keeps the claim for `lifetime`. If `lifetime` is longer than the lease, a request that
+/// arrives after the lease gets [`ClaimOutcome::LeaseExpired`].
 ///
 /// # Errors
 ///
@@ -70,21 +72,29 @@ pub async fn claim(
 ) -> Result<ClaimOutcome, StoreError> {
     Ok(match store.put(key, Entry::Claim(claim), lifetime).await? {
         Put::Written { .. } => ClaimOutcome::Claimed,
-        Put::Refused { stored: Entry::Record { record, .. } } => ClaimOutcome::Completed(record),
-        Put::Refused { stored: Entry::Claim(other) } if other.lease.is_zero() => {
-            ClaimOutcome::LeaseExpired { fingerprint: other.fingerprint }
-        }
-        Put::Refused { stored: Entry::Claim(other) } => ClaimOutcome::InProgress {
+        Put::Refused {
+            stored: Entry::Record { record, .. },
+        } => ClaimOutcome::Completed(record),
+        Put::Refused {
+            stored: Entry::Claim(other),
+        } if other.lease.is_zero() => ClaimOutcome::LeaseExpired {
+            fingerprint: other.fingerprint,
+        },
+        Put::Refused {
+            stored: Entry::Claim(other),
+        } => ClaimOutcome::InProgress {
             fingerprint: other.fingerprint,
             lease_left: Some(other.lease),
         },
-        Put::Locked => {
-            ClaimOutcome::InProgress { fingerprint: claim.fingerprint, lease_left: None }
-        }
+        Put::Locked => ClaimOutcome::InProgress {
+            fingerprint: claim.fingerprint,
+            lease_left: None,
+        },
     })
 }
 
-/// Starts the lease of a claim again. If the claim has expired and the store has removed it, writes the claim again.
+/// Starts the lease of a claim again. If the claim has expired and the store has removed it, writes
+/// the claim again.
 ///
 /// # Errors
 ///
@@ -98,17 +108,23 @@ pub async fn renew(
     Ok(match store.put(key, Entry::Claim(claim), lifetime).await? {
         Put::Written { replaced: Some(_) } => RenewOutcome::Renewed,
         Put::Written { replaced: None } => RenewOutcome::Restored,
-        Put::Refused { stored: Entry::Record { record, .. } } => RenewOutcome::Completed(record),
-        Put::Refused { stored: Entry::Claim(_) } | Put::Locked => RenewOutcome::Lost,
+        Put::Refused {
+            stored: Entry::Record { record, .. },
+        } => RenewOutcome::Completed(record),
+        Put::Refused {
+            stored: Entry::Claim(_),
+        }
+        | Put::Locked => RenewOutcome::Lost,
     })
 }
 
-/// Stores the response of a successful request for `retention`. If another request has stored its record before, that
-/// record stays and is returned.
+/// Stores the response of a successful request for `retention`. If another request has stored its
+/// record before, that record stays and is returned.
 ///
 /// # Errors
 ///
-/// The store has failed, but it may have stored the record. You can safely call this function again.
+/// The store has failed, but it may have stored the record. You can safely call this function
+/// again.
 pub async fn complete(
     store: &dyn Store,
     key: &StorageKey,
@@ -116,33 +132,48 @@ pub async fn complete(
     record: Arc<Record>,
     retention: Duration,
 ) -> Result<CompleteOutcome, StoreError> {
-    Ok(match store.put(key, Entry::Record { token, record }, retention).await? {
-        Put::Refused { stored: Entry::Record { token: other, record } } if other != token => {
-            CompleteOutcome::Completed(record)
-        }
-        Put::Written { replaced: Some(other) } if other != token => CompleteOutcome::ReplacedOther,
-        Put::Written { .. } | Put::Refused { stored: Entry::Record { .. } } => {
-            CompleteOutcome::Stored
-        }
-        Put::Refused { stored: Entry::Claim(_) } => {
-            return Err(StoreError::unavailable(
-                "the store has refused to replace a claim by a record: its `put` does not keep the rules of `Entry::may_replace`",
-            ));
-        }
-        Put::Locked => {
-            return Err(StoreError::unavailable(
-                "the record was not stored, because an open transaction has locked its key",
-            ));
-        }
-    })
+    Ok(
+        match store
+            .put(key, Entry::Record { token, record }, retention)
+            .await?
+        {
+            Put::Refused {
+                stored:
+                    Entry::Record {
+                        token: other,
+                        record,
+                    },
+            } if other != token => CompleteOutcome::Completed(record),
+            Put::Written {
+                replaced: Some(other),
+            } if other != token => CompleteOutcome::ReplacedOther,
+            Put::Written { .. }
+            | Put::Refused {
+                stored: Entry::Record { .. },
+            } => CompleteOutcome::Stored,
+            Put::Refused {
+                stored: Entry::Claim(_),
+            } => {
+                return Err(StoreError::unavailable(
+                    "the store has refused to replace a claim by a record: its `put` does not keep the rules of `Entry::may_replace`",
+                ));
+            }
+            Put::Locked => {
+                return Err(StoreError::unavailable(
+                    "the record was not stored, because an open transaction has locked its key",
+                ));
+            }
+        },
+    )
 }
 
-/// Removes the claim of a request that did not succeed, so that a retry can run. If another request with the same key
-/// has succeeded meanwhile, returns the record of that request.
+/// Removes the claim of a request that did not succeed, so that a retry can run. If another request
+/// with the same key has succeeded meanwhile, returns the record of that request.
 ///
 /// # Errors
 ///
-/// The store has failed, but it may have removed the claim. You can safely call this function again.
+/// The store has failed, but it may have removed the claim. You can safely call this function
+/// again.
 pub async fn release(
     store: &dyn Store,
     key: &StorageKey,

@@ -1,5 +1,5 @@
-//! Writes entries as bytes and reads them, for Redis, caches and databases. `redis-cli GET` shows such an entry as
-//! text:
+//! Writes entries as bytes and reads them, for Redis, caches and databases. `redis-cli GET` shows
+//! such an entry as text:
 //!
 //! ```text
 //! IDP1P <token> <scheme>:<digest> <kept>                            a claim
@@ -9,10 +9,10 @@
 //! <the body, 12 bytes>
 //! ```
 //!
-//! The `1` in `IDP1` is the version of the format. `P` (pending) is a claim, `C` (completed) a record. The first line
-//! always has 120 bytes. All numbers in it are hexadecimal. `<scheme>` and `<digest>` are the fingerprint: the scheme
-//! says how the digest was computed. `<kept>` says for how many milliseconds the store keeps a claim after its lease
-//! has expired.
+//! The `1` in `IDP1` is the version of the format. `P` (pending) is a claim, `C` (completed) a
+//! record. The first line always has 120 bytes. All numbers in it are hexadecimal. `<scheme>` and
+//! `<digest>` are the fingerprint: the scheme says how the digest was computed. `<kept>` says for
+//! how many milliseconds the store keeps a claim after its lease has expired.
 
 use std::{borrow::Cow, fmt, io::Write, sync::Arc, time::Duration};
 
@@ -26,25 +26,26 @@ use super::{Claim, Entry, Fingerprint, Record, StoreError, Token};
 pub(crate) const CLAIM: &str = "IDP1P";
 const RECORD: &str = "IDP1C";
 pub(crate) const FIRST_LINE: usize = 120;
-/// With `on_lost_run = "unknown"`, a store keeps a claim after its lease has expired. An entry has six bytes for this
-/// time.
+/// With `on_lost_run = "unknown"`, a store keeps a claim after its lease has expired. An entry has
+/// six bytes for this time.
 const MAX_KEPT_MILLISECONDS: u64 = (1 << 48) - 1;
 
-/// The second line of a record, as JSON. Unknown fields are ignored, so that a later version can add fields.
+/// The second line of a record, as JSON. Unknown fields are ignored, so that a later version can
+/// add fields.
 #[derive(Serialize, Deserialize)]
 struct Response<'a> {
     status: u16,
     #[serde(borrow)]
     headers: Vec<(&'a str, Cow<'a, str>)>,
-    /// The positions of the headers whose value is not UTF-8. JSON cannot contain such a value, so each byte is written
-    /// as the Unicode character with the same number.
+    /// The positions of the headers whose value is not UTF-8. JSON cannot contain such a value, so
+    /// each byte is written as the Unicode character with the same number.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     latin1: Vec<usize>,
     /// The positions of the headers that are marked as [sensitive](HeaderValue::is_sensitive).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sensitive: Vec<usize>,
-    /// The length of the body, or `null` if the body was not recorded. The attribute makes this field required.
-    /// Otherwise serde would accept a damaged record without it.
+    /// The length of the body, or `null` if the body was not recorded. The attribute makes this
+    /// field required. Otherwise serde would accept a damaged record without it.
     #[serde(deserialize_with = "Option::deserialize")]
     body: Option<usize>,
     /// When the request has ended, in seconds since 1970.
@@ -59,8 +60,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Writes an entry as bytes. `lifetime` says how long the store keeps the entry. With `on_lost_run = "unknown"`, a
-/// claim is kept longer than its lease.
+/// Writes an entry as bytes. `lifetime` says how long the store keeps the entry. With
+/// `on_lost_run = "unknown"`, a claim is kept longer than its lease.
 pub(crate) fn write(entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreError> {
     match entry {
         Entry::Claim(claim) => {
@@ -118,12 +119,14 @@ fn first_line(kind: &str, token: Token, fingerprint: Fingerprint, kept: Duration
 
 /// Reads an entry from bytes. Error texts say that the value is stored at `place`.
 ///
-/// The bytes of a claim do not say how much of its lease is left. The function `lease_left` of the store computes this.
-/// Its argument is the time that the store keeps the claim after its lease, because of `on_lost_run = "unknown"`.
+/// The bytes of a claim do not say how much of its lease is left. The function `lease_left` of the
+/// store computes this. Its argument is the time that the store keeps the claim after its lease,
+/// because of `on_lost_run = "unknown"`.
 ///
 /// # Errors
 ///
-/// This version of the library cannot read the value. Do not treat the key as free, because the value may be a record.
+/// This version of the library cannot read the value. Do not treat the key as free, because the
+/// value may be a record.
 pub(crate) fn read(
     place: impl fmt::Display,
     value: &Bytes,
@@ -134,16 +137,24 @@ pub(crate) fn read(
 
 fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option<Entry> {
     let (line, rest) = value.split_at_checked(FIRST_LINE)?;
-    let mut parts = line.strip_suffix(b"\n")?.split(|byte| matches!(byte, b' ' | b':'));
+    let mut parts = line
+        .strip_suffix(b"\n")?
+        .split(|byte| matches!(byte, b' ' | b':'));
     let kind = str::from_utf8(parts.next()?).ok()?;
     let token = Token::from_bytes(decode_to_array(parts.next()?).ok()?);
     let [scheme] = decode_to_array(parts.next()?).ok()?;
     let fingerprint = Fingerprint::from_parts(scheme, decode_to_array(parts.next()?).ok()?);
     // A `u64` has eight bytes. The first two are always zero, and are not stored.
-    let kept = decode_to_array([b"0000", parts.next()?].concat()).map(u64::from_be_bytes).ok()?;
+    let kept = decode_to_array([b"0000", parts.next()?].concat())
+        .map(u64::from_be_bytes)
+        .ok()?;
     let kept = Duration::from_millis(kept);
     if kind == CLAIM && rest.is_empty() {
-        return Some(Entry::Claim(Claim { token, fingerprint, lease: lease_left(kept) }));
+        return Some(Entry::Claim(Claim {
+            token,
+            fingerprint,
+            lease: lease_left(kept),
+        }));
     }
     if kind != RECORD {
         return None;
@@ -174,7 +185,10 @@ fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option
         seconds: response.seconds,
         is_unknown: response.is_unknown,
     };
-    Some(Entry::Record { token, record: Arc::new(record) })
+    Some(Entry::Record {
+        token,
+        record: Arc::new(record),
+    })
 }
 
 /// The error for a value that this version cannot read.
@@ -184,7 +198,9 @@ pub(crate) fn unreadable(place: impl fmt::Display, value: &[u8]) -> StoreError {
         Some([b'1', ..]) => "this value is damaged: delete it if its request can safely run again",
         Some(_) => "another version of this library wrote this value: upgrade all replicas",
     };
-    StoreError::unreadable(format!("the value at {place} cannot be read, because {reason}"))
+    StoreError::unreadable(format!(
+        "the value at {place} cannot be read, because {reason}"
+    ))
 }
 
 #[cfg(test)]
@@ -199,7 +215,11 @@ mod tests {
     fn stored_by_version_0_1() -> [(String, Entry); 4] {
         let first_line = |kind, kept| format!("IDP1{kind} {0} fe:{0}{0} {kept}\n", "ab".repeat(16));
         let fingerprint = Fingerprint::from_parts(0xfe, [0xab; 32]);
-        let claim = Entry::Claim(Claim { token: TOKEN, fingerprint, lease: HOUR });
+        let claim = Entry::Claim(Claim {
+            token: TOKEN,
+            fingerprint,
+            lease: HOUR,
+        });
         let record = |status, headers: &[(&'static str, &[u8])], body: Option<&'static [u8]>| {
             let header = |&(name, value): &(_, &[u8])| {
                 let mut header = HeaderValue::from_bytes(value).unwrap();
@@ -209,7 +229,10 @@ mod tests {
             let headers: Vec<_> = headers.iter().map(header).collect();
             let status = StatusCode::from_u16(status).unwrap();
             let record = Record::new(fingerprint, status, headers, body.map(Bytes::from_static));
-            Entry::Record { token: TOKEN, record: Arc::new(record) }
+            Entry::Record {
+                token: TOKEN,
+                record: Arc::new(record),
+            }
         };
         let headers: [(_, &[u8]); 6] = [
             ("location", b"/orders/1"),
@@ -240,7 +263,9 @@ mod tests {
         for ((text, entry), kept) in stored_by_version_0_1().into_iter().zip([0, 168, 0, 0]) {
             let lifetime = HOUR * (1 + kept);
             assert_eq!(
-                read("here", &text.clone().into(), |kept| lifetime.saturating_sub(kept)).unwrap(),
+                read("here", &text.clone().into(), |kept| lifetime
+                    .saturating_sub(kept))
+                .unwrap(),
                 entry
             );
             assert_eq!(write(&entry, lifetime).unwrap(), text);
@@ -251,7 +276,11 @@ mod tests {
                     panic!("a claim");
                 };
                 let sensitive = |record: &Record| -> Vec<_> {
-                    record.headers.iter().map(|(_, value)| value.is_sensitive()).collect()
+                    record
+                        .headers
+                        .iter()
+                        .map(|(_, value)| value.is_sensitive())
+                        .collect()
                 };
                 assert_eq!(sensitive(&read), sensitive(&record));
             }
@@ -271,7 +300,10 @@ mod tests {
         let error = read("this key", &value.into(), |_| HOUR).unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unreadable);
         let text = error.to_string();
-        assert!(text.starts_with("the value at this key ") && text.contains(reason), "{text}");
+        assert!(
+            text.starts_with("the value at this key ") && text.contains(reason),
+            "{text}"
+        );
     }
 
     #[test]

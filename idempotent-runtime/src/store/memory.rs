@@ -22,8 +22,8 @@ use crate::{
     store,
 };
 
-/// The entries are spread over this many maps. Each map has its own lock, so requests with different keys rarely wait
-/// for each other.
+/// The entries are spread over this many maps. Each map has its own lock, so requests with
+/// different keys rarely wait for each other.
 const SHARDS: usize = 16;
 const DEFAULT_MAX_BYTES: usize = 256 << 20;
 /// A smaller `max_bytes` is probably a mistake and causes a warning.
@@ -37,8 +37,9 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 
 /// Keeps claims and records in the memory of this process. All clones share the same entries.
 ///
-/// The records are lost when the process ends. A full store removes old records or refuses requests with new keys: see
-/// [`when_full`](Self::when_full). The store never removes the claim of a running handler.
+/// The records are lost when the process ends. A full store removes old records or refuses requests
+/// with new keys: see [`when_full`](Self::when_full). The store never removes the claim of a
+/// running handler.
 ///
 /// ```
 /// use idempotent_runtime::{MemoryStore, store::WhenFull};
@@ -57,23 +58,25 @@ pub struct MemoryStore {
     when_full: WhenFull,
 }
 
-/// What a [`MemoryStore`] does when its records need more than [`max_bytes`](MemoryStore::max_bytes).
+/// What a [`MemoryStore`] does when its records need more than
+/// [`max_bytes`](MemoryStore::max_bytes).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum WhenFull {
-    /// The oldest records are removed before their retention is over. If a client retries a request whose record was
-    /// removed, the handler runs again. The metric `idempotency.evicted` counts the removed records, and
-    /// `idempotency.effective_retention` shows how old they were.
+    /// The oldest records are removed before their retention is over. If a client retries a request
+    /// whose record was removed, the handler runs again. The metric `idempotency.evicted` counts
+    /// the removed records, and `idempotency.effective_retention` shows how old they were.
     ///
-    /// A record that needs more than half of `max_bytes` is stored without its response. A retry is then refused, and
-    /// the handler does not run.
+    /// A record that needs more than half of `max_bytes` is stored without its response. A retry is
+    /// then refused, and the handler does not run.
     #[default]
     Evict,
-    /// Requests with new keys get a 503 until records have expired, even with `on_store_failure = "open"`.
+    /// Requests with new keys get a 503 until records have expired, even with
+    /// `on_store_failure = "open"`.
     ///
-    /// The responses of requests that are already running are still stored, until the store is an eighth larger than
-    /// `max_bytes`. After that, new records are stored without their response. A retry is then refused, and the handler
-    /// does not run.
+    /// The responses of requests that are already running are still stored, until the store is an
+    /// eighth larger than `max_bytes`. After that, new records are stored without their response. A
+    /// retry is then refused, and the handler does not run.
     Refuse,
 }
 
@@ -89,7 +92,8 @@ impl MemoryStore {
         }
     }
 
-    /// The memory for all records, in bytes. Default 256 MiB. The real use of memory may be 10 % higher.
+    /// The memory for all records, in bytes. Default 256 MiB. The real use of memory may be 10 %
+    /// higher.
     #[must_use]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         if bytes < MIN_USEFUL_BYTES {
@@ -98,7 +102,8 @@ impl MemoryStore {
                  again: raise `max_bytes`"
             );
         }
-        // No store can need more than half of the address space. With a larger limit, a later addition could overflow.
+        // No store can need more than half of the address space. With a larger limit, a later
+        // addition could overflow.
         self.max_bytes = bytes.min(usize::MAX / 2);
         self
     }
@@ -110,11 +115,14 @@ impl MemoryStore {
         self
     }
 
-    /// The number of claims and records. An expired record is counted until it is removed, which can take a minute.
+    /// The number of claims and records. An expired record is counted until it is removed, which
+    /// can take a minute.
     #[must_use]
     pub fn len(&self) -> usize {
         let shards = self.shards.iter().map(Mutex::lock);
-        shards.map(|shard| shard.claims.len() + shard.records.len()).sum()
+        shards
+            .map(|shard| shard.claims.len() + shard.records.len())
+            .sum()
     }
 
     /// True if there are neither claims nor records.
@@ -136,7 +144,10 @@ impl MemoryStore {
         self.stored_bytes.load(Relaxed)
     }
 
-    #[expect(clippy::indexing_slicing, reason = "the index is always less than SHARDS")]
+    #[expect(
+        clippy::indexing_slicing,
+        reason = "the index is always less than SHARDS"
+    )]
     fn shard(&self, key: &StorageKey) -> MutexGuard<'_, Shard> {
         // A key is a digest, so the values of its last byte are evenly distributed.
         let [.., last] = *key.as_bytes();
@@ -147,8 +158,8 @@ impl MemoryStore {
         self.stored_bytes() > self.max_bytes
     }
 
-    /// If there is no room for the response, returns a record without it. Then a retry gets a 409, and the handler does
-    /// not run.
+    /// If there is no room for the response, returns a record without it. Then a retry gets a 409,
+    /// and the handler does not run.
     fn fit(&self, record: Arc<Record>) -> Arc<Record> {
         let room = match self.when_full {
             WhenFull::Evict => self.max_bytes / 2,
@@ -163,14 +174,17 @@ impl MemoryStore {
         Arc::new(record.without_response())
     }
 
-    /// Removes the oldest records while the store is full. With [`WhenFull::Refuse`], removes only expired records.
+    /// Removes the oldest records while the store is full. With [`WhenFull::Refuse`], removes only
+    /// expired records.
     fn make_room(&self, now: Instant) {
         while self.is_full() {
             let oldest = self.shards.iter().filter_map(|shard| {
                 let written = shard.lock().records.front()?.1.written;
                 Some((written, shard))
             });
-            let Some((_, shard)) = oldest.min_by_key(|(written, _)| *written) else { return };
+            let Some((_, shard)) = oldest.min_by_key(|(written, _)| *written) else {
+                return;
+            };
             let mut shard = shard.lock();
             if let Some((_, oldest)) = shard.records.front()
                 && !oldest.is_expired(now)
@@ -224,7 +238,8 @@ impl Store for MemoryStore {
                         "the memory store is full: raise `max_bytes`, shorten the retention, or choose `WhenFull::Evict`",
                     ));
                 }
-                // A claim in memory disappears when the process dies. So its lease never needs to expire.
+                // A claim in memory disappears when the process dies. So its lease never needs to
+                // expire.
                 let lease = Duration::MAX;
                 shard.claims.insert(*key, Claim { lease, ..claim });
             }
@@ -238,7 +253,12 @@ impl Store for MemoryStore {
                 }
                 let record = self.fit(record);
                 self.stored_bytes.fetch_add(size(&record), Relaxed);
-                let stored = StoredRecord { token, record, written: now, lifetime };
+                let stored = StoredRecord {
+                    token,
+                    record,
+                    written: now,
+                    lifetime,
+                };
                 if let Some(expired) = shard.records.insert(*key, stored) {
                     self.stored_bytes.fetch_sub(size(&expired.record), Relaxed);
                 }
@@ -260,7 +280,9 @@ impl Store for MemoryStore {
 
     async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
         let (now, mut shard) = (clock::now(), self.shard(key));
-        let stored = shard.read(key, now).filter(|stored| stored.token() == new.token());
+        let stored = shard
+            .read(key, now)
+            .filter(|stored| stored.token() == new.token());
         let (Some(Entry::Record { record: old, .. }), Entry::Record { record, .. }) = (stored, new)
         else {
             return Ok(false);
@@ -310,8 +332,8 @@ struct Shard {
 struct StoredRecord {
     token: Token,
     record: Arc<Record>,
-    /// When the key got its first record. The records are sorted by this time, so it stays the same if [`Store::swap`]
-    /// replaces the record.
+    /// When the key got its first record. The records are sorted by this time, so it stays the same
+    /// if [`Store::swap`] replaces the record.
     written: Instant,
     /// Counts from `written`.
     lifetime: Duration,
@@ -329,7 +351,10 @@ impl Shard {
         if let Some(stored) = self.records.get(key)
             && !stored.is_expired(now)
         {
-            return Some(Entry::Record { token: stored.token, record: Arc::clone(&stored.record) });
+            return Some(Entry::Record {
+                token: stored.token,
+                record: Arc::clone(&stored.record),
+            });
         }
         self.claims.get(key).copied().map(Entry::Claim)
     }

@@ -9,9 +9,10 @@
 //!      lease has expired
 //! ```
 //!
-//! A store must have two methods. [`put`](Store::put) writes an entry if this entry may replace the stored one.
-//! [`remove`](Store::remove) removes a claim. The functions of the module [`claim_rules`] use these two methods for the
-//! steps in the picture: claim, renew, complete and release.
+//! A store must have two methods. [`put`](Store::put) writes an entry if this entry may replace the
+//! stored one. [`remove`](Store::remove) removes a claim. The functions of the module
+//! [`claim_rules`] use these two methods for the steps in the picture: claim, renew, complete and
+//! release.
 //!
 //! # Your cache and your lock
 //!
@@ -19,8 +20,8 @@
 //!
 //! # A store of your own
 //!
-//! Implement both methods, and test your store with `testing::contract` (feature `testing`). This store keeps its
-//! entries in a map:
+//! Implement both methods, and test your store with `testing::contract` (feature `testing`). This
+//! store keeps its entries in a map:
 //!
 //! ```
 //! use std::{collections::HashMap, sync::{Mutex, PoisonError}, time::{Duration, Instant}};
@@ -75,12 +76,12 @@
 //!
 //! `testing::contract` also checks these rules, which are easy to miss:
 //!
-//! * `put` and `remove` never wait until another request has ended. Their futures may be dropped at any point, and
-//!   leave no lock behind.
+//! * `put` and `remove` never wait until another request has ended. Their futures may be dropped at
+//!   any point, and leave no lock behind.
 //! * The clock of the store decides when an entry expires. The clocks of the replicas may differ.
-//! * A store returns an entry byte for byte as it was written. If the stored bytes cannot be read, the store returns an
-//!   [unreadable](StoreErrorKind::Unreadable) error. It never reports such a key as free, because the request would run
-//!   again.
+//! * A store returns an entry byte for byte as it was written. If the stored bytes cannot be read,
+//!   the store returns an [unreadable](StoreErrorKind::Unreadable) error. It never reports such a
+//!   key as free, because the request would run again.
 
 #[cfg(feature = "redis")]
 mod redis;
@@ -119,56 +120,62 @@ pub type Result<T> = std::result::Result<T, StoreError>;
 
 /// Keeps one [`Entry`] under each key.
 ///
-/// The engine may drop the future of `put` or `remove` before it ends. The store may still carry out that command
-/// later, but it should not do so after a newer command with the same token. Otherwise a claim could come back after
-/// its release.
+/// The engine may drop the future of `put` or `remove` before it ends. The store may still carry
+/// out that command later, but it should not do so after a newer command with the same token.
+/// Otherwise a claim could come back after its release.
 #[async_trait]
 pub trait Store: Any + Send + Sync {
-    /// Writes `entry` if nothing is stored under `key`, or if `entry` [may replace](Entry::may_replace) the stored one.
-    /// The comparison and the write are one atomic step.
+    /// Writes `entry` if nothing is stored under `key`, or if `entry` [may
+    /// replace](Entry::may_replace) the stored one. The comparison and the write are one atomic
+    /// step.
     ///
     /// The entry is removed after `lifetime`. The store measures this time with its own clock.
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put>;
 
-    /// Removes the entry under `key` if it is a claim with this token. Returns the entry that was stored, whether it
-    /// was removed or not.
+    /// Removes the entry under `key` if it is a claim with this token. Returns the entry that was
+    /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
-    /// Replaces the entry under `key` by `new` if both have the same token. Otherwise changes nothing and returns
-    /// false. This method is optional, and only needed to [resolve](crate::IdempotencyRuntime::resolve) and
+    /// Replaces the entry under `key` by `new` if both have the same token. Otherwise changes
+    /// nothing and returns false. This method is optional, and only needed to
+    /// [resolve](crate::IdempotencyRuntime::resolve) and
     /// [forget](crate::IdempotencyRuntime::forget) requests.
     async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> Result<bool> {
         drop((key, new, lifetime));
-        Err(StoreError::full("this store cannot change records: implement `Store::swap`"))
+        Err(StoreError::full(
+            "this store cannot change records: implement `Store::swap`",
+        ))
     }
 
-    /// Waits until the entry under `key` has changed. This method is optional. Without it, a duplicate waits longer,
-    /// until the engine asks the store again.
+    /// Waits until the entry under `key` has changed. This method is optional. Without it, a
+    /// duplicate waits longer, until the engine asks the store again.
     async fn changed(&self, key: &StorageKey) {
         let _ = key;
         pending::<()>().await;
     }
 
-    /// Checks whether the store works again after a failure. A store with a network connection opens a new connection
-    /// here, because the old connection may be dead. This must take less than a second.
+    /// Checks whether the store works again after a failure. A store with a network connection
+    /// opens a new connection here, because the old connection may be dead. This must take less
+    /// than a second.
     async fn probe(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Removes some of the expired entries, and returns their number. The engine calls this method every minute, and
-    /// again after 100 ms if it has removed 100 entries or more. Several processes may call it at the same time.
+    /// Removes some of the expired entries, and returns their number. The engine calls this method
+    /// every minute, and again after 100 ms if it has removed 100 entries or more. Several
+    /// processes may call it at the same time.
     async fn purge(&self) -> Result<u64> {
         Ok(0)
     }
 
-    /// True if the entries are in the memory of this process. Such a store always answers, and its claims need no
-    /// renewal because they disappear together with the process.
+    /// True if the entries are in the memory of this process. Such a store always answers, and its
+    /// claims need no renewal because they disappear together with the process.
     fn is_in_process(&self) -> bool {
         false
     }
 
-    /// How long one command may take while the store is healthy. The engine waits for this time or for
-    /// [`Settings::store_timeout`](crate::Settings::store_timeout), whichever is longer.
+    /// How long one command may take while the store is healthy. The engine waits for this time or
+    /// for [`Settings::store_timeout`](crate::Settings::store_timeout), whichever is longer.
     fn timeout(&self) -> Duration {
         Duration::ZERO
     }
@@ -176,7 +183,8 @@ pub trait Store: Any + Send + Sync {
 
 impl dyn Store {
     pub(crate) async fn find(&self, key: &StorageKey) -> Result<Option<Entry>> {
-        // `remove` returns the stored entry. It removes nothing here, because no entry has this new token.
+        // `remove` returns the stored entry. It removes nothing here, because no entry has this new
+        // token.
         self.remove(key, Token::unique()).await
     }
 }
@@ -196,10 +204,12 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// True if `put` may replace the `stored` entry by this one. Nothing replaces a record, so the first success wins.
-    /// A record replaces every claim. A claim replaces only a claim with the same token.
+    /// True if `put` may replace the `stored` entry by this one. Nothing replaces a record, so the
+    /// first success wins. A record replaces every claim. A claim replaces only a claim with the
+    /// same token.
     //
-    // Three scripts repeat this rule: `put.lua`, and the `put.sql` of each database. Change all of them together.
+    // Three scripts repeat this rule: `put.lua`, and the `put.sql` of each database. Change all of
+    // them together.
     #[must_use]
     pub fn may_replace(&self, stored: &Self) -> bool {
         match (self, stored) {
@@ -231,11 +241,11 @@ impl Entry {
 pub struct Claim {
     /// A unique number, by which the request recognizes its own claim.
     pub token: Token,
-    /// The digest of the request. Another request with the same key but a different digest is refused, even while the
-    /// first request still runs.
+    /// The digest of the request. Another request with the same key but a different digest is
+    /// refused, even while the first request still runs.
     pub fingerprint: Fingerprint,
-    /// How long the claim is valid unless it is renewed. In a claim that a store returns, this is the remaining time,
-    /// or zero if the lease has expired.
+    /// How long the claim is valid unless it is renewed. In a claim that a store returns, this is
+    /// the remaining time, or zero if the lease has expired.
     pub lease: Duration,
 }
 
@@ -252,7 +262,7 @@ pub enum Put {
         /// The stored entry.
         stored: Entry,
     },
-    /// Nothing was written, and the stored entry cannot be read. Another request is writing this key at the moment, or
-    /// has claimed the key in a transaction that is still open.
+    /// Nothing was written, and the stored entry cannot be read. Another request is writing this
+    /// key at the moment, or has claimed the key in a transaction that is still open.
     Locked,
 }

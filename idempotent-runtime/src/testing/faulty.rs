@@ -18,14 +18,15 @@ use crate::{
     store::{self, Entry, Put, Store, StoreError},
 };
 
-/// Why the engine sends a command to the store. For example, [`Store::put`] can claim a key, renew the claim or store
-/// the record.
+/// Why the engine sends a command to the store. For example, [`Store::put`] can claim a key, renew
+/// the claim or store the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
     /// The request puts its claim. It repeats this command if it gets no answer.
     Claim,
-    /// The request puts its claim again, to renew the lease. The store has confirmed the claim before.
+    /// The request puts its claim again, to renew the lease. The store has confirmed the claim
+    /// before.
     Renew,
     /// The request puts its record.
     Complete,
@@ -37,8 +38,13 @@ pub enum Operation {
 
 impl Operation {
     /// All operations.
-    pub const ALL: [Self; 5] =
-        [Self::Claim, Self::Renew, Self::Complete, Self::Release, Self::Probe];
+    pub const ALL: [Self; 5] = [
+        Self::Claim,
+        Self::Renew,
+        Self::Complete,
+        Self::Release,
+        Self::Probe,
+    ];
 }
 
 /// What goes wrong with a command.
@@ -61,8 +67,8 @@ pub enum Fault {
 
 /// Wraps a store. Its commands fail, are late or lose their answers when a test says so.
 ///
-/// Clones share the store and the faults, so a test can keep a clone, and change the faults while a runtime uses the
-/// store. Without a fault, every command works as usual.
+/// Clones share the store and the faults, so a test can keep a clone, and change the faults while a
+/// runtime uses the store. Without a fault, every command works as usual.
 ///
 /// ```
 /// use idempotent_runtime::testing::{Fault, Faulty, LeasedStore, Operation};
@@ -84,7 +90,8 @@ struct Faults {
     next: HashMap<Operation, VecDeque<Option<Fault>>>,
     always: HashMap<Operation, Fault>,
     seen: HashMap<Operation, usize>,
-    /// The requests whose claim the store has confirmed. If they put a claim again, it is a renewal.
+    /// The requests whose claim the store has confirmed. If they put a claim again, it is a
+    /// renewal.
     claimed: HashSet<Token>,
     awaits: bool,
 }
@@ -99,7 +106,10 @@ impl<S> Faulty<S> {
 /// For a store that is shared already, such as an `Arc<dyn Store>`.
 impl<S: ?Sized> From<Arc<S>> for Faulty<S> {
     fn from(store: Arc<S>) -> Self {
-        Self { store, faults: Arc::default() }
+        Self {
+            store,
+            faults: Arc::default(),
+        }
     }
 }
 
@@ -111,17 +121,30 @@ impl<S: ?Sized> Faulty<S> {
         self
     }
 
-    /// Sets the fault of the next command for this operation. A second call sets the fault of the command after that.
+    /// Sets the fault of the next command for this operation. A second call sets the fault of the
+    /// command after that.
     pub fn next(&self, operation: Operation, fault: Fault) {
-        self.faults.lock().next.entry(operation).or_default().push_back(Some(fault));
+        self.faults
+            .lock()
+            .next
+            .entry(operation)
+            .or_default()
+            .push_back(Some(fault));
     }
 
-    /// The next command for this operation works. Call this before [`next`](Self::next), to make a later command fail.
+    /// The next command for this operation works. Call this before [`next`](Self::next), to make a
+    /// later command fail.
     pub fn pass(&self, operation: Operation) {
-        self.faults.lock().next.entry(operation).or_default().push_back(None);
+        self.faults
+            .lock()
+            .next
+            .entry(operation)
+            .or_default()
+            .push_back(None);
     }
 
-    /// From now on every command for this operation has this fault. The faults of [`next`](Self::next) are used first.
+    /// From now on every command for this operation has this fault. The faults of
+    /// [`next`](Self::next) are used first.
     pub fn always(&self, operation: Operation, fault: Fault) {
         self.faults.lock().always.insert(operation, fault);
     }
@@ -143,7 +166,12 @@ impl<S: ?Sized> Faulty<S> {
     /// How many commands for this operation were sent. Failed ones count too.
     #[must_use]
     pub fn seen(&self, operation: Operation) -> usize {
-        self.faults.lock().seen.get(&operation).copied().unwrap_or_default()
+        self.faults
+            .lock()
+            .seen
+            .get(&operation)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// The wrapped store, which has no faults.
@@ -152,8 +180,8 @@ impl<S: ?Sized> Faulty<S> {
         &self.store
     }
 
-    /// Sends a command to the wrapped store. If a test has set a fault for this operation, the command fails or is
-    /// late.
+    /// Sends a command to the wrapped store. If a test has set a fault for this operation, the
+    /// command fails or is late.
     async fn send<T: Send + 'static>(
         &self,
         operation: Operation,
@@ -162,7 +190,10 @@ impl<S: ?Sized> Faulty<S> {
         let (fault, awaits) = {
             let mut faults = self.faults.lock();
             *faults.seen.entry(operation).or_default() += 1;
-            let next = faults.next.get_mut(&operation).and_then(VecDeque::pop_front);
+            let next = faults
+                .next
+                .get_mut(&operation)
+                .and_then(VecDeque::pop_front);
             let fault = next.unwrap_or_else(|| faults.always.get(&operation).copied());
             (fault, faults.awaits)
         };
@@ -190,7 +221,9 @@ impl<S: ?Sized> Faulty<S> {
             }
             Some(Fault::Hang) => pending().await,
         }
-        Err(StoreError::unavailable(format!("a test makes the operation {operation:?} fail")))
+        Err(StoreError::unavailable(format!(
+            "a test makes the operation {operation:?} fail"
+        )))
     }
 }
 
@@ -228,7 +261,8 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
 
     async fn probe(&self) -> Result<(), StoreError> {
         let store = Arc::clone(&self.store);
-        self.send(Operation::Probe, async move { store.probe().await }).await
+        self.send(Operation::Probe, async move { store.probe().await })
+            .await
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {
@@ -242,7 +276,10 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
 
 impl<S: ?Sized> Clone for Faulty<S> {
     fn clone(&self) -> Self {
-        Self { store: Arc::clone(&self.store), faults: Arc::clone(&self.faults) }
+        Self {
+            store: Arc::clone(&self.store),
+            faults: Arc::clone(&self.faults),
+        }
     }
 }
 

@@ -1,4 +1,5 @@
-//! A store for tests with several replicas. It is in memory, and its claims have a lease as on a server.
+//! A store for tests with several replicas. It is in memory, and its claims have a lease as on a
+//! server.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -12,11 +13,11 @@ use crate::{
     store::{self, Entry, Put, Store, StoreError},
 };
 
-/// A store in memory that behaves like a store on a server: its claims have a lease. To test several replicas of a
-/// service, give each runtime a clone of one `LeasedStore`.
+/// A store in memory that behaves like a store on a server: its claims have a lease. To test
+/// several replicas of a service, give each runtime a clone of one `LeasedStore`.
 ///
-/// It uses the clock of Tokio, which a test can pause. It never removes expired entries, so do not use it in a service.
-/// To make it fail, wrap it in a [`Faulty`](super::Faulty).
+/// It uses the clock of Tokio, which a test can pause. It never removes expired entries, so do not
+/// use it in a service. To make it fail, wrap it in a [`Faulty`](super::Faulty).
 ///
 /// ```
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, testing::LeasedStore};

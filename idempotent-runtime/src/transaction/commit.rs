@@ -22,14 +22,15 @@ use crate::{
     },
 };
 
-/// How long a request without a key waits for the answer to its commit. Its client cannot find out later whether the
-/// transaction was committed, so this is long.
+/// How long a request without a key waits for the answer to its commit. Its client cannot find out
+/// later whether the transaction was committed, so this is long.
 const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
 
 const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still has the `Tx`: drop the `Tx` before the handler returns";
 const NOT_COMMITTED: &str = "the transaction of a handler cannot be committed: if a statement in it has failed, the handler must return an error; if the handler sends COMMIT or ROLLBACK itself, remove that, and check which of its writes the database has kept";
 
-/// The transaction that a handler uses through its [`Tx`]. If this value is dropped, the transaction is rolled back.
+/// The transaction that a handler uses through its [`Tx`]. If this value is dropped, the
+/// transaction is rolled back.
 #[derive(Debug)]
 pub(crate) struct HandlerTransaction<DB: SqlDatabase> {
     lent: Lent<DB>,
@@ -50,8 +51,8 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
 
     /// # Errors
     ///
-    /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the transaction may have
-    /// been committed. After any other error, it was not committed.
+    /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
+    /// transaction may have been committed. After any other error, it was not committed.
     pub(crate) async fn commit(mut self, limit: Duration) -> Result<(), StoreError> {
         let (transaction, _turn) = self.take_back()?;
         let mut transaction = guard(transaction, close::<DB>);
@@ -75,8 +76,8 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     }
 }
 
-/// The handler has panicked or was dropped. The connection is closed, because a `COPY` command may be unfinished: see
-/// [`roll_back`].
+/// The handler has panicked or was dropped. The connection is closed, because a `COPY` command may
+/// be unfinished: see [`roll_back`].
 impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
     fn drop(&mut self) {
         if let Ok(transaction) = self.take_back() {
@@ -90,13 +91,18 @@ pub(crate) struct OpenTransaction<DB: SqlDatabase> {
     store: SqlStore<DB>,
     /// The argument of the handler, until the handler takes it.
     tx: Mutex<Option<Tx<DB>>>,
-    /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and after its end.
+    /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and
+    /// after its end.
     lent: Mutex<Option<HandlerTransaction<DB>>>,
 }
 
 impl<DB: SqlDatabase> OpenTransaction<DB> {
     pub(crate) fn new(store: SqlStore<DB>) -> Self {
-        Self { store, tx: Mutex::default(), lent: Mutex::default() }
+        Self {
+            store,
+            tx: Mutex::default(),
+            lent: Mutex::default(),
+        }
     }
 
     /// The argument of the handler.
@@ -104,7 +110,10 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
     /// # Panics
     ///
     /// If the transaction has not begun, or if this is called twice.
-    #[expect(clippy::expect_used, reason = "generated code calls `tx` once, after the `BEGIN`")]
+    #[expect(
+        clippy::expect_used,
+        reason = "generated code calls `tx` once, after the `BEGIN`"
+    )]
     pub(crate) fn tx(&self) -> Tx<DB> {
         let tx = self.tx.lock().take();
         tx.expect("the transaction has not begun, or the handler has its `Tx` already")
@@ -117,7 +126,8 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
     }
 
     fn take_back(&self) -> Result<HandlerTransaction<DB>, StoreError> {
-        // If the handler has not taken the `Tx`, it is still here. Dropping it returns the transaction to `lent`.
+        // If the handler has not taken the `Tx`, it is still here. Dropping it returns the
+        // transaction to `lent`.
         drop(self.tx.lock().take());
         let lent = self.lent.lock().take();
         lent.ok_or_else(|| StoreError::full("the transaction has not begun"))
@@ -130,9 +140,14 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         lifetime: Duration,
     ) -> Result<Put, StoreError> {
         tracing::trace!(%key, "beginning a transaction");
-        let mut connection = self.store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
+        let mut connection = self
+            .store
+            .pool
+            .connection(TRANSACTION_QUEUE_TIMEOUT)
+            .await?;
         if DB::ONE_WRITER {
-            // If the key is taken already, this request need not wait for other writers. So this is checked first.
+            // If the key is taken already, this request need not wait for other writers. So this is
+            // checked first.
             let found = self.store.find_refusal(&mut connection, key, claim);
             if let Some(refusal) = within(TIMEOUT, found).await? {
                 return Ok(refusal);
@@ -141,8 +156,8 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         let begun = self.store.pool.begin(connection, self.store.idle_timeout);
         let (transaction, turn) = begun.await?;
         tracing::trace!(%key, "claiming in the transaction");
-        // After an error, or if the client leaves meanwhile, the connection is closed, because its last command may
-        // never get an answer.
+        // After an error, or if the client leaves meanwhile, the connection is closed, because its
+        // last command may never get an answer.
         let mut transaction = guard(transaction, close::<DB>);
         let claimed = self.store.write(&mut transaction, key, claim, lifetime);
         let put = within(TIMEOUT, claimed).await?.unwrap_or(Put::Locked);
@@ -170,17 +185,22 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
             let recorded = async {
                 check_savepoints::<DB>(&mut transaction).await?;
                 tracing::trace!("recording in the transaction");
-                // In a transaction, the row of the claim already has the lifetime of a record, and the statement
-                // `COMPLETE` never shortens it. Only an unknown outcome is kept longer.
-                let lifetime = if record.is_unknown { lifetime } else { Duration::ZERO };
+                // In a transaction, the row of the claim already has the lifetime of a record, and
+                // the statement `COMPLETE` never shortens it. Only an unknown outcome is kept
+                // longer.
+                let lifetime = if record.is_unknown {
+                    lifetime
+                } else {
+                    Duration::ZERO
+                };
                 let store = &self.store;
                 let completed =
                     store.replace(&mut transaction, DB::COMPLETE, key, &entry, lifetime);
                 let completed = within(TIMEOUT + record.transfer(), completed).await;
                 match completed.map_err(not_committed)? {
                     Some(true) => Ok(()),
-                    // The handler has ended the transaction that has written the claim, for example with the statement
-                    // `COMMIT`.
+                    // The handler has ended the transaction that has written the claim, for example
+                    // with the statement `COMMIT`.
                     _ => Err(StoreError::full(NOT_COMMITTED)),
                 }
             };
@@ -189,9 +209,13 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
                 return Err(error);
             }
             tracing::trace!("committing the transaction");
-            within_or_close::<DB, _>(transaction.commit()).await.map_err(not_committed)?;
+            within_or_close::<DB, _>(transaction.commit())
+                .await
+                .map_err(not_committed)?;
             tracing::trace!("committed the transaction");
-            Ok(Put::Written { replaced: Some(*token) })
+            Ok(Put::Written {
+                replaced: Some(*token),
+            })
         };
         match committed.await {
             // The handler may have had an effect outside the database, so retries must be refused.
@@ -214,9 +238,16 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
 #[async_trait]
 impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
     async fn begin(&self) -> Result<(), StoreError> {
-        let connection = self.store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-        let (transaction, turn) =
-            self.store.pool.begin(connection, self.store.idle_timeout).await?;
+        let connection = self
+            .store
+            .pool
+            .connection(TRANSACTION_QUEUE_TIMEOUT)
+            .await?;
+        let (transaction, turn) = self
+            .store
+            .pool
+            .begin(connection, self.store.idle_timeout)
+            .await?;
         self.lend(transaction, turn);
         Ok(())
     }
@@ -236,13 +267,14 @@ impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
     }
 }
 
-/// Fails if the handler has left a savepoint open. Otherwise `sqlx` would commit only the savepoint, not the
-/// transaction.
+/// Fails if the handler has left a savepoint open. Otherwise `sqlx` would commit only the
+/// savepoint, not the transaction.
 async fn check_savepoints<DB: SqlDatabase>(
     connection: &mut DB::Connection,
 ) -> Result<(), StoreError> {
     if depth::<DB>(connection) > 1 {
-        // With SQLite, the rollback of a dropped savepoint may still be running. This waits for its end.
+        // With SQLite, the rollback of a dropped savepoint may still be running. This waits for its
+        // end.
         drop(within(TIMEOUT, connection.ping()).await);
     }
     if depth::<DB>(connection) == 1 {
@@ -266,22 +298,22 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     .because(error)
 }
 
-/// Rolls back a transaction and all its savepoints. `sqlx` alone would roll back only the last savepoint, and the next
-/// request would get a connection with an open transaction.
+/// Rolls back a transaction and all its savepoints. `sqlx` alone would roll back only the last
+/// savepoint, and the next request would get a connection with an open transaction.
 async fn roll_back<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
     let mut transaction = guard(transaction, close::<DB>);
     let rolled_back = async {
         if DB::ONE_WRITER {
-            // Does not use the rollback of `sqlx`. If such a rollback is cancelled, `sqlx` can skip the next rollback
-            // on the same connection, even if it belongs to another transaction.
+            // Does not use the rollback of `sqlx`. If such a rollback is cancelled, `sqlx` can skip
+            // the next rollback on the same connection, even if it belongs to another transaction.
             let rolled_back = DB::run(&mut transaction, "ROLLBACK".into_sql_str());
             return rolled_back.await.map(|()| 1);
         }
         while depth::<DB>(&transaction) > 0 {
             DB::TransactionManager::rollback(&mut transaction).await?;
         }
-        // If the handler has not finished a `COPY`, the server sends one answer too many. Then each later command would
-        // get the answer to the command before it. This query detects that.
+        // If the handler has not finished a `COPY`, the server sends one answer too many. Then each
+        // later command would get the answer to the command before it. This query detects that.
         DB::number(&mut transaction, &"SELECT 1::bigint".into_sql_str(), &[]).await
     };
     if let Ok(1) = within(TIMEOUT, rolled_back).await {
@@ -289,8 +321,9 @@ async fn roll_back<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
     }
 }
 
-/// Ends a transaction in which nothing was written. With PostgreSQL, the pool rolls it back in the background. With
-/// SQLite, this function waits for the rollback, because other writers need the file.
+/// Ends a transaction in which nothing was written. With PostgreSQL, the pool rolls it back in the
+/// background. With SQLite, this function waits for the rollback, because other writers need the
+/// file.
 pub(crate) async fn abandon<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
     if DB::ONE_WRITER {
         roll_back(transaction).await;

@@ -1,4 +1,5 @@
-//! Commits the claim, the writes of the handler and the record of its response together, or none of them.
+//! Commits the claim, the writes of the handler and the record of its response together, or none of
+//! them.
 //!
 //! ```text
 //! BEGIN ──► claim ──► the handler writes through its Tx ──success──► record ──► COMMIT ──► response
@@ -24,22 +25,23 @@ pub(crate) use self::{
 };
 use crate::{error::StoreError, store::Store};
 
-/// The transaction of one request. The engine uses it like a store: the claim begins the transaction, the record
-/// commits it, and the removal of the claim rolls it back.
+/// The transaction of one request. The engine uses it like a store: the claim begins the
+/// transaction, the record commits it, and the removal of the claim rolls it back.
 ///
-/// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the transaction may have been
-/// committed. After any other error, it was not committed.
+/// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
+/// transaction may have been committed. After any other error, it was not committed.
 #[async_trait]
 pub(crate) trait TransactionStore: Store {
     /// Begins the transaction of a request without a key.
     async fn begin(&self) -> Result<(), StoreError>;
 
-    /// Commits the transaction of a request without a key. If the request has a key, `put` stores its record and commits.
+    /// Commits the transaction of a request without a key. If the request has a key, `put` stores
+    /// its record and commits.
     async fn commit(&self) -> Result<(), StoreError>;
 
     async fn roll_back(&self);
 
-    /// True if this transaction and `store` are both in SQLite. They may be in the same file, and then `store` cannot
-    /// write before this transaction ends.
+    /// True if this transaction and `store` are both in SQLite. They may be in the same file, and
+    /// then `store` cannot write before this transaction ends.
     fn locks(&self, store: &dyn Any) -> bool;
 }

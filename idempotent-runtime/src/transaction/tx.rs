@@ -11,16 +11,19 @@ use sqlx::{Connection as _, Database, Transaction};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::oneshot::{Receiver, Sender, channel};
 
-/// The transaction of an `#[idempotent(transaction)]` handler, which gets it as an argument. The claim of the request
-/// and the record of its response are part of the transaction.
+/// The transaction of an `#[idempotent(transaction)]` handler, which gets it as an argument. The
+/// claim of the request and the record of its response are part of the transaction.
 ///
-/// It derefs to the connection, so you can use it wherever sqlx takes a connection: `.execute(&mut *tx)`. If a function
-/// takes a `&mut Transaction<'_, Postgres>`, give it [`tx.transaction()`](Self::transaction).
+/// It derefs to the connection, so you can use it wherever sqlx takes a connection:
+/// `.execute(&mut *tx)`. If a function takes a `&mut Transaction<'_, Postgres>`, give it
+/// [`tx.transaction()`](Self::transaction).
 ///
-/// There is no `commit` and no `rollback`. If the handler returns a success (2xx), the transaction is committed.
-/// Otherwise it is rolled back. To commit also with another response, such as a 402 for a declined card, give the
-/// handler a `verdict`: [the attribute](macro@crate::idempotent#transaction) has an example. Writes through another
-/// connection, such as a connection from a pool in the router's state, are not part of the transaction.
+/// There is no `commit` and no `rollback`. If the handler returns a success (2xx), the transaction
+/// is committed. Otherwise it is rolled back. To commit also with another response, such as a 402
+/// for a declined card, give the handler a `verdict`: [the
+/// attribute](macro@crate::idempotent#transaction) has an example. Writes through another
+/// connection, such as a connection from a pool in the router's state, are not part of the
+/// transaction.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -54,12 +57,12 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 pub struct Tx<DB: Database> {
     /// `None` only while this is dropped.
     transaction: Option<Transaction<'static, DB>>,
-    /// When the `Tx` is dropped, it sends the transaction through this channel to its [`Lent`]. From there, the library
-    /// takes the transaction and commits it, or a unit test reads what the handler wrote. Without a channel, the
-    /// transaction is rolled back.
+    /// When the `Tx` is dropped, it sends the transaction through this channel to its [`Lent`].
+    /// From there, the library takes the transaction and commits it, or a unit test reads what the
+    /// handler wrote. Without a channel, the transaction is rolled back.
     lender: Option<Sender<Transaction<'static, DB>>>,
-    /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends the whole transaction,
-    /// and each later write would be committed immediately.
+    /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends
+    /// the whole transaction, and each later write would be committed immediately.
     has_ended: bool,
 }
 
@@ -67,29 +70,30 @@ const ENDED: &str = "the `Tx` cannot be used any more, because an earlier `tx.sa
 const DROPPED: &str = "the `Tx` was used after it was dropped";
 
 impl<DB: Database> Tx<DB> {
-    /// The transaction itself, for functions that need a `&mut Transaction`. They cannot commit it, because they do not
-    /// own it.
+    /// The transaction itself, for functions that need a `&mut Transaction`. They cannot commit it,
+    /// because they do not own it.
     ///
     /// # Panics
     ///
-    /// If an earlier call of [`savepoint`](Self::savepoint) has returned an error or was cancelled. The whole
-    /// transaction is then rolled back.
+    /// If an earlier call of [`savepoint`](Self::savepoint) has returned an error or was cancelled.
+    /// The whole transaction is then rolled back.
     #[expect(clippy::expect_used, reason = "only `drop` takes it out")]
     pub fn transaction(&mut self) -> &mut Transaction<'static, DB> {
         assert!(!self.has_ended(), "{ENDED}");
         self.transaction.as_mut().expect(DROPPED)
     }
 
-    /// Begins a part of the transaction that can be rolled back separately. If the savepoint is dropped, this part is
-    /// rolled back. If the savepoint is committed, this part is committed or rolled back together with the whole
-    /// transaction.
+    /// Begins a part of the transaction that can be rolled back separately. If the savepoint is
+    /// dropped, this part is rolled back. If the savepoint is committed, this part is committed or
+    /// rolled back together with the whole transaction.
     ///
-    /// Do not drop this future before it ends. If it fails or is dropped, the whole transaction is rolled back. After
-    /// that, another savepoint fails, and any other use of the `Tx` panics.
+    /// Do not drop this future before it ends. If it fails or is dropped, the whole transaction is
+    /// rolled back. After that, another savepoint fails, and any other use of the `Tx` panics.
     ///
     /// # Errors
     ///
-    /// The database refuses the savepoint. PostgreSQL does this after a statement has failed outside of a savepoint.
+    /// The database refuses the savepoint. PostgreSQL does this after a statement has failed
+    /// outside of a savepoint.
     pub async fn savepoint(&mut self) -> Result<Transaction<'_, DB>, sqlx::Error> {
         let is_open = !self.has_ended();
         let Some(transaction) = self.transaction.as_mut().filter(|_| is_open) else {
@@ -101,7 +105,8 @@ impl<DB: Database> Tx<DB> {
         savepoint
     }
 
-    /// A call never compiles. This method exists only so that the compiler can say what to do instead.
+    /// A call never compiles. This method exists only so that the compiler can say what to do
+    /// instead.
     #[doc(hidden)]
     pub fn commit(self) -> Ready<Result<(), sqlx::Error>>
     where
@@ -110,7 +115,8 @@ impl<DB: Database> Tx<DB> {
         ready(Ok(()))
     }
 
-    /// A call never compiles. This method exists only so that the compiler can say what to do instead.
+    /// A call never compiles. This method exists only so that the compiler can say what to do
+    /// instead.
     #[doc(hidden)]
     pub fn rollback(self) -> Ready<Result<(), sqlx::Error>>
     where
@@ -125,7 +131,8 @@ impl<DB: Database> Tx<DB> {
         self.has_ended || transaction.is_some_and(|transaction| depth::<DB>(transaction) == 0)
     }
 
-    /// A `Tx` for a unit test. After the handler has returned, the test can read what it wrote through [`Lent`].
+    /// A `Tx` for a unit test. After the handler has returned, the test can read what it wrote
+    /// through [`Lent`].
     #[must_use]
     pub fn lend(transaction: Transaction<'static, DB>) -> (Self, Lent<DB>) {
         let (lender, lent) = channel();
@@ -135,25 +142,31 @@ impl<DB: Database> Tx<DB> {
     }
 }
 
-/// No type implements this trait. It only provides the compiler's message for a handler that calls `tx.commit()` or
-/// `tx.rollback()`.
+/// No type implements this trait. It only provides the compiler's message for a handler that calls
+/// `tx.commit()` or `tx.rollback()`.
 #[diagnostic::on_unimplemented(
     message = "the response of the handler commits or rolls back the `Tx`: remove this call",
     label = "by default, a 2xx response commits the transaction, and any other response rolls it back"
 )]
 pub trait EndedByHand {}
 
-/// The same as [`Tx::transaction`]. If a function needs a `&mut Transaction`, the compiler suggests this conversion.
+/// The same as [`Tx::transaction`]. If a function needs a `&mut Transaction`, the compiler suggests
+/// this conversion.
 impl<'a, DB: Database> From<&'a mut Tx<DB>> for &'a mut Transaction<'static, DB> {
     fn from(tx: &'a mut Tx<DB>) -> Self {
         tx.transaction()
     }
 }
 
-/// For a unit test that only looks at the response: the transaction is rolled back when the `Tx` is dropped.
+/// For a unit test that only looks at the response: the transaction is rolled back when the `Tx` is
+/// dropped.
 impl<DB: Database> From<Transaction<'static, DB>> for Tx<DB> {
     fn from(transaction: Transaction<'static, DB>) -> Self {
-        Self { transaction: Some(transaction), lender: None, has_ended: false }
+        Self {
+            transaction: Some(transaction),
+            lender: None,
+            has_ended: false,
+        }
     }
 }
 
@@ -190,8 +203,9 @@ impl<DB: Database> fmt::Debug for Tx<DB> {
 pub struct Lent<DB: Database>(Mutex<Receiver<Transaction<'static, DB>>>);
 
 impl<DB: Database> Lent<DB> {
-    /// The transaction with everything that the handler wrote. Call this only after the `Tx` is dropped. An earlier
-    /// call returns `None`, and the transaction is then rolled back as soon as the `Tx` is dropped.
+    /// The transaction with everything that the handler wrote. Call this only after the `Tx` is
+    /// dropped. An earlier call returns `None`, and the transaction is then rolled back as soon as
+    /// the `Tx` is dropped.
     #[must_use]
     pub fn take_back(&self) -> Option<Transaction<'static, DB>> {
         let mut lent = self.0.lock();
@@ -206,7 +220,8 @@ impl<DB: Database> fmt::Debug for Lent<DB> {
     }
 }
 
-/// The number of open savepoints, plus one for the transaction itself. Zero if `sqlx` has ended the transaction.
+/// The number of open savepoints, plus one for the transaction itself. Zero if `sqlx` has ended the
+/// transaction.
 pub(crate) fn depth<DB: Database>(connection: &DB::Connection) -> usize {
     DB::TransactionManager::get_transaction_depth(connection)
 }

@@ -12,7 +12,8 @@ use sqlx::{AssertSqlSafe, PgPool, postgres::PgPoolOptions};
 use super::PostgresServer;
 use crate::{proxy::Proxy, wait::eventually};
 
-/// Two ways to partition the table of claims and records: the key of the partitions, and the rows of two partitions.
+/// Two ways to partition the table of claims and records: the key of the partitions, and the rows
+/// of two partitions.
 pub const PARTITIONS: [[&str; 3]; 2] = [
     ["LIST (namespace)", "FOR VALUES IN ('orders')", "DEFAULT"],
     [
@@ -22,7 +23,8 @@ pub const PARTITIONS: [[&str; 3]; 2] = [
     ],
 ];
 
-/// An empty database for one test. All tests of this process use the same server, because a new one takes a second.
+/// An empty database for one test. All tests of this process use the same server, because a new one
+/// takes a second.
 #[derive(Debug)]
 pub struct PostgresDatabase {
     name: String,
@@ -34,7 +36,8 @@ pub struct PostgresDatabase {
 #[derive(Debug)]
 struct SharedServer {
     server: PostgresServer,
-    /// The databases of tests that have ended. Other tests use them, because a new one consists of 300 files.
+    /// The databases of tests that have ended. Other tests use them, because a new one consists of
+    /// 300 files.
     used: Mutex<Vec<String>>,
 }
 
@@ -54,12 +57,17 @@ impl PostgresDatabase {
         static DATABASES: AtomicU32 = AtomicU32::new(0);
         let server = server();
         let name = format!("test_{}", DATABASES.fetch_add(1, Ordering::Relaxed));
-        let url = format!("postgres://postgres@127.0.0.1:{}/{name}", server.server.port());
+        let url = format!(
+            "postgres://postgres@127.0.0.1:{}/{name}",
+            server.server.port()
+        );
         let used = server.used.lock().pop();
         let database = Self { name, url, server };
         if let Some(used) = used {
             database.rename(&used).await;
-            run(&database.pool(1), EMPTY.to_owned()).await.expect("the server deletes all tables");
+            run(&database.pool(1), EMPTY.to_owned())
+                .await
+                .expect("the server deletes all tables");
         } else {
             let create = format!("CREATE DATABASE {}", database.name);
             let created = run(&database.server.server.pool(1), create).await;
@@ -68,16 +76,23 @@ impl PostgresDatabase {
         database
     }
 
-    /// Takes the database of another test. The test may still have connections, but finds no database with the old
-    /// name.
+    /// Takes the database of another test. The test may still have connections, but finds no
+    /// database with the old name.
     async fn rename(&self, used: &str) {
         let admin = self.server.server.pool(1);
         eventually("no other test uses the database", async || {
             let disconnect = format!(
                 "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{used}'"
             );
-            run(&admin, disconnect).await.expect("an administrator ends connections");
-            run(&admin, format!("ALTER DATABASE {used} RENAME TO {}", self.name)).await.is_ok()
+            run(&admin, disconnect)
+                .await
+                .expect("an administrator ends connections");
+            run(
+                &admin,
+                format!("ALTER DATABASE {used} RENAME TO {}", self.name),
+            )
+            .await
+            .is_ok()
         })
         .await;
         let reset = run(&admin, format!("ALTER DATABASE {} RESET ALL", self.name)).await;
@@ -92,8 +107,10 @@ impl PostgresDatabase {
     pub async fn isolated(level: &str) -> Self {
         let mut database = Self::new().await;
         let level = level.replace(' ', "%5C%20");
-        database.url =
-            format!("{}?options=-c%20default_transaction_isolation%3D{level}", database.url);
+        database.url = format!(
+            "{}?options=-c%20default_transaction_isolation%3D{level}",
+            database.url
+        );
         database
     }
 
@@ -111,7 +128,9 @@ impl PostgresDatabase {
             CREATE TABLE first PARTITION OF idempotency_records {first};
             CREATE TABLE second PARTITION OF idempotency_records {second};"
         );
-        run(&database.pool(1), schema).await.expect("a partitioned table");
+        run(&database.pool(1), schema)
+            .await
+            .expect("a partitioned table");
         database
     }
 
@@ -129,7 +148,9 @@ impl PostgresDatabase {
     #[must_use]
     pub fn pool(&self, connections: u32) -> PgPool {
         let options = PgPoolOptions::new().max_connections(connections);
-        options.connect_lazy(&self.url).expect("the address is valid")
+        options
+            .connect_lazy(&self.url)
+            .expect("the address is valid")
     }
 }
 
@@ -144,7 +165,10 @@ const EMPTY: &str = "
     GRANT USAGE ON SCHEMA public TO PUBLIC;";
 
 async fn run(pool: &PgPool, sql: String) -> Result<(), sqlx::Error> {
-    sqlx::raw_sql(AssertSqlSafe(sql)).execute(pool).await.map(drop)
+    sqlx::raw_sql(AssertSqlSafe(sql))
+        .execute(pool)
+        .await
+        .map(drop)
 }
 
 fn server() -> Arc<SharedServer> {
@@ -154,12 +178,16 @@ fn server() -> Arc<SharedServer> {
         return server;
     }
     let server = PostgresServer::with(&["fsync = off", "max_connections = 500"]);
-    let server = Arc::new(SharedServer { server, used: Mutex::default() });
+    let server = Arc::new(SharedServer {
+        server,
+        used: Mutex::default(),
+    });
     *shared = Arc::downgrade(&server);
     server
 }
 
-/// A proxy in front of the server at this address, and a pool that reaches the server through the proxy.
+/// A proxy in front of the server at this address, and a pool that reaches the server through the
+/// proxy.
 ///
 /// # Panics
 ///
@@ -170,6 +198,8 @@ pub fn proxied(url: &str, connections: u32) -> (Proxy, PgPool) {
     let (address, _) = address.split_once('/').expect("an address with a database");
     let proxy = Proxy::to(address.parse().expect("the address of a socket"));
     let url = url.replace(address, &proxy.address().to_string());
-    let pool = PgPoolOptions::new().max_connections(connections).connect_lazy(&url);
+    let pool = PgPoolOptions::new()
+        .max_connections(connections)
+        .connect_lazy(&url);
     (proxy, pool.expect("the address is valid"))
 }

@@ -1,4 +1,5 @@
-//! PostgreSQL servers for tests. Each has a free port and a directory of its own, and ends with its value.
+//! PostgreSQL servers for tests. Each has a free port and a directory of its own, and ends with its
+//! value.
 
 mod database;
 mod server;

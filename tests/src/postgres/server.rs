@@ -45,7 +45,12 @@ impl PostgresServer {
         if let Some((user, group)) = programs.user {
             chown(dir.path(), Some(user), Some(group)).expect("root may change the owner");
         }
-        let mut server = Self { child: None, programs, dir, port: 0 };
+        let mut server = Self {
+            child: None,
+            programs,
+            dir,
+            port: 0,
+        };
         server.create();
         // Another process may take the port before the server does.
         for _ in 0..10 {
@@ -71,7 +76,9 @@ impl PostgresServer {
             .args(["--encoding", "UTF8", "--no-locale", "--no-sync"])
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
-        let created = spawn(&mut initdb, "postgresql").wait_with_output().expect("a child process");
+        let created = spawn(&mut initdb, "postgresql")
+            .wait_with_output()
+            .expect("a child process");
         let errors = String::from_utf8_lossy(&created.stderr);
         assert!(created.status.success(), "initdb failed:\n{errors}");
     }
@@ -88,7 +95,8 @@ impl PostgresServer {
         written.expect("the configuration can be written");
     }
 
-    /// Starts the process. Returns false if the port or the memory of a killed server is still in use.
+    /// Starts the process. Returns false if the port or the memory of a killed server is still in
+    /// use.
     fn run(&mut self) -> bool {
         let path = self.dir.path().join("log");
         let log = fs::File::create(&path).expect("the log can be written");
@@ -197,7 +205,10 @@ impl Programs {
             let bin = version.path().join("bin");
             bin.join("initdb").exists().then_some((number, bin))
         });
-        Self { dir: bins.max().map(|(_, bin)| bin), user: is_root().then(postgres_user) }
+        Self {
+            dir: bins.max().map(|(_, bin)| bin),
+            user: is_root().then(postgres_user),
+        }
     }
 
     fn command(&self, name: &str) -> Command {

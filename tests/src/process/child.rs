@@ -23,7 +23,8 @@ const LISTENING: &str = "Listening on ";
 /// The limit for everything that must happen some time.
 const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Runs an ignored test to its end, without other tests in its process. Returns what it has printed.
+/// Runs an ignored test to its end, without other tests in its process. Returns what it has
+/// printed.
 ///
 /// # Panics
 ///
@@ -72,15 +73,24 @@ impl Process {
             loop {
                 let start = printed.len();
                 let read = stdout.read_line(&mut printed).await.expect("text");
-                assert!(read > 0, "the process has ended before it was listening:\n{printed}");
+                assert!(
+                    read > 0,
+                    "the process has ended before it was listening:\n{printed}"
+                );
                 let line = printed.get(start..).unwrap_or_default();
                 if let Some((_, address)) = line.split_once(LISTENING) {
                     break format!("http://{}", address.trim());
                 }
             }
         };
-        let url = timeout(TIMEOUT, url).await.expect("the process is listening in time");
-        Self { child, _stdout: stdout, url }
+        let url = timeout(TIMEOUT, url)
+            .await
+            .expect("the process is listening in time");
+        Self {
+            child,
+            _stdout: stdout,
+            url,
+        }
     }
 
     /// `http://` and the address of the service.
@@ -95,7 +105,10 @@ impl Process {
     ///
     /// The process cannot be killed.
     pub async fn kill(mut self) {
-        self.child.kill().await.expect("a child process can be killed");
+        self.child
+            .kill()
+            .await
+            .expect("a child process can be killed");
     }
 
     /// Returns when the process has killed itself.
@@ -105,8 +118,14 @@ impl Process {
     /// The process ends in another way, or does not end within a minute.
     pub async fn wait_for_kill(mut self) {
         let status = timeout(TIMEOUT, self.child.wait()).await;
-        let status = status.expect("the process ends in time").expect("a child process");
-        assert_eq!(status.signal(), Some(9), "the process was not killed: {status}");
+        let status = status
+            .expect("the process ends in time")
+            .expect("a child process");
+        assert_eq!(
+            status.signal(),
+            Some(9),
+            "the process was not killed: {status}"
+        );
     }
 }
 

@@ -77,8 +77,10 @@ impl RedisCluster {
     /// A node does not answer.
     #[must_use]
     pub fn owner(&self, key: &str) -> &RedisServer {
-        let slot: u16 =
-            self.nodes[0].cli(&["CLUSTER", "KEYSLOT", key]).parse().expect("the number of a slot");
+        let slot: u16 = self.nodes[0]
+            .cli(&["CLUSTER", "KEYSLOT", key])
+            .parse()
+            .expect("the number of a slot");
         &self.nodes[usize::from(slot) * 3 / 16384]
     }
 
@@ -87,7 +89,10 @@ impl RedisCluster {
     /// # Panics
     ///
     /// The node does not answer.
-    #[expect(clippy::must_use_candidate, reason = "many commands only change the server")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "many commands only change the server"
+    )]
     pub fn cli(&self, key: &str, args: &[&str]) -> String {
         self.owner(key).cli(args)
     }

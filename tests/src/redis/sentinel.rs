@@ -43,8 +43,9 @@ impl RedisSentinel {
         let monitor = format!("sentinel monitor {MASTER} 127.0.0.1 {} 2", master.port());
         let down = format!("sentinel down-after-milliseconds {MASTER} 500");
         let failover = format!("sentinel failover-timeout {MASTER} 3000");
-        let sentinels: Vec<_> =
-            (0..3).map(|_| RedisServer::sentinel(&[&monitor, &down, &failover])).collect();
+        let sentinels: Vec<_> = (0..3)
+            .map(|_| RedisServer::sentinel(&[&monitor, &down, &failover]))
+            .collect();
         wait_until("the sentinels know each other and the replica", || {
             sentinels.iter().all(|sentinel| {
                 let known = sentinel.cli(&["SENTINEL", "MASTER", MASTER]);
@@ -52,7 +53,10 @@ impl RedisSentinel {
                     && field(&known, "num-other-sentinels") == Some("2")
             })
         });
-        Self { servers: vec![master, replica], sentinels }
+        Self {
+            servers: vec![master, replica],
+            sentinels,
+        }
     }
 
     /// The name of the master.
@@ -98,7 +102,9 @@ impl RedisSentinel {
         let port = agreed.unwrap_or_default();
         let port = port.lines().last().expect("a port");
         let mut servers = self.servers.iter();
-        servers.find(|server| server.port().to_string() == port).expect("a server of this test")
+        servers
+            .find(|server| server.port().to_string() == port)
+            .expect("a server of this test")
     }
 
     /// Makes the replica the master, and the master its replica.

@@ -70,7 +70,12 @@ impl RedisServer {
             lines.extend(config.iter().map(|&line| line.to_owned()));
             let written = fs::write(dir.path().join("redis.conf"), lines.join("\n") + "\n");
             written.expect("the configuration can be written");
-            let mut server = Self { child: None, dir, port, sentinel };
+            let mut server = Self {
+                child: None,
+                dir,
+                port,
+                sentinel,
+            };
             if server.run() {
                 return server;
             }
@@ -158,8 +163,11 @@ impl RedisServer {
                 continue;
             }
             let path = entry.path();
-            let removed =
-                if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+            let removed = if path.is_dir() {
+                fs::remove_dir_all(path)
+            } else {
+                fs::remove_file(path)
+            };
             removed.expect("the data can be deleted");
         }
         self.restart();
@@ -171,7 +179,10 @@ impl RedisServer {
     ///
     /// The server is not running.
     pub fn freeze(&self) {
-        signal(self.child.as_ref().expect("the server is running"), Signal::STOP);
+        signal(
+            self.child.as_ref().expect("the server is running"),
+            Signal::STOP,
+        );
     }
 
     /// Resumes a frozen process. It then reads what clients have sent in the meantime.
@@ -180,17 +191,25 @@ impl RedisServer {
     ///
     /// The server is not running.
     pub fn thaw(&self) {
-        signal(self.child.as_ref().expect("the server is running"), Signal::CONT);
+        signal(
+            self.child.as_ref().expect("the server is running"),
+            Signal::CONT,
+        );
     }
 
-    /// Runs a command with `redis-cli`. Returns what it prints: the reply or an error of the server.
+    /// Runs a command with `redis-cli`. Returns what it prints: the reply or an error of the
+    /// server.
     ///
     /// # Panics
     ///
     /// `redis-cli` is not installed or cannot connect.
-    #[expect(clippy::must_use_candidate, reason = "many commands only change the server")]
+    #[expect(
+        clippy::must_use_candidate,
+        reason = "many commands only change the server"
+    )]
     pub fn cli(&self, args: &[&str]) -> String {
-        self.try_cli(args).unwrap_or_else(|error| panic!("redis-cli {args:?}: {error}"))
+        self.try_cli(args)
+            .unwrap_or_else(|error| panic!("redis-cli {args:?}: {error}"))
     }
 
     /// Like [`cli`](Self::cli), for a server that may close the connection.

@@ -1,4 +1,5 @@
-//! A client that sends duplicates: it gives up too early, asks another replica, or sends two requests at once.
+//! A client that sends duplicates: it gives up too early, asks another replica, or sends two
+//! requests at once.
 
 use std::{
     sync::{
@@ -18,7 +19,8 @@ use crate::{
 
 /// A client retries an order for this time.
 const DEADLINE: Ms = 60_000;
-/// A client waits this long for a response. A replica can be frozen for longer, so the client asks another one then.
+/// A client waits this long for a response. A replica can be frozen for longer, so the client asks
+/// another one then.
 const TIMEOUT: Ms = 900;
 
 pub(crate) struct Client {
@@ -30,7 +32,12 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn new(cluster: Arc<Cluster>, random: Random, number: usize) -> Self {
-        Self { cluster, random, number, keys: Vec::new() }
+        Self {
+            cluster,
+            random,
+            number,
+            keys: Vec::new(),
+        }
     }
 
     /// Places orders one after another until `stop` is true.
@@ -76,7 +83,11 @@ impl Client {
 
     fn sender(&mut self) -> Sender {
         let replica = self.random.below(REPLICAS);
-        Sender { cluster: Arc::clone(&self.cluster), random: self.random.fork(), replica }
+        Sender {
+            cluster: Arc::clone(&self.cluster),
+            random: self.random.fork(),
+            replica,
+        }
     }
 }
 
@@ -93,7 +104,11 @@ impl Sender {
         let start = now();
         while now() < start + DEADLINE {
             let is_impatient = self.random.percent(20);
-            let timeout = if is_impatient { self.random.between(1, 100) } else { TIMEOUT };
+            let timeout = if is_impatient {
+                self.random.between(1, 100)
+            } else {
+                TIMEOUT
+            };
             let attempt = send(&self.cluster, self.replica, key, timeout).await;
             let has_ended = matches!(attempt.outcome, Outcome::Created { .. } | Outcome::Wrong(_));
             self.cluster.history.add_attempt(key, attempt);
@@ -115,7 +130,12 @@ pub(crate) async fn send(cluster: &Cluster, replica: usize, key: &str, timeout: 
         Some(url) => send_to(cluster, &url, key, timeout).await,
         None => Outcome::NoResponse("the replica is not running"),
     };
-    Attempt { replica, from, until: now(), outcome }
+    Attempt {
+        replica,
+        from,
+        until: now(),
+        outcome,
+    }
 }
 
 async fn send_to(cluster: &Cluster, url: &str, key: &str, timeout: Ms) -> Outcome {

@@ -1,4 +1,5 @@
-//! A Redis server, and replicas of the example `orders`. Each replica reaches Redis through its own proxy.
+//! A Redis server, and replicas of the example `orders`. Each replica reaches Redis through its own
+//! proxy.
 
 use std::{
     fmt,
@@ -52,10 +53,17 @@ impl Replica {
         let store = format!("redis://{}", proxy.address());
         let rows = dir.join("rows").display().to_string();
         let own = ["--store", &store, "--rows", &rows];
-        let arguments = own.iter().chain(arguments).map(|&argument| argument.to_owned());
+        let arguments = own
+            .iter()
+            .chain(arguments)
+            .map(|&argument| argument.to_owned());
         let log = dir.join(format!("{name}.log"));
-        let replica =
-            Self { proxy, arguments: arguments.collect(), log, process: Mutex::new(None) };
+        let replica = Self {
+            proxy,
+            arguments: arguments.collect(),
+            log,
+            process: Mutex::new(None),
+        };
         replica.restart();
         replica
     }
@@ -67,7 +75,10 @@ impl Replica {
 
     /// `None` after a kill.
     pub(crate) fn url(&self) -> Option<String> {
-        self.process.lock().as_ref().map(|process| process.url().to_owned())
+        self.process
+            .lock()
+            .as_ref()
+            .map(|process| process.url().to_owned())
     }
 
     pub(crate) fn freeze(&self) {
@@ -110,7 +121,8 @@ impl Cluster {
 
     fn record_start(&self, replica: usize) {
         let url = self.replicas[replica].url().unwrap();
-        self.history.add_process(replica, url.trim_start_matches("http://"));
+        self.history
+            .add_process(replica, url.trim_start_matches("http://"));
     }
 
     pub(crate) fn kill(&self, replica: usize) {
@@ -150,7 +162,11 @@ impl Cluster {
     /// How many keys in Redis never expire.
     pub(crate) fn keys_without_expiry(&self) -> usize {
         let script = "local n = 0 for _, key in ipairs(redis.call('KEYS', '*')) do if redis.call('PTTL', key) == -1 then n = n + 1 end end return n";
-        self.redis.lock().cli(&["EVAL", script, "0"]).parse().unwrap()
+        self.redis
+            .lock()
+            .cli(&["EVAL", script, "0"])
+            .parse()
+            .unwrap()
     }
 
     /// The sum of a metric over all labels that start with this text.

@@ -15,7 +15,8 @@ use crate::{
 /// The shortest lease that a service can have.
 pub(crate) const LEASE: Ms = 1000;
 pub(crate) const STORE_TIMEOUT: Ms = 250;
-/// A replica can be frozen this long without losing a lease. It renews its leases after a third of their time.
+/// A replica can be frozen this long without losing a lease. It renews its leases after a third of
+/// their time.
 const LEASE_IS_KEPT: Ms = 450;
 /// A replica can be frozen this long without a failed command.
 const NOTHING_FAILS: Ms = 100;
@@ -76,7 +77,9 @@ impl Fault {
         let mut faults = FAULTS;
         random.shuffle(&mut faults);
         // The loss of all data explains every second run of earlier orders. So it comes first.
-        let at = faults.iter().position(|fault| matches!(fault.0, Kind::RestartEmptyRedis));
+        let at = faults
+            .iter()
+            .position(|fault| matches!(fault.0, Kind::RestartEmptyRedis));
         faults.swap(at.unwrap(), random.below(3));
         let faults = faults.into_iter().map(|(kind, least, most)| Self {
             kind,
@@ -155,7 +158,11 @@ impl Fault {
             Kind::LoseReplies(then) => {
                 proxy.lose_replies(usize::try_from(self.strength).unwrap(), then);
                 // A connection that hangs is noticed only after a timeout.
-                if then == Then::Close { Effect::Disturbed } else { Effect::Disconnected }
+                if then == Then::Close {
+                    Effect::Disturbed
+                } else {
+                    Effect::Disconnected
+                }
             }
             Kind::Stall => {
                 proxy.stall();
@@ -175,10 +182,18 @@ impl Fault {
     fn record(&self, cluster: &Cluster, effect: Effect, from: Ms, until: Ms) {
         let affects_all = matches!(self.kind, Kind::RestartEmptyRedis | Kind::FreezeRedis);
         let replica = (!affects_all).then_some(self.replica);
-        let affected = replica
-            .map_or_else(|| "all replicas".to_owned(), |replica| format!("replica {replica}"));
+        let affected = replica.map_or_else(
+            || "all replicas".to_owned(),
+            |replica| format!("replica {replica}"),
+        );
         let description = format!("{:?} of {affected} for {} ms", self.kind, self.ms);
-        cluster.history.add_fault(FaultRecord { description, effect, replica, from, until });
+        cluster.history.add_fault(FaultRecord {
+            description,
+            effect,
+            replica,
+            from,
+            until,
+        });
     }
 }
 

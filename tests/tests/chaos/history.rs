@@ -13,9 +13,17 @@ use serde::Deserialize;
 pub(crate) type Ms = u64;
 
 /// The time of day, because rows of several processes are compared.
-#[expect(clippy::disallowed_methods, reason = "other processes have written the rows")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "other processes have written the rows"
+)]
 pub(crate) fn now() -> Ms {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis()
+        .try_into()
+        .unwrap()
 }
 
 pub(crate) async fn pause(ms: Ms) {
@@ -134,7 +142,10 @@ impl Operation {
 
     /// The bodies of all successful responses.
     pub(crate) fn bodies(&self) -> impl Iterator<Item = &str> {
-        self.attempts.iter().chain(&self.replays).filter_map(Attempt::body)
+        self.attempts
+            .iter()
+            .chain(&self.replays)
+            .filter_map(Attempt::body)
     }
 }
 
@@ -160,7 +171,11 @@ pub(crate) struct Events {
 
 impl History {
     pub(crate) fn add_operation(&self, key: &str, order: Order) {
-        let operation = Operation { order, attempts: Vec::new(), replays: Vec::new() };
+        let operation = Operation {
+            order,
+            attempts: Vec::new(),
+            replays: Vec::new(),
+        };
         let earlier = self.0.lock().operations.insert(key.to_owned(), operation);
         assert!(earlier.is_none(), "two orders have the key {key}");
     }
@@ -174,7 +189,13 @@ impl History {
     }
 
     pub(crate) fn add_attempt(&self, key: &str, attempt: Attempt) {
-        self.0.lock().operations.get_mut(key).unwrap().attempts.push(attempt);
+        self.0
+            .lock()
+            .operations
+            .get_mut(key)
+            .unwrap()
+            .attempts
+            .push(attempt);
     }
 
     pub(crate) fn add_fault(&self, fault: FaultRecord) {
@@ -183,14 +204,22 @@ impl History {
 
     pub(crate) fn add_process(&self, replica: usize, address: &str) {
         let address = address.to_owned();
-        let process = ProcessRecord { replica, address, started: now(), killed: None };
+        let process = ProcessRecord {
+            replica,
+            address,
+            started: now(),
+            killed: None,
+        };
         self.0.lock().processes.push(process);
     }
 
     pub(crate) fn add_kill(&self, replica: usize) {
         let mut events = self.0.lock();
         let mut processes = events.processes.iter_mut().rev();
-        processes.find(|process| process.replica == replica).unwrap().killed = Some(now());
+        processes
+            .find(|process| process.replica == replica)
+            .unwrap()
+            .killed = Some(now());
     }
 
     pub(crate) fn events(&self) -> Events {
@@ -207,19 +236,31 @@ impl Events {
         process.unwrap_or_else(|| panic!("no replica had the address {}", row.address))
     }
 
-    /// Everything that explains the responses to a key: requests, rows and faults, in the order of their times.
+    /// Everything that explains the responses to a key: requests, rows and faults, in the order of
+    /// their times.
     pub(crate) fn describe(&self, key: &str, rows: &[&Row]) -> String {
         let operation = &self.operations[key];
         let mut lines: Vec<(Ms, String)> = Vec::new();
         for attempt in operation.attempts.iter().chain(&operation.replays) {
-            let Attempt { replica, from, until, outcome } = attempt;
-            let line = format!("request to replica {replica}: {outcome} after {} ms", until - from);
+            let Attempt {
+                replica,
+                from,
+                until,
+                outcome,
+            } = attempt;
+            let line = format!(
+                "request to replica {replica}: {outcome} after {} ms",
+                until - from
+            );
             lines.push((*from, line));
         }
         for row in rows {
             let guarded = if row.guarded { "" } else { ", not guarded" };
             let replica = self.process(row).replica;
-            lines.push((row.created_ms, format!("ROW {} by replica {replica}{guarded}", row.id)));
+            lines.push((
+                row.created_ms,
+                format!("ROW {} by replica {replica}{guarded}", row.id),
+            ));
         }
         let from = lines.iter().map(|line| line.0).min().unwrap_or(0);
         let until = lines.iter().map(|line| line.0).max().unwrap_or(0);
@@ -243,8 +284,14 @@ impl Events {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Created { is_replay: true, body } => write!(f, "replay {body}"),
-            Self::Created { is_replay: false, body } => write!(f, "response {body}"),
+            Self::Created {
+                is_replay: true,
+                body,
+            } => write!(f, "replay {body}"),
+            Self::Created {
+                is_replay: false,
+                body,
+            } => write!(f, "response {body}"),
             Self::Refused(reason) => write!(f, "refused with {reason}"),
             Self::NoResponse(reason) => write!(f, "no response, {reason}"),
             Self::Wrong(response) => write!(f, "WRONG {response}"),

@@ -1,8 +1,8 @@
-//! Random faults: replicas of the example `orders` share a Redis server. They are killed, frozen and disconnected while
-//! clients send duplicates.
+//! Random faults: replicas of the example `orders` share a Redis server. They are killed, frozen
+//! and disconnected while clients send duplicates.
 //!
-//! `CHAOS_SEED=n` repeats the faults of an earlier run. `CHAOS_OPERATIONS=n` continues until the clients have placed
-//! this number of orders.
+//! `CHAOS_SEED=n` repeats the faults of an earlier run. `CHAOS_OPERATIONS=n` continues until the
+//! clients have placed this number of orders.
 
 #![expect(
     clippy::indexing_slicing,
@@ -31,7 +31,11 @@ use self::{
 
 fn number(name: &str) -> Option<u64> {
     let value = env::var(name).ok()?;
-    Some(value.parse().unwrap_or_else(|_| panic!("{name} is a number, not {value:?}")))
+    Some(
+        value
+            .parse()
+            .unwrap_or_else(|_| panic!("{name} is a number, not {value:?}")),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
@@ -39,7 +43,11 @@ async fn no_order_is_created_twice_except_in_the_documented_cases() {
     let seed = number("CHAOS_SEED").unwrap_or_else(|| RandomState::new().hash_one(()));
     println!("CHAOS_SEED={seed}");
     let operations = usize::try_from(number("CHAOS_OPERATIONS").unwrap_or_default()).unwrap();
-    let plan = |mode| Plan { mode, seed, operations: operations / 2 };
+    let plan = |mode| Plan {
+        mode,
+        seed,
+        operations: operations / 2,
+    };
     let reports: [_; 2] = tokio::join!(round(plan(Mode::Open)), round(plan(Mode::Closed))).into();
     for report in &reports {
         println!("{report}");
@@ -47,10 +55,20 @@ async fn no_order_is_created_twice_except_in_the_documented_cases() {
     for report in &reports {
         let broken = &report.findings.broken;
         let some: Vec<_> = broken.iter().take(5).map(String::as_str).collect();
-        assert!(broken.is_empty(), "CHAOS_SEED={seed}: {report}\n\n{}", some.join("\n\n"));
+        assert!(
+            broken.is_empty(),
+            "CHAOS_SEED={seed}: {report}\n\n{}",
+            some.join("\n\n")
+        );
         assert_eq!(report.keys_without_expiry, 0);
         assert!(report.operations > 300, "{report}");
-        assert!(report.findings.undisturbed > report.operations / 10, "{report}");
-        assert!(report.failed > 100, "the faults have disturbed no request: {report}");
+        assert!(
+            report.findings.undisturbed > report.operations / 10,
+            "{report}"
+        );
+        assert!(
+            report.failed > 100,
+            "the faults have disturbed no request: {report}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! One round: clients place orders while faults occur. Then all replicas recover, and the promises are checked.
+//! One round: clients place orders while faults occur. Then all replicas recover, and the promises
+//! are checked.
 
 use std::{
     fmt,
@@ -21,8 +22,8 @@ use crate::{
 };
 
 const CLIENTS: usize = 24;
-/// The pause between two faults. A replica notices within two seconds that the store works again, so the effects of two
-/// faults do not overlap.
+/// The pause between two faults. A replica notices within two seconds that the store works again,
+/// so the effects of two faults do not overlap.
 const PAUSE: (Ms, Ms) = (2100, 2800);
 
 #[derive(Debug, Clone)]
@@ -82,12 +83,18 @@ pub(crate) async fn round(plan: Plan) -> Report {
     cluster.until_idle().await;
     let results = results(&cluster, &mut random).await;
     let operations = &results.events.operations;
-    let attempts = || operations.values().flat_map(|operation| &operation.attempts);
+    let attempts = || {
+        operations
+            .values()
+            .flat_map(|operation| &operation.attempts)
+    };
     let is_created = |outcome: &Outcome| matches!(outcome, Outcome::Created { .. });
     Report {
         operations: operations.len(),
         requests: attempts().count(),
-        failed: attempts().filter(|attempt| !is_created(&attempt.outcome)).count(),
+        failed: attempts()
+            .filter(|attempt| !is_created(&attempt.outcome))
+            .count(),
         rows: results.rows.len(),
         keys_without_expiry: cluster.keys_without_expiry(),
         seconds: (now() - start) / 1000,
@@ -108,18 +115,33 @@ async fn results(cluster: &Cluster, random: &mut Random) -> Results {
         }
     });
     let replays: Vec<_> = replays.collect();
-    stream::iter(replays).buffer_unordered(CLIENTS).count().await;
+    stream::iter(replays)
+        .buffer_unordered(CLIENTS)
+        .count()
+        .await;
     let mut counts = Counts::default();
     for (number, replica) in cluster.replicas.iter().enumerate() {
-        let address = replica.url().unwrap().trim_start_matches("http://").to_owned();
+        let address = replica
+            .url()
+            .unwrap()
+            .trim_start_matches("http://")
+            .to_owned();
         let failed = r#"idempotency_degraded{operation="claim""#;
-        counts.failed_claims.insert(address, cluster.metric(number, failed).await);
+        counts
+            .failed_claims
+            .insert(address, cluster.metric(number, failed).await);
         counts.double_effects += cluster.metric(number, "idempotency_double_effect").await;
     }
-    Results { mode: cluster.mode, events, rows: cluster.rows().await, counts }
+    Results {
+        mode: cluster.mode,
+        events,
+        rows: cluster.rows().await,
+        counts,
+    }
 }
 
-/// Sends an order when all faults are over. If Redis has lost the response, the handler runs again, and may fail first.
+/// Sends an order when all faults are over. If Redis has lost the response, the handler runs again,
+/// and may fail first.
 async fn replay(cluster: &Cluster, replica: usize, key: &str) -> Attempt {
     let mut attempt = send(cluster, replica, key, 5000).await;
     for _ in 0..2 {

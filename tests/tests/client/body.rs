@@ -27,7 +27,9 @@ async fn each_attempt_has_the_whole_body() {
     assert!(large.len() > 1 << 20);
     for body in [large, Vec::new()] {
         server.follow([status(500), status(201)]);
-        let request = client.post(server.url()).header("content-type", "application/json");
+        let request = client
+            .post(server.url())
+            .header("content-type", "application/json");
         let response = request.body(body.clone()).send().await.unwrap();
         assert_eq!((response.status().as_u16(), response.attempts()), (201, 2));
         for attempt in server.seen() {
@@ -44,9 +46,16 @@ async fn each_attempt_has_the_whole_body() {
 async fn a_stream_is_refused_before_anything_is_sent() {
     let server = Server::new([status(201)]).await;
     let stream = Body::wrap(http_body_util::Full::new(bytes::Bytes::from("tea")));
-    let error = client(quick()).post(server.url()).body(stream).send().await.unwrap_err();
+    let error = client(quick())
+        .post(server.url())
+        .body(stream)
+        .send()
+        .await
+        .unwrap_err();
     assert!(error.to_string().contains("buffer it"), "{error}");
-    let ClientError::Middleware(error) = error else { panic!("{error:?}") };
+    let ClientError::Middleware(error) = error else {
+        panic!("{error:?}")
+    };
     let kind = error.downcast_ref::<Error>().map(Error::kind);
     assert_eq!(kind, Some(ErrorKind::Request));
     assert_eq!(server.seen().len(), 0);
@@ -56,8 +65,11 @@ async fn a_stream_is_refused_before_anything_is_sent() {
 async fn an_answer_that_breaks_off_is_retried() {
     let whole = || (String::new(), "order 1".to_owned());
     let (cut, answer) = (whole(), whole());
-    let server =
-        Server::new([Act::Cut(201, cut.0, cut.1), Act::Answer(201, answer.0, answer.1)]).await;
+    let server = Server::new([
+        Act::Cut(201, cut.0, cut.1),
+        Act::Answer(201, answer.0, answer.1),
+    ])
+    .await;
     let response = client(quick()).post(server.url()).send().await.unwrap();
     assert_eq!(response.attempts(), 2);
     assert_eq!(response.url().as_str(), server.url());
@@ -113,7 +125,10 @@ async fn a_connection_whose_answer_was_read_serves_the_next_attempt() {
 #[tokio::test]
 async fn a_long_answer_without_a_length_is_complete() {
     use axum::http::header;
-    let text = format!(r#"{{"type":"about:blank","detail":"{}"}}"#, "x".repeat(3 << 20));
+    let text = format!(
+        r#"{{"type":"about:blank","detail":"{}"}}"#,
+        "x".repeat(3 << 20)
+    );
     let body = text.clone();
     let handler = move || {
         let head = [(header::CONTENT_TYPE, "application/problem+json")];

@@ -41,7 +41,11 @@ async fn a_new_process_gets_the_answer_to_the_request_of_a_dead_one() {
 #[tokio::test]
 async fn a_plain_409_after_a_lost_attempt_is_retried() {
     let server = Server::new([status(409), status(201)]).await;
-    let request = Client::new().post(server.url()).body("tea").build().unwrap();
+    let request = Client::new()
+        .post(server.url())
+        .body("tea")
+        .build()
+        .unwrap();
     let intent = Intent::new(&request).unwrap();
     let response = client(quick()).send(&intent).await.unwrap();
     assert_eq!(response.status(), 409, "this is the first attempt");
@@ -65,10 +69,18 @@ async fn a_plain_409_after_a_lost_attempt_is_retried() {
 #[tokio::test]
 async fn a_plain_409_after_a_cancelled_call_is_retried() {
     let server = Server::new([Act::Silence, status(409), status(201)]).await;
-    let request = Client::new().post(server.url()).body("tea").build().unwrap();
+    let request = Client::new()
+        .post(server.url())
+        .body("tea")
+        .build()
+        .unwrap();
     let intent = Intent::new(&request).unwrap();
     let client = client(quick());
-    assert!(tokio::time::timeout(millis(200), client.send(&intent)).await.is_err());
+    assert!(
+        tokio::time::timeout(millis(200), client.send(&intent))
+            .await
+            .is_err()
+    );
     let response = client.send(&intent).await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (201, 2));
 }
@@ -77,7 +89,11 @@ async fn a_plain_409_after_a_cancelled_call_is_retried() {
 async fn what_is_sent_is_what_was_stored() {
     let server = Server::new([status(201)]).await;
     let url = server.url().replace("http://", "http://user:password@");
-    for body in [Some(b"{\"item\":\"t\xc3\xa9\"}".to_vec()), Some(vec![0, 255, 7]), None] {
+    for body in [
+        Some(b"{\"item\":\"t\xc3\xa9\"}".to_vec()),
+        Some(vec![0, 255, 7]),
+        None,
+    ] {
         let mut request = reqwest::Request::new(reqwest::Method::PUT, url.parse().unwrap());
         let headers = request.headers_mut();
         headers.insert("content-type", "application/json".parse().unwrap());
@@ -88,7 +104,10 @@ async fn what_is_sent_is_what_was_stored() {
         let intent = Intent::new(&request).unwrap().header(tenant.0, tenant.1);
 
         let stored = serde_json::to_string(&intent).unwrap();
-        assert!(!stored.contains("secret") && !stored.contains("password"), "{stored}");
+        assert!(
+            !stored.contains("secret") && !stored.contains("password"),
+            "{stored}"
+        );
         let found: Intent = serde_json::from_str(&stored).unwrap();
         server.follow([status(201)]);
         client(quick()).send(&intent).await.unwrap();
@@ -98,10 +117,16 @@ async fn what_is_sent_is_what_was_stored() {
         assert_eq!(seen[0].line, "PUT /orders HTTP/1.1");
         assert_eq!(seen[0].key(), format!("\"{}\"", intent.key()));
         assert_eq!(seen[0].header("content-type"), Some("application/json"));
-        assert_eq!(seen[0].headers["x-tenant"].as_bytes(), "t\u{fc}r".as_bytes());
+        assert_eq!(
+            seen[0].headers["x-tenant"].as_bytes(),
+            "t\u{fc}r".as_bytes()
+        );
         assert_eq!(seen[0].header("authorization"), None);
         assert_eq!(seen[0].body, body.unwrap_or_default());
-        assert_eq!((&seen[0].headers, &seen[0].body), (&seen[1].headers, &seen[1].body));
+        assert_eq!(
+            (&seen[0].headers, &seen[0].body),
+            (&seen[1].headers, &seen[1].body)
+        );
     }
 }
 
@@ -109,7 +134,10 @@ async fn what_is_sent_is_what_was_stored() {
 async fn a_key_of_the_callers_own_is_stored() {
     let server = Server::new([status(201)]).await;
     let request = Client::new().post(server.url());
-    let request = request.header("idempotency-key", "order-1").build().unwrap();
+    let request = request
+        .header("idempotency-key", "order-1")
+        .build()
+        .unwrap();
     let intent = Intent::new(&request).unwrap();
     assert_eq!(intent.key().as_str(), "order-1");
     // The key is the same in another header.
@@ -129,14 +157,19 @@ fn what_cannot_be_sent_again_is_not_stored() {
 
 #[test]
 fn a_damaged_intent_is_refused() {
-    let request = Client::new().post("http://127.0.0.1/").header(header::ACCEPT, "text/plain");
+    let request = Client::new()
+        .post("http://127.0.0.1/")
+        .header(header::ACCEPT, "text/plain");
     let intent = Intent::new(&request.timeout(millis(1)).build().unwrap()).unwrap();
     let stored = serde_json::to_value(&intent).unwrap();
     assert!(serde_json::from_value::<Intent>(stored.clone()).is_ok());
     for (member, damage) in [("key", ""), ("method", "P T"), ("url", "127.0.0.1")] {
         let mut damaged = stored.clone();
         damaged[member] = damage.into();
-        assert!(serde_json::from_value::<Intent>(damaged).is_err(), "{member}");
+        assert!(
+            serde_json::from_value::<Intent>(damaged).is_err(),
+            "{member}"
+        );
     }
     let debug = format!("{intent:?}");
     assert!(!debug.contains(intent.key().as_str()), "{debug}");

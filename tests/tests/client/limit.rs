@@ -15,7 +15,11 @@ use crate::{
 #[tokio::test]
 async fn the_answer_to_the_last_attempt_is_returned() {
     let server = Server::new([status(500), status(502), status(503), status(201)]).await;
-    let response = client(quick().attempts(3)).post(server.url()).send().await.unwrap();
+    let response = client(quick().attempts(3))
+        .post(server.url())
+        .send()
+        .await
+        .unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (503, 3));
     assert!(!response.settled(), "another call may succeed");
     assert_eq!(server.seen().len(), 3);
@@ -41,7 +45,8 @@ async fn the_deadline_is_for_all_attempts_together() {
     assert!(start.elapsed() < Duration::from_secs(4));
 }
 
-/// If the client stopped waiting for the next attempt, its error would hide the answer that is there.
+/// If the client stopped waiting for the next attempt, its error would hide the answer that is
+/// there.
 #[tokio::test]
 async fn the_last_answer_is_returned_if_another_attempt_has_no_time() {
     let busy = || async {
@@ -72,7 +77,10 @@ async fn the_timeout_of_a_request_replaces_the_one_of_the_client() {
     let request = client(quick()).post(server.url()).timeout(millis(100));
     let start = Instant::now();
     assert_eq!(request.send().await.unwrap().attempts(), 2);
-    assert!(start.elapsed() < Duration::from_secs(5), "the default is 30 s");
+    assert!(
+        start.elapsed() < Duration::from_secs(5),
+        "the default is 30 s"
+    );
 }
 
 #[tokio::test]

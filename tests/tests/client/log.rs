@@ -17,10 +17,17 @@ async fn no_secret_is_logged() {
 
     let again = log.with("sent again after a pause");
     assert_eq!(again.len(), 2, "{again:?}");
-    assert!(again[0].contains("503") && again[1].contains("broke off"), "{again:?}");
+    assert!(
+        again[0].contains("503") && again[1].contains("broke off"),
+        "{again:?}"
+    );
     assert_eq!(log.with("given up").len(), 1);
     let key = server.seen()[0].key().trim_matches('"').to_owned();
-    assert!(again[0].contains(&key[28..]), "the end of the key is logged: {}", again[0]);
+    assert!(
+        again[0].contains(&key[28..]),
+        "the end of the key is logged: {}",
+        again[0]
+    );
     for secret in [&*key, "query-secret", "body-secret"] {
         let found = log.with(secret);
         let ours = found.iter().filter(|line| line.contains("attempts="));

@@ -1,4 +1,5 @@
-//! The retrying client. Most tests use a server that answers by a script, some use handlers with the attribute.
+//! The retrying client. Most tests use a server that answers by a script, some use handlers with
+//! the attribute.
 #![expect(
     clippy::disallowed_methods,
     clippy::indexing_slicing,

@@ -30,7 +30,10 @@ async fn a_request_that_is_still_in_progress_is_retried() {
     for refusal in [422, 400] {
         server.follow([status(refusal), status(201)]);
         let response = client.post(server.url()).send().await.unwrap();
-        assert_eq!((response.status().as_u16(), response.attempts()), (refusal, 1));
+        assert_eq!(
+            (response.status().as_u16(), response.attempts()),
+            (refusal, 1)
+        );
         assert!(response.settled());
     }
 }
@@ -106,8 +109,8 @@ async fn only_answers_that_may_change_are_retried() {
     }
 }
 
-/// The caller must keep a stored request, because it can succeed with other credentials, with another URL or after a
-/// change of the service.
+/// The caller must keep a stored request, because it can succeed with other credentials, with
+/// another URL or after a change of the service.
 #[tokio::test]
 async fn a_request_that_was_not_handled_is_not_settled() {
     for answer in [
@@ -135,7 +138,10 @@ async fn a_replayed_error_is_final() {
         let replay = with(refusal, "x-idempotent-replay: true\nretry-after: 1");
         let server = Server::new([status(refusal), replay, status(201)]).await;
         let response = client(quick()).post(server.url()).send().await.unwrap();
-        assert_eq!((response.status().as_u16(), response.attempts()), (refusal, 2));
+        assert_eq!(
+            (response.status().as_u16(), response.attempts()),
+            (refusal, 2)
+        );
         assert!(response.replayed() && response.settled(), "{refusal}");
     }
 }
@@ -167,18 +173,26 @@ async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
         _ => redirect.stop(),
     });
     let http = reqwest::Client::builder().no_proxy().redirect(as_it_was);
-    let client = ClientBuilder::new(http.build().unwrap()).with(quick()).build();
+    let client = ClientBuilder::new(http.build().unwrap())
+        .with(quick())
+        .build();
     for moved in [307, 308] {
         let server = Server::new([with(moved, "location: /new"), status(201)]).await;
         let request = client.post(server.url()).body("tea");
         assert!(request.send().await.unwrap().settled());
         let seen = server.seen();
         assert_eq!(seen[1].line, "POST /new HTTP/1.1");
-        assert_eq!((seen[0].key(), &seen[0].body), (seen[1].key(), &seen[1].body));
+        assert_eq!(
+            (seen[0].key(), &seen[0].body),
+            (seen[1].key(), &seen[1].body)
+        );
     }
     let server = Server::new([with(301, "location: /new"), status(200)]).await;
     let response = client.post(server.url()).send().await.unwrap();
-    assert_eq!((response.status().as_u16(), response.settled()), (301, false));
+    assert_eq!(
+        (response.status().as_u16(), response.settled()),
+        (301, false)
+    );
     assert_eq!(server.seen().len(), 1);
 }
 
@@ -187,11 +201,18 @@ async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
 async fn the_client_does_what_a_problem_says() {
     let problem = |status: u16, retry: &str| {
         let header = "content-type: application/problem+json".to_owned();
-        Act::Answer(status, header, format!(r#"{{"type":"urn:x","retry":"{retry}"}}"#))
+        Act::Answer(
+            status,
+            header,
+            format!(r#"{{"type":"urn:x","retry":"{retry}"}}"#),
+        )
     };
-    for (status, retry, attempts) in
-        [(503, "never", 1), (503, "new-key", 1), (400, "same-key", 2), (409, "same-key", 2)]
-    {
+    for (status, retry, attempts) in [
+        (503, "never", 1),
+        (503, "new-key", 1),
+        (400, "same-key", 2),
+        (409, "same-key", 2),
+    ] {
         let server = Server::new([problem(status, retry), self::status(201)]).await;
         let response = client(quick()).post(server.url()).send().await.unwrap();
         assert_eq!(response.attempts(), attempts, "{status} {retry}");

@@ -37,14 +37,18 @@ use crate::{
 
 const MAY_HAVE: &str = "may have taken effect";
 
-/// Sends a request that must end at once, with this cause in its error and in the log. Returns the line of the log.
+/// Sends a request that must end at once, with this cause in its error and in the log. Returns the
+/// line of the log.
 async fn gives_up(http: Client, url: &str, cause: &str) -> String {
     let (log, _guard) = Log::begin();
     let client = ClientBuilder::new(http).with(Retry::new()).build();
     let sent = timeout(Duration::from_secs(20), client.post(url).send()).await;
     let error = sent.unwrap().unwrap_err();
     let mut causes = successors(error.source(), |&cause| cause.source());
-    assert!(causes.any(|found| found.to_string().contains(cause)), "{cause}: {error:?}");
+    assert!(
+        causes.any(|found| found.to_string().contains(cause)),
+        "{cause}: {error:?}"
+    );
     assert_eq!(log.with("sent again"), [""; 0]);
     let mut lines = log.with("given up");
     assert_eq!(lines.len(), 1, "{lines:?}");
@@ -71,12 +75,16 @@ async fn a_url_that_the_client_cannot_use_is_not_tried_again() {
 
 #[tokio::test]
 async fn a_redirect_that_cannot_be_followed_is_not_tried_again() {
-    for (location, cause) in
-        [("/orders", "too many redirects"), ("shop://thanks", "URL scheme is not allowed")]
-    {
+    for (location, cause) in [
+        ("/orders", "too many redirects"),
+        ("shop://thanks", "URL scheme is not allowed"),
+    ] {
         let server = Server::new([with(307, format!("location: {location}"))]).await;
         let line = gives_up(plain().build().unwrap(), &server.url(), cause).await;
-        assert!(line.contains(MAY_HAVE), "the server has received it: {line}");
+        assert!(
+            line.contains(MAY_HAVE),
+            "the server has received it: {line}"
+        );
     }
 }
 
@@ -130,8 +138,8 @@ async fn tls_server() -> SocketAddr {
     address
 }
 
-/// A client that makes a TLS connection to `server` before each connection of its own, and fails as `reqwest` does with
-/// rustls.
+/// A client that makes a TLS connection to `server` before each connection of its own, and fails as
+/// `reqwest` does with rustls.
 fn tls_client(server: SocketAddr, name: &'static str, config: ClientConfig) -> Client {
     let connector = TlsConnector::from(Arc::new(config));
     let name = ServerName::try_from(name).unwrap();
@@ -190,7 +198,11 @@ async fn a_certificate_that_is_not_accepted_is_not_tried_again() {
     let mut late = trusting(authority());
     late.time_provider = Arc::new(Late);
     for (name, config, cause) in [
-        ("localhost", trusting(RootCertStore::empty()), "UnknownIssuer"),
+        (
+            "localhost",
+            trusting(RootCertStore::empty()),
+            "UnknownIssuer",
+        ),
         ("shop.example", trusting(authority()), "not valid for name"),
         ("localhost", late, "certificate expired"),
     ] {

@@ -37,7 +37,11 @@ pub(crate) fn with(status: u16, header: impl Into<String>) -> Act {
 /// An answer with a problem of this type.
 pub(crate) fn problem(status: u16, kind: &str) -> Act {
     let body = format!(r#"{{"type":"{kind}","title":".."}}"#);
-    Act::Answer(status, "content-type: application/problem+json".to_owned(), body)
+    Act::Answer(
+        status,
+        "content-type: application/problem+json".to_owned(),
+        body,
+    )
 }
 
 /// An attempt as it arrived.
@@ -80,10 +84,20 @@ impl Server {
         let task = tokio::spawn(async move {
             for connection in 0.. {
                 let (stream, _) = listener.accept().await.unwrap();
-                tokio::spawn(serve(stream, connection, Arc::clone(&acts), Arc::clone(&seen)));
+                tokio::spawn(serve(
+                    stream,
+                    connection,
+                    Arc::clone(&acts),
+                    Arc::clone(&seen),
+                ));
             }
         });
-        Self { address, script, attempts, task }
+        Self {
+            address,
+            script,
+            attempts,
+            task,
+        }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -173,7 +187,13 @@ async fn read(stream: &mut TcpStream, connection: usize) -> Option<Attempt> {
             return None;
         }
     }
-    Some(Attempt { at, connection, line, headers, body })
+    Some(Attempt {
+        at,
+        connection,
+        line,
+        headers,
+        body,
+    })
 }
 
 /// Serves a router on a free port until the end of the test. Returns its URL.
@@ -185,6 +205,8 @@ pub(crate) async fn run(app: axum::Router) -> String {
 pub(crate) async fn listen(app: axum::Router) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    drop(tokio::spawn(async move { axum::serve(listener, app).await }));
+    drop(tokio::spawn(
+        async move { axum::serve(listener, app).await },
+    ));
     address
 }

@@ -24,7 +24,10 @@ impl Storage {
         PostgresStore::migrate(&pool).await.unwrap();
         let create = "CREATE TABLE orders (id bigserial PRIMARY KEY, item text, answer text)";
         sqlx::raw_sql(create).execute(&pool).await.unwrap();
-        Self::Postgres { url: url.to_owned(), pool }
+        Self::Postgres {
+            url: url.to_owned(),
+            pool,
+        }
     }
 
     /// The database of the service with this name.
@@ -46,7 +49,8 @@ impl Storage {
 
 /// The data of one service. The service is killed, and the next one uses the same data.
 pub(crate) struct ServiceDatabase {
-    /// The namespace of the idempotency records, the application name of the connections, and the item of the orders.
+    /// The namespace of the idempotency records, the application name of the connections, and the
+    /// item of the orders.
     pub(crate) name: String,
     url: String,
     redis: Option<String>,
@@ -67,7 +71,13 @@ impl ServiceDatabase {
         SqliteStore::migrate(&pool).await.unwrap();
         let create = "CREATE TABLE orders (id integer PRIMARY KEY, item text, answer text)";
         sqlx::raw_sql(create).execute(&pool).await.unwrap();
-        Self { name, url: file.url(), redis, pool: Pool::Sqlite(pool), _file: Some(file) }
+        Self {
+            name,
+            url: file.url(),
+            redis,
+            pool: Pool::Sqlite(pool),
+            _file: Some(file),
+        }
     }
 
     /// The arguments of a service that uses this database.
@@ -84,7 +94,8 @@ impl ServiceDatabase {
 
     /// The answers of all orders, in the order of their creation.
     pub(crate) async fn answers(&self) -> Vec<String> {
-        self.query("SELECT answer FROM orders WHERE item = $1 ORDER BY id").await
+        self.query("SELECT answer FROM orders WHERE item = $1 ORDER BY id")
+            .await
     }
 
     /// How many responses are stored. `None` if Redis stores them.
@@ -100,7 +111,8 @@ impl ServiceDatabase {
 
     /// Returns when the server has closed all connections of a killed service.
     pub(crate) async fn until_disconnected(&self) {
-        self.until_none("SELECT pid::text FROM pg_stat_activity WHERE application_name = $1").await;
+        self.until_none("SELECT pid::text FROM pg_stat_activity WHERE application_name = $1")
+            .await;
     }
 
     /// Returns when a handler has written its order and is waiting. Only for PostgreSQL.

@@ -38,11 +38,21 @@ async fn kill_at_every_point(storage: Storage, mode: Mode) {
     assert!(points.len() >= 20, "{} points", points.len());
     let rounds = number("CRASH_ROUNDS").unwrap_or(ROUNDS);
     let cases: Vec<_> = (0..rounds)
-        .flat_map(|round| points.iter().enumerate().map(move |(at, &point)| (round, at, point)))
+        .flat_map(|round| {
+            points
+                .iter()
+                .enumerate()
+                .map(move |(at, &point)| (round, at, point))
+        })
         .map(|(round, at, point)| {
-            // Short times are as likely as long ones, because a commit takes less than a millisecond.
+            // Short times are as likely as long ones, because a commit takes less than a
+            // millisecond.
             let most = LATEST >> random.between(0, 6);
-            let after = if round == 0 { 0 } else { random.between(0, most) };
+            let after = if round == 0 {
+                0
+            } else {
+                random.between(0, most)
+            };
             (format!("{mode:?}-{at}-{round}"), point, after)
         })
         .collect();
@@ -59,12 +69,17 @@ async fn kill_during_payments(storage: Storage) {
     let rounds = 5 * number("CRASH_ROUNDS").unwrap_or(ROUNDS);
     let mut random =
         Random::new(number("CRASH_SEED").unwrap_or_else(|| RandomState::new().hash_one(())));
-    let times: Vec<_> = (0..rounds).map(|round| (round, random.between(0, 10 * LATEST))).collect();
+    let times: Vec<_> = (0..rounds)
+        .map(|round| (round, random.between(0, 10 * LATEST)))
+        .collect();
     let killed = stream::iter(times).map(async |(round, after)| {
         let database = storage.database(&format!("steps-{round}")).await;
         kill_during_steps(&database, Duration::from_micros(after)).await;
     });
-    assert_eq!(killed.buffer_unordered(SERVICES).count().await, usize::try_from(rounds).unwrap());
+    assert_eq!(
+        killed.buffer_unordered(SERVICES).count().await,
+        usize::try_from(rounds).unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,10 @@
 //! Services that are killed while they handle requests and messages.
 
-#![expect(clippy::panic, clippy::unwrap_used, reason = "a test fails by panicking")]
+#![expect(
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
 
 mod killed;
 mod server;

@@ -63,8 +63,16 @@ impl Mode {
         };
         let before = [&EXTRACTION[..], claim, &HANDLER, store].concat();
         let after = [&[stored][..], &RESPONSE].concat();
-        let before = before.into_iter().map(|line| KillPoint { line, is_stored: false });
-        before.chain(after.into_iter().map(|line| KillPoint { line, is_stored: true })).collect()
+        let before = before.into_iter().map(|line| KillPoint {
+            line,
+            is_stored: false,
+        });
+        before
+            .chain(after.into_iter().map(|line| KillPoint {
+                line,
+                is_stored: true,
+            }))
+            .collect()
     }
 
     /// The lease of the requests. A retry after a transaction must not wait for it.

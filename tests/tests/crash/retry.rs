@@ -38,7 +38,10 @@ impl Service {
     pub(crate) async fn start(arguments: &Arguments) -> Self {
         let test = "service::serve_until_the_process_is_killed";
         let client = Client::builder().no_proxy().timeout(TIMEOUT);
-        Self { process: Process::start(test, arguments).await, client: client.build().unwrap() }
+        Self {
+            process: Process::start(test, arguments).await,
+            client: client.build().unwrap(),
+        }
     }
 
     /// Sends an order. Returns `None` if there is no complete response.
@@ -63,7 +66,9 @@ impl Service {
             let response = self.order(key, item).await;
             match response {
                 Some(response) if response.status == 201 => return response,
-                Some(Response { status: 409 | 503, .. }) if start.elapsed() < TIMEOUT => {
+                Some(Response {
+                    status: 409 | 503, ..
+                }) if start.elapsed() < TIMEOUT => {
                     sleep(Duration::from_millis(20)).await;
                 }
                 response => panic!("the response to {item} is {response:?}"),
@@ -82,13 +87,17 @@ pub(crate) async fn kill_and_retry(
     let case = format!("{}, killed {after:?} after {:?}", database.name, point.line);
     let arguments = database.arguments(mode);
     let mut killed = arguments.clone();
-    killed.kill = Some(Kill { at: point.line.to_owned(), after });
+    killed.kill = Some(Kill {
+        at: point.line.to_owned(),
+        after,
+    });
     let first = Service::start(&killed).await;
     let early = first.order("k", &database.name).await;
     first.process.wait_for_kill().await;
 
     let left = match mode {
-        // A transaction gives its guarantee even if the server has not noticed the end of the first service.
+        // A transaction gives its guarantee even if the server has not noticed the end of the first
+        // service.
         Mode::Transactional => None,
         Mode::Leased | Mode::Steps => {
             database.until_disconnected().await;
@@ -123,12 +132,15 @@ pub(crate) async fn kill_and_retry(
     check_service(&second, database, &response).await;
 }
 
-/// Kills a service during a payment in three steps. The next service gets the same key with another body, and then the
-/// same request.
+/// Kills a service during a payment in three steps. The next service gets the same key with another
+/// body, and then the same request.
 pub(crate) async fn kill_during_steps(database: &ServiceDatabase, after: Duration) {
     let arguments = database.arguments(Mode::Steps);
     let mut killed = arguments.clone();
-    killed.kill = Some(Kill { at: "the handler begins".to_owned(), after });
+    killed.kill = Some(Kill {
+        at: "the handler begins".to_owned(),
+        after,
+    });
     let first = Service::start(&killed).await;
     drop(first.order("k", &database.name).await);
     first.process.wait_for_kill().await;
@@ -152,11 +164,20 @@ pub(crate) async fn kill_during_steps(database: &ServiceDatabase, after: Duratio
     let notes = database.answers().await;
     for step in ["charge", "receipt", "mail"] {
         let call = format!("call {step} ");
-        let done = notes.iter().position(|note| *note == format!("done {step}"));
-        let calls: Vec<_> = notes.iter().filter(|note| note.starts_with(&call)).collect();
+        let done = notes
+            .iter()
+            .position(|note| *note == format!("done {step}"));
+        let calls: Vec<_> = notes
+            .iter()
+            .filter(|note| note.starts_with(&call))
+            .collect();
         let last = notes.iter().rposition(|note| note.starts_with(&call));
         let is_charged_once = calls.windows(2).all(|pair| pair.first() == pair.last());
-        assert!(is_charged_once && last < done, "{} after {after:?}: {notes:#?}", database.name);
+        assert!(
+            is_charged_once && last < done,
+            "{} after {after:?}: {notes:#?}",
+            database.name
+        );
     }
 }
 
@@ -164,9 +185,15 @@ pub(crate) async fn kill_during_steps(database: &ServiceDatabase, after: Duratio
 async fn check_service(service: &Service, database: &ServiceDatabase, first: &Response) {
     let again = service.order("k", &database.name).await.unwrap();
     assert_eq!((again.is_replay, &again.body), (true, &first.body));
-    let keys: Vec<_> = (0..OTHER_REQUESTS).map(|other| format!("other-{other}")).collect();
+    let keys: Vec<_> = (0..OTHER_REQUESTS)
+        .map(|other| format!("other-{other}"))
+        .collect();
     let others = join_all(keys.iter().map(|key| service.retry(key, "another"))).await;
-    assert!(others.iter().all(|other| !other.is_replay), "{}", database.name);
+    assert!(
+        others.iter().all(|other| !other.is_replay),
+        "{}",
+        database.name
+    );
     if let Some(records) = database.records().await {
         assert_eq!(records, 1 + OTHER_REQUESTS, "{}", database.name);
     }

@@ -20,7 +20,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 
 /// Sends an order, lets the server fail while the handler waits, and sends the order again.
 async fn check(database: &ServiceDatabase, mode: Mode, fault: impl Future<Output = ()>) {
-    let arguments = Arguments { pause: PAUSE, ..database.arguments(mode) };
+    let arguments = Arguments {
+        pause: PAUSE,
+        ..database.arguments(mode)
+    };
     let service = Service::start(&arguments).await;
     let fault = async {
         database.until_order_written().await;
@@ -32,7 +35,8 @@ async fn check(database: &ServiceDatabase, mode: Mode, fault: impl Future<Output
     let expected = match mode {
         // The transaction is rolled back, so the retry runs the handler again.
         Mode::Transactional => (503, false),
-        // The handler has committed its order. The response is stored when the server answers again.
+        // The handler has committed its order. The response is stored when the server answers
+        // again.
         Mode::Leased | Mode::Steps => (201, true),
     };
     assert_eq!((first.status, again.is_replay), expected, "{first:?}");
@@ -69,7 +73,9 @@ async fn an_order_exists_once_when_the_reply_to_its_commit_is_lost() {
     let address = format!("127.0.0.1:{}", server.port());
     let proxy = Proxy::to(address.parse().unwrap());
     let mut arguments = database.arguments(Mode::Transactional);
-    arguments.database = arguments.database.replace(&address, &proxy.address().to_string());
+    arguments.database = arguments
+        .database
+        .replace(&address, &proxy.address().to_string());
     let service = Service::start(&arguments).await;
     for then in [Then::Close, Then::Hang] {
         let key = format!("{then:?}");

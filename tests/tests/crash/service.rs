@@ -57,26 +57,38 @@ async fn serve_until_the_process_is_killed() {
         )
         .verdict(|response| {
             trace!("judging the response");
-            if response.status.is_success() { Verdict::Store } else { Verdict::Release }
+            if response.status.is_success() {
+                Verdict::Store
+            } else {
+                Verdict::Release
+            }
         });
     let (builder, orders) = if arguments.database.starts_with("postgres") {
         let pool = PgPoolOptions::new().max_connections(CONNECTIONS);
         let pool = pool.connect(&arguments.database).await.unwrap();
         let store = PostgresStore::new(pool.clone(), &arguments.namespace).await;
-        (builder.store(store.unwrap()), postgres::orders(pool, &arguments))
+        (
+            builder.store(store.unwrap()),
+            postgres::orders(pool, &arguments),
+        )
     } else {
         let pool = SqlitePoolOptions::new().max_connections(CONNECTIONS);
         let pool = pool.connect(&arguments.database).await.unwrap();
         let builder = if let Some(redis) = &arguments.redis {
-            builder.store(RedisStore::connect(redis, &arguments.namespace).await.unwrap())
+            builder.store(
+                RedisStore::connect(redis, &arguments.namespace)
+                    .await
+                    .unwrap(),
+            )
         } else {
             let store = SqliteStore::new(pool.clone(), &arguments.namespace).await;
             builder.store(store.unwrap())
         };
         (builder, sqlite::orders(pool, &arguments))
     };
-    let app =
-        orders.layer(Extension(builder.build().unwrap())).layer(middleware::from_fn(log_request));
+    let app = orders
+        .layer(Extension(builder.build().unwrap()))
+        .layer(middleware::from_fn(log_request));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     is_listening(listener.local_addr().unwrap());
     if let Some(kill) = arguments.kill {
@@ -193,11 +205,20 @@ macro_rules! shop {
                 let note = async |text: String| {
                     let insert = sqlx::query("INSERT INTO orders (item, answer) VALUES ($1, $2)");
                     let service = item.split(' ').next().unwrap_or_default().to_owned();
-                    insert.bind(service).bind(text).execute(&pool).await.map(drop)
+                    insert
+                        .bind(service)
+                        .bind(text)
+                        .execute(&pool)
+                        .await
+                        .map(drop)
                 };
                 for step in ["charge", "receipt", "mail"] {
-                    context.step(step, |key| note(format!("call {step} {key}"))).await?;
-                    note(format!("done {step}")).await.map_err(StepError::Failed)?;
+                    context
+                        .step(step, |key| note(format!("call {step} {key}")))
+                        .await?;
+                    note(format!("done {step}"))
+                        .await
+                        .map_err(StepError::Failed)?;
                 }
                 Ok(Answer(item))
             }

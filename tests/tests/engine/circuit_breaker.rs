@@ -19,7 +19,11 @@ async fn a_store_that_hangs_delays_only_the_first_request() {
         let reply = one.spawn_with("/", &format!("k{n}"), "x").await.unwrap();
         assert_eq!(reply.outcome(), (201, false));
         let limit = if n == 0 { 200 } else { 1 };
-        assert!(began.elapsed() <= millis(limit), "{n}: {:?}", began.elapsed());
+        assert!(
+            began.elapsed() <= millis(limit),
+            "{n}: {:?}",
+            began.elapsed()
+        );
         sleep(millis(20)).await;
     }
     assert_eq!(one.link.seen(Operation::Claim), 1);
@@ -74,7 +78,12 @@ async fn a_standstill_of_the_process_is_no_outage_of_the_store() {
 async fn a_store_that_answers_only_probes_is_tried_less_and_less_often() {
     let service = Service::default();
     let one = service.replica();
-    for operation in [Operation::Claim, Operation::Renew, Operation::Complete, Operation::Release] {
+    for operation in [
+        Operation::Claim,
+        Operation::Renew,
+        Operation::Complete,
+        Operation::Release,
+    ] {
         one.link.always(operation, Fault::Hang);
     }
     let mut slow = 0;
@@ -85,7 +94,10 @@ async fn a_store_that_answers_only_probes_is_tried_less_and_less_often() {
         slow += usize::from(began.elapsed() >= millis(100));
         sleep(millis(10)).await;
     }
-    assert!(slow <= 30, "{slow} of 1000 requests in ten seconds waited for the store");
+    assert!(
+        slow <= 30,
+        "{slow} of 1000 requests in ten seconds waited for the store"
+    );
 }
 
 /// The request sends its claim again after a successful probe.
@@ -163,7 +175,8 @@ async fn failures_of_earlier_commands_do_not_reopen_the_circuit() {
     assert_eq!(one.link.seen(Operation::Probe), 1);
 }
 
-/// A claim takes longer than `store_timeout` while the store answers other commands. It is sent once more.
+/// A claim takes longer than `store_timeout` while the store answers other commands. It is sent
+/// once more.
 #[tokio::test(start_paused = true)]
 async fn one_slow_answer_does_not_open_the_circuit() {
     let service = Service::default();
@@ -183,7 +196,8 @@ async fn a_store_with_slow_connections_is_used_again() {
     let service = Service::default();
     let one = service.replica();
     one.link.next(Operation::Claim, Fault::Hang);
-    one.link.always(Operation::Probe, Fault::Delay(millis(1000)));
+    one.link
+        .always(Operation::Probe, Fault::Delay(millis(1000)));
     assert_eq!(one.send("/", "x").await.outcome(), (201, false));
     sleep(millis(3000)).await;
     assert!(one.runtime.health().await.is_guarded());

@@ -30,7 +30,8 @@ async fn draining_waits_for_running_handlers_with_and_without_a_client() {
     one.runtime.drain(Duration::MAX).await.unwrap();
 }
 
-/// The client leaves before the handler begins. The handler never runs, and the key is free after the drain.
+/// The client leaves before the handler begins. The handler never runs, and the key is free after
+/// the drain.
 #[tokio::test(start_paused = true)]
 async fn draining_waits_for_the_release_of_a_claim_without_a_client() {
     for fault in [Fault::Delay(millis(60)), Fault::DelayReply(millis(60))] {
@@ -46,12 +47,14 @@ async fn draining_waits_for_the_release_of_a_claim_without_a_client() {
     }
 }
 
-/// With `on_lost_run = "unknown"`, a claim is released again only if a late claim or renewal can arrive.
+/// With `on_lost_run = "unknown"`, a claim is released again only if a late claim or renewal can
+/// arrive.
 #[tokio::test(start_paused = true)]
 async fn draining_does_not_wait_for_a_lease_after_a_slow_release() {
     let service = Service::default();
     let one = service.replica().plan(0, 502);
-    one.link.next(Operation::Release, Fault::DelayReply(millis(700)));
+    one.link
+        .next(Operation::Release, Fault::DelayReply(millis(700)));
     assert_eq!(one.send("/unknown", "x").await.status, 502);
     let start = Instant::now();
     one.runtime.drain(Duration::MAX).await.unwrap();
@@ -72,6 +75,13 @@ async fn draining_waits_for_the_release_after_a_panic() {
 
 async fn the_key_is_free(service: &Service) {
     let start = Instant::now();
-    assert_eq!(service.replica().send("/", "x").await.outcome(), (201, false));
-    assert!(start.elapsed() < millis(10), "a request has waited {:?}", start.elapsed());
+    assert_eq!(
+        service.replica().send("/", "x").await.outcome(),
+        (201, false)
+    );
+    assert!(
+        start.elapsed() < millis(10),
+        "a request has waited {:?}",
+        start.elapsed()
+    );
 }

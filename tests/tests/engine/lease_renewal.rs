@@ -47,26 +47,41 @@ async fn a_hundred_handlers_keep_their_claims_for_ten_leases() {
 async fn a_failed_handler_does_not_wait_for_its_renewal() {
     let (log, _guard) = Log::begin();
     let service = Service::default();
-    let settings = || Settings::default().store_timeout(millis(5000)).wait(millis(1000));
-    let one = service.replica_with(settings().lease(millis(30_000))).plan(28_000, 502);
+    let settings = || {
+        Settings::default()
+            .store_timeout(millis(5000))
+            .wait(millis(1000))
+    };
+    let one = service
+        .replica_with(settings().lease(millis(30_000)))
+        .plan(28_000, 502);
     one.link.always(Operation::Renew, Fault::Hang);
     let start = Instant::now();
     assert_eq!(one.send("/", "x").await.status, 502);
     assert!(start.elapsed() < millis(29_100), "{:?}", start.elapsed());
-    // The claim is still in the store, so a retry is refused, but it does not wait longer than `wait`.
+    // The claim is still in the store, so a retry is refused, but it does not wait longer than
+    // `wait`.
     let start = Instant::now();
     assert_eq!(one.send("/", "x").await.status, 409);
     assert!(start.elapsed() < millis(1100), "{:?}", start.elapsed());
     one.runtime.drain(millis(60_000)).await.unwrap();
     assert_eq!(log.with("has lost its claim"), [""; 0]);
-    assert_eq!(one.plan(0, 201).send("/", "x").await.outcome(), (201, false));
+    assert_eq!(
+        one.plan(0, 201).send("/", "x").await.outcome(),
+        (201, false)
+    );
 }
 
-/// A service can build its `IdempotencyRuntime` in another Tokio runtime than its server, and end the first one.
+/// A service can build its `IdempotencyRuntime` in another Tokio runtime than its server, and end
+/// the first one.
 #[test]
 fn claims_are_renewed_in_a_second_tokio_runtime() {
     fn tokio_runtime() -> Runtime {
-        Builder::new_current_thread().enable_all().start_paused(true).build().unwrap()
+        Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build()
+            .unwrap()
     }
     let (service, one, two) = tokio_runtime().block_on(async {
         let service = Service::default();
@@ -89,7 +104,10 @@ async fn no_claim_is_renewed_after_its_run() {
     assert_eq!(one.send("/", "x").await.outcome(), (201, false));
     let renewed = one.link.seen(Operation::Renew);
     assert_eq!(renewed, 1);
-    assert_eq!(one.spawn_with("/", "failing", "x").await.unwrap().status, 502);
+    assert_eq!(
+        one.spawn_with("/", "failing", "x").await.unwrap().status,
+        502
+    );
     sleep(LEASE * 10).await;
     assert_eq!(one.link.seen(Operation::Renew), renewed);
 }
@@ -97,9 +115,11 @@ async fn no_claim_is_renewed_after_its_run() {
 /// The replica loses its connection for a shorter time than the lease, and for a longer one.
 #[tokio::test(start_paused = true)]
 async fn the_handler_can_see_that_its_lease_was_lost() {
-    for (fault, cut, lost) in
-        [(Fault::Fail, 2500, false), (Fault::Fail, 4500, true), (Fault::Hang, 4500, true)]
-    {
+    for (fault, cut, lost) in [
+        (Fault::Fail, 2500, false),
+        (Fault::Fail, 4500, true),
+        (Fault::Hang, 4500, true),
+    ] {
         let service = Service::default();
         let one = service.replica().plan(6000, 201);
         let run = one.spawn("/", "x");
@@ -123,7 +143,10 @@ async fn a_release_waits_for_the_renewal_that_was_sent_before() {
     let began = Instant::now();
     assert_eq!(two.send("/", "x").await.outcome(), (201, false));
     let waited = began.elapsed();
-    assert!(waited < millis(10), "the renewal came after the release: {waited:?}");
+    assert!(
+        waited < millis(10),
+        "the renewal came after the release: {waited:?}"
+    );
 }
 
 /// The handler panics during an outage that is longer than its lease.
@@ -162,7 +185,8 @@ async fn a_claim_is_renewed_until_its_record_is_stored() {
     assert_eq!(two.send("/closed", "x").await.outcome(), (201, true));
 }
 
-/// After an outage 20,000 responses wait for the store. At ten milliseconds each they take longer than a lease.
+/// After an outage 20,000 responses wait for the store. At ten milliseconds each they take longer
+/// than a lease.
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_renewed_before_waiting_responses_are_stored() {
     let service = Service::default();

@@ -53,7 +53,8 @@ async fn the_outcome_is_known_when_the_replica_is_connected_again() {
     }
 }
 
-/// The connection breaks before the claim is answered. Its copy is answered at once, and the handler fails.
+/// The connection breaks before the claim is answered. Its copy is answered at once, and the
+/// handler fails.
 #[tokio::test(start_paused = true)]
 async fn a_claim_that_arrives_after_its_release_is_released_again() {
     let service = Service::default();
@@ -74,7 +75,11 @@ async fn a_renewal_that_arrives_after_the_release_is_released_again() {
         drop(one.spawn("/unknown", "x").await);
         assert!(one.link.seen(Operation::Renew) > 1);
         sleep(LEASE * 3).await;
-        assert_eq!(two.send("/unknown", "x").await.outcome(), (201, false), "{status}");
+        assert_eq!(
+            two.send("/unknown", "x").await.outcome(),
+            (201, false),
+            "{status}"
+        );
     }
 }
 

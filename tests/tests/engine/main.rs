@@ -1,5 +1,5 @@
-//! The engine: what happens between a request and its store, and within one process. The clock is paused, and stores
-//! fail as a test wants.
+//! The engine: what happens between a request and its store, and within one process. The clock is
+//! paused, and stores fail as a test wants.
 #![expect(
     clippy::disallowed_methods,
     clippy::panic,

@@ -91,7 +91,10 @@ async fn a_response_does_not_wait_for_a_store_that_failed_during_the_run() {
     let start = Instant::now();
     let reply = reply.await.unwrap();
     assert!(start.elapsed() < millis(1000), "{:?}", start.elapsed());
-    assert_eq!((reply.outcome(), reply.text().as_str()), ((201, false), "run 1"));
+    assert_eq!(
+        (reply.outcome(), reply.text().as_str()),
+        ((201, false), "run 1")
+    );
     assert_eq!(reply.headers["location"], "/orders/1");
 }
 
@@ -135,15 +138,30 @@ async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
     let unreadable = || Err(StoreError::unreadable("the key has a list"));
     let record = || {
         let record = Arc::new(Record::new(UNKNOWN, StatusCode::OK, [], None));
-        Ok(Put::Refused { stored: Entry::Record { token: Token::unique(), record } })
+        Ok(Put::Refused {
+            stored: Entry::Record {
+                token: Token::unique(),
+                record,
+            },
+        })
     };
     let claim = || {
-        let claim = Claim { token: Token::unique(), fingerprint: UNKNOWN, lease: millis(1) };
-        Ok(Put::Refused { stored: Entry::Claim(claim) })
+        let claim = Claim {
+            token: Token::unique(),
+            fingerprint: UNKNOWN,
+            lease: millis(1),
+        };
+        Ok(Put::Refused {
+            stored: Entry::Claim(claim),
+        })
     };
     let answers: [fn() -> Result<Put, StoreError>; 3] = [unreadable, record, claim];
     for answer in answers {
-        let store = OneBadKey { answer, bad: Arc::default(), store: LeasedStore::new() };
+        let store = OneBadKey {
+            answer,
+            bad: Arc::default(),
+            store: LeasedStore::new(),
+        };
         let service = Service::on([store]);
         let one = service.replica();
         for n in 0..100 {
@@ -153,6 +171,9 @@ async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
             let other = one.spawn_with("/", &n.to_string(), "x").await.unwrap();
             assert_eq!(other.outcome(), (201, false));
         }
-        assert_eq!((service.runs.count(), one.guarded()), (100, vec![true; 100]));
+        assert_eq!(
+            (service.runs.count(), one.guarded()),
+            (100, vec![true; 100])
+        );
     }
 }

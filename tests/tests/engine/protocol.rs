@@ -1,5 +1,6 @@
-//! The shortest sequences of events in which a weaker protocol runs a handler twice, or gives two clients different
-//! responses. The model of the protocol has found them. A, B and C are requests with the same key.
+//! The shortest sequences of events in which a weaker protocol runs a handler twice, or gives two
+//! clients different responses. The model of the protocol has found them. A, B and C are requests
+//! with the same key.
 
 use idempotent_runtime::{
     Settings,
@@ -33,7 +34,8 @@ async fn a_response_is_stored_however_long_the_store_refuses_it() {
     assert_eq!(service.runs.count(), 1);
 }
 
-/// A loses its lease while it is running. B takes the key over, and fails after A has succeeded. Then C arrives.
+/// A loses its lease while it is running. B takes the key over, and fails after A has succeeded.
+/// Then C arrives.
 #[tokio::test(start_paused = true)]
 async fn a_failure_does_not_remove_the_record_of_another_run() {
     let service = Service::default();
@@ -63,7 +65,9 @@ async fn two_successful_runs_have_one_response() {
     for a_first in [true, false] {
         let service = Service::default();
         let one = service.replica().plan(5000, 201);
-        let two = service.replica().plan(if a_first { 4000 } else { 500 }, 201);
+        let two = service
+            .replica()
+            .plan(if a_first { 4000 } else { 500 }, 201);
         let a = one.spawn("/closed", "x");
         until(|| service.runs.count() == 1).await;
         one.link.down(Fault::Fail);
@@ -193,7 +197,8 @@ async fn a_refused_request_releases_its_key() {
     assert_eq!(b.outcome(), (201, false));
 }
 
-/// The claim of A arrives after its release. With `on_lost_run = "unknown"` it would stay for the whole retention.
+/// The claim of A arrives after its release. With `on_lost_run = "unknown"` it would stay for the
+/// whole retention.
 #[tokio::test(start_paused = true)]
 async fn a_claim_that_arrives_after_its_release_is_released_too() {
     let service = Service::default();
@@ -247,10 +252,15 @@ async fn a_record_that_is_stored_late_expires_in_time() {
 async fn a_request_does_not_run_with_an_expired_claim() {
     for (time, replays) in [(100, true), (1000, true), (60_000, false)] {
         let service = Service::default();
-        let settings = || Settings::default().lease(millis(1000)).store_timeout(millis(5000));
+        let settings = || {
+            Settings::default()
+                .lease(millis(1000))
+                .store_timeout(millis(5000))
+        };
         let one = service.replica_with(settings());
         let two = service.replica_with(settings()).plan(time, 201);
-        one.link.next(Operation::Claim, Fault::DelayReply(millis(2000)));
+        one.link
+            .next(Operation::Claim, Fault::DelayReply(millis(2000)));
         let a = one.spawn("/", "x");
         sleep(millis(1500)).await;
         let b = two.spawn("/", "x");
@@ -265,7 +275,9 @@ async fn a_request_does_not_run_with_an_expired_claim() {
 #[tokio::test(start_paused = true)]
 async fn no_request_runs_if_each_claim_takes_longer_than_its_lease() {
     let service = Service::default();
-    let settings = Settings::default().lease(millis(1000)).store_timeout(millis(5000));
+    let settings = Settings::default()
+        .lease(millis(1000))
+        .store_timeout(millis(5000));
     let one = service.replica_with(settings);
     // The second claim finds the first one in the store, so it counts as a renewal.
     for operation in [Operation::Claim, Operation::Renew] {

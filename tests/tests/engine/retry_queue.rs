@@ -1,4 +1,5 @@
-//! Writes that the store has not accepted yet are repeated. Their memory is limited, and a shutdown waits for them.
+//! Writes that the store has not accepted yet are repeated. Their memory is limited, and a shutdown
+//! waits for them.
 
 use std::time::Duration;
 
@@ -52,7 +53,9 @@ async fn the_release_after_a_panic_is_repeated_too() {
     let store = Faulty::new(LeasedStore::new()).awaiting();
     let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
     let runtime = runtime.store(store.clone()).build().unwrap();
-    let app = Router::new().route("/", post(panics)).layer(Extension(runtime));
+    let app = Router::new()
+        .route("/", post(panics))
+        .layer(Extension(runtime));
     store.next(Operation::Release, Fault::Fail);
     for n in 1..3 {
         let app = app.clone();
@@ -66,10 +69,15 @@ const MIB: usize = 1024 * 1024;
 
 #[idempotent]
 async fn large() -> (StatusCode, [(&'static str, &'static str); 1], Vec<u8>) {
-    (StatusCode::CREATED, [("location", "/things/1")], vec![b'x'; MIB])
+    (
+        StatusCode::CREATED,
+        [("location", "/things/1")],
+        vec![b'x'; MIB],
+    )
 }
 
-/// A hundred responses of a megabyte wait for the store. Most of them wait with their body, and the others without.
+/// A hundred responses of a megabyte wait for the store. Most of them wait with their body, and the
+/// others without.
 #[tokio::test(start_paused = true)]
 async fn the_memory_of_waiting_responses_is_limited() {
     let build = |store| {
@@ -91,7 +99,10 @@ async fn the_memory_of_waiting_responses_is_limited() {
     }
     let health = runtime.health().await;
     assert_eq!(health.pending_writes, 100);
-    assert!((60 * MIB..=65 * MIB).contains(&health.pending_bytes), "{health:?}");
+    assert!(
+        (60 * MIB..=65 * MIB).contains(&health.pending_bytes),
+        "{health:?}"
+    );
     // Before and after the store has accepted the responses.
     for _ in 0..2 {
         let mut replayed = 0;
@@ -118,7 +129,11 @@ async fn requests_are_refused_when_their_response_would_not_fit() {
     let link = Faulty::new(LeasedStore::new()).awaiting();
     let settings = Settings::default().max_response_bytes(32 * MIB);
     let builder = IdempotencyRuntime::builder().caller(Caller::shared());
-    let runtime = builder.settings(settings).store(link.clone()).build().unwrap();
+    let runtime = builder
+        .settings(settings)
+        .store(link.clone())
+        .build()
+        .unwrap();
     let routes = Router::new().route("/", post(sized));
     let app = routes.layer(Extension(runtime.clone()));
     link.always(Operation::Complete, Fault::Fail);
@@ -133,7 +148,10 @@ async fn requests_are_refused_when_their_response_would_not_fit() {
         assert_eq!(reply.status, 201);
     }
     let health = runtime.health().await;
-    assert!(health.pending_bytes == 0, "the memory is not limited: {health:?}");
+    assert!(
+        health.pending_bytes == 0,
+        "the memory is not limited: {health:?}"
+    );
 }
 
 #[idempotent]

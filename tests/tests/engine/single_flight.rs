@@ -22,7 +22,10 @@ async fn duplicates_of_one_process_ask_the_store_once() {
     let mut replayed = 0;
     for reply in replies {
         let reply = reply.await.unwrap();
-        assert_eq!((reply.status.as_u16(), reply.text().as_str()), (201, "run 1"));
+        assert_eq!(
+            (reply.status.as_u16(), reply.text().as_str()),
+            (201, "run 1")
+        );
         replayed += usize::from(reply.is_replay());
     }
     assert_eq!((service.runs.count(), replayed), (1, 19));
@@ -41,7 +44,11 @@ async fn only_one_request_of_a_process_waits_for_another_replica() {
     }
     assert_eq!(first.await.unwrap().outcome(), (201, false));
     // It asks again after longer and longer pauses.
-    assert!(two.link.seen(Operation::Claim) <= 12, "{}", two.link.seen(Operation::Claim));
+    assert!(
+        two.link.seen(Operation::Claim) <= 12,
+        "{}",
+        two.link.seen(Operation::Claim)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -62,7 +69,8 @@ async fn duplicates_go_on_waiting_when_the_first_one_leaves() {
     assert_eq!(service.runs.count(), 1);
 }
 
-/// The first request of this process has another body than the record. The second one has the body of the record.
+/// The first request of this process has another body than the record. The second one has the body
+/// of the record.
 #[tokio::test(start_paused = true)]
 async fn a_retry_gets_its_response_although_another_body_came_first() {
     let service = Service::default();
@@ -95,10 +103,14 @@ async fn after_a_failure_the_key_can_be_used_with_another_body() {
     let settings = Settings::default().store_timeout(millis(2000));
     let one = service.replica_with(settings).plan(0, 400);
     for _ in 0..2 {
-        one.link.next(Operation::Release, Fault::Delay(millis(1500)));
+        one.link
+            .next(Operation::Release, Fault::Delay(millis(1500)));
     }
     assert_eq!(one.send("/", "x").await.status, 400);
-    assert_eq!(one.plan(0, 201).send("/", "y").await.outcome(), (201, false));
+    assert_eq!(
+        one.plan(0, 201).send("/", "y").await.outcome(),
+        (201, false)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -143,7 +155,12 @@ async fn after_a_panic_one_waiting_duplicate_runs() {
 /// If the handler has begun, the duplicates get its response. If not, one of them runs.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_leaves_causes_no_second_run() {
-    for fault in [None, Some(Fault::Fail), Some(Fault::LoseReply), Some(Fault::Hang)] {
+    for fault in [
+        None,
+        Some(Fault::Fail),
+        Some(Fault::LoseReply),
+        Some(Fault::Hang),
+    ] {
         for moment in (0..420).step_by(7) {
             let service = Service::default();
             let one = service.replica().plan(200, 201);
@@ -171,7 +188,10 @@ async fn a_client_that_leaves_causes_no_second_run() {
             assert_eq!(replays, expected, "{fault:?} {moment}");
             one.runtime.drain(Duration::from_secs(10)).await.unwrap();
             assert_eq!(service.effects.count(), 1, "{fault:?} {moment}");
-            assert_eq!(service.replica().send("/", "x").await.outcome(), (201, true));
+            assert_eq!(
+                service.replica().send("/", "x").await.outcome(),
+                (201, true)
+            );
         }
     }
 }
@@ -211,12 +231,20 @@ async fn of_two_bodies_with_one_key_one_is_refused() {
             one.link.down(Fault::Fail);
         }
         let replies: Vec<_> = (0..20)
-            .map(|n| (n % 2, one.spawn("/", if n % 2 == 0 { "x" } else { "another" })))
+            .map(|n| {
+                (
+                    n % 2,
+                    one.spawn("/", if n % 2 == 0 { "x" } else { "another" }),
+                )
+            })
             .collect();
         for (kind, reply) in replies {
             let reply = reply.await.unwrap();
             if kind == 0 {
-                assert_eq!((reply.status.as_u16(), reply.text()), (201, "run 1".to_owned()));
+                assert_eq!(
+                    (reply.status.as_u16(), reply.text()),
+                    (201, "run 1".to_owned())
+                );
             } else {
                 assert_eq!(reply.problem(), "urn:idempotency:key-reused");
             }

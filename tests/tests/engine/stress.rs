@@ -1,4 +1,5 @@
-//! Clients leave, handlers fail and panic, and more requests arrive than may run: all at the same time.
+//! Clients leave, handlers fail and panic, and more requests arrive than may run: all at the same
+//! time.
 
 use std::{
     collections::HashMap,

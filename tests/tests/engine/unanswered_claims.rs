@@ -1,5 +1,5 @@
-//! A claim gets no answer although the store works. The request must not run without a claim, because the store may
-//! have a record.
+//! A claim gets no answer although the store works. The request must not run without a claim,
+//! because the store may have a record.
 
 use idempotent_runtime::testing::{Fault, Operation};
 use idempotent_tests::service::Service;

@@ -54,7 +54,10 @@ async fn wake_ups_without_a_reason_cause_no_busy_loop() {
     let service = Service::on([store.clone()]);
     let first = service.replica().plan(4000, 201).spawn("/", "x");
     until(|| service.runs.count() == 1).await;
-    assert_eq!(service.replica().send("/", "x").await.outcome(), (201, true));
+    assert_eq!(
+        service.replica().send("/", "x").await.outcome(),
+        (201, true)
+    );
     assert_eq!(first.await.unwrap().outcome(), (201, false));
     let claims = store.claims.load(Ordering::Relaxed);
     assert!(claims < 40, "{claims} claims in four seconds");
@@ -76,9 +79,10 @@ async fn a_duplicate_whose_client_has_left_asks_no_more() {
 /// The limits of waiting are for requests that wait for a run.
 #[tokio::test(start_paused = true)]
 async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
-    for settings in
-        [Settings::default().wait(millis(0)), Settings::default().max_waiters_per_key(1)]
-    {
+    for settings in [
+        Settings::default().wait(millis(0)),
+        Settings::default().max_waiters_per_key(1),
+    ] {
         let one = Service::default().replica_with(settings);
         assert_eq!(one.send("/", "x").await.outcome(), (201, false));
         let replies: Vec<_> = (0..5).map(|_| one.spawn("/", "x")).collect();

@@ -45,7 +45,12 @@ async fn a_response_is_replayed_after_a_crash(store: &str) {
     let mut responses = Vec::new();
     for replay in [false, true] {
         let mut service = Orders::with(&["--store", store]);
-        let response = service.post("/orders", "k").json(&order).send().await.unwrap();
+        let response = service
+            .post("/orders", "k")
+            .json(&order)
+            .send()
+            .await
+            .unwrap();
         assert_eq!(response.status(), StatusCode::CREATED);
         assert_eq!(is_replay(&response), replay);
         let location = response.headers()["location"].to_str().unwrap().to_owned();
@@ -74,11 +79,17 @@ async fn an_order_that_a_crash_interrupts_is_created_once_by_the_retry(store: &s
     service.signal(Signal::KILL);
     service.ended();
 
-    // A lease would delay the retry for 30 seconds, but the transaction has ended with its connection.
+    // A lease would delay the retry for 30 seconds, but the transaction has ended with its
+    // connection.
     let service = Orders::with(&["--store", store]);
     assert_eq!(service.get("/orders").await, "[]");
     for replay in [false, true] {
-        let response = service.post("/orders", "k").json(&order).send().await.unwrap();
+        let response = service
+            .post("/orders", "k")
+            .json(&order)
+            .send()
+            .await
+            .unwrap();
         assert_eq!(response.status(), StatusCode::CREATED);
         assert_eq!(is_replay(&response), replay);
     }

@@ -37,7 +37,9 @@ async fn two_hundred_duplicates_make_one_order_for_each_of_fifty_keys() {
         let mut sent = JoinSet::new();
         for _ in 0..200 {
             let order = json!({ "item": "tea", "quantity": round, "delay_ms": 5 });
-            let request = service.post("/orders", &format!("key {round}")).json(&order);
+            let request = service
+                .post("/orders", &format!("key {round}"))
+                .json(&order);
             sent.spawn(async move {
                 let response = request.send().await.unwrap();
                 assert_eq!(response.status(), StatusCode::CREATED);
@@ -69,7 +71,10 @@ async fn a_replay_is_the_first_response_with_the_replay_header() {
     let again = send().await.unwrap();
     for (response, replay) in [(first, None), (again, Some("true"))] {
         let header = |name: &str| {
-            response.headers().get(name).map(|value| value.to_str().unwrap().to_owned())
+            response
+                .headers()
+                .get(name)
+                .map(|value| value.to_str().unwrap().to_owned())
         };
         assert_eq!(response.status(), StatusCode::CREATED);
         assert_eq!(header("location").as_deref(), Some("/orders/1"));
@@ -93,11 +98,16 @@ async fn callers_with_the_same_key_get_different_orders() {
         assert!(!is_replay(&response), "{authorization:?}");
     }
     let rows = service.rows("/orders").await;
-    let found: Vec<_> = rows.iter().map(|row| (&row["id"], &row["caller"])).collect();
+    let found: Vec<_> = rows
+        .iter()
+        .map(|row| (&row["id"], &row["caller"]))
+        .collect();
     let expected = json!([[1, "alice"], [2, "bob"], [3, "127.0.0.1"]]);
     assert_eq!(json!(found), expected);
 
-    let request = service.post("/orders", "k").header("Authorization", "Basic x");
+    let request = service
+        .post("/orders", "k")
+        .header("Authorization", "Basic x");
     let refused = request.json(&json!({})).send().await.unwrap();
     assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);
 }
@@ -108,10 +118,18 @@ async fn a_retry_after_a_failed_run_runs_again() {
     let mut responses = Vec::new();
     for _ in 0..4 {
         let order = json!({ "item": "tea", "quantity": 2, "fail_times": 2 });
-        let response = service.post("/orders", "k").json(&order).send().await.unwrap();
+        let response = service
+            .post("/orders", "k")
+            .json(&order)
+            .send()
+            .await
+            .unwrap();
         responses.push((response.status().as_u16(), is_replay(&response)));
     }
-    assert_eq!(responses, [(503, false), (503, false), (201, false), (201, true)]);
+    assert_eq!(
+        responses,
+        [(503, false), (503, false), (201, false), (201, true)]
+    );
     assert_eq!(service.rows("/orders").await.len(), 1);
 }
 
@@ -124,7 +142,11 @@ async fn a_client_that_disconnects_gets_the_response_when_it_retries() {
         response = send() => panic!("the handler has ended too early: {response:?}"),
         () = service.until_in_flight(1) => {}
     }
-    assert_eq!(service.rows("/orders").await.len(), 0, "the handler has ended");
+    assert_eq!(
+        service.rows("/orders").await.len(),
+        0,
+        "the handler has ended"
+    );
     let again = send().await.unwrap();
     assert_eq!(again.status(), StatusCode::CREATED);
     assert!(is_replay(&again));
@@ -136,7 +158,12 @@ async fn a_cancellation_is_replayed_only_for_its_path() {
     let service = Orders::start();
     for key in ["1", "2"] {
         let order = json!({ "item": "tea", "quantity": 2 });
-        service.post("/orders", key).json(&order).send().await.unwrap();
+        service
+            .post("/orders", key)
+            .json(&order)
+            .send()
+            .await
+            .unwrap();
     }
     let cancel = |id: u32| service.post(&format!("/orders/{id}/cancel"), "k").send();
     for replay in [false, true] {
@@ -147,7 +174,11 @@ async fn a_cancellation_is_replayed_only_for_its_path() {
     }
     let other = cancel(2).await.unwrap();
     assert_eq!(other.status(), StatusCode::UNPROCESSABLE_ENTITY);
-    let missing = service.post("/orders/9/cancel", "other").send().await.unwrap();
+    let missing = service
+        .post("/orders/9/cancel", "other")
+        .send()
+        .await
+        .unwrap();
     assert_eq!(missing.status(), StatusCode::NOT_FOUND);
     let cancelled = service
         .rows("/orders")
@@ -165,7 +196,11 @@ async fn one_generic_handler_serves_two_resources_with_the_same_key() {
     let customer = json!({ "name": "Ada" });
     for replay in [false, true] {
         for (path, body, expected) in [
-            ("/refunds", &refund, json!({ "id": 1, "order_id": 7, "amount": 250 })),
+            (
+                "/refunds",
+                &refund,
+                json!({ "id": 1, "order_id": 7, "amount": 250 }),
+            ),
             ("/customers", &customer, json!({ "id": 1, "name": "Ada" })),
         ] {
             let response = service.post(path, "k").json(body).send().await.unwrap();
@@ -185,23 +220,43 @@ async fn one_generic_handler_serves_two_resources_with_the_same_key() {
 async fn an_invalid_order_does_not_use_its_key() {
     let service = Orders::start();
     for (order, complaint) in [
-        (json!({ "item": "tea", "quantity": 1, "colour": "red" }), "unknown field `colour`"),
+        (
+            json!({ "item": "tea", "quantity": 1, "colour": "red" }),
+            "unknown field `colour`",
+        ),
         (
             json!({ "item": "tea", "quantity": 0 }),
             "quantity: invalid value: integer `0`, expected a number from 1 to 1000",
         ),
         (json!({ "item": "tea", "quantity": 1001 }), "from 1 to 1000"),
-        (json!({ "item": "tea", "quantity": 1, "delay_ms": 60_001 }), "from 0 to 60000"),
+        (
+            json!({ "item": "tea", "quantity": 1, "delay_ms": 60_001 }),
+            "from 0 to 60000",
+        ),
         (json!({ "item": 1, "quantity": 1 }), "item: invalid type"),
         (json!({ "quantity": 1 }), "missing field `item`"),
     ] {
-        let response = service.post("/orders", "k").json(&order).send().await.unwrap();
-        assert_eq!(response.status(), StatusCode::UNPROCESSABLE_ENTITY, "{order}");
+        let response = service
+            .post("/orders", "k")
+            .json(&order)
+            .send()
+            .await
+            .unwrap();
+        assert_eq!(
+            response.status(),
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "{order}"
+        );
         let text = response.text().await.unwrap();
         assert!(text.contains(complaint), "{order}: {text}");
     }
     let order = json!({ "item": "tea", "quantity": 1 });
-    let response = service.post("/orders", "k").json(&order).send().await.unwrap();
+    let response = service
+        .post("/orders", "k")
+        .json(&order)
+        .send()
+        .await
+        .unwrap();
     assert_eq!(response.status(), StatusCode::CREATED);
 }
 
@@ -210,12 +265,20 @@ async fn metrics_count_runs_replays_and_conflicts() {
     let service = Orders::start();
     for quantity in [1, 1, 1, 2] {
         let order = json!({ "item": "tea", "quantity": quantity });
-        service.post("/orders", "k").json(&order).send().await.unwrap();
+        service
+            .post("/orders", "k")
+            .json(&order)
+            .send()
+            .await
+            .unwrap();
     }
     for (metric, value) in [
         ("idempotency_executed", 1),
         ("idempotency_replayed", 2),
-        (r#"idempotency_conflict{kind="body_mismatch",route="/orders"}"#, 1),
+        (
+            r#"idempotency_conflict{kind="body_mismatch",route="/orders"}"#,
+            1,
+        ),
         ("idempotency_in_flight", 0),
     ] {
         assert_eq!(service.metric(metric).await, value, "{metric}");
@@ -239,7 +302,10 @@ async fn ctrl_c_and_sigterm_wait_for_running_handlers() {
         assert_eq!(response.status(), StatusCode::CREATED);
         let (success, printed) = service.ended();
         assert!(success, "{printed}");
-        assert!(printed.contains("Stopped: all orders are finished."), "{printed}");
+        assert!(
+            printed.contains("Stopped: all orders are finished."),
+            "{printed}"
+        );
     }
 }
 
@@ -255,18 +321,33 @@ async fn a_second_ctrl_c_ends_the_program_at_once() {
     service.signal(Signal::INT);
     let (success, printed) = service.ended();
     assert!(!success, "{printed}");
-    assert!(sent.join_all().await[0].is_err(), "the request was answered");
+    assert!(
+        sent.join_all().await[0].is_err(),
+        "the request was answered"
+    );
 }
 
 #[test]
 fn mistakes_on_the_command_line_are_explained() {
     for (args, code, complaint) in [
-        (&["--lisen", "127.0.0.1:0"][..], 2, "a similar argument exists: '--listen'"),
+        (
+            &["--lisen", "127.0.0.1:0"][..],
+            2,
+            "a similar argument exists: '--listen'",
+        ),
         (&["--listen", "3000"], 2, "invalid value '3000'"),
         (&["--lease", "5"], 2, "time unit needed"),
-        (&["--on-store-failure", "maybe"], 2, "possible values: open, closed"),
+        (
+            &["--on-store-failure", "maybe"],
+            2,
+            "possible values: open, closed",
+        ),
         (&["--lease", "1ms"], 1, "`lease` is 1ms, not between 1s"),
-        (&["--store", "mysql://shop"], 1, "without the store `mysql://shop`"),
+        (
+            &["--store", "mysql://shop"],
+            1,
+            "without the store `mysql://shop`",
+        ),
     ] {
         let output = run("orders", args);
         let text = String::from_utf8(output.stderr).unwrap();
@@ -293,7 +374,11 @@ async fn replicas_that_share_a_file_show_the_same_orders() {
     let (one, two) = (Orders::with(&args), Orders::with(&args));
     let order = |item| json!({ "item": item, "quantity": 2 });
     for (service, item) in [(&one, "tea"), (&two, "coffee"), (&one, "milk")] {
-        let response = service.post("/orders", item).json(&order(item)).send().await;
+        let response = service
+            .post("/orders", item)
+            .json(&order(item))
+            .send()
+            .await;
         assert_eq!(response.unwrap().status(), StatusCode::CREATED, "{item}");
     }
     let rows = one.rows("/orders").await;
@@ -306,7 +391,14 @@ async fn replicas_that_share_a_file_show_the_same_orders() {
     let rows = later.rows("/orders").await;
     let found: Vec<_> = rows
         .iter()
-        .map(|row| (&row["item"], &row["key"], &row["guarded"], &row["cancelled"]))
+        .map(|row| {
+            (
+                &row["item"],
+                &row["key"],
+                &row["guarded"],
+                &row["cancelled"],
+            )
+        })
         .collect();
     let expected = json!([
         ["tea", "tea", true, null],
@@ -326,5 +418,8 @@ fn a_port_in_use_is_explained() {
     let output = run("orders", &["--listen", &address]);
     let text = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{text}");
-    assert!(text.contains("another program listens there. Choose another port"), "{text}");
+    assert!(
+        text.contains("another program listens there. Choose another port"),
+        "{text}"
+    );
 }

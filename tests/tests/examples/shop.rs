@@ -9,7 +9,10 @@ fn place_200_orders(args: &[&str]) {
     let printed = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{printed}{errors}");
-    assert!(!format!("{printed}{errors}").contains("ERROR"), "{printed}{errors}");
+    assert!(
+        !format!("{printed}{errors}").contains("ERROR"),
+        "{printed}{errors}"
+    );
     for part in [
         "orders created         200",
         "events written         200",

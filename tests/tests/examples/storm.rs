@@ -10,7 +10,11 @@ use rustix::process::Signal;
 
 /// Returns whether each order was created once, and what the program has printed.
 fn storm(args: &[&str]) -> (bool, String) {
-    let Output { status, stdout, stderr } = run("orders", &[&["--storm"], args].concat());
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = run("orders", &[&["--storm"], args].concat());
     let mut printed = String::from_utf8(stdout).unwrap();
     printed.push_str(&String::from_utf8(stderr).unwrap());
     (status.success(), printed)
@@ -60,7 +64,11 @@ fn replicas_on_redis_create_each_order_once_when_one_is_killed() {
     let urls = [one.url(), two.url()];
     let (is_correct, printed) = storm(&[&urls[..], &["--orders", "40"]].concat());
     assert!(is_correct, "{printed}");
-    for line in ["handler runs        40", "replays            360", "orders created      40"] {
+    for line in [
+        "handler runs        40",
+        "replays            360",
+        "orders created      40",
+    ] {
         assert!(printed.contains(line), "no {line:?} in {printed}");
     }
 

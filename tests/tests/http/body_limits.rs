@@ -31,8 +31,9 @@ async fn json(State(runs): State<Runs>, Json(text): Json<String>) -> String {
 
 #[idempotent]
 async fn raw(State(runs): State<Runs>, request: Request) -> Result<String, StatusCode> {
-    let body =
-        to_bytes(request.into_body(), usize::MAX).await.map_err(|_| StatusCode::IM_A_TEAPOT)?;
+    let body = to_bytes(request.into_body(), usize::MAX)
+        .await
+        .map_err(|_| StatusCode::IM_A_TEAPOT)?;
     Ok(format!("{} {}", runs.add(), body.len()))
 }
 
@@ -44,8 +45,16 @@ async fn unread(State(runs): State<Runs>) -> String {
 #[idempotent]
 async fn form(State(runs): State<Runs>, mut form: Multipart) -> Result<String, Response> {
     let mut read = 0;
-    while let Some(field) = form.next_field().await.map_err(IntoResponse::into_response)? {
-        read += field.bytes().await.map_err(IntoResponse::into_response)?.len();
+    while let Some(field) = form
+        .next_field()
+        .await
+        .map_err(IntoResponse::into_response)?
+    {
+        read += field
+            .bytes()
+            .await
+            .map_err(IntoResponse::into_response)?
+            .len();
     }
     Ok(format!("{} {read}", runs.add()))
 }
@@ -73,15 +82,24 @@ fn text(bytes: usize) -> String {
 #[tokio::test]
 async fn the_limit_of_the_extractor_is_the_same_with_and_without_a_key() {
     let (embedded, app, runs) = app(Settings::default());
-    for (path, fits, too_large) in
-        [("/json", 2 * MIB, 2 * MIB + 1), ("/small", 64, 65), ("/unlimited", 3 * MIB, 16 * MIB + 1)]
-    {
+    for (path, fits, too_large) in [
+        ("/json", 2 * MIB, 2 * MIB + 1),
+        ("/small", 64, 65),
+        ("/unlimited", 3 * MIB, 16 * MIB + 1),
+    ] {
         for known in [true, false] {
             let body = |bytes| {
-                if known { Body::from(text(bytes)) } else { chunked(text(bytes)) }
+                if known {
+                    Body::from(text(bytes))
+                } else {
+                    chunked(text(bytes))
+                }
             };
             let plain = |bytes| {
-                post_to(path).header("content-type", "application/json").body(body(bytes)).unwrap()
+                post_to(path)
+                    .header("content-type", "application/json")
+                    .body(body(bytes))
+                    .unwrap()
             };
             let key = format!("{path}{known}");
             assert_eq!(send(&app, plain(fits)).await.status, 200, "{path}");
@@ -115,7 +133,11 @@ async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
     for path in ["/raw", "/unread", "/unlimited"] {
         for known in [true, false] {
             let body = |bytes| {
-                if known { Body::from(text(bytes)) } else { chunked(text(bytes)) }
+                if known {
+                    Body::from(text(bytes))
+                } else {
+                    chunked(text(bytes))
+                }
             };
             let key = format!("{path}{known}");
             let refused = send(&app, keyed(path, &key, body(100_001))).await;
@@ -123,11 +145,24 @@ async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
             assert_eq!(refused.headers["content-type"], "application/problem+json");
             assert!(refused.text().contains("100000"), "{}", refused.text());
             let first = send(&app, keyed(path, &key, body(100_000))).await;
-            assert_eq!(first.outcome(), (200, false), "{path} {known}: {}", first.text());
+            assert_eq!(
+                first.outcome(),
+                (200, false),
+                "{path} {known}: {}",
+                first.text()
+            );
             if path == "/raw" {
-                assert!(first.text().ends_with(" 100000"), "all of it arrived: {}", first.text());
+                assert!(
+                    first.text().ends_with(" 100000"),
+                    "all of it arrived: {}",
+                    first.text()
+                );
             }
-            assert!(send(&app, keyed(path, &key, body(100_000))).await.is_replay());
+            assert!(
+                send(&app, keyed(path, &key, body(100_000)))
+                    .await
+                    .is_replay()
+            );
             assert_eq!(
                 send(&app, keyed(path, &key, body(99_999))).await.status,
                 422,
@@ -143,7 +178,10 @@ async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
         413,
         "below 64 KiB too"
     );
-    assert_eq!(send(&app, keyed("/raw", "k", "x".repeat(10))).await.status, 200);
+    assert_eq!(
+        send(&app, keyed("/raw", "k", "x".repeat(10))).await.status,
+        200
+    );
 }
 
 #[tokio::test]
@@ -155,11 +193,17 @@ async fn a_form_that_is_read_by_the_handler_keeps_its_limit() {
             "x".repeat(bytes)
         );
         let request = post_to("/form").header("content-type", "multipart/form-data; boundary=b");
-        request.header("idempotency-key", bytes.to_string()).body(Body::from(body)).unwrap()
+        request
+            .header("idempotency-key", bytes.to_string())
+            .body(Body::from(body))
+            .unwrap()
     };
     assert_eq!(send(&app, request(3 * MIB)).await.status, 413);
     let first = send(&app, request(MIB)).await;
-    assert_eq!((first.outcome(), first.text()), ((200, false), format!("1 {MIB}")));
+    assert_eq!(
+        (first.outcome(), first.text()),
+        ((200, false), format!("1 {MIB}"))
+    );
     assert!(send(&app, request(MIB)).await.is_replay());
     assert_eq!(runs.count(), 1);
 }
@@ -175,10 +219,16 @@ async fn an_endless_body_is_refused_at_the_limit() {
             Ok::<_, Infallible>(chunk.clone())
         }))
     };
-    for (path, limit) in [("/json", 2 * MIB), ("/raw", 16 * MIB), ("/unread", 16 * MIB)] {
+    for (path, limit) in [
+        ("/json", 2 * MIB),
+        ("/raw", 16 * MIB),
+        ("/unread", 16 * MIB),
+    ] {
         let read = Arc::new(AtomicUsize::new(0));
         assert_eq!(
-            send(&app, keyed(path, "k", endless(Arc::clone(&read)))).await.status,
+            send(&app, keyed(path, "k", endless(Arc::clone(&read))))
+                .await
+                .status,
             413,
             "{path}"
         );
@@ -186,7 +236,10 @@ async fn an_endless_body_is_refused_at_the_limit() {
         assert!(read <= limit + 128 * 1024, "{path}: read {read}");
     }
     assert_eq!((runs.count(), embedded.store.len()), (0, 0));
-    assert_eq!(send(&app, keyed("/json", "k", text(10))).await.outcome(), (200, false));
+    assert_eq!(
+        send(&app, keyed("/json", "k", text(10))).await.outcome(),
+        (200, false)
+    );
 }
 
 #[tokio::test]
@@ -206,9 +259,16 @@ async fn a_limit_of_a_layer_has_the_same_status() {
 async fn a_body_that_breaks_off_claims_nothing() {
     let (embedded, app, runs) = app(Settings::default());
     for path in ["/json", "/raw", "/unread"] {
-        let chunks = [Ok(Bytes::from_static(b"\"half")), Err(std::io::Error::other("gone"))];
+        let chunks = [
+            Ok(Bytes::from_static(b"\"half")),
+            Err(std::io::Error::other("gone")),
+        ];
         let body = Body::from_stream(futures_util::stream::iter(chunks));
-        assert_eq!(send(&app, keyed(path, "k", body)).await.status, 400, "{path}");
+        assert_eq!(
+            send(&app, keyed(path, "k", body)).await.status,
+            400,
+            "{path}"
+        );
     }
     assert_eq!((runs.count(), embedded.store.len()), (0, 0));
 }
@@ -219,7 +279,11 @@ async fn the_limit_of_the_extractor_may_be_higher_than_max_request_bytes() {
     for known in [true, false] {
         let body = || {
             let body = text(17 * MIB);
-            if known { Body::from(body) } else { chunked(body) }
+            if known {
+                Body::from(body)
+            } else {
+                chunked(body)
+            }
         };
         let plain = post_to("/large").header("content-type", "application/json");
         let plain = plain.body(body()).unwrap();
@@ -260,8 +324,18 @@ impl http_body::Body for WrongLength {
 async fn a_body_that_is_longer_than_it_says_is_refused_at_the_limit() {
     let (_, app, runs) = app(Settings::default().max_request_bytes(3000));
     for path in ["/raw", "/unread"] {
-        let reply =
-            send(&app, keyed(path, "k", Body::new(WrongLength { chunks: 10, declared: 5 }))).await;
+        let reply = send(
+            &app,
+            keyed(
+                path,
+                "k",
+                Body::new(WrongLength {
+                    chunks: 10,
+                    declared: 5,
+                }),
+            ),
+        )
+        .await;
         assert_eq!(reply.status, 413, "{path}: {}", reply.text());
     }
     assert_eq!(runs.count(), 0);
@@ -270,7 +344,10 @@ async fn a_body_that_is_longer_than_it_says_is_refused_at_the_limit() {
 /// Memory is counted for this thread only, so other tests do not disturb this one.
 #[test]
 fn a_body_of_100_mib_takes_no_more_memory_than_its_limit() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap();
     let (_, app, _) = app(Settings::default());
     // One chunk exists at a time.
     let hundred_mib = || {
@@ -278,8 +355,13 @@ fn a_body_of_100_mib_takes_no_more_memory_than_its_limit() {
         let chunks = (0..1600).map(move |_| Ok::<_, Infallible>(chunk.clone()));
         Body::from_stream(futures_util::stream::iter(chunks))
     };
-    // While a buffer grows, the old buffer exists too. The extractor and the runtime have a buffer each.
-    for (path, limit) in [("/json", 2 * MIB), ("/raw", 16 * MIB), ("/unread", 16 * MIB)] {
+    // While a buffer grows, the old buffer exists too. The extractor and the runtime have a buffer
+    // each.
+    for (path, limit) in [
+        ("/json", 2 * MIB),
+        ("/raw", 16 * MIB),
+        ("/unread", 16 * MIB),
+    ] {
         let taken = allocation_counter::measure(|| {
             let reply = runtime.block_on(send(&app, keyed(path, "k", hundred_mib())));
             assert_eq!(reply.status, 413, "{path}");
@@ -295,7 +377,10 @@ async fn a_body_that_was_cut_off_claims_no_key() {
     let (_, app, runs) = app(Settings::default());
     for is_whole in [false, true] {
         let declared = if is_whole { 1000 } else { 2000 };
-        let body = Body::new(WrongLength { chunks: 1, declared });
+        let body = Body::new(WrongLength {
+            chunks: 1,
+            declared,
+        });
         let reply = send(&app, keyed("/raw", "k", body)).await;
         assert_eq!(reply.status == 200, is_whole, "{}", reply.status);
     }

@@ -22,7 +22,9 @@ async fn create(State(runs): State<Runs>, body: String) -> String {
 }
 
 fn router(runs: &Runs) -> Router {
-    Router::new().route("/orders", post(create)).with_state(runs.clone())
+    Router::new()
+        .route("/orders", post(create))
+        .with_state(runs.clone())
 }
 
 fn with(request: Request, name: &'static str, value: &str) -> Request {
@@ -32,7 +34,11 @@ fn with(request: Request, name: &'static str, value: &str) -> Request {
 }
 
 async fn as_user(app: &Router, authorization: &str) -> Reply {
-    send(app, with(keyed("/orders", "k", "{}"), "authorization", authorization)).await
+    send(
+        app,
+        with(keyed("/orders", "k", "{}"), "authorization", authorization),
+    )
+    .await
 }
 
 #[tokio::test]
@@ -42,7 +48,11 @@ async fn callers_do_not_share_records() {
     let a = as_user(&app, "Bearer a").await;
     let b = as_user(&app, "Bearer b").await;
     assert!(!a.is_replay() && !b.is_replay() && a.body != b.body);
-    assert_eq!(as_user(&app, "bearer  a").await.body, a.body, "the scheme is case-insensitive");
+    assert_eq!(
+        as_user(&app, "bearer  a").await.body,
+        a.body,
+        "the scheme is case-insensitive"
+    );
     assert!(!as_user(&app, "Basic a").await.is_replay());
     assert_eq!(runs.count(), 3);
     for nobody in [
@@ -73,7 +83,11 @@ async fn neither_keys_nor_bodies_nor_callers_are_logged() {
     let app = Embedded::with(Caller::authorization(), Settings::default()).on(router);
     let request = |body| keyed("/orders", "secret-key", body);
     for body in ["secret-body", "secret-body", "another secret-body"] {
-        send(&app, with(request(body), "authorization", "Bearer secret-token")).await;
+        send(
+            &app,
+            with(request(body), "authorization", "Bearer secret-token"),
+        )
+        .await;
     }
     assert_eq!(send(&app, request("secret-body")).await.status, 500);
     assert_eq!(log.with("the caller of a request is unknown").len(), 1);
@@ -84,24 +98,35 @@ async fn neither_keys_nor_bodies_nor_callers_are_logged() {
 async fn a_function_that_finds_the_caller_can_refuse_the_request() {
     let runs = Runs::default();
     let caller =
-        Caller::from_fn(|parts| match parts.headers.get("x-user").map(|user| user.to_str()) {
-            Some(Ok("expired")) => Err((StatusCode::UNAUTHORIZED, "log in again").into_response()),
-            Some(Ok(user)) => Ok(Some(Subject::new(user))),
-            _ => Ok(None),
-        });
+        Caller::from_fn(
+            |parts| match parts.headers.get("x-user").map(|user| user.to_str()) {
+                Some(Ok("expired")) => {
+                    Err((StatusCode::UNAUTHORIZED, "log in again").into_response())
+                }
+                Some(Ok(user)) => Ok(Some(Subject::new(user))),
+                _ => Ok(None),
+            },
+        );
     let embedded = Embedded::with(caller, Settings::default());
     let app = embedded.on(router(&runs));
     let refused = send(&app, with(keyed("/orders", "k", "{}"), "x-user", "expired")).await;
-    assert_eq!((refused.status.as_u16(), refused.text().as_str()), (401, "log in again"));
+    assert_eq!(
+        (refused.status.as_u16(), refused.text().as_str()),
+        (401, "log in again")
+    );
     assert_eq!((runs.count(), embedded.store.len()), (0, 0));
     assert_eq!(send(&app, keyed("/orders", "k", "{}")).await.status, 500);
     assert_eq!(
-        send(&app, with(keyed("/orders", "k", "{}"), "x-user", " ")).await.status,
+        send(&app, with(keyed("/orders", "k", "{}"), "x-user", " "))
+            .await
+            .status,
         500,
         "a blank subject is none"
     );
     assert_eq!(
-        send(&app, with(keyed("/orders", "k", "{}"), "x-user", "a")).await.outcome(),
+        send(&app, with(keyed("/orders", "k", "{}"), "x-user", "a"))
+            .await
+            .outcome(),
         (200, false)
     );
 }
@@ -115,9 +140,16 @@ impl<S: Sync> FromRequestParts<S> for AuthedUser {
     type Rejection = StatusCode;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, StatusCode> {
-        match parts.headers.get("x-user").and_then(|user| user.to_str().ok()) {
+        match parts
+            .headers
+            .get("x-user")
+            .and_then(|user| user.to_str().ok())
+        {
             Some("revoked") | None => Err(StatusCode::FORBIDDEN),
-            Some(id) => id.parse().map(|id| Self { id }).map_err(|_| StatusCode::FORBIDDEN),
+            Some(id) => id
+                .parse()
+                .map(|id| Self { id })
+                .map_err(|_| StatusCode::FORBIDDEN),
         }
     }
 }
@@ -150,13 +182,18 @@ async fn named(State(runs): State<Runs>, name: String) -> String {
 #[tokio::test]
 async fn a_blank_subject_is_not_replaced_by_another_caller() {
     let runs = Runs::default();
-    let router = Router::new().route("/", post(named)).with_state(runs.clone());
+    let router = Router::new()
+        .route("/", post(named))
+        .with_state(runs.clone());
     let app = Embedded::with(Caller::shared(), Settings::default()).on(router);
     assert_eq!(
         send(&app, keyed("/", "k", "")).await.problem(),
         "urn:idempotency:caller-unidentified"
     );
-    assert_eq!(send(&app, keyed("/", "k", "ann")).await.outcome(), (200, false));
+    assert_eq!(
+        send(&app, keyed("/", "k", "ann")).await.outcome(),
+        (200, false)
+    );
     assert_eq!(runs.count(), 1);
 }
 
@@ -168,13 +205,18 @@ async fn gated(State(runs): State<Runs>, _user: AuthedUser, body: String) -> Str
 #[tokio::test]
 async fn a_caller_whom_the_extractors_reject_sees_no_replay() {
     let runs = Runs::default();
-    let router = Router::new().route("/", post(gated)).with_state(runs.clone());
+    let router = Router::new()
+        .route("/", post(gated))
+        .with_state(runs.clone());
     let app = Embedded::shared().on(router);
     let of = |user| with(keyed("/", "k", "x"), "x-user", user);
     let first = send(&app, of("1")).await;
     assert_eq!(first.status, 200);
     let revoked = send(&app, of("revoked")).await;
-    assert_eq!((revoked.outcome(), revoked.body.is_empty()), ((403, false), true));
+    assert_eq!(
+        (revoked.outcome(), revoked.body.is_empty()),
+        ((403, false), true)
+    );
     assert!(send(&app, of("1")).await.is_replay());
     assert_eq!(runs.count(), 1);
 }
@@ -182,7 +224,9 @@ async fn a_caller_whom_the_extractors_reject_sees_no_replay() {
 fn from(address: &str, headers: &[(&'static str, &str)]) -> Request {
     let mut request = keyed("/orders", "k", "{}");
     let ip: IpAddr = address.parse().unwrap();
-    request.extensions_mut().insert(ConnectInfo(SocketAddr::new(ip, new_port())));
+    request
+        .extensions_mut()
+        .insert(ConnectInfo(SocketAddr::new(ip, new_port())));
     for (name, value) in headers {
         request.headers_mut().insert(*name, value.parse().unwrap());
     }
@@ -199,10 +243,15 @@ fn new_port() -> u16 {
 #[tokio::test]
 async fn only_callers_without_credentials_are_identified_by_their_address() {
     let runs = Runs::default();
-    let caller = Caller::subject().credential_headers(["x-session"]).or(Caller::peer());
+    let caller = Caller::subject()
+        .credential_headers(["x-session"])
+        .or(Caller::peer());
     let app = Embedded::with(caller, Settings::default()).on(router(&runs));
     assert!(!send(&app, from("192.0.2.1", &[])).await.is_replay());
-    assert!(send(&app, from("192.0.2.1", &[])).await.is_replay(), "the port does not count");
+    assert!(
+        send(&app, from("192.0.2.1", &[])).await.is_replay(),
+        "the port does not count"
+    );
     assert!(
         send(&app, from("::ffff:192.0.2.1", &[])).await.is_replay(),
         "the notation does not count"
@@ -211,15 +260,25 @@ async fn only_callers_without_credentials_are_identified_by_their_address() {
     assert!(!send(&app, from("2001:db8::1", &[])).await.is_replay());
     for credential in ["authorization", "cookie", "x-api-key", "x-session"] {
         let reply = send(&app, from("192.0.2.1", &[(credential, "secret")])).await;
-        assert_eq!(reply.problem(), "urn:idempotency:caller-unidentified", "{credential}");
+        assert_eq!(
+            reply.problem(),
+            "urn:idempotency:caller-unidentified",
+            "{credential}"
+        );
     }
     let mut request = from("192.0.2.1", &[]);
     request.extensions_mut().insert(Subject::new("u"));
-    assert!(!send(&app, request).await.is_replay(), "a subject comes first");
+    assert!(
+        !send(&app, request).await.is_replay(),
+        "a subject comes first"
+    );
     let mut mocked = keyed("/orders", "k", "{}");
     let address = SocketAddr::new("192.0.2.1".parse().unwrap(), 1);
     mocked.extensions_mut().insert(MockConnectInfo(address));
-    assert!(send(&app, mocked).await.is_replay(), "an address from a test");
+    assert!(
+        send(&app, mocked).await.is_replay(),
+        "an address from a test"
+    );
     // Without connection information the address is unknown.
     assert_eq!(
         send(&app, keyed("/orders", "k", "{}")).await.problem(),
@@ -238,7 +297,11 @@ async fn a_server_without_connection_information_refuses_requests_with_a_key() {
         (500, "urn:idempotency:caller-unidentified")
     );
     let plain = post_to("/orders").body(Body::from("{}")).unwrap();
-    assert_eq!(send(&app, plain).await.status, 200, "without a key no caller is needed");
+    assert_eq!(
+        send(&app, plain).await.status,
+        200,
+        "without a key no caller is needed"
+    );
 }
 
 #[tokio::test]
@@ -254,7 +317,11 @@ async fn scope_headers_separate_tenants() {
     let one = send(&app, of("1")).await;
     assert!(!send(&app, of("2")).await.is_replay());
     assert!(!send(&app, keyed("/orders", "k", "{}")).await.is_replay());
-    assert!(!send(&app, with(of("1"), "api-version", "2")).await.is_replay());
+    assert!(
+        !send(&app, with(of("1"), "api-version", "2"))
+            .await
+            .is_replay()
+    );
     assert_eq!(send(&app, of("1")).await.body, one.body);
     assert_eq!(runs.count(), 4);
 }
@@ -272,7 +339,11 @@ async fn the_host_can_separate_tenants_over_http_2_too() {
     let one = send(&app, keyed("https://a.example/orders", "k", "")).await;
     let other = send(&app, keyed("https://b.example/orders", "k", "")).await;
     assert_eq!(one.outcome(), (200, false));
-    assert_eq!(other.outcome(), (200, false), "the response belongs to another tenant");
+    assert_eq!(
+        other.outcome(),
+        (200, false),
+        "the response belongs to another tenant"
+    );
 }
 
 #[tokio::test]
@@ -290,11 +361,20 @@ async fn the_address_can_come_from_mock_connect_info() {
 async fn credential_headers_count_whatever_the_order_of_the_calls() {
     let runs = Runs::default();
     let peer: SocketAddr = "192.0.2.1:4000".parse().unwrap();
-    let caller = Caller::subject().credential_headers(["x-token"]).or(Caller::peer());
+    let caller = Caller::subject()
+        .credential_headers(["x-token"])
+        .or(Caller::peer());
     let app = Embedded::with(caller, Settings::default()).on(router(&runs));
     let mut request = keyed("/orders", "k", "");
-    drop(request.headers_mut().insert("x-token", "alice".parse().unwrap()));
+    drop(
+        request
+            .headers_mut()
+            .insert("x-token", "alice".parse().unwrap()),
+    );
     let _ = request.extensions_mut().insert(ConnectInfo(peer));
     let reply = send(&app, request).await;
-    assert_eq!(reply.status, 500, "a caller with credentials is not identified by its address");
+    assert_eq!(
+        reply.status, 500,
+        "a caller with credentials is not identified by its address"
+    );
 }

@@ -24,8 +24,9 @@ async fn pay_by_name(context: IdempotencyContext, _body: String) -> String {
 /// Another service may have stored these keys, so later releases must send the same ones.
 #[tokio::test]
 async fn child_keys_of_a_request_with_a_key_never_change() {
-    let routes =
-        Router::new().route("/payments/{id}", on_post(pay)).route("/named", on_post(pay_by_name));
+    let routes = Router::new()
+        .route("/payments/{id}", on_post(pay))
+        .route("/named", on_post(pay_by_name));
     let app = Embedded::shared().on(routes);
     for (path, body, keys) in [
         (
@@ -33,7 +34,11 @@ async fn child_keys_of_a_request_with_a_key_never_change() {
             "tea",
             "454e8882-7ba9-8fd7-9c81-dc938ca7b0b9 56f78d3e-4851-85a3-ac59-8681c27faba9",
         ),
-        ("/named", r#"{"item":"tea","sentAt":1}"#, "e7d02b2d-a783-8a2d-9356-6caf3f2bf7d4"),
+        (
+            "/named",
+            r#"{"item":"tea","sentAt":1}"#,
+            "e7d02b2d-a783-8a2d-9356-6caf3f2bf7d4",
+        ),
     ] {
         let reply = send(&app, keyed(path, "order-1", body)).await;
         assert_eq!(reply.text(), keys, "{path}");
@@ -59,7 +64,9 @@ async fn without_a_key_child_keys_are_random_for_each_request() {
     let app = Embedded::shared().on(Router::new().route("/", get(ask).post(ask)));
     let mut seen = Vec::new();
     for request in [post("/"), post("/"), Request::get("/")] {
-        let text = send(&app, request.body(Body::empty()).unwrap()).await.text();
+        let text = send(&app, request.body(Body::empty()).unwrap())
+            .await
+            .text();
         let keys: Vec<_> = text.split(' ').map(str::to_owned).collect();
         assert!(keys[0] == keys[1] && keys[0] == keys[2], "{text}");
         seen.extend([keys[0].clone(), keys[3].clone()]);
@@ -89,8 +96,9 @@ async fn contextual_last(context: IdempotencyContext) -> Json<Value> {
 #[tokio::test]
 async fn the_context_has_the_key_and_shows_whether_the_store_guards_the_run() {
     let embedded = Embedded::shared();
-    let app = embedded
-        .on(Router::new().route("/a", on_post(contextual)).route("/b", on_post(contextual_last)));
+    let app = embedded.on(Router::new()
+        .route("/a", on_post(contextual))
+        .route("/b", on_post(contextual_last)));
     let first = send(&app, keyed("/a", "\"k\"", "x")).await;
     let json: Value = serde_json::from_slice(&first.body).unwrap();
     assert_eq!(
@@ -98,15 +106,27 @@ async fn the_context_has_the_key_and_shows_whether_the_store_guards_the_run() {
         (&json!("k"), &json!(true), &json!("x"))
     );
     let child = json["child"].as_str().unwrap();
-    assert!(child.len() == 36 && child.as_bytes()[14] == b'8', "a UUID of version 8: {child}");
+    assert!(
+        child.len() == 36 && child.as_bytes()[14] == b'8',
+        "a UUID of version 8: {child}"
+    );
     assert_ne!(json["child"], json["other"]);
     let last: Value = serde_json::from_slice(&send(&app, keyed("/b", "k", "")).await.body).unwrap();
     assert_eq!(last["key"], "k");
-    assert_ne!(last["child"], json["child"], "another route is another request");
-    let plain: Value =
-        serde_json::from_slice(&send(&app, post("/a").body(Body::empty()).unwrap()).await.body)
-            .unwrap();
-    assert_eq!((&plain["key"], &plain["guarded"]), (&Value::Null, &json!(false)));
+    assert_ne!(
+        last["child"], json["child"],
+        "another route is another request"
+    );
+    let plain: Value = serde_json::from_slice(
+        &send(&app, post("/a").body(Body::empty()).unwrap())
+            .await
+            .body,
+    )
+    .unwrap();
+    assert_eq!(
+        (&plain["key"], &plain["guarded"]),
+        (&Value::Null, &json!(false))
+    );
 }
 
 /// Passes its request to another handler, together with the extensions.

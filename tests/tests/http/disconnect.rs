@@ -24,7 +24,8 @@ struct Counts {
     ended: Runs,
 }
 
-/// Sleeps in two parts. The body has the time in milliseconds. With "panic" the first run panics in between.
+/// Sleeps in two parts. The body has the time in milliseconds. With "panic" the first run panics in
+/// between.
 #[idempotent]
 async fn nap(State(counts): State<Counts>, body: String) -> (StatusCode, String) {
     let run = counts.began.add();
@@ -46,8 +47,14 @@ impl Fixture {
     fn new() -> Self {
         let embedded = Embedded::shared();
         let counts = Counts::default();
-        let app = embedded.on(Router::new().route("/", post(nap)).with_state(counts.clone()));
-        Self { embedded, app, counts }
+        let app = embedded.on(Router::new()
+            .route("/", post(nap))
+            .with_state(counts.clone()));
+        Self {
+            embedded,
+            app,
+            counts,
+        }
     }
 
     /// The numbers of begun runs, ended runs, claims, records and running requests.
@@ -67,7 +74,13 @@ impl Fixture {
 /// Runs a test on both kinds of runtime, in real time.
 fn on_each_runtime(test: impl Fn(&Runtime)) {
     test(&Builder::new_current_thread().enable_all().build().unwrap());
-    test(&Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap());
+    test(
+        &Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap(),
+    );
 }
 
 #[test]
@@ -97,9 +110,17 @@ fn a_panic_without_a_client_frees_the_key() {
     on_each_runtime(|runtime| {
         runtime.block_on(async {
             let it = Fixture::new();
-            hang_up(&it.app, keyed("/", "k", "400 panic"), Duration::from_millis(5)).await;
+            hang_up(
+                &it.app,
+                keyed("/", "k", "400 panic"),
+                Duration::from_millis(5),
+            )
+            .await;
             until(|| it.state() == (1, 0, 0, 0, 0)).await;
-            assert_eq!(send(&it.app, keyed("/", "k", "400 panic")).await.outcome(), (201, false));
+            assert_eq!(
+                send(&it.app, keyed("/", "k", "400 panic")).await.outcome(),
+                (201, false)
+            );
         });
     });
 }
@@ -143,12 +164,24 @@ fn a_handler_finishes_after_a_panic_in_its_task() {
 fn the_shutdown_of_the_runtime_frees_the_keys() {
     for how in 0..3 {
         let it = Fixture::new();
-        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
         runtime.block_on(async {
             for n in 0..8 {
-                hang_up(&it.app, keyed("/", &format!("k{n}"), "600000"), Duration::from_millis(5))
-                    .await;
-                drop(tokio::spawn(it.app.clone().oneshot(keyed("/", &format!("l{n}"), "600000"))));
+                hang_up(
+                    &it.app,
+                    keyed("/", &format!("k{n}"), "600000"),
+                    Duration::from_millis(5),
+                )
+                .await;
+                drop(tokio::spawn(it.app.clone().oneshot(keyed(
+                    "/",
+                    &format!("l{n}"),
+                    "600000",
+                ))));
             }
             until(|| it.state() == (16, 0, 16, 0, 16)).await;
         });
@@ -256,8 +289,9 @@ fn no_wake_up_is_lost_when_a_handler_moves_to_another_task() {
         let (sender, wakers) = std::sync::mpsc::channel();
         let counts = Counts::default();
         let embedded = Embedded::shared();
-        let app = embedded
-            .on(Router::new().route("/", post(handed_over)).with_state((counts.clone(), sender)));
+        let app = embedded.on(Router::new()
+            .route("/", post(handed_over))
+            .with_state((counts.clone(), sender)));
         runtime.block_on(async {
             for n in 0..500 {
                 let mut run = Box::pin(app.clone().oneshot(keyed("/", &format!("k{n}"), "")));

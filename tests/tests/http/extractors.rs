@@ -31,8 +31,11 @@ impl<S: Send + Sync> FromRequest<S> for Validated {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let note =
-            request.extensions().get::<Note>().map(|note| note.0.clone()).unwrap_or_default();
+        let note = request
+            .extensions()
+            .get::<Note>()
+            .map(|note| note.0.clone())
+            .unwrap_or_default();
         let Json(order) = Json::<Order>::from_request(request, state)
             .await
             .map_err(IntoResponse::into_response)?;
@@ -71,7 +74,12 @@ impl<S: Send + Sync> FromRequest<S> for Peek {
             .await
             .ok_or(StatusCode::BAD_REQUEST)?
             .map_err(|_| StatusCode::BAD_REQUEST)?;
-        Ok(Self(first.into_data().map_err(|_| StatusCode::BAD_REQUEST)?.to_vec()))
+        Ok(Self(
+            first
+                .into_data()
+                .map_err(|_| StatusCode::BAD_REQUEST)?
+                .to_vec(),
+        ))
     }
 }
 
@@ -124,7 +132,11 @@ async fn optional(order: Result<Json<Order>, axum::extract::rejection::JsonRejec
 
 #[idempotent]
 async fn whole(request: Request) -> Response {
-    let note = request.extensions().get::<Note>().map(|note| note.0.clone()).unwrap_or_default();
+    let note = request
+        .extensions()
+        .get::<Note>()
+        .map(|note| note.0.clone())
+        .unwrap_or_default();
     let uri = request.uri().to_string();
     let body = to_bytes(request.into_body(), usize::MAX).await.unwrap();
     format!("{note} {uri} {}", body.len()).into_response()
@@ -148,10 +160,25 @@ async fn every_extractor_sees_the_whole_request() {
     let order = r#"{"n":5}"#;
     let long = "x".repeat(100_000);
     let cases = [
-        ("/bytes", "application/json", order, r#"note /bytes b"{\"n\":5}""#),
+        (
+            "/bytes",
+            "application/json",
+            order,
+            r#"note /bytes b"{\"n\":5}""#,
+        ),
         ("/string", "text/plain", "text", "7 text"),
-        ("/urlencoded/3", "application/x-www-form-urlencoded", "n=4", "3 4"),
-        ("/raw_form", "application/x-www-form-urlencoded", "n=4&m", "n=4&m"),
+        (
+            "/urlencoded/3",
+            "application/x-www-form-urlencoded",
+            "n=4",
+            "3 4",
+        ),
+        (
+            "/raw_form",
+            "application/x-www-form-urlencoded",
+            "n=4&m",
+            "n=4&m",
+        ),
         ("/validated", "application/json", order, "5 note"),
         ("/optional", "application/json", order, "true"),
         ("/optional", "application/json", "{", "false"),
@@ -162,15 +189,22 @@ async fn every_extractor_sees_the_whole_request() {
     for (n, (path, content_type, body, answer)) in cases.into_iter().enumerate() {
         for known in [true, false] {
             let request = |key: Option<String>| {
-                let body =
-                    if known { Body::from(body.to_owned()) } else { chunked(body.to_owned()) };
+                let body = if known {
+                    Body::from(body.to_owned())
+                } else {
+                    chunked(body.to_owned())
+                };
                 let mut request = post_to(path).header("content-type", content_type);
                 if let Some(key) = key {
                     request = request.header("idempotency-key", key);
                 }
                 request.body(body).unwrap()
             };
-            assert_eq!(send(&app, request(None)).await.text(), answer, "{path}: without a key");
+            assert_eq!(
+                send(&app, request(None)).await.text(),
+                answer,
+                "{path}: without a key"
+            );
             let key = Some(format!("{n}{known}"));
             let first = send(&app, request(key.clone())).await;
             assert_eq!(
@@ -187,7 +221,10 @@ async fn every_extractor_sees_the_whole_request() {
         }
     }
     let refused = send(&app, keyed("/validated", "zero", r#"{"n":0}"#)).await;
-    assert_eq!((refused.status.as_u16(), refused.text().as_str()), (422, "n is zero"));
+    assert_eq!(
+        (refused.status.as_u16(), refused.text().as_str()),
+        (422, "n is zero")
+    );
 }
 
 #[idempotent]
@@ -243,8 +280,9 @@ async fn peek_in_a_task(State(runs): State<Runs>, _body: PartlyRead) -> String {
 #[tokio::test(start_paused = true)]
 async fn a_request_does_not_hang_when_its_extractor_stops_reading() {
     let runs = Runs::default();
-    let app = Embedded::shared()
-        .on(Router::new().route("/", post(peek_in_a_task)).with_state(runs.clone()));
+    let app = Embedded::shared().on(Router::new()
+        .route("/", post(peek_in_a_task))
+        .with_state(runs.clone()));
     let (sender, receiver) = tokio::sync::mpsc::channel::<Result<Bytes, Infallible>>(1);
     let body = futures_util::stream::unfold(receiver, async |mut receiver| {
         let item = receiver.recv().await?;
@@ -259,5 +297,8 @@ async fn a_request_does_not_hang_when_its_extractor_stops_reading() {
     let request = keyed("/", "k", Body::from_stream(Box::pin(body)));
     let reply = tokio::time::timeout(Duration::from_mins(1), send(&app, request)).await;
     sending.await.unwrap();
-    assert_eq!(reply.expect("the request does not hang").outcome(), (200, false));
+    assert_eq!(
+        reply.expect("the request does not hang").outcome(),
+        (200, false)
+    );
 }

@@ -1,4 +1,5 @@
-//! Which requests are the same: bodies, paths and forms are compared, and some members can be ignored.
+//! Which requests are the same: bodies, paths and forms are compared, and some members can be
+//! ignored.
 
 use axum::{
     Router,
@@ -47,14 +48,23 @@ fn app() -> (Router, Runs) {
 #[tokio::test]
 async fn a_body_is_the_same_in_one_piece_or_in_chunks() {
     let (app, runs) = app();
-    let bodies: [Vec<u8>; 5] =
-        [vec![], vec![7], vec![1; 65_536], vec![2; 65_537], vec![3; 1024 * 1024]];
+    let bodies: [Vec<u8>; 5] = [
+        vec![],
+        vec![7],
+        vec![1; 65_536],
+        vec![2; 65_537],
+        vec![3; 1024 * 1024],
+    ];
     let mut sent = 0;
     for (n, body) in bodies.iter().enumerate() {
         // Zero means that the body is sent whole, with its length, and not in chunks.
         for chunk in [0, 1000, 7777] {
             let request = || {
-                let body = if chunk == 0 { Body::from(body.clone()) } else { chunked(body, chunk) };
+                let body = if chunk == 0 {
+                    Body::from(body.clone())
+                } else {
+                    chunked(body, chunk)
+                };
                 keyed("/", &format!("k{n}-{chunk}"), body)
             };
             let first = send(&app, request()).await;
@@ -63,9 +73,15 @@ async fn a_body_is_the_same_in_one_piece_or_in_chunks() {
                 (first.outcome(), first.text()),
                 ((200, false), format!("{sent} {}", body.len()))
             );
-            assert!(send(&app, request()).await.is_replay(), "{} bytes by {chunk}", body.len());
             assert!(
-                send(&app, keyed("/", &format!("k{n}-{chunk}"), body.clone())).await.is_replay()
+                send(&app, request()).await.is_replay(),
+                "{} bytes by {chunk}",
+                body.len()
+            );
+            assert!(
+                send(&app, keyed("/", &format!("k{n}-{chunk}"), body.clone()))
+                    .await
+                    .is_replay()
             );
         }
     }
@@ -73,8 +89,10 @@ async fn a_body_is_the_same_in_one_piece_or_in_chunks() {
 }
 
 fn chunked(body: &[u8], size: usize) -> Body {
-    let chunks: Vec<Result<Bytes, std::io::Error>> =
-        body.chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
+    let chunks: Vec<Result<Bytes, std::io::Error>> = body
+        .chunks(size)
+        .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
+        .collect();
     Body::from_stream(futures_util::stream::iter(chunks))
 }
 
@@ -83,21 +101,45 @@ async fn ignored_members_may_change_between_attempts() {
     let (app, runs) = app();
     let first = send(
         &app,
-        keyed("/lenient", "k", r#"{"a":1,"sentAt":"09:00","meta":{"attempt":1,"b":2}}"#),
+        keyed(
+            "/lenient",
+            "k",
+            r#"{"a":1,"sentAt":"09:00","meta":{"attempt":1,"b":2}}"#,
+        ),
     )
     .await;
     let again = send(
         &app,
-        keyed("/lenient", "k", r#"{"meta":{"b":2,"attempt":2}, "sentAt":"09:01", "a":1}"#),
+        keyed(
+            "/lenient",
+            "k",
+            r#"{"meta":{"b":2,"attempt":2}, "sentAt":"09:01", "a":1}"#,
+        ),
     )
     .await;
     assert!(again.is_replay() && again.body == first.body);
-    for other in [r#"{"a":2,"meta":{"b":2}}"#, r#"{"a":1,"meta":{"b":3}}"#, r#"{"a":1}"#] {
-        assert_eq!(send(&app, keyed("/lenient", "k", other)).await.status, 422, "{other}");
+    for other in [
+        r#"{"a":2,"meta":{"b":2}}"#,
+        r#"{"a":1,"meta":{"b":3}}"#,
+        r#"{"a":1}"#,
+    ] {
+        assert_eq!(
+            send(&app, keyed("/lenient", "k", other)).await.status,
+            422,
+            "{other}"
+        );
     }
     // The bytes of other bodies are compared.
-    assert!(!send(&app, keyed("/lenient", "text", "{a")).await.is_replay());
-    assert!(send(&app, keyed("/lenient", "text", "{a")).await.is_replay());
+    assert!(
+        !send(&app, keyed("/lenient", "text", "{a"))
+            .await
+            .is_replay()
+    );
+    assert!(
+        send(&app, keyed("/lenient", "text", "{a"))
+            .await
+            .is_replay()
+    );
     for (key, other) in [("text", "{b"), ("text", "{}"), ("k", "{")] {
         assert_eq!(send(&app, keyed("/lenient", key, other)).await.status, 422);
     }
@@ -123,13 +165,20 @@ async fn a_retry_is_recognized_by_a_release_that_ignores_other_members() {
     });
     for (n, first) in releases.iter().enumerate() {
         let (key, body) = (n.to_string(), r#"{"a":1,"sentAt":"09:00"}"#);
-        assert_eq!(send(first, keyed("/", &key, body)).await.outcome(), (200, false));
+        assert_eq!(
+            send(first, keyed("/", &key, body)).await.outcome(),
+            (200, false)
+        );
         for later in &releases {
             assert!(send(later, keyed("/", &key, body)).await.is_replay(), "{n}");
             let reply = send(later, keyed("/", &key, r#"{"a":2,"sentAt":"09:00"}"#)).await;
             assert_eq!(reply.status, 422, "{n}");
         }
-        let reply = send(&releases[2], keyed("/", &key, r#"{"a":1,"sentAt":"09:01"}"#)).await;
+        let reply = send(
+            &releases[2],
+            keyed("/", &key, r#"{"a":1,"sentAt":"09:01"}"#),
+        )
+        .await;
         assert_eq!(reply.status, 422, "{n}: this release ignores nothing");
     }
     assert_eq!(runs.count(), 3);
@@ -156,10 +205,27 @@ async fn another_body_is_refused_even_if_it_is_not_json() {
 #[tokio::test]
 async fn path_and_query_are_part_of_the_request() {
     let (app, runs) = app();
-    assert_eq!(send(&app, keyed("/tickets/1/close", "k", "")).await.outcome(), (200, false));
-    assert_eq!(send(&app, keyed("/tickets/2/close", "k", "")).await.status, 422);
-    assert_eq!(send(&app, keyed("/tickets/1/close?now", "k", "")).await.status, 422);
-    assert!(send(&app, keyed("/tickets/1/close", "k", "")).await.is_replay());
+    assert_eq!(
+        send(&app, keyed("/tickets/1/close", "k", ""))
+            .await
+            .outcome(),
+        (200, false)
+    );
+    assert_eq!(
+        send(&app, keyed("/tickets/2/close", "k", "")).await.status,
+        422
+    );
+    assert_eq!(
+        send(&app, keyed("/tickets/1/close?now", "k", ""))
+            .await
+            .status,
+        422
+    );
+    assert!(
+        send(&app, keyed("/tickets/1/close", "k", ""))
+            .await
+            .is_replay()
+    );
     assert_eq!(runs.count(), 1);
 }
 
@@ -172,12 +238,18 @@ async fn a_form_is_the_same_with_another_boundary() {
         );
         post_to("/form")
             .header("idempotency-key", "k")
-            .header("content-type", format!("multipart/form-data; boundary={boundary}"))
+            .header(
+                "content-type",
+                format!("multipart/form-data; boundary={boundary}"),
+            )
             .body(Body::from(body))
             .unwrap()
     };
     let first = send(&app, form("one", "x")).await;
-    assert_eq!((first.outcome(), first.text().as_str()), ((200, false), "1x"));
+    assert_eq!(
+        (first.outcome(), first.text().as_str()),
+        ((200, false), "1x")
+    );
     assert!(send(&app, form("two", "x")).await.is_replay());
     assert_eq!(send(&app, form("three", "y")).await.status, 422);
     assert_eq!(runs.count(), 1);
@@ -185,8 +257,13 @@ async fn a_form_is_the_same_with_another_boundary() {
 
 #[idempotent]
 async fn raw(State(runs): State<Runs>, request: Request) -> String {
-    let encoding = request.headers()["content-encoding"].to_str().unwrap().to_owned();
-    let body = axum::body::to_bytes(request.into_body(), usize::MAX).await.unwrap();
+    let encoding = request.headers()["content-encoding"]
+        .to_str()
+        .unwrap()
+        .to_owned();
+    let body = axum::body::to_bytes(request.into_body(), usize::MAX)
+        .await
+        .unwrap();
     format!("{} {encoding} {body:?}", runs.add())
 }
 
@@ -196,7 +273,9 @@ async fn encoded_bodies_are_compared_as_they_were_sent() {
     let app = Embedded::shared().on(Router::new().route("/", post(raw)).with_state(runs.clone()));
     let request = || {
         let mut request = keyed("/", "k", vec![0x1f, 0x8b, 0x08, 0x00, 0xff]);
-        request.headers_mut().insert("content-encoding", "gzip".parse().unwrap());
+        request
+            .headers_mut()
+            .insert("content-encoding", "gzip".parse().unwrap());
         request
     };
     let first = send(&app, request()).await;

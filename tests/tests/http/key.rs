@@ -1,4 +1,5 @@
-//! The header with the key: requests without it, and keys that are malformed or written in another way.
+//! The header with the key: requests without it, and keys that are malformed or written in another
+//! way.
 
 use axum::{
     Router,
@@ -35,7 +36,10 @@ async fn requests_without_a_key_always_run() {
     let (app, runs) = app(&embedded);
     for n in 1..=3 {
         let reply = send(&app, post_to("/").body(Body::empty()).unwrap()).await;
-        assert_eq!((reply.outcome(), reply.text()), ((200, false), n.to_string()));
+        assert_eq!(
+            (reply.outcome(), reply.text()),
+            ((200, false), n.to_string())
+        );
     }
     assert_eq!((runs.count(), embedded.store.len()), (3, 0));
 }
@@ -45,7 +49,10 @@ async fn a_missing_key_is_refused_where_the_handler_requires_one() {
     let embedded = Embedded::shared();
     let (app, runs) = app(&embedded);
     let reply = send(&app, post_to("/strict").body(Body::empty()).unwrap()).await;
-    assert_eq!((reply.status.as_u16(), &*reply.problem()), (400, "urn:idempotency:key-missing"));
+    assert_eq!(
+        (reply.status.as_u16(), &*reply.problem()),
+        (400, "urn:idempotency:key-missing")
+    );
     assert!(reply.text().contains("idempotency-key"), "{}", reply.text());
     assert_eq!((runs.count(), embedded.store.len()), (0, 0));
 }
@@ -57,7 +64,11 @@ async fn safe_methods_ignore_the_key() {
     for path in ["/", "/strict"] {
         for _ in 0..2 {
             let request = Request::get(path).header("idempotency-key", "k");
-            assert!(!send(&app, request.body(Body::empty()).unwrap()).await.is_replay());
+            assert!(
+                !send(&app, request.body(Body::empty()).unwrap())
+                    .await
+                    .is_replay()
+            );
         }
     }
     assert_eq!((runs.count(), embedded.store.len()), (4, 0));
@@ -94,9 +105,15 @@ async fn malformed_keys_are_refused() {
         let reply = send(&app, request.body(Body::empty()).unwrap()).await;
         assert_eq!(reply.status, 400, "{key:?}");
         assert_eq!(reply.problem(), "urn:idempotency:key-malformed", "{key:?}");
-        assert!(reply.text().contains("`idempotency-key` header"), "{}", reply.text());
+        assert!(
+            reply.text().contains("`idempotency-key` header"),
+            "{}",
+            reply.text()
+        );
     }
-    let twice = post_to("/").header("idempotency-key", "a").header("idempotency-key", "a");
+    let twice = post_to("/")
+        .header("idempotency-key", "a")
+        .header("idempotency-key", "a");
     let reply = send(&app, twice.body(Body::empty()).unwrap()).await;
     assert_eq!(reply.problem(), "urn:idempotency:key-malformed");
     assert_eq!((runs.count(), embedded.store.len()), (0, 0));
@@ -109,8 +126,15 @@ async fn a_string_and_a_token_are_the_same_key() {
     for same in ["\"abc\"", " abc ", "\"abc\";v=1"] {
         assert!(send(&app, keyed("/", same, "")).await.is_replay(), "{same}");
     }
-    assert!(!send(&app, keyed("/", "ABC", "")).await.is_replay(), "keys are case-sensitive");
-    assert!(!send(&app, keyed("/", &"k".repeat(255), "")).await.is_replay());
+    assert!(
+        !send(&app, keyed("/", "ABC", "")).await.is_replay(),
+        "keys are case-sensitive"
+    );
+    assert!(
+        !send(&app, keyed("/", &"k".repeat(255), ""))
+            .await
+            .is_replay()
+    );
     assert!(!send(&app, keyed("/", r#""a\"b\\c""#, "")).await.is_replay());
     assert_eq!(runs.count(), 4);
 }

@@ -39,7 +39,12 @@ async fn payment(Extension(runs): Extension<Runs>, Json(event): Json<Event>) -> 
 
 #[idempotent(key = headers.get("x-github-delivery"), subject = "github")]
 async fn push(headers: HeaderMap, Extension(runs): Extension<Runs>, body: Bytes) -> String {
-    format!("run {} with {} headers, {} bytes", runs.add(), headers.len(), body.len())
+    format!(
+        "run {} with {} headers, {} bytes",
+        runs.add(),
+        headers.len(),
+        body.len()
+    )
 }
 
 /// A member that is missing in the JSON is `null`.
@@ -62,7 +67,11 @@ async fn upload(Path(id): Path<u32>, Extension(runs): Extension<Runs>) -> String
 #[idempotent(key = event.id, subject = "stripe")]
 async fn child_key(context: IdempotencyContext, Json(event): Json<Event>) -> String {
     drop(event);
-    format!("{:?} {}", context.key().map(IdempotencyKey::as_str), context.child_key("payment"))
+    format!(
+        "{:?} {}",
+        context.key().map(IdempotencyKey::as_str),
+        context.child_key("payment")
+    )
 }
 
 fn app(caller: Caller) -> Router {
@@ -77,7 +86,9 @@ fn app(caller: Caller) -> Router {
         .route("/untyped", on_post(untyped))
         .route("/apart", on_post(taken_apart));
     let settings = Settings::default().max_request_bytes(1024);
-    Embedded::with(caller, settings).on(routes).layer(Extension(Runs::default()))
+    Embedded::with(caller, settings)
+        .on(routes)
+        .layer(Extension(Runs::default()))
 }
 
 async fn json(app: &Router, path: &str, body: &str) -> Reply {
@@ -89,7 +100,10 @@ async fn json(app: &Router, path: &str, body: &str) -> Reply {
 async fn an_event_runs_once_although_its_body_changes() {
     let app = app(Caller::shared());
     let first = json(&app, "/webhook", r#"{"id":"evt_1","attempt":1}"#).await;
-    assert_eq!((first.outcome(), &*first.text()), ((200, false), r#"run 1 of Some("evt_1")"#));
+    assert_eq!(
+        (first.outcome(), &*first.text()),
+        ((200, false), r#"run 1 of Some("evt_1")"#)
+    );
     let again = json(&app, "/webhook", r#"{"id":"evt_1","attempt":2}"#).await;
     assert_eq!((again.outcome(), again.text()), ((200, true), first.text()));
     // The text `null` is an id like any other.
@@ -106,7 +120,10 @@ async fn an_event_without_an_id_is_a_request_without_a_key() {
     let app = app(Caller::shared());
     for run in 1..=2 {
         let reply = json(&app, "/webhook", "{}").await;
-        assert_eq!((reply.outcome(), reply.text()), ((200, false), format!("run {run} of None")));
+        assert_eq!(
+            (reply.outcome(), reply.text()),
+            ((200, false), format!("run {run} of None"))
+        );
     }
     let refused = json(&app, "/required", "{}").await;
     assert_eq!(
@@ -116,7 +133,10 @@ async fn an_event_without_an_id_is_a_request_without_a_key() {
     for id in ["", " ", "ä", &"k".repeat(256)] {
         let refused = json(&app, "/webhook", &format!(r#"{{"id":"{id}"}}"#)).await;
         let problem = refused.problem();
-        assert_eq!((refused.status.as_u16(), &*problem), (400, "urn:idempotency:key-malformed"));
+        assert_eq!(
+            (refused.status.as_u16(), &*problem),
+            (400, "urn:idempotency:key-malformed")
+        );
     }
 }
 
@@ -130,10 +150,17 @@ async fn a_missing_member_is_no_id() {
         (r#"{"id":1}"#, (500, false)),
     ] {
         drop(json(&app, "/untyped", r#"{"sender":"a"}"#).await);
-        assert_eq!(json(&app, "/untyped", event).await.outcome(), outcome, "{event}");
+        assert_eq!(
+            json(&app, "/untyped", event).await.outcome(),
+            outcome,
+            "{event}"
+        );
     }
     for outcome in [(200, false), (200, true)] {
-        assert_eq!(json(&app, "/apart", r#"{"id":"evt_1"}"#).await.outcome(), outcome);
+        assert_eq!(
+            json(&app, "/apart", r#"{"id":"evt_1"}"#).await.outcome(),
+            outcome
+        );
     }
 }
 
@@ -142,14 +169,20 @@ async fn the_path_the_query_and_the_compared_values_must_be_equal() {
     let app = app(Caller::shared());
     let event = r#"{"id":"evt_1"}"#;
     assert_eq!(json(&app, "/webhooks/a?live=1", event).await.status, 200);
-    assert_eq!(json(&app, "/webhooks/a?live=1", event).await.outcome(), (200, true));
+    assert_eq!(
+        json(&app, "/webhooks/a?live=1", event).await.outcome(),
+        (200, true)
+    );
     assert_eq!(json(&app, "/webhooks/a?live=0", event).await.status, 422);
     assert_eq!(json(&app, "/webhooks/b?live=1", event).await.status, 422);
 
     let paid =
         |amount, currency| format!(r#"{{"id":"1","amount":{amount},"currency":"{currency}"}}"#);
     assert_eq!(json(&app, "/payment", &paid(12, "3EUR")).await.status, 200);
-    assert_eq!(json(&app, "/payment", &paid(12, "3EUR")).await.outcome(), (200, true));
+    assert_eq!(
+        json(&app, "/payment", &paid(12, "3EUR")).await.outcome(),
+        (200, true)
+    );
     assert_eq!(json(&app, "/payment", &paid(123, "EUR")).await.status, 422);
 }
 
@@ -170,7 +203,11 @@ async fn the_body_is_not_buffered() {
 #[tokio::test]
 async fn the_sender_must_be_known() {
     let (log, _guard) = Log::begin();
-    for caller in [Caller::shared(), Caller::peer(), Caller::peer().or(Caller::shared())] {
+    for caller in [
+        Caller::shared(),
+        Caller::peer(),
+        Caller::peer().or(Caller::shared()),
+    ] {
         let refused = json(&app(caller), "/uploads/7", "").await;
         assert_eq!(refused.status, 500);
         assert_eq!(refused.problem(), "urn:idempotency:caller-unidentified");
@@ -178,7 +215,10 @@ async fn the_sender_must_be_known() {
     assert_eq!(log.with("add `subject = ..` to the attribute").len(), 3);
 
     let by_header = Caller::from_fn(|parts| {
-        Ok(parts.headers.get("x-sender").map(|sender| Subject::new(format!("{sender:?}"))))
+        Ok(parts
+            .headers
+            .get("x-sender")
+            .map(|sender| Subject::new(format!("{sender:?}"))))
     });
     let app = app(Caller::shared().or(by_header));
     for (sender, outcome) in [("a", (200, false)), ("a", (200, true)), ("b", (200, false))] {

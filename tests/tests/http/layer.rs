@@ -18,24 +18,35 @@ use idempotent_tests::{
 /// A closure, with a layer inside that adds a header.
 fn app(layer: IdempotencyLayer) -> Router {
     let closure = |Extension(runs): Extension<Runs>, body: String| async move {
-        let status = if body == "fail" { StatusCode::BAD_REQUEST } else { StatusCode::CREATED };
+        let status = if body == "fail" {
+            StatusCode::BAD_REQUEST
+        } else {
+            StatusCode::CREATED
+        };
         (status, format!("run {}: {body}", runs.add()))
     };
     let inner = map_response(async |mut response: Response| {
-        response.headers_mut().insert("x-commit", "7".parse().unwrap());
+        response
+            .headers_mut()
+            .insert("x-commit", "7".parse().unwrap());
         response
     });
     let routes = Router::new()
         .route("/sales/{id}", on_post(closure).get(closure).layer(inner))
         .route_layer(layer);
-    Embedded::shared().on(routes).layer(Extension(Runs::default()))
+    Embedded::shared()
+        .on(routes)
+        .layer(Extension(Runs::default()))
 }
 
 #[tokio::test]
 async fn a_closure_runs_once() {
     let app = app(IdempotencyLayer::new());
     let first = send(&app, keyed("/sales/1", "k", "tea")).await;
-    assert_eq!((first.outcome(), &*first.text()), ((201, false), "run 1: tea"));
+    assert_eq!(
+        (first.outcome(), &*first.text()),
+        ((201, false), "run 1: tea")
+    );
     let mut again = send(&app, keyed("/sales/1", "k", "tea")).await;
     assert_eq!(again.outcome(), (201, true));
     again.headers.remove("x-idempotent-replay");
@@ -44,7 +55,10 @@ async fn a_closure_runs_once() {
     assert_eq!(send(&app, keyed("/sales/2", "k", "tea")).await.status, 422);
     for run in [2, 3] {
         let failed = send(&app, keyed("/sales/1", "other", "fail")).await;
-        assert_eq!((failed.outcome(), failed.text()), ((400, false), format!("run {run}: fail")));
+        assert_eq!(
+            (failed.outcome(), failed.text()),
+            ((400, false), format!("run {run}: fail"))
+        );
     }
     let without = send(&app, post("/sales/1").body("tea".into()).unwrap()).await;
     assert_eq!(without.text(), "run 4: tea");
@@ -59,10 +73,26 @@ async fn the_options_of_the_layer_are_those_of_the_attribute() {
         .verdict(|_| Verdict::Store));
     let missing = send(&app, post("/sales/1").body("tea".into()).unwrap()).await;
     assert_eq!(missing.problem(), "urn:idempotency:key-missing");
-    assert_eq!(send(&app, keyed("/sales/1", "k", r#"{"sentAt":1}"#)).await.outcome(), (201, false));
-    assert_eq!(send(&app, keyed("/sales/1", "k", r#"{"sentAt":2}"#)).await.outcome(), (201, true));
-    assert_eq!(send(&app, keyed("/sales/1", "f", "fail")).await.outcome(), (400, false));
-    assert_eq!(send(&app, keyed("/sales/1", "f", "fail")).await.outcome(), (400, true));
+    assert_eq!(
+        send(&app, keyed("/sales/1", "k", r#"{"sentAt":1}"#))
+            .await
+            .outcome(),
+        (201, false)
+    );
+    assert_eq!(
+        send(&app, keyed("/sales/1", "k", r#"{"sentAt":2}"#))
+            .await
+            .outcome(),
+        (201, true)
+    );
+    assert_eq!(
+        send(&app, keyed("/sales/1", "f", "fail")).await.outcome(),
+        (400, false)
+    );
+    assert_eq!(
+        send(&app, keyed("/sales/1", "f", "fail")).await.outcome(),
+        (400, true)
+    );
 }
 
 #[idempotent]
@@ -86,9 +116,15 @@ async fn an_attribute_below_the_layer_does_nothing_without_options() {
         .route("/options", on_post(with_options))
         .route("/read", get(async || "read"))
         .route_layer(IdempotencyLayer::new());
-    let app = Embedded::shared().on(routes).layer(Extension(Runs::default()));
+    let app = Embedded::shared()
+        .on(routes)
+        .layer(Extension(Runs::default()));
     let first = send(&app, keyed("/plain", "k", "")).await;
-    assert!(first.text().starts_with(r#"run 1 of Some("k"), "#), "{}", first.text());
+    assert!(
+        first.text().starts_with(r#"run 1 of Some("k"), "#),
+        "{}",
+        first.text()
+    );
     let again = send(&app, keyed("/plain", "k", "")).await;
     assert_eq!((again.outcome(), again.text()), ((200, true), first.text()));
 
@@ -109,8 +145,9 @@ async fn an_attribute_below_the_layer_does_nothing_without_options() {
         500
     );
 
-    let required =
-        Router::new().route("/", on_post(plain)).route_layer(IdempotencyLayer::new().required());
+    let required = Router::new()
+        .route("/", on_post(plain))
+        .route_layer(IdempotencyLayer::new().required());
     let twice = Embedded::shared().on(required.route_layer(IdempotencyLayer::new()));
     assert_eq!(send(&twice, keyed("/", "k", "")).await.status, 500);
 }
@@ -128,6 +165,10 @@ fn a_connection_leaves_no_memory_behind() {
 async fn a_web_socket_over_http_2_needs_no_key() {
     let routes = Router::new().route("/ws", any(async || "open"));
     let app = Embedded::shared().on(routes.route_layer(IdempotencyLayer::new().required()));
-    let connect = Request::builder().method("CONNECT").uri("/ws").body(Body::empty()).unwrap();
+    let connect = Request::builder()
+        .method("CONNECT")
+        .uri("/ws")
+        .body(Body::empty())
+        .unwrap();
     assert_eq!(send(&app, connect).await.status, 200);
 }

@@ -35,13 +35,22 @@ async fn work(State(runs): State<Runs>, body: String) -> (StatusCode, String) {
     let failing = run as u64 <= fail;
     // A failing run takes ten times as long.
     sleep(millis(if failing { time * 10 } else { time })).await;
-    (if failing { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::CREATED }, run.to_string())
+    (
+        if failing {
+            StatusCode::INTERNAL_SERVER_ERROR
+        } else {
+            StatusCode::CREATED
+        },
+        run.to_string(),
+    )
 }
 
 fn app(settings: Settings) -> (Embedded, Router, Runs) {
     let embedded = Embedded::with(Caller::shared(), settings);
     let runs = Runs::default();
-    let router = embedded.on(Router::new().route("/", post(work)).with_state(runs.clone()));
+    let router = embedded.on(Router::new()
+        .route("/", post(work))
+        .with_state(runs.clone()));
     (embedded, router, runs)
 }
 
@@ -53,13 +62,17 @@ async fn impatient(State(runs): State<Runs>) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn with_a_waiting_time_of_zero_a_duplicate_is_refused_at_once() {
-    let app = Embedded::shared()
-        .on(Router::new().route("/", post(impatient)).with_state(Runs::default()));
+    let app = Embedded::shared().on(Router::new()
+        .route("/", post(impatient))
+        .with_state(Runs::default()));
     let first = spawn(&app, "k", "");
     sleep(millis(1)).await;
     let began = Instant::now();
     let (reply, at) = spawn(&app, "k", "").await.unwrap();
-    assert_eq!((reply.status, at - began), (StatusCode::CONFLICT, Duration::ZERO));
+    assert_eq!(
+        (reply.status, at - began),
+        (StatusCode::CONFLICT, Duration::ZERO)
+    );
     assert_eq!(first.await.unwrap().0.outcome(), (200, false));
     assert!(spawn(&app, "k", "").await.unwrap().0.is_replay());
 }
@@ -77,10 +90,17 @@ async fn the_number_of_waiting_duplicates_is_limited_for_each_key() {
         .flatten()
         .filter(|(reply, at)| reply.status == 409 && *at - began < millis(10))
         .count();
-    let replayed = replies.iter().flatten().filter(|(reply, _)| reply.is_replay()).count();
+    let replayed = replies
+        .iter()
+        .flatten()
+        .filter(|(reply, _)| reply.is_replay())
+        .count();
     assert_eq!((at_once, replayed), (7, 3));
     assert_eq!(
-        (first.await.unwrap().0.status, elsewhere.await.unwrap().0.status),
+        (
+            first.await.unwrap().0.status,
+            elsewhere.await.unwrap().0.status
+        ),
         (StatusCode::CREATED, StatusCode::CREATED)
     );
     // Other duplicates may wait now.
@@ -111,7 +131,11 @@ async fn over_max_in_flight_only_new_requests_are_refused() {
         "the key of a refused request is free"
     );
     assert_eq!(
-        (runs.count(), embedded.runtime.in_flight(), embedded.store.in_progress()),
+        (
+            runs.count(),
+            embedded.runtime.in_flight(),
+            embedded.store.in_progress()
+        ),
         (4, 0, 0)
     );
 }
@@ -132,8 +156,11 @@ async fn counted(State(runs): State<Runs>) -> String {
 async fn aborted_requests_never_exceed_max_in_flight() {
     let embedded = Embedded::with(Caller::shared(), Settings::default().max_in_flight(16));
     let runs = Runs::default();
-    let app =
-        Arc::new(embedded.on(Router::new().route("/", post(counted)).with_state(runs.clone())));
+    let app = Arc::new(
+        embedded.on(Router::new()
+            .route("/", post(counted))
+            .with_state(runs.clone())),
+    );
     let clients: Vec<_> = (0..500)
         .map(|n| {
             let app = Arc::clone(&app);
@@ -147,10 +174,17 @@ async fn aborted_requests_never_exceed_max_in_flight() {
     for client in clients {
         client.await.unwrap();
     }
-    embedded.runtime.drain(Duration::from_secs(10)).await.unwrap();
+    embedded
+        .runtime
+        .drain(Duration::from_secs(10))
+        .await
+        .unwrap();
     let max = MAX.load(Ordering::SeqCst);
     assert!((1..=16).contains(&max), "{max} at the same time");
-    assert_eq!((embedded.store.in_progress(), embedded.runtime.in_flight()), (0, 0));
+    assert_eq!(
+        (embedded.store.in_progress(), embedded.runtime.in_flight()),
+        (0, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,15 +42,18 @@ impl Totals {
     fn update(&mut self) -> &BTreeMap<String, f64> {
         for (key, _, _, value) in self.0.snapshot().into_vec() {
             let labels = key.key().labels();
-            let labels: Vec<_> =
-                labels.map(|label| format!("{{{}={}}}", label.key(), label.value())).collect();
+            let labels: Vec<_> = labels
+                .map(|label| format!("{{{}={}}}", label.key(), label.value()))
+                .collect();
             let name = format!("{}{}", key.key().name(), labels.concat());
             match value {
                 DebugValue::Counter(n) => *self.1.entry(name).or_default() += n as f64,
                 DebugValue::Gauge(n) => *self.1.entry(name).or_default() += n.into_inner(),
                 DebugValue::Histogram(values) => {
-                    *self.1.entry(name).or_default() +=
-                        values.into_iter().map(|value| value.into_inner()).sum::<f64>();
+                    *self.1.entry(name).or_default() += values
+                        .into_iter()
+                        .map(|value| value.into_inner())
+                        .sum::<f64>();
                 }
             }
         }
@@ -112,8 +115,14 @@ fn runs_replays_and_conflicts_are_counted() {
         assert_eq!(seen.get("idempotency.executed"), 5.0);
         assert_eq!(seen.get("idempotency.replayed"), 1.0);
         assert_eq!(seen.get("idempotency.conflict{kind=body_mismatch}"), 1.0);
-        assert_eq!(seen.get("idempotency.conflict{kind=response_unavailable}"), 1.0);
-        assert_eq!(seen.get("idempotency.unreplayable{reason=unknown_length}"), 1.0);
+        assert_eq!(
+            seen.get("idempotency.conflict{kind=response_unavailable}"),
+            1.0
+        );
+        assert_eq!(
+            seen.get("idempotency.unreplayable{reason=unknown_length}"),
+            1.0
+        );
         assert_eq!(seen.get("idempotency.unreplayable{reason=too_large}"), 1.0);
         assert_eq!(seen.get("idempotency.in_flight"), 0.0);
     });
@@ -185,7 +194,10 @@ fn running_requests_and_waiting_times_are_measured() {
         assert_eq!(seen.get("idempotency.in_flight"), 1.0);
         let second = spawn();
         assert_eq!(
-            (first.await.unwrap().is_replay(), second.await.unwrap().is_replay()),
+            (
+                first.await.unwrap().is_replay(),
+                second.await.unwrap().is_replay()
+            ),
             (false, true)
         );
         assert_eq!(seen.get("idempotency.in_flight"), 0.0);
@@ -197,9 +209,11 @@ fn running_requests_and_waiting_times_are_measured() {
 #[test]
 fn failures_of_the_store_are_counted_by_operation() {
     run(async |seen, store, app| {
-        for (operation, body) in
-            [(Operation::Claim, "ok"), (Operation::Complete, "ok"), (Operation::Release, "fail")]
-        {
+        for (operation, body) in [
+            (Operation::Claim, "ok"),
+            (Operation::Complete, "ok"),
+            (Operation::Release, "fail"),
+        ] {
             let name = format!("{operation:?}").to_lowercase();
             let name = format!("idempotency.degraded{{operation={name}}}");
             assert_eq!(seen.get(&name), 0.0, "{operation:?}");
@@ -222,7 +236,9 @@ fn a_second_run_with_effect_is_counted() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         store.heal();
         let other_process = IdempotencyRuntime::builder().caller(Caller::shared());
-        let guarded = spawn(self::app(other_process.store(store.clone()).build().unwrap()));
+        let guarded = spawn(self::app(
+            other_process.store(store.clone()).build().unwrap(),
+        ));
         unguarded.await.unwrap();
         assert_eq!(
             seen.get("idempotency.double_effect{route=/}"),
@@ -231,14 +247,21 @@ fn a_second_run_with_effect_is_counted() {
         );
         let second = guarded.await.unwrap();
         assert!(second.is_replay(), "the first success is the response");
-        assert_eq!(seen.get("idempotency.double_effect"), 2.0, "the store had a record already");
+        assert_eq!(
+            seen.get("idempotency.double_effect"),
+            2.0,
+            "the store had a record already"
+        );
         assert_eq!(seen.get("idempotency.executed"), 2.0);
     });
 }
 
 #[test]
 fn a_recorder_can_be_installed_after_the_first_request() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .unwrap();
     let idempotency = IdempotencyRuntime::embedded(Caller::shared());
     let app = Router::new()
         .route("/", post(create))
@@ -256,7 +279,10 @@ fn a_recorder_can_be_installed_after_the_first_request() {
             });
         });
         assert_eq!(
-            (seen.get("idempotency.executed"), seen.get("idempotency.replayed")),
+            (
+                seen.get("idempotency.executed"),
+                seen.get("idempotency.replayed")
+            ),
             (1.0, 1.0),
             "{key}"
         );
@@ -295,20 +321,26 @@ fn a_lease_that_is_lost_during_a_run_is_counted_once() {
 fn a_record_without_its_response_is_counted() {
     let recorder = DebuggingRecorder::new();
     let counted = metrics::with_local_recorder(&recorder, || {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(
-            async {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(async {
                 let store = MemoryStore::new().max_bytes(2000);
-                let runtime = IdempotencyRuntime::builder().caller(Caller::shared()).store(store);
+                let runtime = IdempotencyRuntime::builder()
+                    .caller(Caller::shared())
+                    .store(store);
                 let app = app(runtime.build().unwrap());
                 drop(send(&app, keyed("/", "k", "large")).await);
                 let again = send(&app, keyed("/", "k", "large")).await;
                 assert_eq!(again.status, 409, "the record has no response");
-            },
-        );
+            });
         recorder.snapshotter().snapshot().into_vec()
     });
     assert!(
-        counted.iter().any(|(key, _, _, _)| key.key().name() == "idempotency.unreplayable"),
+        counted
+            .iter()
+            .any(|(key, _, _, _)| key.key().name() == "idempotency.unreplayable"),
         "not counted"
     );
 }

@@ -28,20 +28,30 @@ async fn a_panic_reaches_the_layers_and_frees_the_key() {
     for body in ["early", "late"] {
         let embedded = Embedded::shared();
         let runs = Runs::default();
-        let bare = embedded.on(Router::new().route("/", post(panicky)).with_state(runs.clone()));
+        let bare = embedded.on(Router::new()
+            .route("/", post(panicky))
+            .with_state(runs.clone()));
         let app = bare.clone().layer(CatchPanicLayer::new());
         assert_eq!(send(&app, keyed("/", "k", body)).await.status, 500);
         assert_eq!((embedded.store.len(), embedded.runtime.in_flight()), (0, 0));
-        assert_eq!(send(&app, keyed("/", "k", body)).await.outcome(), (201, false));
+        assert_eq!(
+            send(&app, keyed("/", "k", body)).await.outcome(),
+            (201, false)
+        );
         // Without the layer the panic reaches the task of the connection.
         let runs = Runs::default();
-        let bare = embedded.on(Router::new().route("/", post(panicky)).with_state(runs.clone()));
+        let bare = embedded.on(Router::new()
+            .route("/", post(panicky))
+            .with_state(runs.clone()));
         let task = tokio::spawn({
             let bare = bare.clone();
             async move { send(&bare, keyed("/", "other", body)).await }
         });
         assert!(task.await.unwrap_err().is_panic());
-        assert_eq!(send(&bare, keyed("/", "other", body)).await.outcome(), (201, false));
+        assert_eq!(
+            send(&bare, keyed("/", "other", body)).await.outcome(),
+            (201, false)
+        );
         assert_eq!(runs.count(), 2);
     }
 }
@@ -54,14 +64,20 @@ struct Otp {
 #[idempotent]
 async fn confirm(State(runs): State<Runs>, Json(body): Json<Otp>) -> Result<String, StatusCode> {
     let run = runs.add();
-    if body.otp == "1111" { Err(StatusCode::BAD_REQUEST) } else { Ok(run.to_string()) }
+    if body.otp == "1111" {
+        Err(StatusCode::BAD_REQUEST)
+    } else {
+        Ok(run.to_string())
+    }
 }
 
 #[tokio::test]
 async fn a_request_that_an_extractor_rejects_claims_no_key() {
     let embedded = Embedded::shared();
     let runs = Runs::default();
-    let app = embedded.on(Router::new().route("/", post(confirm)).with_state(runs.clone()));
+    let app = embedded.on(Router::new()
+        .route("/", post(confirm))
+        .with_state(runs.clone()));
     for (body, status) in [("{", 400), (r#"{"other":1}"#, 422)] {
         let reply = send(&app, keyed("/", "k", body)).await;
         assert_eq!(
@@ -74,13 +90,22 @@ async fn a_request_that_an_extractor_rejects_claims_no_key() {
     untyped.headers_mut().remove("content-type");
     assert_eq!(send(&app, untyped).await.status, 415);
     assert_eq!((runs.count(), embedded.store.len()), (0, 0));
-    assert_eq!(send(&app, keyed("/", "k", r#"{"otp":"2222"}"#)).await.outcome(), (200, false));
+    assert_eq!(
+        send(&app, keyed("/", "k", r#"{"otp":"2222"}"#))
+            .await
+            .outcome(),
+        (200, false)
+    );
 }
 
 #[idempotent]
 async fn decided(State(runs): State<Runs>, status: String) -> Response {
     let _ = runs.add();
-    (StatusCode::from_bytes(status.as_bytes()).unwrap(), [("x-declined", "no")]).into_response()
+    (
+        StatusCode::from_bytes(status.as_bytes()).unwrap(),
+        [("x-declined", "no")],
+    )
+        .into_response()
 }
 
 fn declines_count(response: &Parts) -> Verdict {
@@ -93,7 +118,9 @@ fn declines_count(response: &Parts) -> Verdict {
 #[idempotent(verdict = declines_count)]
 async fn judged(State(runs): State<Runs>, status: String) -> Response {
     let _ = runs.add();
-    StatusCode::from_bytes(status.as_bytes()).unwrap().into_response()
+    StatusCode::from_bytes(status.as_bytes())
+        .unwrap()
+        .into_response()
 }
 
 #[tokio::test]
@@ -119,7 +146,9 @@ async fn a_success_is_not_repeated_when_the_verdict_panics() {
 async fn the_verdict_decides_what_is_stored() {
     let kept = async |app: &Router, path: &str, status: &str| {
         send(app, keyed(path, status, status.to_owned())).await;
-        send(app, keyed(path, status, status.to_owned())).await.outcome()
+        send(app, keyed(path, status, status.to_owned()))
+            .await
+            .outcome()
             == (status.parse().unwrap(), true)
     };
     let router = |runs: &Runs| {
@@ -142,7 +171,13 @@ async fn the_verdict_decides_what_is_stored() {
     }
     let runtime = IdempotencyRuntime::builder()
         .caller(Caller::shared())
-        .verdict(|response| if response.status == 303 { Verdict::Store } else { Verdict::Release })
+        .verdict(|response| {
+            if response.status == 303 {
+                Verdict::Store
+            } else {
+                Verdict::Release
+            }
+        })
         .build()
         .unwrap();
     let app = router(&Runs::default()).layer(Extension(runtime));
@@ -158,7 +193,11 @@ async fn the_verdict_decides_what_is_stored() {
 }
 
 fn bad_gateway_is_unknown(response: &Parts) -> Verdict {
-    if response.status == 502 { Verdict::Withhold } else { Verdict::Release }
+    if response.status == 502 {
+        Verdict::Withhold
+    } else {
+        Verdict::Release
+    }
 }
 
 #[idempotent(verdict = bad_gateway_is_unknown)]
@@ -170,9 +209,14 @@ async fn transfer(State(runs): State<Runs>) -> Result<(), StepError<&'static str
 #[tokio::test]
 async fn a_failed_step_can_have_an_unknown_outcome() {
     let runs = Runs::default();
-    let routes = Router::new().route("/", post(transfer)).with_state(runs.clone());
+    let routes = Router::new()
+        .route("/", post(transfer))
+        .with_state(runs.clone());
     let app = Embedded::shared().on(routes);
     assert_eq!(send(&app, keyed("/", "k", "")).await.status, 502);
     let again = send(&app, keyed("/", "k", "")).await;
-    assert_eq!((&*again.problem(), runs.count()), ("urn:idempotency:outcome-unknown", 1));
+    assert_eq!(
+        (&*again.problem(), runs.count()),
+        ("urn:idempotency:outcome-unknown", 1)
+    );
 }

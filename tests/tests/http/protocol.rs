@@ -21,7 +21,12 @@ use tokio::time::sleep;
 
 #[idempotent]
 async fn order(body: String) -> String {
-    sleep(Duration::from_millis(if body.contains("slow") { 500 } else { 0 })).await;
+    sleep(Duration::from_millis(if body.contains("slow") {
+        500
+    } else {
+        0
+    }))
+    .await;
     body
 }
 
@@ -56,8 +61,14 @@ struct Api {
 fn api(protocol: Protocol) -> Api {
     let store = Faulty::new(LeasedStore::new());
     let settings = Settings::default().wait(Duration::ZERO);
-    let builder = IdempotencyRuntime::builder().caller(Caller::shared()).store(store.clone());
-    let runtime = builder.settings(settings).protocol(protocol).build().unwrap();
+    let builder = IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .store(store.clone());
+    let runtime = builder
+        .settings(settings)
+        .protocol(protocol)
+        .build()
+        .unwrap();
     let app = Router::new()
         .route("/sales/{id}", on_post(order))
         .route("/short", on_post(short))
@@ -66,7 +77,11 @@ fn api(protocol: Protocol) -> Api {
         .route("/event", on_post(event))
         .route("/declined", on_post(declined))
         .layer(axum::Extension(runtime.clone()));
-    Api { app, store, runtime }
+    Api {
+        app,
+        store,
+        runtime,
+    }
 }
 
 impl Api {
@@ -95,11 +110,22 @@ fn body(reply: &Reply) -> Value {
 async fn by_default_the_ietf_draft_applies() {
     let api = api(Protocol::default());
     let first = api.order("k", r#"{"a":1}"#).await;
-    assert_eq!((first.outcome(), first.headers.get("idempotency-key")), ((200, false), None));
+    assert_eq!(
+        (first.outcome(), first.headers.get("idempotency-key")),
+        ((200, false), None)
+    );
     assert_eq!(api.order("k", r#"{"a":1}"#).await.outcome(), (200, true));
     let reused = api.order("k", r#"{"a":1.0}"#).await;
-    assert_eq!((reused.status.as_u16(), body(&reused)["retry"].clone()), (422, json!("never")));
-    assert_eq!(send(&api.app, keyed("/sales/2", "k", r#"{"a":1}"#)).await.status, 422);
+    assert_eq!(
+        (reused.status.as_u16(), body(&reused)["retry"].clone()),
+        (422, json!("never"))
+    );
+    assert_eq!(
+        send(&api.app, keyed("/sales/2", "k", r#"{"a":1}"#))
+            .await
+            .status,
+        422
+    );
     let running = api.in_flight().await;
     assert_eq!(
         (running.status.as_u16(), body(&running)["retry"].clone()),
@@ -112,12 +138,19 @@ async fn by_default_the_ietf_draft_applies() {
 #[tokio::test]
 async fn the_agentic_commerce_protocol() {
     let api = api(Protocol::acp());
-    let first = api.order("k", r#"{"a":1,"b":[12345678901234567890,2],"c":null}"#).await;
+    let first = api
+        .order("k", r#"{"a":1,"b":[12345678901234567890,2],"c":null}"#)
+        .await;
     assert_eq!(
         (first.status.as_u16(), &first.headers["idempotency-key"]),
         (200, &"k".parse().unwrap())
     );
-    let again = api.order("k", r#"{"c":null,"b":[12345678901234567890.0,0.2e1],"a":1.0}"#).await;
+    let again = api
+        .order(
+            "k",
+            r#"{"c":null,"b":[12345678901234567890.0,0.2e1],"a":1.0}"#,
+        )
+        .await;
     assert_eq!(
         (&again.headers["idempotent-replayed"], again.body),
         (&"true".parse().unwrap(), first.body)
@@ -139,7 +172,11 @@ async fn the_agentic_commerce_protocol() {
         );
         assert!(error["message"].is_string());
     }
-    assert_eq!(send(&api.app, keyed("/sales/2", "k", "\"x\"")).await.status, 200, "another path");
+    assert_eq!(
+        send(&api.app, keyed("/sales/2", "k", "\"x\"")).await.status,
+        200,
+        "another path"
+    );
     let running = api.in_flight().await;
     assert_eq!(
         (running.status.as_u16(), &body(&running)["code"]),
@@ -160,18 +197,36 @@ async fn all_errors_are_written_as_the_protocol_promises() {
     let code = async |request| {
         let reply = send(&api.app, request).await;
         assert!(reply.headers.get_all("idempotency-key").iter().count() <= 1);
-        (reply.status.as_u16(), body(&reply)["code"].as_str().unwrap_or_default().to_owned())
+        (
+            reply.status.as_u16(),
+            body(&reply)["code"].as_str().unwrap_or_default().to_owned(),
+        )
     };
     let without_id = post("/event").body("".into()).unwrap();
-    assert_eq!(code(without_id).await, (400, "idempotency_key_required".to_owned()));
-    assert_eq!(code(keyed("/declined", "a", "")).await, (502, "request_failed".to_owned()));
-    assert_eq!(code(keyed("/declined", "b", "402")).await, (402, String::new()));
+    assert_eq!(
+        code(without_id).await,
+        (400, "idempotency_key_required".to_owned())
+    );
+    assert_eq!(
+        code(keyed("/declined", "a", "")).await,
+        (502, "request_failed".to_owned())
+    );
+    assert_eq!(
+        code(keyed("/declined", "b", "402")).await,
+        (402, String::new())
+    );
     assert_eq!(send(&api.app, keyed("/named", "k", "")).await.status, 500);
-    assert_eq!(log.with("the option `name` breaks what the protocol").len(), 1);
+    assert_eq!(
+        log.with("the option `name` breaks what the protocol").len(),
+        1
+    );
 
     assert_eq!(api.order("k", "1").await.headers["idempotency-key"], "k");
     let find = async |route| api.runtime.find(None, route, "k").await.unwrap();
-    assert!(matches!(find("POST /sales/1").await, Some(KeyState::Succeeded(..))));
+    assert!(matches!(
+        find("POST /sales/1").await,
+        Some(KeyState::Succeeded(..))
+    ));
     assert_eq!(find("POST /sales/2").await, None);
 }
 
@@ -180,11 +235,17 @@ async fn the_universal_commerce_protocol() {
     let (log, _guard) = Log::begin();
     let own =
         |problem: &idempotent_runtime::ProblemDetails| format!("{{\"code\":{:?}}}", problem.name);
-    let api = api(Protocol { error_body: Some(own), ..Protocol::ucp() });
+    let api = api(Protocol {
+        error_body: Some(own),
+        ..Protocol::ucp()
+    });
     assert_eq!(api.order("k", "1").await.status, 200);
     assert_eq!(api.order("k", "1").await.outcome(), (200, true));
     let reused = api.order("k", "1.0").await;
-    assert_eq!((reused.status.as_u16(), body(&reused)), (409, json!({ "code": "key-reused" })));
+    assert_eq!(
+        (reused.status.as_u16(), body(&reused)),
+        (409, json!({ "code": "key-reused" }))
+    );
     assert_eq!(api.in_flight().await.status, 409);
     for (path, option) in [("/short", "`retention`"), ("/open", "`on_store_failure`")] {
         assert_eq!(send(&api.app, keyed(path, "k", "")).await.status, 500);
@@ -207,7 +268,9 @@ fn the_retention_is_as_long_as_the_protocol_promises() {
         let settings = Settings::default()
             .retention(Duration::from_hours(retention))
             .on_store_failure(OnStoreFailure::Open);
-        let builder = IdempotencyRuntime::builder().caller(Caller::shared()).settings(settings);
+        let builder = IdempotencyRuntime::builder()
+            .caller(Caller::shared())
+            .settings(settings);
         let built = builder.protocol(Protocol::ucp()).build();
         assert_eq!(built.is_ok(), is_valid, "{retention}");
     }

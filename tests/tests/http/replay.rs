@@ -38,7 +38,9 @@ where
     H: axum::handler::Handler<T, Runs>,
     T: 'static,
 {
-    Embedded::shared().on(Router::new().route("/", post(handler)).with_state(runs.clone()))
+    Embedded::shared().on(Router::new()
+        .route("/", post(handler))
+        .with_state(runs.clone()))
 }
 
 #[tokio::test]
@@ -56,7 +58,10 @@ async fn a_replay_has_the_status_and_body_of_the_first_response() {
         if code == "204" {
             assert!(
                 again.body.is_empty()
-                    && again.headers.get("content-length").is_none_or(|length| length == "0")
+                    && again
+                        .headers
+                        .get("content-length")
+                        .is_none_or(|length| length == "0")
             );
         }
     }
@@ -72,8 +77,12 @@ async fn outer(request: Request, next: Next) -> Response {
     static IDS: AtomicUsize = AtomicUsize::new(0);
     let mut response = next.run(request).await;
     let id = IDS.fetch_add(1, Ordering::Relaxed);
-    response.headers_mut().append("x-request-id", HeaderValue::from(id));
-    response.headers_mut().append(header::VARY, HeaderValue::from_static("accept"));
+    response
+        .headers_mut()
+        .append("x-request-id", HeaderValue::from(id));
+    response
+        .headers_mut()
+        .append(header::VARY, HeaderValue::from_static("accept"));
     response
 }
 
@@ -86,7 +95,11 @@ async fn outer_layers_run_again_for_a_replay() {
     let count = |reply: &Reply, name: &str| reply.headers.get_all(name).iter().count();
     for reply in [&first, &again] {
         assert_eq!(
-            (count(reply, "content-type"), count(reply, "vary"), count(reply, "x-request-id")),
+            (
+                count(reply, "content-type"),
+                count(reply, "vary"),
+                count(reply, "x-request-id")
+            ),
             (1, 1, 1)
         );
         let length = reply
@@ -129,16 +142,38 @@ async fn a_replay_has_all_headers_that_are_not_for_one_connection_or_client() {
     let first = send(&app, keyed("/", "k", "")).await;
     let again = send(&app, keyed("/", "k", "")).await;
     assert!(again.is_replay());
-    for name in ["location", "etag", "link", "content-language", "x-custom", "content-type"] {
-        let values =
-            |reply: &Reply| reply.headers.get_all(name).iter().cloned().collect::<Vec<_>>();
+    for name in [
+        "location",
+        "etag",
+        "link",
+        "content-language",
+        "x-custom",
+        "content-type",
+    ] {
+        let values = |reply: &Reply| {
+            reply
+                .headers
+                .get_all(name)
+                .iter()
+                .cloned()
+                .collect::<Vec<_>>()
+        };
         assert!(!values(&first).is_empty());
         assert_eq!(values(&first), values(&again), "{name}");
     }
-    for name in
-        ["set-cookie", "www-authenticate", "date", "connection", "keep-alive", "x-hop", "upgrade"]
-    {
-        assert!(first.headers.contains_key(name) && !again.headers.contains_key(name), "{name}");
+    for name in [
+        "set-cookie",
+        "www-authenticate",
+        "date",
+        "connection",
+        "keep-alive",
+        "x-hop",
+        "upgrade",
+    ] {
+        assert!(
+            first.headers.contains_key(name) && !again.headers.contains_key(name),
+            "{name}"
+        );
     }
 }
 
@@ -153,20 +188,31 @@ async fn a_replay_is_compressed_for_the_client_that_gets_it() {
     let app = app(long_json, &runs).layer(CompressionLayer::new());
     let with = |encoding: &str| {
         let mut request = keyed("/", "k", "");
-        request.headers_mut().insert("accept-encoding", encoding.parse().unwrap());
+        request
+            .headers_mut()
+            .insert("accept-encoding", encoding.parse().unwrap());
         request
     };
     let first = send(&app, with("gzip")).await;
     assert_eq!(
-        (first.is_replay(), first.headers["content-encoding"].as_bytes()),
+        (
+            first.is_replay(),
+            first.headers["content-encoding"].as_bytes()
+        ),
         (false, &b"gzip"[..])
     );
     let plain = send(&app, with("identity")).await;
     assert!(plain.is_replay() && !plain.headers.contains_key("content-encoding"));
-    assert_eq!(serde_json::from_slice::<Value>(&plain.body).unwrap()["order"], 1);
+    assert_eq!(
+        serde_json::from_slice::<Value>(&plain.body).unwrap()["order"],
+        1
+    );
     let again = send(&app, with("gzip")).await;
     assert_eq!(
-        (again.is_replay(), again.headers["content-encoding"].as_bytes()),
+        (
+            again.is_replay(),
+            again.headers["content-encoding"].as_bytes()
+        ),
         (true, &b"gzip"[..])
     );
     assert_eq!(again.body, first.body);
@@ -186,8 +232,9 @@ async fn hop(State(runs): State<Runs>) -> Response {
 
 #[tokio::test]
 async fn headers_named_in_any_connection_header_are_not_replayed() {
-    let app =
-        Embedded::shared().on(Router::new().route("/", post(hop)).with_state(Runs::default()));
+    let app = Embedded::shared().on(Router::new()
+        .route("/", post(hop))
+        .with_state(Runs::default()));
     drop(send(&app, keyed("/", "k", "")).await);
     let again = send(&app, keyed("/", "k", "")).await;
     assert!(again.is_replay() && again.headers.contains_key("x-kept"));
@@ -206,8 +253,9 @@ async fn a_header_with_25_000_values_is_replayed() {
         }
         response
     }
-    let app =
-        Embedded::shared().on(Router::new().route("/", post(linked)).with_state(Runs::default()));
+    let app = Embedded::shared().on(Router::new()
+        .route("/", post(linked))
+        .with_state(Runs::default()));
     drop(send(&app, keyed("/", "k", "")).await);
     let again = send(&app, keyed("/", "k", "")).await;
     assert!(again.is_replay());
@@ -218,13 +266,17 @@ async fn a_header_with_25_000_values_is_replayed() {
 async fn gateway(State(runs): State<Runs>) -> Response {
     let _ = runs.add();
     // The handler passes on the response of another service, which was a replay.
-    Response::builder().header("x-idempotent-replay", "true").body(Body::empty()).unwrap()
+    Response::builder()
+        .header("x-idempotent-replay", "true")
+        .body(Body::empty())
+        .unwrap()
 }
 
 #[tokio::test]
 async fn the_first_response_is_never_marked_as_a_replay() {
-    let app =
-        Embedded::shared().on(Router::new().route("/", post(gateway)).with_state(Runs::default()));
+    let app = Embedded::shared().on(Router::new()
+        .route("/", post(gateway))
+        .with_state(Runs::default()));
     let first = send(&app, keyed("/", "k", "")).await;
     assert_eq!(first.outcome(), (200, false));
 }
@@ -238,25 +290,36 @@ async fn brief(State(runs): State<Runs>) -> String {
 async fn after_the_retention_the_key_is_free() {
     let embedded = Embedded::shared();
     let runs = Runs::default();
-    let app = embedded.on(Router::new().route("/", post(brief)).with_state(runs.clone()));
+    let app = embedded.on(Router::new()
+        .route("/", post(brief))
+        .with_state(runs.clone()));
     send(&app, keyed("/", "k", "a")).await;
     tokio::time::advance(Duration::from_secs(3599)).await;
     assert!(send(&app, keyed("/", "k", "a")).await.is_replay());
     tokio::time::advance(Duration::from_secs(2)).await;
-    assert_eq!(send(&app, keyed("/", "k", "another body")).await.outcome(), (200, false));
+    assert_eq!(
+        send(&app, keyed("/", "k", "another body")).await.outcome(),
+        (200, false)
+    );
     assert_eq!(runs.count(), 2);
 }
 
-/// For example, a proxy returns the headers of another server, which hyper has cut out of its network buffer.
+/// For example, a proxy returns the headers of another server, which hyper has cut out of its
+/// network buffer.
 #[idempotent]
 async fn tagged(State(buffer): State<Arc<[u8]>>) -> [(HeaderName, HeaderValue); 1] {
-    [(header::ETAG, HeaderValue::from_maybe_shared(Bytes::from_owner(buffer)).unwrap())]
+    [(
+        header::ETAG,
+        HeaderValue::from_maybe_shared(Bytes::from_owner(buffer)).unwrap(),
+    )]
 }
 
 #[tokio::test]
 async fn a_record_keeps_no_network_buffer_in_memory() {
     let buffer: Arc<[u8]> = Arc::from(*b"\"7\"");
-    let routes = Router::new().route("/", post(tagged)).with_state(Arc::clone(&buffer));
+    let routes = Router::new()
+        .route("/", post(tagged))
+        .with_state(Arc::clone(&buffer));
     let app = Embedded::shared().on(routes);
     let references = Arc::strong_count(&buffer);
     for is_replay in [false, true] {

@@ -1,4 +1,5 @@
-//! Response bodies that cannot be replayed. A retry does not run the handler again, and learns the reason.
+//! Response bodies that cannot be replayed. A retry does not run the handler again, and learns the
+//! reason.
 
 use std::{
     convert::Infallible,
@@ -64,7 +65,13 @@ async fn a_stream_or_a_large_response_is_not_replayed() {
             (again.outcome(), again.problem().as_str()),
             ((409, false), "urn:idempotency:response-unavailable")
         );
-        assert_eq!(again.headers.get("location").map(|value| value.to_str().unwrap()), location);
+        assert_eq!(
+            again
+                .headers
+                .get("location")
+                .map(|value| value.to_str().unwrap()),
+            location
+        );
         assert!(!again.headers.contains_key("retry-after"));
         let problem: Value = serde_json::from_slice(&again.body).unwrap();
         assert_eq!(problem["original_status"], status);
@@ -77,7 +84,9 @@ where
     H: axum::handler::Handler<T, Runs>,
     T: 'static,
 {
-    Embedded::shared().on(Router::new().route("/", post(handler)).with_state(runs.clone()))
+    Embedded::shared().on(Router::new()
+        .route("/", post(handler))
+        .with_state(runs.clone()))
 }
 
 #[idempotent]
@@ -112,8 +121,16 @@ impl http_body::Body for Fails {
 async fn a_response_that_fails_half_way_is_not_replayed() {
     let runs = Runs::default();
     let app = app(broken, &runs);
-    let mut body = app.clone().oneshot(keyed("/", "k", "")).await.unwrap().into_body();
-    assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "half");
+    let mut body = app
+        .clone()
+        .oneshot(keyed("/", "k", ""))
+        .await
+        .unwrap()
+        .into_body();
+    assert_eq!(
+        body.frame().await.unwrap().unwrap().into_data().unwrap(),
+        "half"
+    );
     assert!(body.frame().await.unwrap().is_err());
     assert_eq!(
         send(&app, keyed("/", "k", "")).await.problem(),
@@ -191,7 +208,9 @@ async fn hangs(State(runs): State<Runs>) -> Response {
 async fn a_response_that_hangs_delays_neither_its_headers_nor_its_key() {
     let runs = Runs::default();
     let embedded = Embedded::shared();
-    let app = embedded.on(Router::new().route("/", post(hangs)).with_state(runs.clone()));
+    let app = embedded.on(Router::new()
+        .route("/", post(hangs))
+        .with_state(runs.clone()));
     let first = app.clone().oneshot(keyed("/", "k", ""));
     let first = timeout(Duration::from_mins(1), first).await;
     let mut first = first.expect("the headers arrive in time").unwrap();
@@ -206,7 +225,10 @@ async fn a_response_that_hangs_delays_neither_its_headers_nor_its_key() {
 #[idempotent]
 async fn too_long(State(runs): State<Runs>) -> Response {
     let _ = runs.add();
-    Response::new(Body::new(WrongLength { chunks: 10, declared: 5 }))
+    Response::new(Body::new(WrongLength {
+        chunks: 10,
+        declared: 5,
+    }))
 }
 
 #[tokio::test]
@@ -214,7 +236,9 @@ async fn a_response_that_is_longer_than_it_says_is_not_replayed() {
     let runs = Runs::default();
     let settings = Settings::default().max_response_bytes(3000);
     let embedded = Embedded::with(Caller::shared(), settings);
-    let app = embedded.on(Router::new().route("/", post(too_long)).with_state(runs.clone()));
+    let app = embedded.on(Router::new()
+        .route("/", post(too_long))
+        .with_state(runs.clone()));
     drop(send(&app, keyed("/", "k", "")).await);
     let again = send(&app, keyed("/", "k", "")).await;
     assert_eq!(again.status, 409, "{} bytes replayed", again.body.len());

@@ -25,7 +25,12 @@ async fn routes_and_methods_do_not_share_keys() {
         .with_state(runs.clone());
     let app = Embedded::shared().on(router);
     let requests = || {
-        [("POST", "/orders"), ("POST", "/refunds"), ("PUT", "/orders")].map(|(method, path)| {
+        [
+            ("POST", "/orders"),
+            ("POST", "/refunds"),
+            ("PUT", "/orders"),
+        ]
+        .map(|(method, path)| {
             let mut request = keyed(path, "k", "x");
             *request.method_mut() = method.parse().unwrap();
             request
@@ -71,18 +76,40 @@ async fn nested_routers_and_fallbacks_do_not_share_keys() {
         .nest("/v1", api())
         .nest("/v2", api())
         .nest_service("/v3", api())
-        .merge(Router::new().route("/merged", post(create)).with_state(runs.clone()))
+        .merge(
+            Router::new()
+                .route("/merged", post(create))
+                .with_state(runs.clone()),
+        )
         .fallback_service(Router::new().fallback(create).with_state(runs.clone()));
     let app = Embedded::shared().on(router);
-    let paths = ["/v1/orders/1", "/v2/orders/1", "/v3/orders/1", "/merged", "/lost", "/lost/too"];
+    let paths = [
+        "/v1/orders/1",
+        "/v2/orders/1",
+        "/v3/orders/1",
+        "/merged",
+        "/lost",
+        "/lost/too",
+    ];
     for path in paths {
-        assert_eq!(send(&app, keyed(path, "k", "x")).await.outcome(), (200, false), "{path}");
+        assert_eq!(
+            send(&app, keyed(path, "k", "x")).await.outcome(),
+            (200, false),
+            "{path}"
+        );
     }
     for path in paths {
-        assert_eq!(send(&app, keyed(path, "k", "x")).await.outcome(), (200, true), "{path}");
+        assert_eq!(
+            send(&app, keyed(path, "k", "x")).await.outcome(),
+            (200, true),
+            "{path}"
+        );
     }
     // This is another request on the same route.
-    assert_eq!(send(&app, keyed("/v1/orders/2", "k", "x")).await.status, 422);
+    assert_eq!(
+        send(&app, keyed("/v1/orders/2", "k", "x")).await.status,
+        422
+    );
     assert_eq!(runs.count(), paths.len());
 }
 
@@ -98,7 +125,10 @@ async fn a_route_keeps_its_keys_when_it_moves_into_a_nested_router() {
     for (n, (router, path)) in [
         (here("/v1/orders"), "/v1/orders?a=b"),
         (Router::new().nest("/v1", here("/orders")), "/v1/orders?a=b"),
-        (Router::new().nest("/v1/orders", here("/")), "/v1/orders?a=b"),
+        (
+            Router::new().nest("/v1/orders", here("/")),
+            "/v1/orders?a=b",
+        ),
     ]
     .into_iter()
     .enumerate()
@@ -122,7 +152,11 @@ async fn the_path_is_compared_as_the_handler_sees_it() {
     let app = Embedded::shared().on(Router::new().fallback_service(inner));
     let close = |ticket: &str| {
         let mut request = keyed("/close", "k", "");
-        drop(request.headers_mut().insert("x-ticket", ticket.parse().unwrap()));
+        drop(
+            request
+                .headers_mut()
+                .insert("x-ticket", ticket.parse().unwrap()),
+        );
         request
     };
     assert_eq!(send(&app, close("1")).await.outcome(), (200, false));
@@ -135,8 +169,16 @@ async fn the_path_is_compared_as_the_handler_sees_it() {
 async fn an_absolute_uri_is_the_same_request_as_its_path() {
     let runs = Runs::default();
     let app = Embedded::shared().on(Router::new().route("/", post(create)).with_state(runs));
-    for (path, replay) in [("/", false), ("http://a.example/", true), ("https://b.example", true)] {
-        assert_eq!(send(&app, keyed(path, "k", "")).await.outcome(), (200, replay), "{path}");
+    for (path, replay) in [
+        ("/", false),
+        ("http://a.example/", true),
+        ("https://b.example", true),
+    ] {
+        assert_eq!(
+            send(&app, keyed(path, "k", "")).await.outcome(),
+            (200, replay),
+            "{path}"
+        );
     }
 }
 
@@ -146,7 +188,11 @@ async fn a_route_keeps_its_keys_when_a_parameter_is_renamed() {
     let runs = Runs::default();
     let embedded = Embedded::shared();
     for (n, (before, after, path)) in [
-        ("/orders/{id}/pay", "/orders/{order_id}/pay", "/orders/7/pay"),
+        (
+            "/orders/{id}/pay",
+            "/orders/{order_id}/pay",
+            "/orders/7/pay",
+        ),
         ("/files/{*path}", "/files/{*rest}", "/files/a/b"),
         ("/{{v}}/{id}", "/{{v}}/{order}", "/{v}/7"),
     ]

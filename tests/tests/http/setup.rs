@@ -50,13 +50,22 @@ async fn names_of_headers_and_problems_can_be_chosen() {
     let app = routes().layer(Extension(runtime));
     for is_replay in [false, true] {
         let mut request = keyless("/guarded");
-        request.headers_mut().insert("x-request-key", "k".parse().unwrap());
+        request
+            .headers_mut()
+            .insert("x-request-key", "k".parse().unwrap());
         let reply = send(&app, request).await;
         assert_eq!(reply.headers.contains_key("x-replayed"), is_replay);
     }
     let missing = send(&app, keyed("/strict", "k", "")).await;
-    assert_eq!(missing.problem(), "https://example.com/problems/key-missing");
-    assert!(missing.text().contains("x-request-key"), "{}", missing.text());
+    assert_eq!(
+        missing.problem(),
+        "https://example.com/problems/key-missing"
+    );
+    assert!(
+        missing.text().contains("x-request-key"),
+        "{}",
+        missing.text()
+    );
 }
 
 #[tokio::test]
@@ -66,7 +75,10 @@ async fn only_requests_with_a_key_need_a_runtime() {
         (reply.status.as_u16(), &*reply.problem()),
         (500, "urn:idempotency:runtime-missing")
     );
-    assert_eq!(send(&routes(), keyless("/guarded")).await.outcome(), (201, false));
+    assert_eq!(
+        send(&routes(), keyless("/guarded")).await.outcome(),
+        (201, false)
+    );
 }
 
 #[test]
@@ -123,7 +135,9 @@ fn without_a_key_the_attribute_allocates_only_the_future_of_the_extractor() {
 #[ignore = "another test runs it in a process of its own, because it installs a runtime"]
 fn allocate_with_an_installed_runtime() {
     let runtime = Builder::new_current_thread().build().unwrap();
-    IdempotencyRuntime::embedded(Caller::shared()).install().unwrap();
+    IdempotencyRuntime::embedded(Caller::shared())
+        .install()
+        .unwrap();
     let plain = allocations(&runtime, &routes(), "/plain");
     assert_eq!(allocations(&runtime, &routes(), "/guarded"), plain + 1);
 }

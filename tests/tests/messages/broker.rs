@@ -25,7 +25,8 @@ impl Broker {
         Self::answering(|_| Ok(()))
     }
 
-    /// A broker with this answer to each message. If every answer is an outage, the whole batch fails.
+    /// A broker with this answer to each message. If every answer is an outage, the whole batch
+    /// fails.
     pub(crate) fn answering(rule: impl Fn(&Message) -> Outcome + Send + Sync + 'static) -> Self {
         Self {
             rule: Arc::new(rule),
@@ -65,14 +66,19 @@ impl Broker {
 
 fn texts(messages: &[Message]) -> Vec<String> {
     let bodies = messages.iter().map(|message| message.body.to_vec());
-    bodies.map(|body| String::from_utf8(body).unwrap()).collect()
+    bodies
+        .map(|body| String::from_utf8(body).unwrap())
+        .collect()
 }
 
 #[async_trait]
 impl Publisher for Broker {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         self.sent.lock().extend(messages.iter().cloned());
-        if self.slow_message.is_none_or(|slow| texts(messages).iter().any(|body| body == slow)) {
+        if self
+            .slow_message
+            .is_none_or(|slow| texts(messages).iter().any(|body| body == slow))
+        {
             sleep(self.time).await;
         }
         let outcomes: Vec<_> = messages

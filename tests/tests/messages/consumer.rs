@@ -1,4 +1,5 @@
-//! A consumer calls the handler for the type of an event, and its failures decide what happens to the message.
+//! A consumer calls the handler for the type of an event, and its failures decide what happens to
+//! the message.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -67,7 +68,10 @@ async fn each_event_goes_to_its_handler_once<DB: TestDatabase>(shop: Shop<DB>) {
         let shipped = Message::of(&Shipped("milk".to_owned())).unwrap();
         assert_eq!(billing.deliver(&shipped).await, Ok(()));
     }
-    assert_eq!((shop.effects("tea").await, shop.effects("milk").await), (1, 1));
+    assert_eq!(
+        (shop.effects("tea").await, shop.effects("milk").await),
+        (1, 1)
+    );
 }
 
 async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB>) {
@@ -80,8 +84,16 @@ async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB
         (placed("unknown"), true, "no such tea"),
         (placed("boom"), false, "panicked"),
         // Values from a body must not appear in logs.
-        (garbled, true, "not a valid event `order.placed`: see line 1, column 13"),
-        (Message::new("3", OrderPlaced::TYPE, "{}"), true, "missing field `item`"),
+        (
+            garbled,
+            true,
+            "not a valid event `order.placed`: see line 1, column 13",
+        ),
+        (
+            Message::new("3", OrderPlaced::TYPE, "{}"),
+            true,
+            "missing field `item`",
+        ),
         (unhandled, false, "no handler for `order.lost`"),
         (
             Message::new("", OrderPlaced::TYPE, "{\"item\": \"tea\"}"),
@@ -90,26 +102,33 @@ async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB
         ),
     ] {
         let failure = billing.deliver(&message).await.unwrap_err();
-        assert_eq!(matches!(failure, Failure::Permanent(_)), is_permanent, "{failure:?}");
+        assert_eq!(
+            matches!(failure, Failure::Permanent(_)),
+            is_permanent,
+            "{failure:?}"
+        );
         assert!(failure.to_string().contains(reason), "{failure}");
     }
     let effects = "SELECT count(*) FROM effects WHERE $1 <> ''";
     assert_eq!(shop.messages(effects).await, 0);
 }
 
-/// A consumer that writes the item, notifies `written`, and then works for this number of milliseconds.
+/// A consumer that writes the item, notifies `written`, and then works for this number of
+/// milliseconds.
 async fn slow<DB: TestDatabase>(pool: &Pool<DB>, takes: u64, written: Arc<Notify>) -> Consumer<DB> {
     let settings = MessageBusSettings::default().handler_timeout(Duration::from_secs(1));
     let inbox = Inbox::new(pool.clone(), "billing").await.unwrap();
-    Consumer::new(inbox, settings).unwrap().on(move |placed: Delivery<OrderPlaced>, mut tx| {
-        let written = Arc::clone(&written);
-        async move {
-            DB::write(&mut tx, &placed.item).await?;
-            written.notify_one();
-            sleep(Duration::from_millis(takes)).await;
-            Ok(())
-        }
-    })
+    Consumer::new(inbox, settings)
+        .unwrap()
+        .on(move |placed: Delivery<OrderPlaced>, mut tx| {
+            let written = Arc::clone(&written);
+            async move {
+                DB::write(&mut tx, &placed.item).await?;
+                written.notify_one();
+                sleep(Duration::from_millis(takes)).await;
+                Ok(())
+            }
+        })
 }
 
 async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(shop: Shop<DB>) {
@@ -140,12 +159,18 @@ async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(shop: Shop<D
 }
 
 async fn a_consumer_forgets_old_messages<DB: TestDatabase>(shop: Shop<DB>) {
-    billing(&shop).await.deliver(&Message::of(&order("old")).unwrap()).await.unwrap();
+    billing(&shop)
+        .await
+        .deliver(&Message::of(&order("old")).unwrap())
+        .await
+        .unwrap();
     sleep(Duration::from_millis(3100)).await;
     let inbox = shop.inbox().await.retention(Duration::from_secs(3));
     let next = Consumer::new(inbox, MessageBusSettings::default()).unwrap();
     let next = next.on(async |_: Delivery<OrderPlaced>, _| Ok(()));
-    next.deliver(&Message::of(&order("new")).unwrap()).await.unwrap();
+    next.deliver(&Message::of(&order("new")).unwrap())
+        .await
+        .unwrap();
     let known = "SELECT count(*) FROM inbox_messages WHERE event_type = $1";
     assert_eq!(shop.messages(known).await, 1);
 }
@@ -198,7 +223,10 @@ async fn a_statement_with_too_few_values_is_no_outage() {
         Ok(())
     });
     let delivered = consumer.deliver(&Message::of(&order("tea")).unwrap()).await;
-    assert!(matches!(delivered, Err(Failure::Temporary(_))), "{delivered:?}");
+    assert!(
+        matches!(delivered, Err(Failure::Temporary(_))),
+        "{delivered:?}"
+    );
 }
 
 /// The other connection waits for the transaction of the handler.
@@ -211,7 +239,9 @@ async fn a_write_through_another_connection_to_the_file_is_an_error_that_names_t
         let other = other.clone();
         async move {
             let mut connection = other.acquire().await?;
-            sqlx::raw_sql("PRAGMA busy_timeout = 100").execute(&mut *connection).await?;
+            sqlx::raw_sql("PRAGMA busy_timeout = 100")
+                .execute(&mut *connection)
+                .await?;
             let insert = sqlx::query("INSERT INTO effects (item) VALUES ($1)");
             insert.bind(&placed.item).execute(&mut *connection).await?;
             Ok(())
@@ -228,17 +258,29 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
     let shop = Shop::sqlite().await;
     let billing = billing(&shop).await;
     let mut message = Message::of(&order("tea")).unwrap();
-    let (failed, outage) = (Failure::Temporary(String::new()), Failure::Outage(String::new()));
+    let (failed, outage) = (
+        Failure::Temporary(String::new()),
+        Failure::Outage(String::new()),
+    );
     for longest in [1, 2, 4, 8, 16] {
-        assert!(billing.count_failure(&mut message, &outage).is_some(), "an outage is no failure");
+        assert!(
+            billing.count_failure(&mut message, &outage).is_some(),
+            "an outage is no failure"
+        );
         let pause = billing.count_failure(&mut message, &failed).unwrap();
         let longest = Duration::from_secs(longest);
-        assert!(pause >= longest / 2 && pause <= longest, "{longest:?}: {pause:?}");
+        assert!(
+            pause >= longest / 2 && pause <= longest,
+            "{longest:?}: {pause:?}"
+        );
     }
     assert_eq!(billing.count_failure(&mut message, &failed), None);
 
     let mut permanent = Message::of(&order("tea")).unwrap();
-    assert_eq!(billing.count_failure(&mut permanent, &Failure::Permanent(String::new())), None);
+    assert_eq!(
+        billing.count_failure(&mut permanent, &Failure::Permanent(String::new())),
+        None
+    );
 
     // Without a handler, the message is repeated for an hour, less and less often.
     let mut unhandled = Message::new("1", "order.lost", "{}");
@@ -247,14 +289,19 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
     let (hour, longest) = (Duration::from_hours(1), Duration::from_secs(30));
     let waited = pauses.iter().sum::<Duration>();
     assert!(waited >= hour && waited < hour + longest, "{waited:?}");
-    assert!(pauses[..4].iter().sum::<Duration>() < Duration::from_secs(10), "{pauses:?}");
+    assert!(
+        pauses[..4].iter().sum::<Duration>() < Duration::from_secs(10),
+        "{pauses:?}"
+    );
     assert!(pauses.len() < 300 && pauses.iter().max().unwrap() <= &longest);
 }
 
 #[tokio::test]
 async fn two_handlers_for_one_type_of_event_are_an_error() {
     let shop = Shop::sqlite().await;
-    let billing = billing(&shop).await.on(async |_: Delivery<Shipped>, _| Ok(()));
+    let billing = billing(&shop)
+        .await
+        .on(async |_: Delivery<Shipped>, _| Ok(()));
     match billing.deliver(&Message::of(&order("tea")).unwrap()).await {
         Err(Failure::Outage(why)) => {
             assert!(why.contains("two handlers for `order.shipped`"), "{why}");
@@ -277,7 +324,10 @@ fn the_outcomes_of_messages_are_counted() {
                     billing.deliver(&message).await.ok();
                 }
             }
-            billing.deliver(&Message::new("1", "order.lost", "{}")).await.unwrap_err();
+            billing
+                .deliver(&Message::new("1", "order.lost", "{}"))
+                .await
+                .unwrap_err();
         });
     });
     let seen = recorder.snapshotter().snapshot().into_vec().into_iter();

@@ -105,7 +105,13 @@ async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(shop: 
     place(&shop, "milk").await;
     shop.until_left(1).await;
     relay.stop().await;
-    assert_eq!((shop.effects("mail tea").await, shop.effects("mail milk").await), (0, 1));
+    assert_eq!(
+        (
+            shop.effects("mail tea").await,
+            shop.effects("mail milk").await
+        ),
+        (0, 1)
+    );
 }
 
 #[derive(Deserialize)]
@@ -165,12 +171,15 @@ async fn an_event_that_no_replica_handles_is_a_dead_letter<DB: TestDatabase>(sho
 async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDatabase>(
     shop: Shop<DB>,
 ) {
-    let nowhere =
-        PgPoolOptions::new().connect_lazy("postgres://postgres@127.0.0.1:1/none").unwrap();
+    let nowhere = PgPoolOptions::new()
+        .connect_lazy("postgres://postgres@127.0.0.1:1/none")
+        .unwrap();
     let inbox = NoopInbox::new(nowhere, "archive").unwrap();
     let archive = Consumer::new(inbox, settings().retry_limit(0)).unwrap();
     let archive = archive.on(async |_: Delivery<Shipped>, _| Ok(()));
-    let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 0).await).subscribe(archive);
+    let bus = InProcessBus::new()
+        .subscribe(consumer(&shop, "mail", 0).await)
+        .subscribe(archive);
     let shipped = |id: usize| Message::new(id.to_string(), Shipped::TYPE, "null");
     shop.enqueue((0..100).map(shipped)).await;
     let relay = start(Relay::new(&shop.outbox, bus).batch(10));

@@ -131,7 +131,10 @@ async fn a_savepoint_can_be_dropped_at_the_very_end<DB: TestDatabase>(shop: Shop
         });
         assert_eq!(handled.await, Ok(Some(())));
     }
-    assert_eq!((shop.effects("tea").await, shop.effects("coffee").await), (50, 0));
+    assert_eq!(
+        (shop.effects("tea").await, shop.effects("coffee").await),
+        (50, 0)
+    );
 }
 
 async fn a_fact_is_handled_once_whatever_the_ids_of_its_messages<DB: TestDatabase>(shop: Shop<DB>) {
@@ -195,13 +198,22 @@ async fn a_failed_statement_is_never_committed<DB: TestDatabase>(shop: Shop<DB>)
     let message = placed("1");
     let swallowed = inbox.process(&message, async |mut tx| {
         DB::write(&mut tx, "tea").await?;
-        DB::run(&mut tx, "INSERT INTO nowhere VALUES (1)").await.unwrap_err();
+        DB::run(&mut tx, "INSERT INTO nowhere VALUES (1)")
+            .await
+            .unwrap_err();
         Ok::<_, sqlx::Error>(())
     });
-    // In PostgreSQL the whole transaction has failed, although COMMIT reports no error. In SQLite only the statement
-    // has.
+    // In PostgreSQL the whole transaction has failed, although COMMIT reports no error. In SQLite
+    // only the statement has.
     let (is_ok, effects) = (swallowed.await.is_ok(), shop.effects("tea").await);
-    assert_eq!((is_ok, effects), if DB::NAME == "SQLite" { (true, 1) } else { (false, 0) });
+    assert_eq!(
+        (is_ok, effects),
+        if DB::NAME == "SQLite" {
+            (true, 1)
+        } else {
+            (false, 0)
+        }
+    );
     later_messages_are_handled(&shop).await;
 }
 
@@ -237,7 +249,11 @@ async fn old_messages_are_forgotten<DB: TestDatabase>(shop: Shop<DB>) {
     sleep(Duration::from_millis(100)).await;
     let short = Duration::from_millis(50);
     let mail = Inbox::new(shop.pool.clone(), "mail").await.unwrap();
-    assert_eq!(mail.retention(short).purge().await, Ok(0), "they belong to another consumer");
+    assert_eq!(
+        mail.retention(short).purge().await,
+        Ok(0),
+        "they belong to another consumer"
+    );
     assert_eq!(shop.inbox().await.retention(short).purge().await, Ok(3));
     assert!(handle(&inbox, "1").await);
 }
@@ -246,7 +262,10 @@ async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(shop: Shop<D
     shop.run("DROP TABLE inbox_messages").await;
     let missing = Inbox::new(shop.pool.clone(), "billing").await;
     let why = missing.unwrap_err().to_string();
-    assert!(why.contains("inbox_messages") && why.contains("migrate"), "{why}");
+    assert!(
+        why.contains("inbox_messages") && why.contains("migrate"),
+        "{why}"
+    );
 }
 
 #[tokio::test]
@@ -265,10 +284,17 @@ async fn a_message_without_a_valid_id_is_refused() {
             other => panic!("{id:?}: {other:?}"),
         }
     }
-    assert!(inbox.try_begin(&placed(&long[1..])).await.unwrap().is_some());
+    assert!(
+        inbox
+            .try_begin(&placed(&long[1..]))
+            .await
+            .unwrap()
+            .is_some()
+    );
 }
 
-/// Rows in different partitions can have the same `ctid`. A purge by `ctid` would delete live rows too.
+/// Rows in different partitions can have the same `ctid`. A purge by `ctid` would delete live rows
+/// too.
 #[tokio::test]
 async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     let shop = Shop::postgres().await;
@@ -295,7 +321,8 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
     assert_eq!(inbox.purge().await, Ok(1));
 }
 
-/// The connection must not be used again, because the next command would read an answer to this one.
+/// The connection must not be used again, because the next command would read an answer to this
+/// one.
 #[tokio::test]
 async fn an_unfinished_copy_harms_no_other_message() {
     let shop = Shop::postgres().await;
@@ -355,7 +382,8 @@ async fn a_late_rollback_ends_no_other_transaction() {
     });
     dropped.await.unwrap_err();
 
-    // The application uses the same connection for two transactions, and commits only the second one.
+    // The application uses the same connection for two transactions, and commits only the second
+    // one.
     for item in ["coffee", "tea"] {
         let mut tx = pool.begin().await.unwrap();
         Sqlite::write(&mut tx, item).await.unwrap();

@@ -1,4 +1,5 @@
-//! Relays that are killed after the broker has accepted their messages, and before they have deleted them.
+//! Relays that are killed after the broker has accepted their messages, and before they have
+//! deleted them.
 
 use std::{collections::HashMap, fs::OpenOptions, io::Write as _, path::PathBuf, time::Duration};
 
@@ -73,12 +74,18 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
     let arguments = Arguments {
         database: shop.url.clone(),
         broker: file.path().to_owned(),
-        kill: Kill { at: SENT.to_owned(), after: Duration::ZERO },
+        kill: Kill {
+            at: SENT.to_owned(),
+            after: Duration::ZERO,
+        },
     };
     for _ in 0..KILLED {
         shop.enqueue(numbered(MESSAGES)).await;
-        let relay =
-            Process::start("killed_relays::relay_until_the_process_is_killed", &arguments).await;
+        let relay = Process::start(
+            "killed_relays::relay_until_the_process_is_killed",
+            &arguments,
+        )
+        .await;
         relay.wait_for_kill().await;
     }
     let last = Broker::new();
@@ -88,7 +95,9 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
 
     let killed = std::fs::read_to_string(file.path()).unwrap();
     let last = last.messages();
-    let delivered = killed.lines().chain(last.iter().map(|message| &*message.id));
+    let delivered = killed
+        .lines()
+        .chain(last.iter().map(|message| &*message.id));
     let inbox = shop.inbox().await;
     let mut deliveries = HashMap::new();
     for id in delivered {
@@ -100,6 +109,9 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
     }
     let messages = KILLED * MESSAGES;
     assert_eq!(deliveries.len(), messages);
-    assert!(deliveries.values().sum::<usize>() > messages, "no message was published twice");
+    assert!(
+        deliveries.values().sum::<usize>() > messages,
+        "no message was published twice"
+    );
     assert_eq!(shop.effects("tea").await, i64::try_from(messages).unwrap());
 }

@@ -1,5 +1,5 @@
-//! Messages that take effect once, and events that are published if their transaction commits. The tests run on
-//! PostgreSQL and on SQLite, without a real message broker.
+//! Messages that take effect once, and events that are published if their transaction commits. The
+//! tests run on PostgreSQL and on SQLite, without a real message broker.
 
 #![expect(
     clippy::disallowed_methods,

@@ -44,7 +44,10 @@ async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(shop: Shop<DB>) {
     }
     let accepted = broker.accepted();
     for key in ["a", "b", "c"] {
-        let of_key: Vec<_> = accepted.iter().filter(|body| body.starts_with(key)).collect();
+        let of_key: Vec<_> = accepted
+            .iter()
+            .filter(|body| body.starts_with(key))
+            .collect();
         let expected: Vec<_> = (0..10).map(|number| format!("{key}{number}")).collect();
         assert_eq!(of_key, expected.iter().collect::<Vec<_>>());
     }
@@ -74,7 +77,8 @@ async fn a_dead_letter_delays_nothing<DB: TestDatabase>(shop: Shop<DB>) {
         }
         Ok(())
     });
-    shop.enqueue(["a1", "a2"].map(|body| message(body).ordered_by("a"))).await;
+    shop.enqueue(["a1", "a2"].map(|body| message(body).ordered_by("a")))
+        .await;
     let relay = start(Relay::new(&shop.outbox, broker.clone()));
     shop.until_left(1).await;
     relay.stop().await;

@@ -68,25 +68,31 @@ async fn an_outage_is_logged_once() {
     assert!(logged[1].starts_with("INFO"), "{logged:#?}");
 }
 
-/// After the first outage, the broker refuses the only message, so it has stored nothing before the second outage.
+/// After the first outage, the broker refuses the only message, so it has stored nothing before the
+/// second outage.
 #[tokio::test]
 async fn each_outage_is_logged() {
     let (log, _guard) = Log::begin();
     let shop = Shop::sqlite().await;
     let attempts = AtomicU32::new(0);
     let broker = Broker::answering(move |message| {
-        Err(match (&message.body[..], attempts.fetch_add(1, Ordering::Relaxed)) {
-            (b"large", 0) => Failure::Outage("the first outage".to_owned()),
-            (b"large", _) => Failure::Permanent("too large".to_owned()),
-            _ => Failure::Outage("the second outage".to_owned()),
-        })
+        Err(
+            match (&message.body[..], attempts.fetch_add(1, Ordering::Relaxed)) {
+                (b"large", 0) => Failure::Outage("the first outage".to_owned()),
+                (b"large", _) => Failure::Permanent("too large".to_owned()),
+                _ => Failure::Outage("the second outage".to_owned()),
+            },
+        )
     });
     shop.enqueue([message("large")]).await;
     let relay = start(Relay::new(&shop.outbox, broker));
     let dead = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL";
     shop.until(dead, 1).await;
     shop.enqueue([message("tea")]).await;
-    eventually("the outage is logged", async || !log.with("the second outage").is_empty()).await;
+    eventually("the outage is logged", async || {
+        !log.with("the second outage").is_empty()
+    })
+    .await;
     relay.stop().await;
 }
 
@@ -95,13 +101,21 @@ async fn each_outage_is_logged() {
 async fn an_outage_of_the_database_and_its_end_are_logged() {
     let (log, _guard) = Log::begin();
     let mut server = PostgresServer::start();
-    let relay = start(Relay::new(&Shop::at(server.url()).await.outbox, Broker::new()));
+    let relay = start(Relay::new(
+        &Shop::at(server.url()).await.outbox,
+        Broker::new(),
+    ));
     for outages in 1..=2 {
         server.kill();
-        eventually("the outage is logged", async || log.with("cannot publish").len() == outages)
-            .await;
+        eventually("the outage is logged", async || {
+            log.with("cannot publish").len() == outages
+        })
+        .await;
         server.restart();
-        eventually("its end is logged", async || log.with("has ended").len() == outages).await;
+        eventually("its end is logged", async || {
+            log.with("has ended").len() == outages
+        })
+        .await;
     }
     relay.stop().await;
 }
@@ -154,8 +168,11 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     });
     let broker = broker.slow(Duration::from_mins(10)).only_for("in work");
     shop.enqueue([message("failed")]).await;
-    // The database may still carry out the last statement of this relay after `abort`, and lease one more event.
-    let relay = Relay::new(&shop.outbox, broker.clone()).batch(1).lease(Duration::from_secs(1));
+    // The database may still carry out the last statement of this relay after `abort`, and lease
+    // one more event.
+    let relay = Relay::new(&shop.outbox, broker.clone())
+        .batch(1)
+        .lease(Duration::from_secs(1));
     let relay = start(relay);
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures = 1";
     shop.until(failed, 1).await;
@@ -171,7 +188,11 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     let relay = start(Relay::new(&shop.outbox, broker.clone()));
     let begun = Instant::now();
     shop.until_left(0).await;
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(10),
+        "{:?}",
+        begun.elapsed()
+    );
     relay.stop().await;
     let accepted = broker.accepted().into_iter();
     let ordered: Vec<_> = accepted.filter(|body| body.starts_with('a')).collect();
@@ -183,7 +204,10 @@ async fn a_running_relay_notices_that_the_clock_was_set_back<DB: TestDatabase>(s
     shop.enqueue([message("tea")]).await;
     shop.until_left(0).await;
     let mut transaction = shop.begin().await;
-    shop.outbox.send(&mut transaction, &message("milk")).await.unwrap();
+    shop.outbox
+        .send(&mut transaction, &message("milk"))
+        .await
+        .unwrap();
     DB::run(&mut transaction, DB::SET_CLOCK_BACK).await.unwrap();
     transaction.commit().await.unwrap();
     shop.until_left(0).await;

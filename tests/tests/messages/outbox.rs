@@ -35,7 +35,11 @@ async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(shop
     for commits in [false, true] {
         let mut transaction = shop.begin().await;
         DB::write(&mut transaction, "tea").await.unwrap();
-        let id = shop.outbox.publish(&mut transaction, &order("tea")).await.unwrap();
+        let id = shop
+            .outbox
+            .publish(&mut transaction, &order("tea"))
+            .await
+            .unwrap();
         sleep(Duration::from_secs(1)).await;
         assert_eq!(broker.sent(), [""; 0]);
         if commits {
@@ -80,8 +84,15 @@ async fn a_message_arrives_as_it_was_sent<DB: TestDatabase>(shop: Shop<DB>) {
 
     let mut transaction = shop.begin().await;
     let nameless = message("tea").header("", "a");
-    let refused = shop.outbox.send(&mut transaction, &nameless).await.unwrap_err();
-    assert!(refused.to_string().contains("name of a header"), "{refused}");
+    let refused = shop
+        .outbox
+        .send(&mut transaction, &nameless)
+        .await
+        .unwrap_err();
+    assert!(
+        refused.to_string().contains("name of a header"),
+        "{refused}"
+    );
 }
 
 const ROUNDS: usize = 500;
@@ -106,8 +117,11 @@ async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabas
     assert_eq!(rounds.buffer_unordered(8).count().await, ROUNDS);
     shop.until_left(0).await;
     relay.stop().await;
-    let mut accepted: Vec<usize> =
-        broker.accepted().iter().map(|body| body.parse().unwrap()).collect();
+    let mut accepted: Vec<usize> = broker
+        .accepted()
+        .iter()
+        .map(|body| body.parse().unwrap())
+        .collect();
     accepted.sort_unstable();
     assert!(accepted.into_iter().eq(0..ROUNDS));
 }
@@ -144,7 +158,10 @@ macro_rules! order_and_event {
                 assert_eq!(reply.status, status, "{}", reply.text());
             }
             assert_eq!(shop.left().await, 1);
-            assert_eq!((shop.effects("tea").await, shop.effects("no tea").await), (1, 0));
+            assert_eq!(
+                (shop.effects("tea").await, shop.effects("no tea").await),
+                (1, 0)
+            );
         }
     };
 }
@@ -174,7 +191,12 @@ async fn an_event_is_refused_outside_of_a_transaction() {
     let mut connection = shop.pool.acquire().await.unwrap();
     for connection in [&mut *transaction, &mut *connection] {
         let published = shop.outbox.publish(connection, &order("tea")).await;
-        assert!(published.unwrap_err().to_string().contains("in a transaction"));
+        assert!(
+            published
+                .unwrap_err()
+                .to_string()
+                .contains("in a transaction")
+        );
     }
     transaction.commit().await.unwrap();
     assert_eq!(shop.left().await, 0);
@@ -226,7 +248,10 @@ async fn an_outbox_of_an_earlier_version_is_an_error_that_says_what_to_do<DB: Te
     shop.run(EARLIER).await;
     let outbox = Outbox::new(shop.pool.clone(), "tests").await;
     let why = outbox.unwrap_err().to_string();
-    assert!(why.contains("outbox_messages") && why.contains("`migrate`"), "{why}");
+    assert!(
+        why.contains("outbox_messages") && why.contains("`migrate`"),
+        "{why}"
+    );
 }
 
 /// `ALTER TABLE` waits for the open transaction. Later statements must not wait for `ALTER TABLE`.
@@ -239,7 +264,9 @@ async fn events_can_be_stored_while_an_upgrade_waits_for_a_long_transaction() {
     let stored = async {
         for _ in 0..5 {
             sleep(Duration::from_millis(200)).await;
-            timeout(Duration::from_secs(5), shop.enqueue(numbered(1))).await.unwrap();
+            timeout(Duration::from_secs(5), shop.enqueue(numbered(1)))
+                .await
+                .unwrap();
         }
         long.commit().await.unwrap();
     };

@@ -53,7 +53,11 @@ async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>
     for relay in relays {
         relay.stop().await;
     }
-    let ids: HashSet<_> = broker.messages().into_iter().map(|message| message.id).collect();
+    let ids: HashSet<_> = broker
+        .messages()
+        .into_iter()
+        .map(|message| message.id)
+        .collect();
     assert_eq!((broker.sent().len(), ids.len()), (500, 500));
 }
 
@@ -68,12 +72,19 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Sh
     // The relay waits for new messages now.
     sleep(Duration::from_millis(200)).await;
     let mut transaction = shop.begin().await;
-    shop.outbox.send(&mut transaction, &message("tea")).await.unwrap();
+    shop.outbox
+        .send(&mut transaction, &message("tea"))
+        .await
+        .unwrap();
     sleep(Duration::from_millis(300)).await;
     transaction.commit().await.unwrap();
     let committed = Instant::now();
     shop.until_left(0).await;
-    assert!(committed.elapsed() < Duration::from_secs(5), "{:?}", committed.elapsed());
+    assert!(
+        committed.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        committed.elapsed()
+    );
     relay.stop().await;
     // A relay also finds the messages of other processes.
     let elsewhere = shop.outbox_elsewhere().await;
@@ -155,7 +166,8 @@ async fn a_message_that_is_never_accepted_is_a_dead_letter<DB: TestDatabase>(sho
 
 async fn a_row_that_cannot_be_read_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
     shop.enqueue(["bad", "good"].map(message)).await;
-    shop.run("UPDATE outbox_messages SET headers = 'none' WHERE id = 1").await;
+    shop.run("UPDATE outbox_messages SET headers = 'none' WHERE id = 1")
+        .await;
     let broker = Broker::new();
     let relay = start(Relay::new(&shop.outbox, broker.clone()));
     shop.until_left(1).await;
@@ -195,7 +207,8 @@ impl Publisher for LargestBatch {
 
 async fn large_messages_are_published_a_few_at_a_time<DB: TestDatabase>(shop: Shop<DB>) {
     const SIZE: usize = 3 << 20;
-    shop.enqueue((0..12).map(|_| message("x".repeat(SIZE)))).await;
+    shop.enqueue((0..12).map(|_| message("x".repeat(SIZE))))
+        .await;
     let publisher = LargestBatch::default();
     let relay = start(Relay::new(&shop.outbox, publisher.clone()));
     shop.until_left(0).await;
@@ -226,7 +239,8 @@ async fn a_relay_deletes_nothing_after_its_lease<DB: TestDatabase>(shop: Shop<DB
     let relay = start(Relay::new(&shop.outbox, late.clone()));
     until(|| !late.sent().is_empty()).await;
     // The lease is over, and another relay may have the message.
-    shop.run("UPDATE outbox_messages SET leased_by = NULL").await;
+    shop.run("UPDATE outbox_messages SET leased_by = NULL")
+        .await;
     relay.stop().await;
     assert_eq!((late.accepted().len(), shop.left().await), (1, 1));
 }
@@ -262,7 +276,10 @@ async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
 async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(shop: Shop<DB>) {
     let relay = start(Relay::new(&shop.outbox, Broker::new()).poll(Duration::from_mins(10)));
     let mut transaction = shop.begin().await;
-    shop.outbox.send(&mut transaction, &message("tea")).await.unwrap();
+    shop.outbox
+        .send(&mut transaction, &message("tea"))
+        .await
+        .unwrap();
     sleep(Duration::from_millis(700)).await;
     transaction.commit().await.unwrap();
     relay.stop().await;
@@ -273,8 +290,10 @@ async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(shop: Shop<DB>
 async fn old_rows_are_removed<DB: TestDatabase>(shop: Shop<DB>) {
     // These are more rows than one purge removes.
     shop.enqueue(numbered(601)).await;
-    shop.run("UPDATE outbox_messages SET published_at = enqueued_at WHERE id > 1").await;
-    shop.run("UPDATE outbox_messages SET dead_at = enqueued_at WHERE id = 1").await;
+    shop.run("UPDATE outbox_messages SET published_at = enqueued_at WHERE id > 1")
+        .await;
+    shop.run("UPDATE outbox_messages SET dead_at = enqueued_at WHERE id = 1")
+        .await;
     let relay = start(Relay::new(&shop.outbox, Broker::new()));
     shop.until_left(1).await;
     sleep(Duration::from_millis(200)).await;
@@ -300,12 +319,14 @@ fn messages_are_counted() {
                 Ok(())
             });
             shop.enqueue(numbered(4)).await;
-            shop.run("UPDATE outbox_messages SET enqueued_at = enqueued_at - 60000").await;
+            shop.run("UPDATE outbox_messages SET enqueued_at = enqueued_at - 60000")
+                .await;
             let relay = start(Relay::new(&shop.outbox, broker));
             shop.until_left(1).await;
             relay.stop().await;
             // A relay counts the waiting messages at its start.
-            shop.run("UPDATE outbox_messages SET due_at = due_at + 600000").await;
+            shop.run("UPDATE outbox_messages SET due_at = due_at + 600000")
+                .await;
             let relay = start(Relay::new(&shop.outbox, Broker::new()));
             sleep(Duration::from_secs(1)).await;
             relay.stop().await;
@@ -321,7 +342,9 @@ fn messages_are_counted() {
     assert_eq!(seen["outbox.published"], DebugValue::Counter(3));
     assert!(matches!(seen["outbox.failed"], DebugValue::Counter(1..)));
     assert_eq!(seen["outbox.pending"], DebugValue::Gauge(1.0.into()));
-    let DebugValue::Gauge(lag) = seen["outbox.lag"] else { panic!("a gauge") };
+    let DebugValue::Gauge(lag) = seen["outbox.lag"] else {
+        panic!("a gauge")
+    };
     assert!((60.0..100.0).contains(&lag.into_inner()), "{lag}");
 }
 
@@ -335,7 +358,10 @@ async fn a_relay_works_while_the_pool_is_full() {
     let relay = start(Relay::new(&shop.outbox, Broker::new()));
     let count = "SELECT count(*) FROM outbox_messages WHERE event_type = $1";
     let left = async || Postgres::number(&elsewhere, count, "order.placed").await;
-    eventually("the message is published and deleted", async || left().await == 0).await;
+    eventually("the message is published and deleted", async || {
+        left().await == 0
+    })
+    .await;
     drop(connections);
     relay.stop().await;
 }

@@ -67,7 +67,10 @@ async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
     let (log, _guard) = Log::begin();
     let shop = Shop::sqlite().await;
     let unset = MessageBusSettings::default();
-    let (on, off) = (unset.clone().enable_inbox(true), unset.clone().enable_inbox(false));
+    let (on, off) = (
+        unset.clone().enable_inbox(true),
+        unset.clone().enable_inbox(false),
+    );
     for (settings, transport, expected, warnings) in [
         (&unset, Transport::Broker, true, 0),
         (&unset, Transport::InProcess, false, 0),
@@ -77,8 +80,16 @@ async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
         (&off, Transport::Broker, false, 1),
     ] {
         let inbox = Inbox::by_settings(shop.pool.clone(), "billing", settings, transport);
-        assert_eq!(inbox.await.unwrap().is_on(), expected, "{settings:?}, {transport:?}");
-        assert_eq!(log.with("WARN").len(), warnings, "{settings:?}, {transport:?}");
+        assert_eq!(
+            inbox.await.unwrap().is_on(),
+            expected,
+            "{settings:?}, {transport:?}"
+        );
+        assert_eq!(
+            log.with("WARN").len(),
+            warnings,
+            "{settings:?}, {transport:?}"
+        );
     }
     assert!(log.with("WARN")[0].contains("the inbox is off"));
 }

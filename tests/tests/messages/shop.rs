@@ -122,12 +122,19 @@ impl Shop<Postgres> {
 
     async fn on(database: PostgresDatabase) -> Self {
         let url = database.url().to_owned();
-        Self { _home: Some(Box::new(database)), ..Self::at(url).await }
+        Self {
+            _home: Some(Box::new(database)),
+            ..Self::at(url).await
+        }
     }
 
     /// A shop on a server that the test keeps.
     pub(crate) async fn at(url: String) -> Self {
-        let pool = PgPoolOptions::new().max_connections(20).connect(&url).await.unwrap();
+        let pool = PgPoolOptions::new()
+            .max_connections(20)
+            .connect(&url)
+            .await
+            .unwrap();
         Self::new(pool, url).await
     }
 }
@@ -138,7 +145,10 @@ impl Shop<Sqlite> {
         let pool = SqlitePoolOptions::new().max_connections(20);
         let pool = pool.connect_with(file.options()).await.unwrap();
         let url = file.url();
-        Self { _home: Some(Box::new(file)), ..Self::new(pool, url).await }
+        Self {
+            _home: Some(Box::new(file)),
+            ..Self::new(pool, url).await
+        }
     }
 }
 
@@ -149,7 +159,12 @@ impl<DB: TestDatabase> Shop<DB> {
         Inbox::migrate(&pool).await.unwrap();
         Outbox::migrate(&pool).await.unwrap();
         let outbox = Outbox::new(pool.clone(), "tests").await.unwrap();
-        let shop = Self { outbox, pool, url, _home: None };
+        let shop = Self {
+            outbox,
+            pool,
+            url,
+            _home: None,
+        };
         shop.run("CREATE TABLE effects (item text NOT NULL)").await;
         shop
     }
@@ -215,7 +230,11 @@ impl<DB: TestDatabase> Shop<DB> {
             }
         });
         let found = async || self.messages(sql).await;
-        assert!(waiting.await.is_ok(), "{} instead of {messages}: {sql}", found().await);
+        assert!(
+            waiting.await.is_ok(),
+            "{} instead of {messages}: {sql}",
+            found().await
+        );
     }
 }
 

@@ -1,6 +1,7 @@
 //! Each rule of the engine is needed: without it, a promise is broken.
 //!
-//! Each mistake of an implementation also breaks a promise. This shows that the tests in `promises.rs` can fail.
+//! Each mistake of an implementation also breaks a promise. This shows that the tests in
+//! `promises.rs` can fail.
 
 use crate::cast::Cast;
 use crate::check::{never, reaches, walk};
@@ -10,17 +11,21 @@ use crate::properties::*;
 use crate::rules::{Complete, Mistake, Rule, Rules};
 use crate::state::Protocol;
 
-const RETENTION_REPLY_LOST: Faults = Faults { retention: 1, ..Faults::REPLY_LOST };
+const RETENTION_REPLY_LOST: Faults = Faults {
+    retention: 1,
+    ..Faults::REPLY_LOST
+};
 
-/// Checks that the answer to `question` is "never" with this rule. Without the rule, `length` steps lead to such a
-/// state.
+/// Checks that the answer to `question` is "never" with this rule. Without the rule, `length` steps
+/// lead to such a state.
 #[track_caller]
 fn needed(rules: Rules, rule: Rule, faults: Faults, question: Question<Protocol>, length: usize) {
     let broken = rules.without(rule);
     replaced(rules, broken, faults, question, length);
 }
 
-/// Checks that the answer to `question` is "never" in the design `sound`, but not in the design `broken`.
+/// Checks that the answer to `question` is "never" in the design `sound`, but not in the design
+/// `broken`.
 #[track_caller]
 fn replaced(
     sound: Rules,
@@ -52,8 +57,8 @@ fn rule_1_one_token() {
     }
 }
 
-/// Without rule 2, the store can ignore a record, and the handler runs again. After a lost lease, two clients can get
-/// different answers.
+/// Without rule 2, the store can ignore a record, and the handler runs again. After a lost lease,
+/// two clients can get different answers.
 #[test]
 fn rule_2_first_success() {
     for rules in both() {
@@ -67,8 +72,8 @@ fn rule_2_first_success() {
     }
 }
 
-/// It is not enough if a record is stored where there is no entry, or only a duplicate's claim. A request with another
-/// body may have claimed the key.
+/// It is not enough if a record is stored where there is no entry, or only a duplicate's claim. A
+/// request with another body may have claimed the key.
 #[test]
 fn rule_2_over_anybodys_claim() {
     for rules in both() {
@@ -127,14 +132,26 @@ fn rule_5_ends_with_the_retention() {
     }
 }
 
-/// Without rule 6, a request can release its key after a success, if it got no answer to its record. Then a duplicate
-/// runs.
+/// Without rule 6, a request can release its key after a success, if it got no answer to its
+/// record. Then a duplicate runs.
 #[test]
 fn rule_6_report_once() {
     for rules in both() {
-        needed(rules, Rule::ReportOnce, Faults::UNREACHABLE, S6_UNEXPLAINED, 8);
+        needed(
+            rules,
+            Rule::ReportOnce,
+            Faults::UNREACHABLE,
+            S6_UNEXPLAINED,
+            8,
+        );
         let strict = rules.completing(Complete::Strict);
-        needed(strict, Rule::ReportOnce, Faults::UNREACHABLE, S6_UNEXPLAINED, 8);
+        needed(
+            strict,
+            Rule::ReportOnce,
+            Faults::UNREACHABLE,
+            S6_UNEXPLAINED,
+            8,
+        );
     }
     let closed = Rules::engine().closed();
     needed(closed, Rule::ReportOnce, Faults::LATE, S6_UNEXPLAINED, 8);
@@ -149,7 +166,8 @@ fn rule_7_seen_stays_guarded() {
     }
 }
 
-/// Without rule 8, two requests of one process can run without a claim at the same time, also with different bodies.
+/// Without rule 8, two requests of one process can run without a claim at the same time, also with
+/// different bodies.
 #[test]
 fn rule_8_once_per_process() {
     let rules = Rules::engine();
@@ -158,14 +176,17 @@ fn rule_8_once_per_process() {
         never(rules, faults, &[A4_IN_REPLICA]);
         reaches(broken, faults, Cast::SAME, &A4_IN_REPLICA, 5);
     }
-    let once = Faults { unreachable: 1, ..Faults::NONE };
+    let once = Faults {
+        unreachable: 1,
+        ..Faults::NONE
+    };
     let beside = walk(rules, once, Cast::TWO_BODIES, &[S3_RAN_OVER]);
     assert!(beside.hits.is_empty());
     reaches(broken, once, Cast::TWO_BODIES, &S3_RAN_OVER, 5);
 }
 
-/// Without rule 9, the success of a run without a claim is never stored. If its claim reached the store late, it stays
-/// there.
+/// Without rule 9, the success of a run without a claim is never stored. If its claim reached the
+/// store late, it stays there.
 #[test]
 fn rule_9_unguarded_reports() {
     let (rules, rule) = (Rules::engine(), Rule::UnguardedReports);
@@ -178,7 +199,13 @@ fn rule_9_unguarded_reports() {
 #[test]
 fn rule_10_refusal_releases() {
     for (rules, steps) in both().into_iter().zip([7, 3]) {
-        needed(rules, Rule::RefusalReleases, Faults::REPLY_LOST, ORPHAN, steps);
+        needed(
+            rules,
+            Rule::RefusalReleases,
+            Faults::REPLY_LOST,
+            ORPHAN,
+            steps,
+        );
     }
 }
 

@@ -6,7 +6,8 @@ use std::ops::Index;
 /// At most this many requests.
 pub(crate) const MOST: usize = 4;
 
-/// The number of a request, which is its token too: what is known of a request follows from its token.
+/// The number of a request, which is its token too: what is known of a request follows from its
+/// token.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Id(u8);
 
@@ -40,10 +41,22 @@ pub(crate) struct Sender {
 pub(crate) struct Cast(pub &'static [Sender]);
 
 /// Requests with the body of the first request or with another one, in two processes.
-const HERE: Sender = Sender { body: 0, replica: 0 };
-const THERE: Sender = Sender { body: 0, replica: 1 };
-const OTHER_HERE: Sender = Sender { body: 1, replica: 0 };
-const OTHER_THERE: Sender = Sender { body: 1, replica: 1 };
+const HERE: Sender = Sender {
+    body: 0,
+    replica: 0,
+};
+const THERE: Sender = Sender {
+    body: 0,
+    replica: 1,
+};
+const OTHER_HERE: Sender = Sender {
+    body: 1,
+    replica: 0,
+};
+const OTHER_THERE: Sender = Sender {
+    body: 1,
+    replica: 1,
+};
 
 impl Cast {
     /// The original, a duplicate on another replica, a duplicate beside the original.

@@ -1,4 +1,5 @@
-//! Assertions about all states of the model. If one fails, it prints the question and the shortest way to such a state.
+//! Assertions about all states of the model. If one fails, it prints the question and the shortest
+//! way to such a state.
 
 use super::cast::Cast;
 use super::explore::{Question, Walk, explore, shortest};
@@ -14,7 +15,11 @@ pub(crate) fn walk(
     cast: Cast,
     questions: &[Question<Protocol>],
 ) -> Walk<Action> {
-    let protocol = Protocol { rules, faults, cast };
+    let protocol = Protocol {
+        rules,
+        faults,
+        cast,
+    };
     explore(&protocol, questions)
 }
 
@@ -33,8 +38,14 @@ pub(crate) fn never_among(
     for &cast in casts {
         let walk = walk(rules, faults, cast, questions);
         let hit = walk.hits.first();
-        assert!(hit.is_none(), "{hit:?} with {cast:?}, {faults:?}, {rules:?}");
-        assert!(walk.finite, "a path does not end: {cast:?}, {faults:?}, {rules:?}");
+        assert!(
+            hit.is_none(),
+            "{hit:?} with {cast:?}, {faults:?}, {rules:?}"
+        );
+        assert!(
+            walk.finite,
+            "a path does not end: {cast:?}, {faults:?}, {rules:?}"
+        );
     }
 }
 
@@ -48,7 +59,8 @@ pub(crate) fn never(rules: Rules, faults: Faults, questions: &[Question<Protocol
     never_among(&Cast::BOTH, rules, faults, questions);
 }
 
-/// Checks that the situation of `question` can be reached, and that the shortest way has `length` steps.
+/// Checks that the situation of `question` can be reached, and that the shortest way has `length`
+/// steps.
 ///
 /// # Panics
 ///
@@ -61,8 +73,16 @@ pub(crate) fn reaches(
     question: &Question<Protocol>,
     length: usize,
 ) {
-    let protocol = Protocol { rules, faults, cast };
+    let protocol = Protocol {
+        rules,
+        faults,
+        cast,
+    };
     let trace = shortest(&protocol, question);
     let steps = trace.as_ref().map(Vec::len);
-    assert_eq!(steps, Some(length), "{question:?} under {faults:?}: {trace:?}");
+    assert_eq!(
+        steps,
+        Some(length),
+        "{question:?} under {faults:?}: {trace:?}"
+    );
 }

@@ -1,5 +1,5 @@
-//! The engine: what a request does next, and which answer its client gets. Each step also records the promises that it
-//! breaks.
+//! The engine: what a request does next, and which answer its client gets. Each step also records
+//! the promises that it breaks.
 
 use super::{
     cast::Id,
@@ -88,7 +88,11 @@ impl Protocol {
         let completes = success || self.rules.make(Mistake::CompleteAfterFailure);
         let request = &mut state[i];
         request.marks.set(Mark::Effect, success);
-        request.phase = if completes { Phase::Completing } else { Phase::Releasing };
+        request.phase = if completes {
+            Phase::Completing
+        } else {
+            Phase::Releasing
+        };
         if request.guard == Guard::Unguarded && !self.rules.keep(Rule::UnguardedReports) {
             state.finish(i, if success { Answer::Own } else { Answer::Failed });
         }
@@ -111,8 +115,9 @@ impl Protocol {
         if state[i].has(Mark::SawBusy) && self.rules.keep(Rule::SeenStaysGuarded) {
             return self.refuse(state, i, Answer::Busy);
         }
-        let known =
-            self.busy_in_replica(state, i).filter(|_| self.rules.keep(Rule::OncePerProcess));
+        let known = self
+            .busy_in_replica(state, i)
+            .filter(|_| self.rules.keep(Rule::OncePerProcess));
         match known {
             None => self.begin(state, i, Guard::Unguarded),
             Some(j) if !self.cast.same_request(i, j) => self.refuse(state, i, Answer::Mismatch),
@@ -133,7 +138,8 @@ fn wait(state: &mut State, i: Id) {
     request.marks.set(Mark::Retried, false);
 }
 
-/// Request `i` got an error for its command. If its run has ended, its client gets the response at once.
+/// Request `i` got an error for its command. If its run has ended, its client gets the response at
+/// once.
 pub(super) fn failed(state: &mut State, i: Id) {
     let request = &mut state[i];
     let (phase, answer) = match request.phase {
@@ -149,7 +155,8 @@ pub(super) fn failed(state: &mut State, i: Id) {
 }
 
 impl Protocol {
-    /// Request `i` begins to run. Records the promises that this breaks, and why the run could begin.
+    /// Request `i` begins to run. Records the promises that this breaks, and why the run could
+    /// begin.
     pub(super) fn note_run(&self, state: &mut State, i: Id, guard: Guard) {
         for j in self.cast.others(i) {
             let other = state[j];
@@ -184,8 +191,8 @@ impl Protocol {
     }
 }
 
-/// The store had the entry `before`, and has carried out `command` of request `i`. Records whether this has changed the
-/// entry of another request.
+/// The store had the entry `before`, and has carried out `command` of request `i`. Records whether
+/// this has changed the entry of another request.
 pub(super) fn note_touch(state: &mut State, i: Id, command: Command, before: Slot) {
     let anothers = before.owner().is_some_and(|by| by != i);
     let conversion = command == Command::Complete && before.claimant().is_some();

@@ -1,4 +1,5 @@
-//! Visits every state that can be reached, the nearest ones first. So the first trace to a state is a shortest one.
+//! Visits every state that can be reached, the nearest ones first. So the first trace to a state is
+//! a shortest one.
 
 use std::{collections::hash_map::Entry, fmt, hash::Hash, iter::successors, ops::Range};
 
@@ -6,7 +7,8 @@ use foldhash::HashMap;
 
 /// A finite transition system.
 pub(crate) trait Machine {
-    /// Everything that can differ between two moments: the store, the requests and the faults that are left.
+    /// Everything that can differ between two moments: the store, the requests and the faults that
+    /// are left.
     type State: Copy + Eq + Hash;
     /// A step from one state to the next.
     type Action: Copy + fmt::Debug;
@@ -23,8 +25,8 @@ pub(crate) trait Machine {
 pub(crate) struct Question<M: Machine> {
     /// The text of the question.
     pub(crate) name: &'static str,
-    /// True if the walk has found what it looks for: a broken promise, or a situation worth a trace. The last argument
-    /// is true if no step is left.
+    /// True if the walk has found what it looks for: a broken promise, or a situation worth a
+    /// trace. The last argument is true if no step is left.
     pub(crate) hit: fn(&M, &M::State, bool) -> bool,
 }
 
@@ -68,7 +70,11 @@ pub(crate) fn explore<M: Machine>(machine: &M, questions: &[Question<M>]) -> Wal
         });
         at += 1;
     }
-    Walk { states: at, hits, finite: graph.is_acyclic() }
+    Walk {
+        states: at,
+        hits,
+        finite: graph.is_acyclic(),
+    }
 }
 
 /// Returns a shortest way to a state in which the answer to `question` is "yes".
@@ -140,7 +146,8 @@ impl<M: Machine> Graph<M> {
         trace
     }
 
-    /// Removes the states that no step leads to, until none can be removed. Only the states of a cycle are left.
+    /// Removes the states that no step leads to, until none can be removed. Only the states of a
+    /// cycle are left.
     #[expect(clippy::indexing_slicing, reason = "every number is that of a state")]
     fn is_acyclic(&self) -> bool {
         let mut incoming = vec![0_u32; self.places.len()];

@@ -46,14 +46,25 @@ impl Machine for Counter {
     }
 }
 
-const AT_SEVEN: Question<Counter> = Question { name: "at seven", hit: |_, state, _| *state == 7 };
-const LAST: Question<Counter> = Question { name: "at the end", hit: |_, _, last| last };
-const BEYOND: Question<Counter> =
-    Question { name: "beyond the end", hit: |counter, state, _| *state > counter.end + 2 };
+const AT_SEVEN: Question<Counter> = Question {
+    name: "at seven",
+    hit: |_, state, _| *state == 7,
+};
+const LAST: Question<Counter> = Question {
+    name: "at the end",
+    hit: |_, _, last| last,
+};
+const BEYOND: Question<Counter> = Question {
+    name: "beyond the end",
+    hit: |counter, state, _| *state > counter.end + 2,
+};
 
 #[test]
 fn it_visits_every_state_and_finds_shortest_traces() {
-    let counter = Counter { end: 10, back: None };
+    let counter = Counter {
+        end: 10,
+        back: None,
+    };
     let walk = explore(&counter, &[AT_SEVEN, LAST, BEYOND]);
     assert_eq!(walk.states, 13);
     assert!(walk.finite);
@@ -68,7 +79,11 @@ fn it_visits_every_state_and_finds_shortest_traces() {
 /// Each step of the printed way is possible, and the last one leads to the state that was searched.
 #[test]
 fn a_trace_leads_where_it_says() {
-    let protocol = Protocol { rules: Rules::plain(), faults: Faults::PAUSE, cast: Cast::MIXED };
+    let protocol = Protocol {
+        rules: Rules::plain(),
+        faults: Faults::PAUSE,
+        cast: Cast::MIXED,
+    };
     let trace = shortest(&protocol, &S5_DISAGREE).unwrap_or_default();
     assert!(!trace.is_empty());
     let mut state = protocol.start();
@@ -84,7 +99,10 @@ fn a_trace_leads_where_it_says() {
 
 #[test]
 fn it_notices_a_cycle() {
-    let counter = Counter { end: 10, back: Some(4) };
+    let counter = Counter {
+        end: 10,
+        back: Some(4),
+    };
     let walk = explore(&counter, &[LAST]);
     assert_eq!(walk.states, 13);
     assert!(!walk.finite);

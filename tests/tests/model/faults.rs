@@ -34,29 +34,65 @@ impl Faults {
         retention: 0,
     };
     /// Two replies are lost.
-    pub(crate) const REPLY_LOST: Self = Self { reply_lost: 2, ..Self::NONE };
+    pub(crate) const REPLY_LOST: Self = Self {
+        reply_lost: 2,
+        ..Self::NONE
+    };
     /// Two commands never arrive.
-    pub(crate) const UNREACHABLE: Self = Self { unreachable: 2, ..Self::NONE };
+    pub(crate) const UNREACHABLE: Self = Self {
+        unreachable: 2,
+        ..Self::NONE
+    };
     /// Two commands are carried out late.
-    pub(crate) const LATE: Self = Self { late: 2, ..Self::NONE };
+    pub(crate) const LATE: Self = Self {
+        late: 2,
+        ..Self::NONE
+    };
     /// One process crashes.
-    pub(crate) const CRASH: Self = Self { crash: 1, ..Self::NONE };
+    pub(crate) const CRASH: Self = Self {
+        crash: 1,
+        ..Self::NONE
+    };
     /// One running request loses its lease.
-    pub(crate) const PAUSE: Self = Self { pause: 1, ..Self::NONE };
+    pub(crate) const PAUSE: Self = Self {
+        pause: 1,
+        ..Self::NONE
+    };
     /// The store restarts empty once.
-    pub(crate) const LOSS: Self = Self { loss: 1, ..Self::NONE };
+    pub(crate) const LOSS: Self = Self {
+        loss: 1,
+        ..Self::NONE
+    };
     /// One failover to a replica that lacks the last write.
-    pub(crate) const FAILOVER: Self = Self { failover: 1, ..Self::NONE };
+    pub(crate) const FAILOVER: Self = Self {
+        failover: 1,
+        ..Self::NONE
+    };
     /// One retention ends.
-    pub(crate) const RETENTION: Self = Self { retention: 1, ..Self::NONE };
+    pub(crate) const RETENTION: Self = Self {
+        retention: 1,
+        ..Self::NONE
+    };
     /// A lost lease and a crash.
-    pub(crate) const PAUSE_CRASH: Self = Self { pause: 1, ..Self::CRASH };
+    pub(crate) const PAUSE_CRASH: Self = Self {
+        pause: 1,
+        ..Self::CRASH
+    };
     /// A lost lease and a command that never arrives.
-    pub(crate) const PAUSE_UNREACHABLE: Self = Self { unreachable: 1, ..Self::PAUSE };
+    pub(crate) const PAUSE_UNREACHABLE: Self = Self {
+        unreachable: 1,
+        ..Self::PAUSE
+    };
     /// An empty restart and a lost lease.
-    pub(crate) const LOSS_PAUSE: Self = Self { loss: 1, ..Self::PAUSE };
+    pub(crate) const LOSS_PAUSE: Self = Self {
+        loss: 1,
+        ..Self::PAUSE
+    };
     /// A command that is carried out late, and a crash.
-    pub(crate) const LATE_CRASH: Self = Self { late: 1, ..Self::CRASH };
+    pub(crate) const LATE_CRASH: Self = Self {
+        late: 1,
+        ..Self::CRASH
+    };
 
     /// What the network alone can do.
     pub(crate) const NETWORK: [Self; 3] = [Self::REPLY_LOST, Self::UNREACHABLE, Self::LATE];

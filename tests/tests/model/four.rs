@@ -1,8 +1,8 @@
 //! Four requests with one key in two processes, with several faults at the same time.
 //!
-//! The two smallest walks always run. The others visit up to 4.5 million states each, take a minute and up to 2 GB of
-//! memory together, and find nothing that three requests do not show; they run where the environment variable
-//! `IDEMPOTENT_LONG` is `1`.
+//! The two smallest walks always run. The others visit up to 4.5 million states each, take a minute
+//! and up to 2 GB of memory together, and find nothing that three requests do not show; they run
+//! where the environment variable `IDEMPOTENT_LONG` is `1`.
 
 use crate::cast::Cast;
 use crate::check::walk;
@@ -13,9 +13,20 @@ use crate::rules::Rules;
 use crate::state::Protocol;
 
 const NONE: Faults = Faults::NONE;
-const TWO_PAUSES_CRASH: Faults = Faults { pause: 2, ..Faults::CRASH };
-const UNRELIABLE: Faults = Faults { reply_lost: 1, unreachable: 1, late: 1, ..NONE };
-const PAUSE_CRASH_UNREACHABLE: Faults = Faults { unreachable: 1, ..Faults::PAUSE_CRASH };
+const TWO_PAUSES_CRASH: Faults = Faults {
+    pause: 2,
+    ..Faults::CRASH
+};
+const UNRELIABLE: Faults = Faults {
+    reply_lost: 1,
+    unreachable: 1,
+    late: 1,
+    ..NONE
+};
+const PAUSE_CRASH_UNREACHABLE: Faults = Faults {
+    unreachable: 1,
+    ..Faults::PAUSE_CRASH
+};
 
 fn questions() -> Vec<Question<Protocol>> {
     let mut all = vec![S1_TWO_SUCCESSES, S3_RAN_OVER, S4_CONVERTED];
@@ -55,29 +66,44 @@ fn lost_leases_cost_runs_but_not_answers() {
     finds(closed, Faults::PAUSE_CRASH, Cast::FOUR_SAME, runs);
 }
 
-/// If one request has another body, and two leases are lost, two clients can get different answers. Three requests are
-/// enough for this.
+/// If one request has another body, and two leases are lost, two clients can get different answers.
+/// Three requests are enough for this.
 #[test]
 fn two_lost_leases_and_another_body() {
     let closed = Rules::engine().closed();
-    let left = || [S1_TWO_SUCCESSES, S4_CONVERTED, S5_DISAGREE, BY_PAUSE, BY_CRASH];
+    let left = || {
+        [
+            S1_TWO_SUCCESSES,
+            S4_CONVERTED,
+            S5_DISAGREE,
+            BY_PAUSE,
+            BY_CRASH,
+        ]
+    };
     finds(closed, TWO_PAUSES_CRASH, Cast::FOUR_MIXED, left());
     if long() {
         finds(closed, TWO_PAUSES_CRASH, Cast::FOUR_PAIRS, left());
         // If the answer to a record is lost, one lost lease is enough.
-        let faults = Faults { reply_lost: 1, ..Faults::PAUSE_CRASH };
+        let faults = Faults {
+            reply_lost: 1,
+            ..Faults::PAUSE_CRASH
+        };
         finds(closed, faults, Cast::FOUR_MIXED, left());
     }
 }
 
-/// If no handler runs without a claim, an unreliable network causes no second run. The plain design runs twice.
+/// If no handler runs without a claim, an unreliable network causes no second run. The plain design
+/// runs twice.
 #[test]
 fn an_unreliable_network() {
     if !long() {
         return;
     }
     let closed = Rules::engine().closed();
-    let faults = Faults { unreachable: 2, ..UNRELIABLE };
+    let faults = Faults {
+        unreachable: 2,
+        ..UNRELIABLE
+    };
     finds(closed, faults, Cast::FOUR_MIXED, [ORPHAN]);
     finds(closed, UNRELIABLE, Cast::FOUR_SAME, [ORPHAN]);
     let plain = [
@@ -110,16 +136,45 @@ fn fail_open_leaves_nothing_avoidable() {
         BY_CRASH,
     ];
     finds(open, PAUSE_CRASH_UNREACHABLE, cast, inherent);
-    let loss = Faults { loss: 1, ..Faults::PAUSE_UNREACHABLE };
-    let inherent =
-        [S1_TWO_SUCCESSES, S3_RAN_OVER, S4_CONVERTED, S5_DISAGREE, BY_FAIL_OPEN, BY_PAUSE, BY_LOSS];
+    let loss = Faults {
+        loss: 1,
+        ..Faults::PAUSE_UNREACHABLE
+    };
+    let inherent = [
+        S1_TWO_SUCCESSES,
+        S3_RAN_OVER,
+        S4_CONVERTED,
+        S5_DISAGREE,
+        BY_FAIL_OPEN,
+        BY_PAUSE,
+        BY_LOSS,
+    ];
     finds(open, loss, cast, inherent);
-    let failover = Faults { reply_lost: 1, ..Faults::FAILOVER };
-    let inherent =
-        [S1_TWO_SUCCESSES, S3_RAN_OVER, S4_CONVERTED, S5_DISAGREE, ORPHAN, BY_FAIL_OPEN, BY_LOSS];
+    let failover = Faults {
+        reply_lost: 1,
+        ..Faults::FAILOVER
+    };
+    let inherent = [
+        S1_TWO_SUCCESSES,
+        S3_RAN_OVER,
+        S4_CONVERTED,
+        S5_DISAGREE,
+        ORPHAN,
+        BY_FAIL_OPEN,
+        BY_LOSS,
+    ];
     finds(open, failover, cast, inherent);
-    let unreachable = Faults { unreachable: 3, ..NONE };
-    let inherent = [S1_TWO_SUCCESSES, S4_CONVERTED, S5_DISAGREE, S5_REPLAYS_DISAGREE, BY_FAIL_OPEN];
+    let unreachable = Faults {
+        unreachable: 3,
+        ..NONE
+    };
+    let inherent = [
+        S1_TWO_SUCCESSES,
+        S4_CONVERTED,
+        S5_DISAGREE,
+        S5_REPLAYS_DISAGREE,
+        BY_FAIL_OPEN,
+    ];
     finds(open, unreachable, Cast::FOUR_SAME, inherent);
 }
 
@@ -143,7 +198,12 @@ fn the_plain_design_has_every_avoidable_case() {
     .to_vec();
     expected.extend(AVOIDABLE.iter().map(|question| question.name));
     let plain = Rules::plain();
-    let walk = walk(plain, PAUSE_CRASH_UNREACHABLE, Cast::FOUR_MIXED, &questions());
+    let walk = walk(
+        plain,
+        PAUSE_CRASH_UNREACHABLE,
+        Cast::FOUR_MIXED,
+        &questions(),
+    );
     let mut found = walk.names();
     found.sort_unstable();
     expected.sort_unstable();

@@ -1,7 +1,8 @@
-//! The promises of the protocol, checked in every possible order of the steps of three requests with one key.
+//! The promises of the protocol, checked in every possible order of the steps of three requests
+//! with one key.
 //!
-//! Two processes get the requests. All three are the same, or one has another body. A test that fails prints the
-//! question and the shortest way to such a state.
+//! Two processes get the requests. All three are the same, or one has another body. A test that
+//! fails prints the question and the shortest way to such a state.
 
 use crate::cast::Cast;
 use crate::check::{never, never_among, reaches, walk};
@@ -11,7 +12,10 @@ use crate::properties::*;
 use crate::rules::{Complete, Rule, Rules};
 use crate::state::Protocol;
 
-const TWO_PAUSES: Faults = Faults { pause: 2, ..Faults::NONE };
+const TWO_PAUSES: Faults = Faults {
+    pause: 2,
+    ..Faults::NONE
+};
 
 fn open_and_closed() -> [Rules; 2] {
     [Rules::engine(), Rules::engine().closed()]
@@ -34,7 +38,8 @@ fn the_walk_reaches_every_kind_of_answer() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The promises S2, S4, S6, L1 and L2 are kept with every fault, in the plain design and in the engine.
+/// The promises S2, S4, S6, L1 and L2 are kept with every fault, in the plain design and in the
+/// engine.
 #[test]
 fn what_always_holds() {
     for rules in [Rules::plain(), Rules::engine()] {
@@ -45,7 +50,8 @@ fn what_always_holds() {
     }
 }
 
-/// The same in two other designs. With rule 13 the store keeps expired claims, so L1 does not apply.
+/// The same in two other designs. With rule 13 the store keeps expired claims, so L1 does not
+/// apply.
 #[test]
 fn what_holds_in_the_other_designs() {
     let strict = Rules::plain().closed().completing(Complete::Strict);
@@ -56,8 +62,8 @@ fn what_holds_in_the_other_designs() {
     }
 }
 
-/// The promises S1, S3 and S5 are kept on every network, if the store loses nothing, no lease is lost and each run has
-/// a claim.
+/// The promises S1, S3 and S5 are kept on every network, if the store loses nothing, no lease is
+/// lost and each run has a claim.
 #[test]
 fn nothing_lost_is_one_run_and_one_answer() {
     for faults in Faults::NETWORK {
@@ -105,26 +111,28 @@ fn a_lost_lease_costs_a_run_but_never_a_second_answer() {
             never(rules, faults, &questions);
         }
     }
-    // One case is left: two leases are lost, and a request with another body has stored its record before both runs
-    // end.
+    // One case is left: two leases are lost, and a request with another body has stored its record
+    // before both runs end.
     never_among(&[Cast::SAME], Rules::engine(), TWO_PAUSES, &questions);
     reaches(Rules::engine(), TWO_PAUSES, Cast::MIXED, &S5_DISAGREE, 14);
 }
 
-/// S5: when two clients can still get different answers. The store has lost a record, or a record was not accepted and
-/// then a lease was lost too.
+/// S5: when two clients can still get different answers. The store has lost a record, or a record
+/// was not accepted and then a lease was lost too.
 #[test]
 fn where_two_clients_can_still_disagree() {
     let closed = Rules::engine().closed();
-    for (faults, length) in
-        [(Faults::LOSS, 9), (Faults::FAILOVER, 11), (Faults::PAUSE_UNREACHABLE, 9)]
-    {
+    for (faults, length) in [
+        (Faults::LOSS, 9),
+        (Faults::FAILOVER, 11),
+        (Faults::PAUSE_UNREACHABLE, 9),
+    ] {
         reaches(closed, faults, Cast::SAME, &S5_DISAGREE, length);
     }
 }
 
-/// The engine has none of the cases A1 to A5 and S7, even if the store fails and requests run without a claim. The
-/// plain design has all of them.
+/// The engine has none of the cases A1 to A5 and S7, even if the store fails and requests run
+/// without a claim. The plain design has all of them.
 #[test]
 fn nothing_avoidable_is_left() {
     for rules in open_and_closed() {
@@ -141,7 +149,8 @@ fn nothing_avoidable_is_left() {
     reaches(plain, Faults::PAUSE, same, &S7_FAILED_BESIDE, 9);
 }
 
-/// L1: after a crash the key is blocked for one lease. A renewal that arrives late can prolong this.
+/// L1: after a crash the key is blocked for one lease. A renewal that arrives late can prolong
+/// this.
 #[test]
 fn a_crash_frees_the_key_within_the_lease() {
     let questions = [L1_BLOCKED, L1_STUCK];
@@ -151,7 +160,8 @@ fn a_crash_frees_the_key_within_the_lease() {
     reaches(Rules::engine(), late, Cast::SAME, &L1_BLOCKED, 7);
 }
 
-/// S3: a request with another body can run only without a claim, and never in the process that runs the first request.
+/// S3: a request with another body can run only without a claim, and never in the process that runs
+/// the first request.
 #[test]
 fn another_body_runs_over_the_first_only_unguarded() {
     for faults in Faults::MATRIX {
@@ -159,14 +169,23 @@ fn another_body_runs_over_the_first_only_unguarded() {
     }
     let unreachable = Faults::UNREACHABLE;
     reaches(Rules::engine(), unreachable, Cast::MIXED, &S3_RAN_OVER, 5);
-    let once = Faults { unreachable: 1, ..Faults::NONE };
+    let once = Faults {
+        unreachable: 1,
+        ..Faults::NONE
+    };
     never_among(&[Cast::TWO_BODIES], Rules::engine(), once, &[S3_RAN_OVER]);
 }
 
-/// The claim of a request without a success does not block the key. A refused request releases its claim.
+/// The claim of a request without a success does not block the key. A refused request releases its
+/// claim.
 #[test]
 fn no_orphan_claims() {
-    for faults in [Faults::REPLY_LOST, Faults::UNREACHABLE, Faults::PAUSE, Faults::LOSS] {
+    for faults in [
+        Faults::REPLY_LOST,
+        Faults::UNREACHABLE,
+        Faults::PAUSE,
+        Faults::LOSS,
+    ] {
         never(Rules::engine().closed(), faults, &[ORPHAN]);
     }
     // A renewal arrives after the release. With rule 12 this cannot happen.
@@ -177,10 +196,14 @@ fn no_orphan_claims() {
     reaches(Rules::engine(), Faults::FAILOVER, Cast::SAME, &ORPHAN, 5);
 }
 
-/// R1: a record is not sent again after its retention. Only a command that was already sent can still store it again.
+/// R1: a record is not sent again after its retention. Only a command that was already sent can
+/// still store it again.
 #[test]
 fn only_a_late_complete_brings_a_record_back() {
-    let with_retention = |faults| Faults { retention: 1, ..faults };
+    let with_retention = |faults| Faults {
+        retention: 1,
+        ..faults
+    };
     let closed = Rules::engine().closed();
     for faults in [Faults::REPLY_LOST, Faults::UNREACHABLE, Faults::PAUSE] {
         never(closed, with_retention(faults), &[R1_RESURRECTED]);
@@ -190,10 +213,17 @@ fn only_a_late_complete_brings_a_record_back() {
     never(closed.completing(Complete::Strict), late, &[R1_RESURRECTED]);
 }
 
-/// With rule 13, a lost lease causes no second run, but a crash blocks the key until the retention is over.
+/// With rule 13, a lost lease causes no second run, but a crash blocks the key until the retention
+/// is over.
 #[test]
 fn unknown_outcomes_trade_availability_for_one_run() {
-    let questions = [S1_TWO_SUCCESSES, S2_WRONG_REPLAY, S4_TOUCHED, S5_DISAGREE, L2_UNANSWERED];
+    let questions = [
+        S1_TWO_SUCCESSES,
+        S2_WRONG_REPLAY,
+        S4_TOUCHED,
+        S5_DISAGREE,
+        L2_UNANSWERED,
+    ];
     for faults in [
         Faults::CRASH,
         Faults::PAUSE,
@@ -208,8 +238,8 @@ fn unknown_outcomes_trade_availability_for_one_run() {
     never(with_unknown(), Faults::PAUSE, &[L1_STUCK]);
 }
 
-/// T1: if a command arrives after the release, a retry can get "outcome unknown" although the outcome is known. With
-/// rule 12 this cannot happen.
+/// T1: if a command arrives after the release, a retry can get "outcome unknown" although the
+/// outcome is known. With rule 12 this cannot happen.
 #[test]
 fn unknown_outcomes_need_commands_in_order() {
     let (rules, late, same) = (with_unknown(), Faults::LATE_CRASH, Cast::SAME);
@@ -230,8 +260,8 @@ fn all_promises() -> Vec<Question<Protocol>> {
     all
 }
 
-/// With a store in the memory of the process, every promise is kept. Only a crash or a removed record causes a second
-/// run.
+/// With a store in the memory of the process, every promise is kept. Only a crash or a removed
+/// record causes a second run.
 #[test]
 fn in_one_process() {
     let rules = Rules::embedded();
@@ -241,7 +271,13 @@ fn in_one_process() {
     never_among(&casts, rules, Faults::PAUSE, &all_promises());
     reaches(rules, Faults::CRASH, Cast::PROCESS, &BY_CRASH, 7);
     reaches(rules, Faults::RETENTION, Cast::PROCESS, &BY_RETENTION, 8);
-    let even_then = [S2_WRONG_REPLAY, S3_RAN_OVER, S6_UNEXPLAINED, L1_STUCK, L2_UNANSWERED];
+    let even_then = [
+        S2_WRONG_REPLAY,
+        S3_RAN_OVER,
+        S6_UNEXPLAINED,
+        L1_STUCK,
+        L2_UNANSWERED,
+    ];
     for faults in [Faults::CRASH, Faults::RETENTION] {
         never_among(&[Cast::PROCESS], rules, faults, &even_then);
     }

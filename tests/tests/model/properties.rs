@@ -1,4 +1,5 @@
-//! Questions about the states of the model: whether a promise is broken, or whether a situation can be reached.
+//! Questions about the states of the model: whether a promise is broken, or whether a situation can
+//! be reached.
 
 use super::cast::Id;
 use super::explore::Question;
@@ -9,7 +10,10 @@ use super::state::{Breach, LEASE, Slot, State};
 type Q = Question<Protocol>;
 
 fn successes(p: &Protocol, s: &State) -> usize {
-    p.cast.everyone().filter(|&i| s[i].has(Mark::Effect)).count()
+    p.cast
+        .everyone()
+        .filter(|&i| s[i].has(Mark::Effect))
+        .count()
 }
 
 /// The request whose response this client has got.
@@ -59,7 +63,8 @@ questions! {
             source(s, i).is_some_and(|run| !s[run].has(Mark::Effect) || !p.cast.same_request(i, run))
         });
 
-    /// S3: a request does not run while the store has a claim or a record of a request with another body.
+    /// S3: a request does not run while the store has a claim or a record of a request with another
+    /// body.
     S3_RAN_OVER = "S3 ran while a claim or record of another body stood",
         |_, s, _| s.breaches.has(Breach::RanOverOtherBody);
 
@@ -87,7 +92,8 @@ questions! {
     S6_UNEXPLAINED = "S6 a second run without a cause",
         |_, s, _| s.breaches.has(Breach::Unexplained);
 
-    /// S7: no client gets a failure while the store has the record of a success of the same request.
+    /// S7: no client gets a failure while the store has the record of a success of the same
+    /// request.
     S7_FAILED_BESIDE = "S7 a failure answered while a success of the same request stands",
         |_, s, _| s.breaches.has(Breach::FailedBesideSuccess);
 
@@ -105,16 +111,18 @@ questions! {
             s[i].phase != Phase::Dead && (s[i].phase != Phase::Finished || s[i].answer == Answer::None)
         });
 
-    /// Avoidable: the store had received the record of a success and not stored it, and then a duplicate ran.
+    /// Avoidable: the store had received the record of a success and not stored it, and then a
+    /// duplicate ran.
     A1_AFTER_TOLD = "A1 ran although the store had been told of a success",
         |_, s, _| s.breaches.has(Breach::RanAfterTold);
 
-    /// Avoidable: the first run was still running and had sent a renewal after its claim was lost, and then a duplicate
-    /// ran.
+    /// Avoidable: the first run was still running and had sent a renewal after its claim was lost,
+    /// and then a duplicate ran.
     A2_AFTER_RENEWAL = "A2 ran although the living first run had renewed since",
         |_, s, _| s.breaches.has(Breach::RanAfterRenewal);
 
-    /// Avoidable: the request ran without a claim, although it had seen that another one was running.
+    /// Avoidable: the request ran without a claim, although it had seen that another one was
+    /// running.
     A3_AFTER_BUSY = "A3 ran unguarded although it had seen another's claim",
         |_, s, _| s.breaches.has(Breach::RanAfterBusy);
 
@@ -122,16 +130,19 @@ questions! {
     A4_IN_REPLICA = "A4 ran unguarded although its own replica runs or remembers it",
         |_, s, _| s.breaches.has(Breach::RanTwiceInReplica);
 
-    /// Avoidable: the first run had succeeded, but its record was never sent, and then a duplicate ran.
+    /// Avoidable: the first run had succeeded, but its record was never sent, and then a duplicate
+    /// ran.
     A5_UNREPORTED = "A5 ran although a finished success had never been reported",
         |_, s, _| s.breaches.has(Breach::RanAfterUnreported);
 
-    /// The claim of a request that has ended without a success is still in the store, and no request is running.
+    /// The claim of a request that has ended without a success is still in the store, and no
+    /// request is running.
     ORPHAN = "orphan claim of a finished request without success",
         |p, s, _| s.slot.claimant().is_some_and(|by| over_without_effect(s, by))
             && p.cast.everyone().all(|i| s[i].phase != Phase::Running);
 
-    /// A client got "outcome unknown" because of a request that has ended without an effect. So its outcome was known.
+    /// A client got "outcome unknown" because of a request that has ended without an effect. So its
+    /// outcome was known.
     T1_FALSE_UNKNOWN = "T1 outcome unknown stands although the outcome is known",
         |p, s, _| answered(p, s, Answer::Unknown)
             && matches!(s.slot, Slot::Claim { by, left: 0 }
@@ -171,12 +182,23 @@ questions! {
 }
 
 /// What must hold with every fault, in every design that compares tokens.
-pub(crate) const ALWAYS: [Q; 5] =
-    [S2_WRONG_REPLAY, S4_TOUCHED, S6_UNEXPLAINED, L1_STUCK, L2_UNANSWERED];
+pub(crate) const ALWAYS: [Q; 5] = [
+    S2_WRONG_REPLAY,
+    S4_TOUCHED,
+    S6_UNEXPLAINED,
+    L1_STUCK,
+    L2_UNANSWERED,
+];
 
 /// Double runs by cause.
-pub(crate) const DOUBLE_RUNS: [Q; 6] =
-    [BY_CRASH, BY_PAUSE, BY_UNDELIVERED, BY_LOSS, BY_RETENTION, BY_FAIL_OPEN];
+pub(crate) const DOUBLE_RUNS: [Q; 6] = [
+    BY_CRASH,
+    BY_PAUSE,
+    BY_UNDELIVERED,
+    BY_LOSS,
+    BY_RETENTION,
+    BY_FAIL_OPEN,
+];
 
 /// Second runs and wrong answers that the rules of the engine prevent.
 pub(crate) const AVOIDABLE: [Q; 6] = [

@@ -138,9 +138,11 @@ pub(crate) struct Request {
     pub(crate) marks: Flags<Mark>,
     /// A command whose sender no longer waits, but which may still reach the store.
     pub(crate) late: Option<Command>,
-    /// What has removed its claim or its record from the store. Only for the questions in `properties`.
+    /// What has removed its claim or its record from the store. Only for the questions in
+    /// `properties`.
     pub(crate) gone: Cause,
-    /// Why it could run although another request had run or was running. Only for the questions in `properties`.
+    /// Why it could run although another request had run or was running. Only for the questions in
+    /// `properties`.
     pub(crate) why: Cause,
 }
 
@@ -160,7 +162,8 @@ impl Request {
         self.phase == Phase::Finished && self.guard == Guard::None
     }
 
-    /// Forgets what matters only before the end. So requests that end in the same way have the same state.
+    /// Forgets what matters only before the end. So requests that end in the same way have the same
+    /// state.
     pub(crate) fn forget_tries(&mut self) {
         for mark in [Mark::Retried, Mark::SawBusy, Mark::Lapsed] {
             self.marks.set(mark, false);

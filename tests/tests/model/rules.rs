@@ -1,45 +1,50 @@
-//! The rules that the engine keeps, and the mistakes that an implementation could make. Tests turn them on and off.
+//! The rules that the engine keeps, and the mistakes that an implementation could make. Tests turn
+//! them on and off.
 
 use super::flags::{Flag, Flags};
 
-/// The rules of the protocol, numbered from 1. Without one of them, a handler can run twice, or two clients can get
-/// different answers.
+/// The rules of the protocol, numbered from 1. Without one of them, a handler can run twice, or two
+/// clients can get different answers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Rule {
-    /// Rule 1: all commands of a request have the same token. If a claim finds its own token in the store, it is a
-    /// success.
+    /// Rule 1: all commands of a request have the same token. If a claim finds its own token in the
+    /// store, it is a success.
     OneToken = 1,
-    /// Rule 2: the record of the first success is stored, whatever claim the store has. It never replaces another
-    /// record. Without this rule, [`Complete`] says when a record is stored.
+    /// Rule 2: the record of the first success is stored, whatever claim the store has. It never
+    /// replaces another record. Without this rule, [`Complete`] says when a record is stored.
     FirstSuccess,
-    /// Rule 3: if the store already has the record of a duplicate when a run ends, the client gets this record, also
-    /// after a failure.
+    /// Rule 3: if the store already has the record of a duplicate when a run ends, the client gets
+    /// this record, also after a failure.
     AnswerFromRecord,
-    /// Rule 4: if the store has no entry any more, a renewal writes the claim again. A renewal never replaces the entry
-    /// of another request, and a release removes only the own claim: see [`Mistake::RenewTakesAny`] and
-    /// [`Mistake::ReleaseFreesAny`].
+    /// Rule 4: if the store has no entry any more, a renewal writes the claim again. A renewal
+    /// never replaces the entry of another request, and a release removes only the own claim: see
+    /// [`Mistake::RenewTakesAny`] and [`Mistake::ReleaseFreesAny`].
     RenewRestores,
-    /// Rule 5: the last write of a request is sent again until the store accepts it, the retention is over or the
-    /// process ends. The client does not wait for it. See also [`Mistake::ReportOutlivesRetention`].
+    /// Rule 5: the last write of a request is sent again until the store accepts it, the retention
+    /// is over or the process ends. The client does not wait for it. See also
+    /// [`Mistake::ReportOutlivesRetention`].
     ReportKept,
-    /// Rule 6: a request sends either a record or a release. So a record that was not accepted is never followed by a
-    /// release. See also [`Mistake::CompleteAfterFailure`].
+    /// Rule 6: a request sends either a record or a release. So a record that was not accepted is
+    /// never followed by a release. See also [`Mistake::CompleteAfterFailure`].
     ReportOnce,
-    /// Rule 7: a request that has seen the claim of another one never runs without a claim. It gets a 409.
+    /// Rule 7: a request that has seen the claim of another one never runs without a claim. It gets
+    /// a 409.
     SeenStaysGuarded,
-    /// Rule 8: a request runs without a claim only if no duplicate runs, or has succeeded, in the same process.
+    /// Rule 8: a request runs without a claim only if no duplicate runs, or has succeeded, in the
+    /// same process.
     OncePerProcess,
     /// Rule 9: a run without a claim also sends its record or its release.
     UnguardedReports,
-    /// Rule 10: a request that is refused sends a release after its claim, because the store may still carry out the
-    /// claim.
+    /// Rule 10: a request that is refused sends a release after its claim, because the store may
+    /// still carry out the claim.
     RefusalReleases,
-    /// Rule 11: a request that was waiting claims the key before it runs. It is not enough that it was woken.
+    /// Rule 11: a request that was waiting claims the key before it runs. It is not enough that it
+    /// was woken.
     ClaimAgain,
     /// Rule 12: the commands of one request reach the store in the order in which they were sent.
     InOrder,
-    /// Rule 13, optional: the store keeps a claim whose lease has expired. A retry gets the answer "outcome unknown",
-    /// and does not run.
+    /// Rule 13, optional: the store keeps a claim whose lease has expired. A retry gets the answer
+    /// "outcome unknown", and does not run.
     UnknownOutcome,
 }
 
@@ -96,14 +101,16 @@ pub(crate) struct Rules {
     pub(crate) complete: Complete,
     /// What a request does if the store does not answer.
     pub(crate) outage: Outage,
-    /// True if the store is in the memory of the process. Then a crash removes the records, and a claim has no lease.
+    /// True if the store is in the memory of the process. Then a crash removes the records, and a
+    /// claim has no lease.
     pub(crate) embedded: bool,
     /// The mistake of the implementation, if it has one.
     pub(crate) mistake: Option<Mistake>,
 }
 
 impl Rules {
-    /// The engine with its default settings: rules 1 to 11. If the store does not answer, handlers run without a claim.
+    /// The engine with its default settings: rules 1 to 11. If the store does not answer, handlers
+    /// run without a claim.
     pub(crate) fn engine() -> Self {
         Self {
             kept: Flags::of(&[
@@ -136,12 +143,18 @@ impl Rules {
 
     /// The engine with a store in the memory of its process.
     pub(crate) fn embedded() -> Self {
-        Self { embedded: true, ..Self::engine().closed() }
+        Self {
+            embedded: true,
+            ..Self::engine().closed()
+        }
     }
 
     /// The same design, but no handler runs without a claim.
     pub(crate) fn closed(self) -> Self {
-        Self { outage: Outage::Closed, ..self }
+        Self {
+            outage: Outage::Closed,
+            ..self
+        }
     }
 
     /// The same design with `rule`.
@@ -158,12 +171,18 @@ impl Rules {
 
     /// The same design with this choice in place of [`Rule::FirstSuccess`].
     pub(crate) fn completing(self, complete: Complete) -> Self {
-        Self { complete, ..self.without(Rule::FirstSuccess) }
+        Self {
+            complete,
+            ..self.without(Rule::FirstSuccess)
+        }
     }
 
     /// The same design with a mistake.
     pub(crate) fn mistaken(self, mistake: Mistake) -> Self {
-        Self { mistake: Some(mistake), ..self }
+        Self {
+            mistake: Some(mistake),
+            ..self
+        }
     }
 
     /// True if the design has this rule.

@@ -1,4 +1,5 @@
-//! A state of the model: the entry in the store, the progress of each request, and the promises that were broken.
+//! A state of the model: the entry in the store, the progress of each request, and the promises
+//! that were broken.
 
 use std::ops::{Index, IndexMut};
 
@@ -21,7 +22,8 @@ pub(crate) enum Slot {
     Claim {
         /// The request that has written the claim.
         by: Id,
-        /// The ticks that are left of its lease. Zero only if the store keeps claims longer than their leases.
+        /// The ticks that are left of its lease. Zero only if the store keeps claims longer than
+        /// their leases.
         left: u8,
     },
     /// The record of a request that has succeeded.
@@ -52,10 +54,11 @@ impl Slot {
 /// A broken promise. The step that breaks it adds it to the state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Breach {
-    /// A request began to run while the store had a claim or a record of a request with another body.
+    /// A request began to run while the store had a claim or a record of a request with another
+    /// body.
     RanOverOtherBody,
-    /// A request has changed the entry of another request. Not for a claim that is replaced by a record: see
-    /// `Converted`.
+    /// A request has changed the entry of another request. Not for a claim that is replaced by a
+    /// record: see `Converted`.
     TouchedAnothers,
     /// A request has replaced the claim of another request by its own record.
     Converted,
@@ -63,15 +66,19 @@ pub(crate) enum Breach {
     Unexplained,
     /// A duplicate began to run although the store had received the record of an earlier success.
     RanAfterTold,
-    /// A duplicate began to run although the first run had renewed its claim after the store had lost it.
+    /// A duplicate began to run although the first run had renewed its claim after the store had
+    /// lost it.
     RanAfterRenewal,
     /// A request ran without a claim although it had seen the claim of another request.
     RanAfterBusy,
-    /// A request ran without a claim although a duplicate was running, or had succeeded, in the same process.
+    /// A request ran without a claim although a duplicate was running, or had succeeded, in the
+    /// same process.
     RanTwiceInReplica,
-    /// A duplicate began to run because the record of the first success was never sent to the store.
+    /// A duplicate began to run because the record of the first success was never sent to the
+    /// store.
     RanAfterUnreported,
-    /// A client got the failure of its own run, although the store had the record of a duplicate that has succeeded.
+    /// A client got the failure of its own run, although the store had the record of a duplicate
+    /// that has succeeded.
     FailedBesideSuccess,
     /// A record was stored again after its retention was over.
     Resurrected,
@@ -83,12 +90,14 @@ impl Flag for Breach {
     }
 }
 
-/// Everything that can differ between two moments: the store, the requests and the faults that are left.
+/// Everything that can differ between two moments: the store, the requests and the faults that are
+/// left.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct State {
     /// What the store has under the key.
     pub(crate) slot: Slot,
-    /// The entry before the last write. A replica of the store that has not received this write still has it.
+    /// The entry before the last write. A replica of the store that has not received this write
+    /// still has it.
     pub(crate) older: Slot,
     requests: [Request; MOST],
     /// The faults that may still happen.
@@ -102,7 +111,10 @@ pub(crate) struct State {
 impl State {
     /// The first state: the store is empty, and no request was sent.
     pub(crate) fn start(faults: Faults) -> Self {
-        Self { faults, ..Self::default() }
+        Self {
+            faults,
+            ..Self::default()
+        }
     }
 
     /// Adds `breach` if `happened` is true.
@@ -134,14 +146,20 @@ impl State {
 impl Index<Id> for State {
     type Output = Request;
 
-    #[expect(clippy::indexing_slicing, reason = "every id is below `MOST`, the length")]
+    #[expect(
+        clippy::indexing_slicing,
+        reason = "every id is below `MOST`, the length"
+    )]
     fn index(&self, id: Id) -> &Request {
         &self.requests[id.place()]
     }
 }
 
 impl IndexMut<Id> for State {
-    #[expect(clippy::indexing_slicing, reason = "every id is below `MOST`, the length")]
+    #[expect(
+        clippy::indexing_slicing,
+        reason = "every id is below `MOST`, the length"
+    )]
     fn index_mut(&mut self, id: Id) -> &mut Request {
         &mut self.requests[id.place()]
     }

@@ -1,4 +1,5 @@
-//! Every step that a request, the network or a fault can take: when it can be taken, and where it leads.
+//! Every step that a request, the network or a fault can take: when it can be taken, and where it
+//! leads.
 
 use super::{
     cast::Id,
@@ -190,7 +191,9 @@ impl Protocol {
         let asks_replica =
             self.rules.outage == Outage::Open && self.rules.keep(Rule::OncePerProcess);
         let run_stands = asks_replica
-            && self.busy_in_replica(state, i).is_some_and(|j| state[j].answer == Answer::None);
+            && self
+                .busy_in_replica(state, i)
+                .is_some_and(|j| state[j].answer == Answer::None);
         if !claim_stands && !run_stands {
             into.push(Action::Wake(i));
         }
@@ -241,7 +244,10 @@ impl Protocol {
         if state.slot != state.older && faults.failover > 0 {
             into.push(Action::Failover);
         }
-        let expires = matches!(state.slot, Slot::Record { .. } | Slot::Claim { left: 0, .. });
+        let expires = matches!(
+            state.slot,
+            Slot::Record { .. } | Slot::Claim { left: 0, .. }
+        );
         if expires && faults.retention > 0 {
             into.push(Action::Expire);
         }

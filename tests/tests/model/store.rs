@@ -1,4 +1,5 @@
-//! The store: what each command does to the entry, in one atomic step, and what takes an entry away.
+//! The store: what each command does to the entry, in one atomic step, and what takes an entry
+//! away.
 
 use super::{
     cast::Id,
@@ -110,8 +111,13 @@ fn write(state: &mut State, slot: Slot) {
     if state.slot == slot {
         return;
     }
-    // The older entry matters only if a failover can bring it back. Without it there are fewer states.
-    state.older = if state.faults.failover > 0 { state.slot } else { Slot::Vacant };
+    // The older entry matters only if a failover can bring it back. Without it there are fewer
+    // states.
+    state.older = if state.faults.failover > 0 {
+        state.slot
+    } else {
+        Slot::Vacant
+    };
     if state.slot.owner() != slot.owner() {
         state.orphan_ticks = 0;
     }
@@ -168,8 +174,8 @@ impl Protocol {
         }
     }
 
-    /// The retention of an entry is over. Its request no longer sends its record. If the entry was a claim, its request
-    /// may still end.
+    /// The retention of an entry is over. Its request no longer sends its record. If the entry was
+    /// a claim, its request may still end.
     pub(super) fn expire(&self, state: &mut State) {
         state.faults.retention -= 1;
         if let Slot::Record { by } = state.slot

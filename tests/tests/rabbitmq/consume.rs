@@ -39,8 +39,10 @@ fn headers<const N: usize>(headers: [(&str, AMQPValue); N]) -> BasicProperties {
 #[tokio::test]
 async fn each_consumer_group_handles_a_message_once() {
     let database = PostgresDatabase::new().await;
-    let (mut exchange, payments) =
-        (TestExchange::new().await, Payments::on(database.pool(30)).await);
+    let (mut exchange, payments) = (
+        TestExchange::new().await,
+        Payments::on(database.pool(30)).await,
+    );
     let mut running = Vec::new();
     for name in ["billing", "billing", "mail"] {
         let consumer = payments.consumer(name, MessageBusSettings::default()).await;
@@ -72,17 +74,31 @@ async fn a_message_that_always_fails_does_not_delay_others() {
         let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
         let consumer = payments.consumer("billing", settings(prefetch)).await;
         let running = Running::start(exchange.rabbit("billing"), consumer);
-        let poison = Paid { item: "poison".to_owned(), fails: usize::MAX, ..Paid::default() };
+        let poison = Paid {
+            item: "poison".to_owned(),
+            fails: usize::MAX,
+            ..Paid::default()
+        };
         exchange.publish("poison", &poison.json()).await;
-        eventually("the handler has failed", async || !payments.calls.of("poison").is_empty())
-            .await;
+        eventually("the handler has failed", async || {
+            !payments.calls.of("poison").is_empty()
+        })
+        .await;
         let start = Instant::now();
         for n in 0..20 {
-            exchange.publish(&n.to_string(), &paid(&n.to_string())).await;
+            exchange
+                .publish(&n.to_string(), &paid(&n.to_string()))
+                .await;
         }
-        eventually("the other messages are handled", async || payments.handled().await == 20).await;
+        eventually("the other messages are handled", async || {
+            payments.handled().await == 20
+        })
+        .await;
         let took = start.elapsed();
-        assert!(took < Duration::from_secs(10), "{took:?}, prefetch {prefetch}");
+        assert!(
+            took < Duration::from_secs(10),
+            "{took:?}, prefetch {prefetch}"
+        );
 
         let dead = exchange.receive("billing.dead").await;
         assert_eq!(dead.data, poison.json().as_bytes());
@@ -93,13 +109,20 @@ async fn a_message_that_always_fails_does_not_delay_others() {
         assert_eq!(header(properties, "x-idempotent-attempts"), "4");
         assert_eq!(header(properties, "x-idempotent-exchange"), exchange.name());
         assert_eq!(header(properties, "x-idempotent-routing-key"), PAID);
-        assert_eq!(*properties.expiration(), None, "the dead letter would expire");
+        assert_eq!(
+            *properties.expiration(),
+            None,
+            "the dead letter would expire"
+        );
         running.end().await;
 
         let calls = payments.calls.of("poison");
         assert_eq!(calls.len(), 4, "prefetch {prefetch}");
         for (retry, calls) in calls.windows(2).enumerate() {
-            assert!(calls[1] - calls[0] >= SHORT * (1 << retry) / 2, "retry {retry}");
+            assert!(
+                calls[1] - calls[0] >= SHORT * (1 << retry) / 2,
+                "retry {retry}"
+            );
         }
     }
 }
@@ -112,7 +135,11 @@ async fn a_message_with_a_permanent_failure_is_a_dead_letter_at_once() {
     let with_id = || BasicProperties::default().with_message_id("one".into());
     let correlated = BasicProperties::default().with_correlation_id("shared".into());
     for (properties, body, reason) in [
-        (with_id(), r#"{"item": "tea", "refuses": true}"#, "nobody ordered this"),
+        (
+            with_id(),
+            r#"{"item": "tea", "refuses": true}"#,
+            "nobody ordered this",
+        ),
         (with_id(), "{no JSON", "not a valid event `paid`"),
         (correlated, r#"{"item": "tea"}"#, "the message id is empty"),
     ] {
@@ -125,7 +152,10 @@ async fn a_message_with_a_permanent_failure_is_a_dead_letter_at_once() {
     }
     running.end().await;
     assert_eq!(payments.calls.of("tea").len(), 1);
-    assert_eq!((payments.items().await.len(), payments.handled().await), (0, 0));
+    assert_eq!(
+        (payments.items().await.len(), payments.handled().await),
+        (0, 0)
+    );
 }
 
 #[tokio::test]
@@ -146,19 +176,26 @@ async fn a_dead_letter_that_is_moved_back_to_the_queue_has_all_its_retries_again
     assert_eq!(*dead.properties.priority(), Some(3));
     let tenant = dead.properties.headers().as_ref().unwrap().inner()["tenant"].clone();
     assert_eq!(tenant, AMQPValue::LongInt(7));
-    exchange.publish_with(dead.properties.clone(), fails_five_times).await;
-    eventually("the message is handled", async || payments.handled().await == 1).await;
+    exchange
+        .publish_with(dead.properties.clone(), fails_five_times)
+        .await;
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
     running.end().await;
     assert_eq!(payments.calls.of("tea").len(), 6);
     assert_eq!(payments.items().await, ["tea"]);
 }
 
-/// RabbitMQ makes a dead letter when a queue is too long, for example. This message has no property with its event
-/// type.
+/// RabbitMQ makes a dead letter when a queue is too long, for example. This message has no property
+/// with its event type.
 #[tokio::test]
 async fn the_event_type_of_a_dead_letter_of_rabbitmq_is_found_in_its_history() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
-    let consumer = payments.consumer("billing", MessageBusSettings::default()).await;
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
     let running = Running::start(exchange.rabbit("billing"), consumer);
     exchange.until_consumed("billing").await;
     let queue = exchange.queue("billing");
@@ -173,7 +210,10 @@ async fn the_event_type_of_a_dead_letter_of_rabbitmq_is_found_in_its_history() {
     let channel = exchange.channel();
     let sent = channel.basic_publish("".into(), queue.into(), options, body.as_bytes(), moved);
     sent.await.unwrap().await.unwrap();
-    eventually("the message is handled", async || payments.handled().await == 1).await;
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
     running.end().await;
 }
 
@@ -184,8 +224,13 @@ async fn the_routing_key_names_the_event_if_the_type_is_unknown() {
     let consumer = payments.consumer("billing", settings(1)).await;
     let running = Running::start(exchange.rabbit("billing"), consumer);
     let properties = BasicProperties::default().with_message_id("one".into());
-    exchange.publish_with(properties.with_type("Dto.PaidV1".into()), &paid("tea")).await;
-    eventually("the message is handled", async || payments.handled().await == 1).await;
+    exchange
+        .publish_with(properties.with_type("Dto.PaidV1".into()), &paid("tea"))
+        .await;
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
     running.end().await;
 }
 
@@ -195,17 +240,27 @@ async fn a_function_can_read_the_message_id_from_a_header() {
     let consumer = payments.consumer("billing", settings(1)).await;
     let rabbit = exchange.rabbit("billing").message_id(|delivery| {
         let headers = delivery.properties.headers().as_ref()?;
-        assert!(headers.inner().get("broken").is_none(), "a function that panics returns no id");
+        assert!(
+            headers.inner().get("broken").is_none(),
+            "a function that panics returns no id"
+        );
         Some(headers.inner().get("x-id")?.as_long_string()?.to_string())
     });
     let running = Running::start(rabbit, consumer);
-    exchange.publish_with(headers([("broken", text("yes"))]), &paid("broken")).await;
+    exchange
+        .publish_with(headers([("broken", text("yes"))]), &paid("broken"))
+        .await;
     for (id, item) in [("one", "a"), ("one", "a"), ("two", "b")] {
-        exchange.publish_with(headers([("x-id", text(id))]), &paid(item)).await;
+        exchange
+            .publish_with(headers([("x-id", text(id))]), &paid(item))
+            .await;
     }
     let dead = exchange.receive("billing.dead").await;
     assert_eq!(dead.data, paid("broken").as_bytes());
-    eventually("the other messages are handled", async || payments.handled().await == 2).await;
+    eventually("the other messages are handled", async || {
+        payments.handled().await == 2
+    })
+    .await;
     running.end().await;
     assert_eq!(payments.items().await, ["a", "b"]);
 }
@@ -224,8 +279,14 @@ async fn a_message_whose_headers_are_full_is_a_dead_letter_without_them() {
     exchange.publish("next", &paid("next")).await;
     let dead = exchange.receive("billing.dead").await;
     assert_eq!(dead.data, fails.as_bytes());
-    assert_eq!(dead.properties.message_id().as_ref().unwrap().as_str(), "full");
-    eventually("the next one is handled", async || payments.handled().await == 1).await;
+    assert_eq!(
+        dead.properties.message_id().as_ref().unwrap().as_str(),
+        "full"
+    );
+    eventually("the next one is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
     running.end().await;
 }
 
@@ -236,7 +297,9 @@ async fn a_message_that_always_ends_the_database_connection_is_a_dead_letter() {
     let settings = MessageBusSettings::default().retry_limit(0);
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(exchange.rabbit("billing"), consumer);
-    exchange.publish("one", r#"{"item": "tea", "breaks": true}"#).await;
+    exchange
+        .publish("one", r#"{"item": "tea", "breaks": true}"#)
+        .await;
     let dead = exchange.receive("billing.dead").await;
     assert_eq!(header(&dead.properties, "x-idempotent-attempts"), "1");
     running.end().await;
@@ -252,29 +315,41 @@ async fn a_consumer_leaves_one_database_connection_to_others() {
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(exchange.rabbit("billing"), consumer);
     exchange.until_consumed("billing").await;
-    exchange.publish("slow", r#"{"item": "slow", "takes": 4000}"#).await;
+    exchange
+        .publish("slow", r#"{"item": "slow", "takes": 4000}"#)
+        .await;
     for n in 0..connections {
         exchange.publish(&n.to_string(), &paid("tea")).await;
     }
-    eventually("the first handler is running", async || !payments.calls.of("slow").is_empty())
-        .await;
+    eventually("the first handler is running", async || {
+        !payments.calls.of("slow").is_empty()
+    })
+    .await;
     assert_eq!(exchange.len("billing").await, Some(2));
     running.end().await;
 }
 
-/// An administrator may have created the queue with other options. A service can also ask for classic queues.
+/// An administrator may have created the queue with other options. A service can also ask for
+/// classic queues.
 #[tokio::test]
 async fn existing_queues_are_used_as_they_are() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let rabbit = exchange.rabbit("billing");
     let name = exchange.queue("billing").into();
     let options = QueueDeclareOptions::durable();
-    let declared = exchange.channel().queue_declare(name, options, FieldTable::default());
+    let declared = exchange
+        .channel()
+        .queue_declare(name, options, FieldTable::default());
     declared.await.unwrap();
-    for (rabbit, id) in [(rabbit, "one"), (exchange.rabbit("classic").classic(), "two")] {
+    for (rabbit, id) in [
+        (rabbit, "one"),
+        (exchange.rabbit("classic").classic(), "two"),
+    ] {
         let consumer = payments.consumer(id, settings(10)).await;
         let running = Running::start(rabbit, consumer);
-        exchange.publish(id, &format!(r#"{{"item": "{id}", "fails": 2}}"#)).await;
+        exchange
+            .publish(id, &format!(r#"{{"item": "{id}", "fails": 2}}"#))
+            .await;
         eventually("the message is handled", async || {
             payments.items().await.contains(&id.to_owned())
         })
@@ -290,22 +365,39 @@ async fn existing_queues_are_used_as_they_are() {
 async fn nothing_is_consumed_while_a_queue_is_missing_that_the_user_cannot_create() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let settings = || MessageBusSettings::default().retry_min_interval(Duration::from_millis(50));
-    let before = payments.consumer("billing", settings().retry_limit(1)).await;
+    let before = payments
+        .consumer("billing", settings().retry_limit(1))
+        .await;
     exchange.create_queues("billing", before).await;
     let user = exchange.server.as_ref().unwrap().url_of_a_user();
-    let consumer = payments.consumer("billing", settings().retry_limit(2)).await;
+    let consumer = payments
+        .consumer("billing", settings().retry_limit(2))
+        .await;
     let running = Running::start(exchange.rabbit_at(&user, "billing"), consumer);
-    exchange.publish("one", r#"{"item": "tea", "fails": 2}"#).await;
+    exchange
+        .publish("one", r#"{"item": "tea", "fails": 2}"#)
+        .await;
     sleep(Duration::from_secs(1)).await;
     assert_eq!(payments.calls.of("tea").len(), 0);
 
-    let (name, options) = (exchange.queue("billing.retry.2"), QueueDeclareOptions::durable());
+    let (name, options) = (
+        exchange.queue("billing.retry.2"),
+        QueueDeclareOptions::durable(),
+    );
     let mut arguments = FieldTable::default();
     arguments.insert("x-dead-letter-exchange".into(), text(""));
-    arguments.insert("x-dead-letter-routing-key".into(), text(&exchange.queue("billing")));
-    let created = exchange.channel().queue_declare(name.into(), options, arguments);
+    arguments.insert(
+        "x-dead-letter-routing-key".into(),
+        text(&exchange.queue("billing")),
+    );
+    let created = exchange
+        .channel()
+        .queue_declare(name.into(), options, arguments);
     created.await.unwrap();
-    eventually("the message is handled", async || payments.handled().await == 1).await;
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
     running.end().await;
     assert_eq!(payments.calls.of("tea").len(), 3);
 }

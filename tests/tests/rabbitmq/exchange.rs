@@ -60,11 +60,21 @@ impl TestExchange {
     pub(crate) async fn at(url: &str) -> Self {
         let (connection, channel) = connect(url).await;
         let name = format!("test.{}", new_message(PAID).id);
-        let durable = ExchangeDeclareOptions { durable: true, ..ExchangeDeclareOptions::default() };
+        let durable = ExchangeDeclareOptions {
+            durable: true,
+            ..ExchangeDeclareOptions::default()
+        };
         let (kind, arguments) = (ExchangeKind::Topic, FieldTable::default());
         let declared = channel.exchange_declare(name.as_str().into(), kind, durable, arguments);
         declared.await.unwrap();
-        Self { url: url.to_owned(), name, queues: Vec::new(), channel, connection, server: None }
+        Self {
+            url: url.to_owned(),
+            name,
+            queues: Vec::new(),
+            channel,
+            connection,
+            server: None,
+        }
     }
 
     /// Connects again after a restart of the server.
@@ -119,11 +129,15 @@ impl TestExchange {
     }
 
     async fn try_publish(&self, key: &str, properties: BasicProperties, body: &str) -> bool {
-        let options = BasicPublishOptions { mandatory: true, ..BasicPublishOptions::default() };
+        let options = BasicPublishOptions {
+            mandatory: true,
+            ..BasicPublishOptions::default()
+        };
         let name = self.name.as_str().into();
         let properties = properties.with_delivery_mode(2);
         let sent =
-            self.channel.basic_publish(name, key.into(), options, body.as_bytes(), properties);
+            self.channel
+                .basic_publish(name, key.into(), options, body.as_bytes(), properties);
         sent.await.unwrap().await.unwrap() == Confirmation::Ack(None)
     }
 
@@ -135,7 +149,9 @@ impl TestExchange {
     /// Waits until a consumer uses a queue. The queue is bound to the exchange then.
     pub(crate) async fn until_consumed(&self, name: &str) {
         eventually("a consumer uses the queue", async || {
-            self.find(name).await.is_some_and(|queue| queue.consumer_count() > 0)
+            self.find(name)
+                .await
+                .is_some_and(|queue| queue.consumer_count() > 0)
         })
         .await;
     }
@@ -174,7 +190,10 @@ impl TestExchange {
 
     pub(crate) async fn delete(&self, name: &str) {
         let options = QueueDeleteOptions::default();
-        self.channel.queue_delete(self.queue(name).into(), options).await.unwrap();
+        self.channel
+            .queue_delete(self.queue(name).into(), options)
+            .await
+            .unwrap();
     }
 }
 
@@ -187,9 +206,14 @@ pub(crate) fn proxied(url: &str) -> (Proxy, String) {
 }
 
 async fn connect(url: &str) -> (Connection, Channel) {
-    let connection = Connection::connect(url, ConnectionProperties::default()).await.unwrap();
+    let connection = Connection::connect(url, ConnectionProperties::default())
+        .await
+        .unwrap();
     let channel = connection.create_channel().await.unwrap();
-    channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+    channel
+        .confirm_select(ConfirmSelectOptions::default())
+        .await
+        .unwrap();
     (connection, channel)
 }
 
@@ -204,12 +228,17 @@ impl Drop for TestExchange {
         let delete = async move {
             let (_connection, channel) = connect(&url).await;
             let endings = (1..=20).map(|n| format!(".retry.{n}"));
-            let endings: Vec<_> =
-                endings.chain(["", ".dead", ".unhandled"].map(String::from)).collect();
+            let endings: Vec<_> = endings
+                .chain(["", ".dead", ".unhandled"].map(String::from))
+                .collect();
             for queue in queues {
                 for ending in &endings {
                     let name = format!("{queue}{ending}").into();
-                    drop(channel.queue_delete(name, QueueDeleteOptions::default()).await);
+                    drop(
+                        channel
+                            .queue_delete(name, QueueDeleteOptions::default())
+                            .await,
+                    );
                 }
             }
             let options = ExchangeDeleteOptions::default();
@@ -217,10 +246,14 @@ impl Drop for TestExchange {
         };
         // The runtime of the test waits for this function.
         let deleting = thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build();
             // A suspended queue does not answer.
             drop(
-                runtime.unwrap().block_on(async { timeout(Duration::from_secs(10), delete).await }),
+                runtime
+                    .unwrap()
+                    .block_on(async { timeout(Duration::from_secs(10), delete).await }),
             );
         });
         drop(deleting.join());
@@ -238,7 +271,10 @@ impl Running {
     pub(crate) fn start<DB: SqlDatabase>(rabbit: RabbitMq, consumer: Consumer<DB>) -> Self {
         let (shutdown, stopped) = oneshot::channel();
         let run = rabbit.run(consumer, stopped);
-        Self { shutdown, task: tokio::spawn(run) }
+        Self {
+            shutdown,
+            task: tokio::spawn(run),
+        }
     }
 
     /// Stops the consumer, and waits until it has ended.
@@ -256,6 +292,11 @@ impl Running {
 /// A header that contains a string.
 pub(crate) fn header(properties: &BasicProperties, name: &str) -> String {
     let headers = properties.headers().as_ref().unwrap();
-    let value = headers.inner().get(name).and_then(AMQPValue::as_long_string);
-    value.unwrap_or_else(|| panic!("no header {name}")).to_string()
+    let value = headers
+        .inner()
+        .get(name)
+        .and_then(AMQPValue::as_long_string);
+    value
+        .unwrap_or_else(|| panic!("no header {name}"))
+        .to_string()
 }

@@ -85,19 +85,26 @@ async fn consume_until_the_process_is_killed() {
     let rabbit = rabbit.bind(arguments.exchange, "#");
     // Nobody connects to this address.
     is_listening(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
-    rabbit.run(consumer, std::future::pending::<()>()).await.unwrap();
+    rabbit
+        .run(consumer, std::future::pending::<()>())
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_message_has_one_effect_when_its_consumers_are_killed() {
     let database = PostgresDatabase::new().await;
-    let (mut exchange, payments) =
-        (TestExchange::new().await, Payments::on(database.pool(5)).await);
+    let (mut exchange, payments) = (
+        TestExchange::new().await,
+        Payments::on(database.pool(5)).await,
+    );
     let arguments = Arguments::new(&database, &mut exchange, &payments.pool).await;
 
     let mut running = arguments.start_consumer().await;
     for n in 0..MESSAGES {
-        exchange.publish(&n.to_string(), &paid(&n.to_string())).await;
+        exchange
+            .publish(&n.to_string(), &paid(&n.to_string()))
+            .await;
     }
     for kill in 0..KILLS {
         let before = attempts(&payments.pool).await;
@@ -109,9 +116,14 @@ async fn each_message_has_one_effect_when_its_consumers_are_killed() {
         drop(running);
         running = arguments.start_consumer().await;
     }
-    eventually("all messages are handled", async || payments.handled().await == MESSAGES).await;
-    eventually("all messages are acknowledged", async || exchange.len("billing").await == Some(0))
-        .await;
+    eventually("all messages are handled", async || {
+        payments.handled().await == MESSAGES
+    })
+    .await;
+    eventually("all messages are acknowledged", async || {
+        exchange.len("billing").await == Some(0)
+    })
+    .await;
     drop(running);
 
     let mut items = payments.items().await;
@@ -119,27 +131,35 @@ async fn each_message_has_one_effect_when_its_consumers_are_killed() {
     items.dedup();
     assert_eq!(items.len(), MESSAGES, "a message had two effects");
     let attempts = attempts(&payments.pool).await;
-    assert!(attempts > MESSAGES, "no handler was running when its process was killed");
+    assert!(
+        attempts > MESSAGES,
+        "no handler was running when its process was killed"
+    );
 }
 
 /// For example, a handler needs more memory than the machine has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_ends_its_consumer_does_not_stop_the_others() {
     let database = PostgresDatabase::new().await;
-    let (mut exchange, payments) =
-        (TestExchange::new().await, Payments::on(database.pool(5)).await);
+    let (mut exchange, payments) = (
+        TestExchange::new().await,
+        Payments::on(database.pool(5)).await,
+    );
     let arguments = Arguments::new(&database, &mut exchange, &payments.pool).await;
 
     let mut running = arguments.start_consumer().await;
     exchange.publish(FATAL, &paid(FATAL)).await;
     for n in 0..20 {
-        exchange.publish(&n.to_string(), &paid(&n.to_string())).await;
+        exchange
+            .publish(&n.to_string(), &paid(&n.to_string()))
+            .await;
     }
     let mut deaths = 0;
     while payments.handled().await < 20 {
-        eventually("the process has ended again, or all messages are handled", async || {
-            fatal(&payments.pool).await > deaths || payments.handled().await == 20
-        })
+        eventually(
+            "the process has ended again, or all messages are handled",
+            async || fatal(&payments.pool).await > deaths || payments.handled().await == 20,
+        )
         .await;
         deaths += 1;
         drop(running);

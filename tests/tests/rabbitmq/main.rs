@@ -1,6 +1,10 @@
 //! Consumers and publishers on RabbitMQ.
 
-#![expect(clippy::panic, clippy::unwrap_used, reason = "a test fails by panicking")]
+#![expect(
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
 
 mod exchange;
 mod payments;

@@ -42,7 +42,11 @@ impl Paid {
 /// The body of an event whose handler succeeds at once.
 pub(crate) fn paid(item: &str) -> String {
     let item = item.to_owned();
-    Paid { item, ..Paid::default() }.json()
+    Paid {
+        item,
+        ..Paid::default()
+    }
+    .json()
 }
 
 /// The times at which each item was handled.
@@ -92,7 +96,11 @@ macro_rules! payments {
                 Inbox::migrate(&pool).await.unwrap();
                 let create = "CREATE TABLE IF NOT EXISTS payments (item TEXT NOT NULL)";
                 sqlx::query(create).execute(&pool).await.unwrap();
-                Self { pool, calls: Calls::default(), _file: file }
+                Self {
+                    pool,
+                    calls: Calls::default(),
+                    _file: file,
+                }
             }
 
             /// A consumer with this name. Its handler runs three statements.

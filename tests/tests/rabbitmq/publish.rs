@@ -30,7 +30,10 @@ async fn publish<const N: usize>(
     publisher: &RabbitPublisher,
     event_types: [&str; N],
 ) -> Vec<Outcome> {
-    publisher.publish(&event_types.map(new_message)).await.unwrap()
+    publisher
+        .publish(&event_types.map(new_message))
+        .await
+        .unwrap()
 }
 
 fn is_temporary(outcome: &Outcome) -> bool {
@@ -46,7 +49,10 @@ async fn bind(exchange: &mut TestExchange, name: &str, key: &str) {
 async fn bind_small(exchange: &mut TestExchange, name: &str, key: &str) {
     let mut arguments = FieldTable::default();
     arguments.insert("x-max-length".into(), AMQPValue::LongInt(1));
-    arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+    arguments.insert(
+        "x-overflow".into(),
+        AMQPValue::LongString("reject-publish".into()),
+    );
     bind_with(exchange, name, key, arguments).await;
 }
 
@@ -76,17 +82,26 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
     let [Err(Failure::Temporary(reason))] = &*publish(&publisher, ["paid"]).await else {
         panic!("no queue receives the message");
     };
-    assert!(reason.contains("`paid`") && reason.contains(exchange.name()), "{reason}");
+    assert!(
+        reason.contains("`paid`") && reason.contains(exchange.name()),
+        "{reason}"
+    );
 
     bind(&mut exchange, "billing", "paid").await;
     let paid = new_message("paid").header("tenant", "a");
-    assert_eq!(publisher.publish(std::slice::from_ref(&paid)).await, Ok(vec![Ok(())]));
+    assert_eq!(
+        publisher.publish(std::slice::from_ref(&paid)).await,
+        Ok(vec![Ok(())])
+    );
     let received = exchange.receive("billing").await;
     let properties = &received.properties;
     let text = |value: &Option<ShortString>| value.as_ref().map(ToString::to_string);
     assert_eq!(text(properties.message_id()), Some(paid.id));
     assert_eq!(text(properties.kind()).as_deref(), Some("paid"));
-    assert_eq!(text(properties.content_type()).as_deref(), Some("application/json"));
+    assert_eq!(
+        text(properties.content_type()).as_deref(),
+        Some("application/json")
+    );
     assert_eq!(*properties.delivery_mode(), Some(2));
     assert_eq!(header(properties, "tenant"), "a");
     assert_eq!(received.data, b"{}");
@@ -104,8 +119,15 @@ async fn each_message_of_a_batch_has_an_outcome_of_its_own() {
         let event_types: [_; 50] = std::array::from_fn(event_type);
         let outcomes = publish(&publisher, event_types).await;
         for (event_type, outcome) in event_types.iter().zip(&outcomes) {
-            assert_eq!(outcome.is_ok(), *event_type == "paid", "{event_type}: {outcome:?}");
-            assert!(outcome.is_ok() || is_temporary(outcome), "{event_type}: {outcome:?}");
+            assert_eq!(
+                outcome.is_ok(),
+                *event_type == "paid",
+                "{event_type}: {outcome:?}"
+            );
+            assert!(
+                outcome.is_ok() || is_temporary(outcome),
+                "{event_type}: {outcome:?}"
+            );
         }
     }
     assert_eq!(exchange.len("billing").await, Some(20 * 30));
@@ -118,12 +140,22 @@ async fn an_invalid_message_does_not_stop_the_others() {
     bind(&mut exchange, "billing", "paid").await;
     let publisher = publisher(&exchange, exchange.url());
     let large = new_message("paid").header("large", "x".repeat(1 << 20));
-    let messages = [new_message("paid"), large, new_message("paid"), new_message("lost")];
+    let messages = [
+        new_message("paid"),
+        large,
+        new_message("paid"),
+        new_message("lost"),
+    ];
     let outcomes = publisher.publish(&messages).await.unwrap();
     assert!(
         matches!(
             &*outcomes,
-            [Ok(()), Err(Failure::Permanent(_)), Ok(()), Err(Failure::Temporary(_))]
+            [
+                Ok(()),
+                Err(Failure::Permanent(_)),
+                Ok(()),
+                Err(Failure::Temporary(_))
+            ]
         ),
         "{outcomes:?}"
     );
@@ -137,13 +169,19 @@ async fn an_invalid_message_does_not_stop_the_others() {
 async fn a_message_without_permission_is_a_temporary_failure() {
     let exchange = TestExchange::new().await;
     let name = format!("{}.internal", exchange.name());
-    let options =
-        ExchangeDeclareOptions { internal: true, auto_delete: true, ..Default::default() };
+    let options = ExchangeDeclareOptions {
+        internal: true,
+        auto_delete: true,
+        ..Default::default()
+    };
     let (channel, none) = (exchange.channel(), FieldTable::default());
     let declared =
         channel.exchange_declare(name.as_str().into(), ExchangeKind::Topic, options, none);
     declared.await.unwrap();
-    let publisher = RabbitPublisher::new(exchange.url()).unwrap().exchange(&name).unwrap();
+    let publisher = RabbitPublisher::new(exchange.url())
+        .unwrap()
+        .exchange(&name)
+        .unwrap();
     let outcomes = publish(&publisher, ["paid", "paid"]).await;
     assert!(outcomes.iter().all(is_temporary), "{outcomes:?}");
     let deleted = channel.exchange_delete(name.as_str().into(), ExchangeDeleteOptions::default());
@@ -160,15 +198,24 @@ async fn a_message_without_a_confirmation_is_not_published() {
     for then in [Then::Close, Then::Hang] {
         proxy.lose_reply_to(b"lost.reply", then);
         let start = Instant::now();
-        let lost = [Message::new("lost.reply", "paid", "{}"), new_message("paid")];
+        let lost = [
+            Message::new("lost.reply", "paid", "{}"),
+            new_message("paid"),
+        ];
         let outcomes = publisher.publish(&lost).await;
-        assert!(outcomes.iter().flatten().all(Result::is_err), "{then:?}: {outcomes:?}");
+        assert!(
+            outcomes.iter().flatten().all(Result::is_err),
+            "{then:?}: {outcomes:?}"
+        );
         assert!(start.elapsed() < Duration::from_secs(10), "{then:?}");
         assert_eq!(publish(&publisher, ["paid"]).await, [Ok(())], "{then:?}");
     }
     proxy.cut();
     let outcomes = publisher.publish(&[new_message("paid")]).await;
-    assert!(outcomes.iter().flatten().all(Result::is_err), "{outcomes:?}");
+    assert!(
+        outcomes.iter().flatten().all(Result::is_err),
+        "{outcomes:?}"
+    );
     proxy.pass();
     assert_eq!(publish(&publisher, ["paid"]).await, [Ok(())]);
 }
@@ -181,13 +228,20 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
     bind(&mut exchange, "billing", "paid").await;
     let publisher = publisher(&exchange, exchange.url()).confirm_timeout(Duration::from_secs(2));
     assert_eq!(publish(&publisher, ["few"]).await, [Ok(())]);
-    exchange.server.as_ref().unwrap().suspend(&exchange.queue("stuck"));
+    exchange
+        .server
+        .as_ref()
+        .unwrap()
+        .suspend(&exchange.queue("stuck"));
     eventually("the queue stores nothing", async || {
         is_temporary(&publish(&publisher, ["few"]).await[0])
     })
     .await;
     let outcomes = publish(&publisher, ["few", "paid"]).await;
-    assert!(is_temporary(&outcomes[0]) && outcomes[1].is_ok(), "{outcomes:?}");
+    assert!(
+        is_temporary(&outcomes[0]) && outcomes[1].is_ok(),
+        "{outcomes:?}"
+    );
 }
 
 /// The password would be readable on the network.
@@ -199,7 +253,10 @@ async fn an_address_with_tls_is_refused_without_tls_support() {
         // The client must not replace this address by `localhost`.
         ("amqp://guest:guest@[::1]:1".to_owned(), "refused"),
     ] {
-        match publisher(&exchange, &url).publish(&[new_message("paid")]).await {
+        match publisher(&exchange, &url)
+            .publish(&[new_message("paid")])
+            .await
+        {
             Err(Failure::Outage(error)) => assert!(error.contains(reason), "{error}"),
             other => panic!("{other:?}"),
         }
@@ -229,7 +286,10 @@ impl RunningRelay {
 
 async fn pay(pool: &SqlitePool, outbox: &Outbox<Sqlite>, item: &str) {
     let mut order = pool.begin_with("BEGIN IMMEDIATE").await.unwrap();
-    let paid = Paid { item: item.to_owned(), ..Paid::default() };
+    let paid = Paid {
+        item: item.to_owned(),
+        ..Paid::default()
+    };
     outbox.publish(&mut order, &paid).await.unwrap();
     order.commit().await.unwrap();
 }
@@ -247,13 +307,21 @@ async fn an_event_waits_in_the_outbox_until_a_queue_receives_it() {
     pay(&payments.pool, &outbox, "tea").await;
     eventually("the relay has failed", async || {
         let errors = "SELECT count(*) FROM outbox_messages WHERE last_error LIKE '%has no queue%'";
-        let errors: i64 = sqlx::query_scalar(errors).fetch_one(&payments.pool).await.unwrap();
+        let errors: i64 = sqlx::query_scalar(errors)
+            .fetch_one(&payments.pool)
+            .await
+            .unwrap();
         errors == 1
     })
     .await;
-    let consumer = payments.consumer("billing", MessageBusSettings::default()).await;
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
     let running = Running::start(exchange.rabbit("billing"), consumer);
-    eventually("the message is handled", async || payments.handled().await == 1).await;
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
     running.end().await;
     relay.end().await;
 }
@@ -282,7 +350,9 @@ async fn each_event_has_one_effect_when_the_network_fails() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let outbox = outbox(&payments).await;
     let (proxy, url) = proxied(exchange.url());
-    let consumer = payments.consumer("billing", MessageBusSettings::default()).await;
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
     let running = Running::start(exchange.rabbit_at(&url, "billing"), consumer);
     exchange.until_consumed("billing").await;
     let relay = RunningRelay::start(&outbox, &exchange, &url);
@@ -294,7 +364,10 @@ async fn each_event_has_one_effect_when_the_network_fails() {
             proxy.pass();
         }
     }
-    eventually("all messages are handled", async || payments.handled().await == EVENTS).await;
+    eventually("all messages are handled", async || {
+        payments.handled().await == EVENTS
+    })
+    .await;
     running.end().await;
     relay.end().await;
     let expected: Vec<_> = (0..EVENTS).map(|n| format!("{n:03}")).collect();

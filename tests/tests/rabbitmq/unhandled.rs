@@ -30,7 +30,8 @@ fn settings() -> MessageBusSettings {
     MessageBusSettings::default().retry_min_interval(Duration::from_millis(50))
 }
 
-/// The next version of a consumer, which also handles `cancelled`. The handler fails for the item "bad".
+/// The next version of a consumer, which also handles `cancelled`. The handler fails for the item
+/// "bad".
 async fn next_version(
     payments: &Payments<Sqlite>,
     settings: MessageBusSettings,
@@ -49,7 +50,9 @@ async fn next_version(
 async fn cancel(exchange: &TestExchange, item: &str) {
     let properties = BasicProperties::default().with_message_id(item.into());
     let body = format!(r#"{{"item": "{item}"}}"#);
-    exchange.publish_as(Cancelled::TYPE, properties, &body).await;
+    exchange
+        .publish_as(Cancelled::TYPE, properties, &body)
+        .await;
 }
 
 #[tokio::test]
@@ -66,14 +69,20 @@ async fn no_event_is_lost_while_only_some_replicas_have_its_handler() {
         }
         // The old replica still handles other events.
         exchange.publish("paid", &paid("paid")).await;
-        eventually("the message is handled", async || payments.handled().await == 1).await;
+        eventually("the message is handled", async || {
+            payments.handled().await == 1
+        })
+        .await;
         // With one new replica, an event could go to the old one too often.
         let mut new = Vec::new();
         for _ in 0..3 {
             let consumer = next_version(&payments, settings.clone()).await;
             new.push(Running::start(exchange.rabbit("billing"), consumer));
         }
-        eventually("all messages are handled", async || payments.handled().await == 101).await;
+        eventually("all messages are handled", async || {
+            payments.handled().await == 101
+        })
+        .await;
         old.end().await;
         for new in new {
             new.end().await;
@@ -101,11 +110,20 @@ async fn an_event_without_a_handler_is_a_dead_letter_after_the_timeout() {
     let reason = header(&dead.properties, "x-idempotent-reason");
     assert!(reason.contains("no handler for `cancelled`"), "{reason}");
     assert_eq!(header(&dead.properties, "x-idempotent-attempts"), "0");
-    assert_eq!(header(&dead.properties, "x-idempotent-routing-key"), "cancelled");
+    assert_eq!(
+        header(&dead.properties, "x-idempotent-routing-key"),
+        "cancelled"
+    );
 
     // When the dead letter is moved back, the timeout starts again.
     let start = Instant::now();
-    exchange.publish_as(Cancelled::TYPE, dead.properties.clone(), r#"{"item": "tea"}"#).await;
+    exchange
+        .publish_as(
+            Cancelled::TYPE,
+            dead.properties.clone(),
+            r#"{"item": "tea"}"#,
+        )
+        .await;
     exchange.receive("billing.dead").await;
     let waited = start.elapsed();
     assert!(waited >= Duration::from_secs(1), "{waited:?}");
@@ -120,8 +138,10 @@ async fn failures_are_counted_across_replicas_without_a_handler() {
     let new = next_version(&payments, settings.clone()).await;
     let new = Running::start(exchange.rabbit("billing"), new);
     cancel(&exchange, "bad").await;
-    eventually("the handler has failed", async || exchange.len("billing.retry.1").await == Some(1))
-        .await;
+    eventually("the handler has failed", async || {
+        exchange.len("billing.retry.1").await == Some(1)
+    })
+    .await;
     new.end().await;
     let old = payments.consumer("billing", settings.clone()).await;
     let old = Running::start(exchange.rabbit("billing"), old);
@@ -133,6 +153,9 @@ async fn failures_are_counted_across_replicas_without_a_handler() {
     let new = Running::start(exchange.rabbit("billing"), new);
     let dead = exchange.receive("billing.dead").await;
     new.end().await;
-    assert_eq!(header(&dead.properties, "x-idempotent-reason"), "the item is bad");
+    assert_eq!(
+        header(&dead.properties, "x-idempotent-reason"),
+        "the item is bad"
+    );
     assert_eq!(header(&dead.properties, "x-idempotent-attempts"), "2");
 }

@@ -1,4 +1,5 @@
-//! A message that the client library cannot read. It closes the connection that receives the message.
+//! A message that the client library cannot read. It closes the connection that receives the
+//! message.
 
 use std::{
     io::{Read as _, Write as _},
@@ -26,11 +27,16 @@ async fn a_message_whose_id_is_not_utf8_is_a_dead_letter() {
             let id = b"\x01\x8f\xff\xfe\x00\x11\x22\x33\x44\x55\x66\x77\x88\x99\xaa\xbb";
             send(&exchange, id).await;
         }
-        exchange.publish(&n.to_string(), &paid(&n.to_string())).await;
+        exchange
+            .publish(&n.to_string(), &paid(&n.to_string()))
+            .await;
     }
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(exchange.rabbit("billing"), consumer);
-    eventually("all other messages are handled", async || payments.handled().await == 20).await;
+    eventually("all other messages are handled", async || {
+        payments.handled().await == 20
+    })
+    .await;
     eventually("the message is a dead letter", async || {
         exchange.len("billing.dead").await == Some(1) && exchange.len("billing").await == Some(0)
     })
@@ -74,14 +80,26 @@ fn publish(url: &str, exchange: &str, id: &[u8], body: &[u8]) {
         [start, arguments.concat()].concat()
     };
     let login = long(b"\0guest\0guest");
-    let start = method(10, 11, &[&long(b""), &short(b"PLAIN"), &login, &short(b"en_US")]);
+    let start = method(
+        10,
+        11,
+        &[&long(b""), &short(b"PLAIN"), &login, &short(b"en_US")],
+    );
     // 2047 channels, frames of 128 KiB, no heartbeat.
     let tune = method(10, 31, &[&[7, 255], &[0, 2, 0, 0], &[0, 0]]);
     let open = method(10, 40, &[&short(b"/"), &short(b""), &[0]]);
     let channel = method(20, 10, &[&short(b"")]);
     let confirm = method(85, 10, &[&[0]]);
-    let publish =
-        method(60, 40, &[&[0, 0], &short(exchange.as_bytes()), &short(PAID.as_bytes()), &[0]]);
+    let publish = method(
+        60,
+        40,
+        &[
+            &[0, 0],
+            &short(exchange.as_bytes()),
+            &short(PAID.as_bytes()),
+            &[0],
+        ],
+    );
     let length = u64::from(size(body)).to_be_bytes();
     // The flag of `message_id`.
     let header = [&[0, 60, 0, 0], &length[..], &[0, 128], &short(id)].concat();

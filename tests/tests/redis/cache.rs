@@ -29,10 +29,19 @@ async fn a_replay_takes_one_round_trip() {
     let (proxy, url) = proxied(&server);
     let store = store(&url).await;
     let token = Token::unique();
-    assert_eq!(store.claim(&key(1), claim(token)).await.unwrap(), ClaimOutcome::Claimed);
-    store.complete(&key(1), token, record(10), HOUR).await.unwrap();
+    assert_eq!(
+        store.claim(&key(1), claim(token)).await.unwrap(),
+        ClaimOutcome::Claimed
+    );
+    store
+        .complete(&key(1), token, record(10), HOUR)
+        .await
+        .unwrap();
     // The release of the lock is sent after the answer.
-    eventually("only the record is left", async || server.cli(&["DBSIZE"]) == "1").await;
+    eventually("only the record is left", async || {
+        server.cli(&["DBSIZE"]) == "1"
+    })
+    .await;
     let before = proxy.round_trips();
     let found = store.claim(&key(1), claim(Token::unique())).await.unwrap();
     assert_eq!(found, ClaimOutcome::Completed(record(10)));
@@ -43,15 +52,25 @@ async fn a_replay_takes_one_round_trip() {
 async fn a_value_of_another_program_is_unreadable_and_not_overwritten() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
-    let (cached, locked) = (format!("tests:cache:{}", key(1)), format!("tests:lock:{}", key(1)));
-    for write in [&["RPUSH", &cached, "x"][..], &["SET", &cached, "42"], &["RPUSH", &locked, "x"]] {
+    let (cached, locked) = (
+        format!("tests:cache:{}", key(1)),
+        format!("tests:lock:{}", key(1)),
+    );
+    for write in [
+        &["RPUSH", &cached, "x"][..],
+        &["SET", &cached, "42"],
+        &["RPUSH", &locked, "x"],
+    ] {
         server.cli(&["FLUSHALL"]);
         server.cli(write);
         let stored = server.cli(&["DUMP", write[1]]);
         let token = Token::unique();
         let errors = [
             store.claim(&key(1), claim(token)).await.unwrap_err(),
-            store.complete(&key(1), token, record(10), HOUR).await.unwrap_err(),
+            store
+                .complete(&key(1), token, record(10), HOUR)
+                .await
+                .unwrap_err(),
         ];
         for error in errors {
             assert_eq!(error.kind(), StoreErrorKind::Unreadable, "{error}");
@@ -72,8 +91,14 @@ async fn a_full_server_replays_records_and_refuses_new_claims() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
     let running = Token::unique();
-    assert_eq!(store.claim(&key(1), claim(running)).await.unwrap(), ClaimOutcome::Claimed);
-    store.complete(&key(2), Token::unique(), record(10), HOUR).await.unwrap();
+    assert_eq!(
+        store.claim(&key(1), claim(running)).await.unwrap(),
+        ClaimOutcome::Claimed
+    );
+    store
+        .complete(&key(2), Token::unique(), record(10), HOUR)
+        .await
+        .unwrap();
     fill(&server);
 
     let other = claim(Token::unique());
@@ -84,12 +109,21 @@ async fn a_full_server_replays_records_and_refuses_new_claims() {
     for error in [claimed.unwrap_err(), completed.unwrap_err()] {
         assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
         let mut causes = successors(error.source(), |&error| error.source());
-        assert!(causes.any(|cause| cause.to_string().contains("maxmemory")), "{error:?}");
+        assert!(
+            causes.any(|cause| cause.to_string().contains("maxmemory")),
+            "{error:?}"
+        );
     }
     let found = store.claim(&key(1), other).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
-    let completed = store.complete(&key(1), running, record(10), HOUR).await.unwrap();
+    let completed = store
+        .complete(&key(1), running, record(10), HOUR)
+        .await
+        .unwrap();
     assert_eq!(completed, CompleteOutcome::Stored);
 }
 
@@ -99,7 +133,10 @@ async fn a_full_server_is_no_outage() {
     let server = RedisServer::start();
     let service = Service::on([store(&server.url()).await]);
     let replica = service.replica_with(Settings::default().store_timeout(Duration::from_secs(1)));
-    assert_eq!(replica.spawn_with("/", "a", "x").await.unwrap().outcome(), (201, false));
+    assert_eq!(
+        replica.spawn_with("/", "a", "x").await.unwrap().outcome(),
+        (201, false)
+    );
     fill(&server);
     for _ in 0..3 {
         let refused = replica.spawn_with("/", "b", "x").await.unwrap();
@@ -107,7 +144,10 @@ async fn a_full_server_is_no_outage() {
         assert!(replica.spawn_with("/", "a", "x").await.unwrap().is_replay());
     }
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
-    assert_eq!(replica.spawn_with("/", "b", "x").await.unwrap().outcome(), (201, false));
+    assert_eq!(
+        replica.spawn_with("/", "b", "x").await.unwrap().outcome(),
+        (201, false)
+    );
     assert_eq!(replica.guarded(), [true, true]);
 }
 
@@ -152,7 +192,11 @@ async fn the_lock_can_have_a_server_of_its_own_that_fails_or_hangs() {
         assert_eq!(reply.outcome(), (201, false));
     }
     // Only the first requests wait for the lock.
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        start.elapsed()
+    );
     server.thaw();
     until_guarded(&replica).await;
     assert_eq!(replica.send("/", "x").await.outcome(), (201, false));

@@ -35,7 +35,10 @@ fn every_key_expires(server: &RedisServer) {
     for (key, left) in keys(server) {
         assert!(left >= 0, "{key} never expires");
         if key.contains("}:") {
-            assert!(left <= 10_000, "the record in {key} is not renamed for {left} ms");
+            assert!(
+                left <= 10_000,
+                "the record in {key} is not renamed for {left} ms"
+            );
         }
     }
 }
@@ -65,7 +68,10 @@ async fn a_broken_connection_leaves_no_endless_key() {
     tokio::join!(breaking, give_up_at_random(&store, 200, 4));
     sleep(Duration::from_millis(50)).await;
     every_key_expires(&server);
-    let client = Client { store: &store, key: key(99) };
+    let client = Client {
+        store: &store,
+        key: key(99),
+    };
     let completed = client.complete(Token::unique(), record(1)).await;
     assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
 }

@@ -73,7 +73,9 @@ impl Client<'_> {
         record: Arc<Record>,
         retention: Duration,
     ) -> Answer<CompleteOutcome> {
-        self.store.complete(&self.key, token, record, retention).await
+        self.store
+            .complete(&self.key, token, record, retention)
+            .await
     }
 
     pub(crate) async fn release(&self, token: Token) -> Answer<Option<Arc<Record>>> {

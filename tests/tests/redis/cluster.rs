@@ -38,7 +38,10 @@ fn owned_by(cluster: &RedisCluster, node: usize) -> StorageKey {
 async fn the_keys_of_other_nodes_can_be_used_while_one_node_is_down() {
     let mut cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
     let store = store(&cluster).await;
-    let client = |node| Client { store: &store, key: owned_by(&cluster, node) };
+    let client = |node| Client {
+        store: &store,
+        key: owned_by(&cluster, node),
+    };
     let (lost, kept) = (client(0), client(1));
     lost.claim(claim(Token::unique())).await.unwrap();
     cluster.nodes_mut()[0].kill();
@@ -61,7 +64,9 @@ async fn a_cluster_may_be_down_at_the_start_but_wrong_credentials_are_an_error()
     let mut cluster = RedisCluster::with(&["user app on >secret ~* +@all"]);
     let with = |credentials: &str| {
         let urls = cluster.urls();
-        let urls = urls.iter().map(|url| url.replace("://", &format!("://{credentials}@")));
+        let urls = urls
+            .iter()
+            .map(|url| url.replace("://", &format!("://{credentials}@")));
         RedisStore::connect_cluster(urls.collect::<Vec<_>>(), NAMESPACE)
     };
     with("app:secret").await.unwrap();
@@ -116,7 +121,10 @@ impl<'a> Move<'a> {
 async fn a_slot_that_moves_is_no_outage() {
     let cluster = RedisCluster::start();
     let store = store(&cluster).await;
-    let client = Client { store: &store, key: owned_by(&cluster, 0) };
+    let client = Client {
+        store: &store,
+        key: owned_by(&cluster, 0),
+    };
     let name = stored(&client.key);
     let token = Token::unique();
     let claimed = client.claim(claim(token)).await.unwrap();
@@ -127,7 +135,10 @@ async fn a_slot_that_moves_is_no_outage() {
 
     let moving = Move::begin(one, two, &name);
     let found = client.claim(claim(Token::unique())).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
     let renewed = client.renew(claim(token)).await.unwrap();
     assert_eq!(renewed, RenewOutcome::Renewed);
     moving.finish();
@@ -159,6 +170,9 @@ async fn an_address_that_never_answers_does_not_hide_the_cluster() {
     let mut urls = cluster.urls();
     urls.push(format!("redis://{}", silent.local_addr().unwrap()));
     let store = RedisStore::connect_cluster(urls, NAMESPACE).await.unwrap();
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     client.claim(claim(Token::unique())).await.unwrap();
 }

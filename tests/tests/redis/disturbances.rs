@@ -1,4 +1,5 @@
-//! A server that pauses, forgets its scripts and closes connections all the time, but keeps its data.
+//! A server that pauses, forgets its scripts and closes connections all the time, but keeps its
+//! data.
 
 use std::{
     collections::HashMap,

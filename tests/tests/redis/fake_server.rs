@@ -15,8 +15,8 @@ pub(crate) struct Fake {
 }
 
 impl Fake {
-    /// `answer` returns the answer to a command in the protocol RESP. With `None`, the server answers like a master
-    /// that works.
+    /// `answer` returns the answer to a command in the protocol RESP. With `None`, the server
+    /// answers like a master that works.
     pub(crate) fn start(
         answer: impl Fn(&[String]) -> Option<String> + Send + Sync + 'static,
     ) -> Self {

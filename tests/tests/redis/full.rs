@@ -15,7 +15,10 @@ use super::client::{Client, keys, store};
 async fn a_full_server_replays_records_and_refuses_new_claims() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = |n| Client { store: &store, key: key(n) };
+    let client = |n| Client {
+        store: &store,
+        key: key(n),
+    };
     let (held, finished) = (Token::unique(), Token::unique());
     client(1).claim(claim(held)).await.unwrap();
     client(2).complete(finished, record(100)).await.unwrap();
@@ -27,7 +30,10 @@ async fn a_full_server_replays_records_and_refuses_new_claims() {
     let found = client(2).claim(claim(token)).await.unwrap();
     assert_eq!(found, ClaimOutcome::Completed(record(100)));
     let found = client(1).claim(claim(token)).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
     let error = client(3).claim(claim(token)).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Full);
     assert!(error.to_string().contains("maxmemory"), "{error}");
@@ -39,7 +45,10 @@ async fn a_full_server_replays_records_and_refuses_new_claims() {
         assert_eq!(error.kind(), StoreErrorKind::Full);
     }
     let found = client(1).claim(claim(token)).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
     let released = client(1).release(held).await.unwrap();
     assert_eq!(released, None);
     assert_eq!(keys(&server).len(), 1);

@@ -170,7 +170,8 @@ async fn a_lock_of_an_earlier_release_is_respected() {
     assert_eq!(server.cli(&["GET", STORED]), owner);
     let next = attempt(&lock, TTL, millis(3000)).await;
     assert!(next.unwrap().is_some());
-    // An earlier release sends this command. If the answer is not empty, the lock has another owner.
+    // An earlier release sends this command. If the answer is not empty, the lock has another
+    // owner.
     let found = server.cli(&["SET", STORED, owner, "NX", "GET", "PX", "700"]);
     assert!(!found.is_empty() && found != owner, "{found}");
 }
@@ -218,7 +219,11 @@ async fn a_lock_has_one_owner_although_tasks_give_up() {
     assert!(acquired > 300, "{acquired}");
     let start = Instant::now();
     while server.cli(&["DBSIZE"]) != "0" {
-        assert!(start.elapsed() < millis(3000), "{}", server.cli(&["KEYS", "*"]));
+        assert!(
+            start.elapsed() < millis(3000),
+            "{}",
+            server.cli(&["KEYS", "*"])
+        );
         sleep(millis(20)).await;
     }
 }
@@ -320,8 +325,8 @@ async fn a_value_of_another_program_is_not_overwritten() {
     assert_eq!(server.cli(&["LLEN", STORED]), "1");
 }
 
-/// Locks exclude each other, and a cache with this lock stores a response. Several keys are used, so that each node of
-/// a cluster has some.
+/// Locks exclude each other, and a cache with this lock stores a response. Several keys are used,
+/// so that each node of a cluster has some.
 pub(crate) async fn locks_and_caches_work(store: &RedisStore) {
     let lock = RedisLock::new(store.clone());
     for key in ["a", "b", "c", "d", "e", "f"] {
@@ -334,7 +339,10 @@ pub(crate) async fn locks_and_caches_work(store: &RedisStore) {
     let cache = LockedStore::new(RedisCache::new(store.clone()));
     for n in 0..6 {
         let token = Token::unique();
-        cache.complete(&key(n), token, record(9), HOUR).await.unwrap();
+        cache
+            .complete(&key(n), token, record(9), HOUR)
+            .await
+            .unwrap();
         let found = cache.claim(&key(n), claim(token)).await.unwrap();
         assert_eq!(found, ClaimOutcome::Completed(record(9)));
     }

@@ -30,7 +30,10 @@ fn must_be_unavailable<T: std::fmt::Debug>(answer: Result<T, StoreError>) {
 #[tokio::test]
 async fn every_command_can_be_sent_twice() {
     let (server, proxy, store) = behind_a_proxy().await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     // The server learns the scripts, so each later command needs one round trip.
     client.renew(claim(token)).await.unwrap();
@@ -43,7 +46,10 @@ async fn every_command_can_be_sent_twice() {
     let claimed = client.claim(claim(token)).await.unwrap();
     assert_eq!(claimed, ClaimOutcome::Claimed);
     let found = client.claim(claim(Token::unique())).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
 
     lose();
     let renewed = client.renew(claim(token)).await.unwrap();
@@ -61,7 +67,10 @@ async fn every_command_can_be_sent_twice() {
         assert_eq!(keys(&server).len(), 1);
     }
 
-    let client = Client { store: &store, key: key(2) };
+    let client = Client {
+        store: &store,
+        key: key(2),
+    };
     client.claim(claim(token)).await.unwrap();
     lose();
     let released = client.release(token).await.unwrap();
@@ -72,7 +81,10 @@ async fn every_command_can_be_sent_twice() {
 #[tokio::test]
 async fn a_command_ends_when_all_its_replies_are_lost() {
     let (server, proxy, store) = behind_a_proxy().await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     proxy.lose_replies(usize::MAX, Then::Close);
     must_be_unavailable(client.claim(claim(token)).await);
@@ -86,7 +98,10 @@ async fn a_command_ends_when_all_its_replies_are_lost() {
 #[tokio::test]
 async fn no_command_fails_because_an_idle_connection_was_closed() {
     let (server, _proxy, store) = behind_a_proxy().await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     let close = || server.cli(&["CLIENT", "KILL", "TYPE", "NORMAL"]);
     close();
@@ -102,7 +117,10 @@ async fn no_command_fails_because_an_idle_connection_was_closed() {
 #[tokio::test]
 async fn a_claim_that_is_sent_twice_has_its_whole_lease() {
     let (server, _proxy, store) = behind_a_proxy().await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let claim = claim(Token::unique());
     client.claim(claim).await.unwrap();
     let name = super::client::stored(&client.key);
@@ -115,8 +133,14 @@ async fn a_claim_that_is_sent_twice_has_its_whole_lease() {
 #[tokio::test]
 async fn a_late_reply_is_not_taken_for_the_reply_to_another_command() {
     let (_server, proxy, store) = behind_a_proxy().await;
-    let client = |n| Client { store: &store, key: key(n) };
-    client(1).complete(Token::unique(), record(1)).await.unwrap();
+    let client = |n| Client {
+        store: &store,
+        key: key(n),
+    };
+    client(1)
+        .complete(Token::unique(), record(1))
+        .await
+        .unwrap();
     proxy.stall();
     for n in 2..6 {
         let late = tokio::time::Duration::from_millis(20);

@@ -22,7 +22,10 @@ const TIMEOUT: Duration = Duration::from_millis(100);
 async fn running_requests_restore_their_claims_after_a_restart_without_data() {
     let mut server = RedisServer::start();
     let store = store(&server).await;
-    let client = |n| Client { store: &store, key: key(n) };
+    let client = |n| Client {
+        store: &store,
+        key: key(n),
+    };
     let token = Token::unique();
     for n in 1..3 {
         client(n).claim(claim(token)).await.unwrap();
@@ -38,7 +41,10 @@ async fn running_requests_restore_their_claims_after_a_restart_without_data() {
 async fn a_claim_that_the_server_has_removed_is_restored() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     client.claim(claim(token)).await.unwrap();
     server.cli(&["DEL", &stored(&client.key)]);
@@ -53,7 +59,10 @@ async fn a_claim_that_the_server_has_removed_is_restored() {
 async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
     let mut server = RedisServer::start();
     let store = store(&server).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     client.claim(claim(Token::unique())).await.unwrap();
     server.kill();
     let start = Instant::now();
@@ -61,7 +70,11 @@ async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
         let error = client.claim(claim(Token::unique())).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     }
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        start.elapsed()
+    );
     server.restart();
     let claimed = client.claim(claim(Token::unique())).await.unwrap();
     assert_eq!(claimed, ClaimOutcome::Claimed);
@@ -71,17 +84,30 @@ async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
 async fn a_probe_finds_out_that_a_server_hangs_and_that_it_works_again() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = |n| Client { store: &store, key: key(n) };
+    let client = |n| Client {
+        store: &store,
+        key: key(n),
+    };
     client(1).claim(claim(Token::unique())).await.unwrap();
     server.freeze();
-    timeout(TIMEOUT, client(2).claim(claim(Token::unique()))).await.unwrap_err();
+    timeout(TIMEOUT, client(2).claim(claim(Token::unique())))
+        .await
+        .unwrap_err();
     let start = Instant::now();
     store.probe().await.unwrap_err();
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        start.elapsed()
+    );
     server.thaw();
     let start = Instant::now();
     eventually("a probe succeeds", async || store.probe().await.is_ok()).await;
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_secs(2),
+        "{:?}",
+        start.elapsed()
+    );
     client(3).claim(claim(Token::unique())).await.unwrap();
 }
 
@@ -91,7 +117,10 @@ async fn a_command_that_was_given_up_does_not_arrive_after_a_later_one() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
     let store = store_at(&url).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     // The command needs longer than the engine waits.
     proxy.delay(TIMEOUT * 4);
@@ -109,20 +138,31 @@ async fn a_dead_connection_is_replaced_and_closed() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
     let store = store_at(&url).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     client.claim(claim(Token::unique())).await.unwrap();
     let connected = || server.cli(&["CLIENT", "LIST"]).lines().count() - 1;
     assert_eq!(connected(), 1);
 
     proxy.strand();
-    timeout(TIMEOUT, client.claim(claim(Token::unique()))).await.unwrap_err();
-    timeout(TIMEOUT, client.claim(claim(Token::unique()))).await.unwrap_err();
+    timeout(TIMEOUT, client.claim(claim(Token::unique())))
+        .await
+        .unwrap_err();
+    timeout(TIMEOUT, client.claim(claim(Token::unique())))
+        .await
+        .unwrap_err();
     let before = proxy.connections();
     let probes = (0..50).map(|_| store.probe());
     for probed in futures_util::future::join_all(probes).await {
         probed.unwrap();
     }
-    assert_eq!(proxy.connections(), before + 1, "simultaneous probes share one connection");
+    assert_eq!(
+        proxy.connections(),
+        before + 1,
+        "simultaneous probes share one connection"
+    );
     client.claim(claim(Token::unique())).await.unwrap();
     // The proxy keeps the old connection open, so only the server can close it.
     assert_eq!(connected(), 1, "{}", server.cli(&["CLIENT", "LIST"]));

@@ -19,7 +19,10 @@ async fn works_with(rules: &str) {
     idempotent_runtime::testing::contract(async || store_at(&url).await).await;
 
     let store = store_at(&url).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     client.claim(claim(token)).await.unwrap();
     client.renew(claim(token)).await.unwrap();
@@ -47,7 +50,10 @@ async fn with_all_listed_permissions_nothing_is_denied() {
     works_with(&rules).await;
     let server = RedisServer::with(&[&rules]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     client.claim(claim(Token::unique())).await.unwrap();
     let moment = std::time::Duration::from_millis(100);
     let changed = tokio::time::timeout(moment, store.changed(&client.key)).await;
@@ -60,7 +66,10 @@ async fn with_all_listed_permissions_nothing_is_denied() {
 async fn an_error_explains_a_missing_permission() {
     let server = RedisServer::with(&["user app on >secret ~tests:* +set +get"]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     client.claim(claim(token)).await.unwrap();
     let error = client.release(token).await.unwrap_err();

@@ -29,7 +29,10 @@ fn refuse(server: &RedisServer) {
 async fn records_are_replayed_while_the_server_refuses_writes() {
     let server = RedisServer::start();
     let (app, _) = service(&server).await;
-    assert_eq!(send(&app, keyed("/", "k", "x")).await.outcome(), (200, false));
+    assert_eq!(
+        send(&app, keyed("/", "k", "x")).await.outcome(),
+        (200, false)
+    );
     refuse(&server);
     // Other requests run without the store meanwhile.
     for n in 0..20 {

@@ -21,7 +21,10 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
     let store = store_at(&url).await;
     // At the first record, the server does not know the script yet.
     for (n, trips, bytes) in [(0, 3, 100), (1, 2, 100), (2, 2, 5_000), (3, 2, 100)] {
-        let client = Client { store: &store, key: key(n) };
+        let client = Client {
+            store: &store,
+            key: key(n),
+        };
         let before = proxy.round_trips();
         let token = Token::unique();
         let claimed = client.claim(claim(token)).await.unwrap();
@@ -39,7 +42,8 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
 
 #[tokio::test]
 async fn a_claim_is_one_command_and_a_record_one_or_two() {
-    // The script writes a small record with `SET`. A large one is sent by `SET`, and the script renames it.
+    // The script writes a small record with `SET`. A large one is sent by `SET`, and the script
+    // renames it.
     commands_of(100, 30, 0).await;
     commands_of(5_000, 30, 10).await;
 }
@@ -57,7 +61,10 @@ async fn commands_of(bytes: usize, sets: u32, renames: u32) {
         })
     };
     for n in 0..10 {
-        let client = Client { store: &store, key: key(n) };
+        let client = Client {
+            store: &store,
+            key: key(n),
+        };
         let token = Token::unique();
         client.claim(claim(token)).await.unwrap();
         client.complete(token, record(bytes)).await.unwrap();
@@ -80,7 +87,9 @@ async fn duplicates_on_two_replicas_need_few_round_trips() {
     // The first round opens the connections on which waiting requests are woken.
     for key in ["a", "b"] {
         before = one.0.round_trips() + two.0.round_trips();
-        let sent: Vec<_> = (0..8).map(|n| replicas[n % 2].spawn_with("/", key, "x")).collect();
+        let sent: Vec<_> = (0..8)
+            .map(|n| replicas[n % 2].spawn_with("/", key, "x"))
+            .collect();
         for reply in sent {
             assert_eq!(reply.await.unwrap().status, 201);
         }

@@ -20,7 +20,10 @@ async fn scripts_are_sent_again_after_the_server_has_lost_them() {
     let store = store(&server).await;
     let forget = || assert_eq!(server.cli(&["SCRIPT", "FLUSH"]), "OK");
     for (n, bytes) in [(0, 9), (1, 9), (2, LARGE), (3, LARGE)] {
-        let client = Client { store: &store, key: key(n) };
+        let client = Client {
+            store: &store,
+            key: key(n),
+        };
         let token = Token::unique();
         client.claim(claim(token)).await.unwrap();
         forget();
@@ -54,7 +57,10 @@ async fn a_large_record_is_sent_through_the_script_if_its_key_cannot_be_renamed(
         }
     });
     let store = store_at(&server.url()).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let completed = client.complete(Token::unique(), record(LARGE)).await;
     assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
 }

@@ -29,18 +29,26 @@ async fn store(sentinel: &RedisSentinel) -> RedisStore {
 async fn commands_go_to_the_new_master_after_a_failover_or_a_crash() {
     let mut sentinel = RedisSentinel::start();
     let store = store(&sentinel).await;
-    let client = |n| Client { store: &store, key: key(n) };
+    let client = |n| Client {
+        store: &store,
+        key: key(n),
+    };
     client(1).claim(claim(Token::unique())).await.unwrap();
     let first = key(1);
     let mut watch = store.changed(&first);
-    timeout(Duration::from_millis(200), &mut watch).await.unwrap_err();
+    timeout(Duration::from_millis(200), &mut watch)
+        .await
+        .unwrap_err();
 
     sentinel.fail_over();
     timeout(Duration::from_secs(2), watch).await.unwrap();
     let claimed = client(2).claim(claim(Token::unique())).await.unwrap();
     assert_eq!(claimed, ClaimOutcome::Claimed);
     let found = client(1).claim(claim(Token::unique())).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
 
     sentinel.kill_master();
     eventually("another master is used", async || {
@@ -61,7 +69,11 @@ async fn a_sentinel_that_hangs_does_not_delay_the_start() {
     let start = tokio::time::Instant::now();
     let store = store(&sentinel).await;
     store.probe().await.unwrap();
-    assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
+    assert!(
+        start.elapsed() < Duration::from_millis(500),
+        "{:?}",
+        start.elapsed()
+    );
     sentinel.sentinels()[0].thaw();
 }
 
@@ -69,13 +81,22 @@ async fn a_sentinel_that_hangs_does_not_delay_the_start() {
 async fn commands_go_to_the_new_master_when_the_old_one_hangs() {
     let sentinel = RedisSentinel::start();
     let store = store(&sentinel).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     client.claim(claim(Token::unique())).await.unwrap();
     let frozen = sentinel.master();
     frozen.freeze();
-    eventually("a probe finds the other", async || store.probe().await.is_ok()).await;
+    eventually("a probe finds the other", async || {
+        store.probe().await.is_ok()
+    })
+    .await;
     let found = client.claim(claim(Token::unique())).await.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
     assert_ne!(sentinel.master().port(), frozen.port());
     frozen.thaw();
 }
@@ -86,11 +107,16 @@ async fn credentials_are_for_the_master() {
     let sentinel = RedisSentinel::with(&["user app on >secret ~* +@all"]);
     let with = |credentials: &str| {
         let urls = sentinel.urls();
-        let urls = urls.iter().map(|url| url.replace("://", &format!("://{credentials}@")));
+        let urls = urls
+            .iter()
+            .map(|url| url.replace("://", &format!("://{credentials}@")));
         RedisStore::connect_sentinel(urls.collect::<Vec<_>>(), sentinel.name(), NAMESPACE)
     };
     let store = with("app:secret").await.unwrap();
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     client.claim(claim(Token::unique())).await.unwrap();
     let user = sentinel.master().cli(&["CLIENT", "LIST"]);
     assert!(user.contains("user=app"), "{user}");

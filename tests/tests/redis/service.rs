@@ -33,7 +33,10 @@ async fn an_outage_delays_only_the_first_request() {
         let mut times = Vec::new();
         for n in 0..50 {
             let start = Instant::now();
-            let reply = replicas[0].spawn_with("/", &n.to_string(), "x").await.unwrap();
+            let reply = replicas[0]
+                .spawn_with("/", &n.to_string(), "x")
+                .await
+                .unwrap();
             assert_eq!(reply.outcome(), (201, false));
             times.push(start.elapsed());
         }
@@ -45,7 +48,11 @@ async fn an_outage_delays_only_the_first_request() {
 
         proxy.pass();
         until_guarded(&replicas[0]).await;
-        replicas[0].runtime.drain(Duration::from_secs(10)).await.unwrap();
+        replicas[0]
+            .runtime
+            .drain(Duration::from_secs(10))
+            .await
+            .unwrap();
         let retry = replicas[1].spawn_with("/", "7", "x").await.unwrap();
         assert_eq!((retry.outcome(), service.runs.count()), ((201, true), 50));
     }
@@ -62,7 +69,11 @@ async fn a_response_is_stored_after_the_server_has_lost_its_data() {
     let first = first.await.unwrap();
     assert_eq!(first.outcome(), (201, false));
     server.restart_empty();
-    replica.runtime.drain(Duration::from_secs(10)).await.unwrap();
+    replica
+        .runtime
+        .drain(Duration::from_secs(10))
+        .await
+        .unwrap();
     let retry = service.replica().send("/", "x").await;
     assert_eq!((retry.outcome(), retry.body), ((201, true), first.body));
 }

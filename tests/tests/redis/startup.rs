@@ -51,13 +51,19 @@ async fn a_server_that_is_too_old_is_an_error() {
         let server = Fake::of_version(version);
         let message = refused(&server.url(), NAMESPACE, ErrorKind::Store).await;
         let (_, version) = version.split_once(':').unwrap();
-        assert!(message.contains(version) && message.contains("7.0"), "{message}");
+        assert!(
+            message.contains(version) && message.contains("7.0"),
+            "{message}"
+        );
     }
 }
 
 #[tokio::test]
 async fn valkey_and_servers_with_an_unknown_version_are_accepted() {
-    for line in ["redis_version:7.2.4\r\nserver_name:valkey\r\nvalkey_version:8.1.0", "x:y"] {
+    for line in [
+        "redis_version:7.2.4\r\nserver_name:valkey\r\nvalkey_version:8.1.0",
+        "x:y",
+    ] {
         store_at(&Fake::of_version(line).url()).await;
     }
     let silent = Fake::start(|command| {
@@ -81,9 +87,15 @@ async fn wrong_credentials_are_an_error() {
         assert!(message.contains(&host), "{message}");
         assert!(!message.contains("wrong"), "{message}");
     }
-    for url in [format!("redis://:right@{host}"), format!("redis://app:secret@{host}")] {
+    for url in [
+        format!("redis://:right@{host}"),
+        format!("redis://app:secret@{host}"),
+    ] {
         let store = store_at(&url).await;
-        let client = Client { store: &store, key: key(1) };
+        let client = Client {
+            store: &store,
+            key: key(1),
+        };
         client.claim(claim(Token::unique())).await.unwrap();
     }
 }
@@ -113,7 +125,10 @@ async fn a_server_may_be_down_at_the_start() {
     server.kill();
     let store = store(&server).await;
     assert_eq!(log.with("WARN").len(), 1, "{:?}", log.with("WARN"));
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     for _ in 0..3 {
         let error = client.claim(claim(Token::unique())).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unavailable);
@@ -141,7 +156,10 @@ async fn a_server_that_is_too_old_is_logged_once_if_it_was_down_at_the_start() {
     };
     let store = store_at(&fake.url()).await;
     is_up.store(true, std::sync::atomic::Ordering::Relaxed);
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     for _ in 0..3 {
         let error = client.claim(claim(Token::unique())).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unavailable);
@@ -155,7 +173,10 @@ async fn a_replica_cannot_be_used_until_it_is_a_master() {
     let master = RedisServer::start();
     let replica = RedisServer::with(&[&format!("replicaof 127.0.0.1 {}", master.port())]);
     let store = store(&replica).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let error = client.claim(claim(Token::unique())).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     assert!(error.to_string().contains("no master"), "{error}");
@@ -167,8 +188,12 @@ async fn a_replica_cannot_be_used_until_it_is_a_master() {
 async fn the_application_can_pass_a_connection_of_its_own() {
     let server = RedisServer::start();
     let client = redis::Client::open(server.url()).unwrap();
-    let manager = redis::aio::ConnectionManager::new(client.clone()).await.unwrap();
-    let store = RedisStore::from_connection(manager, NAMESPACE).await.unwrap();
+    let manager = redis::aio::ConnectionManager::new(client.clone())
+        .await
+        .unwrap();
+    let store = RedisStore::from_connection(manager, NAMESPACE)
+        .await
+        .unwrap();
     idempotent_runtime::testing::contract(async || store.clone()).await;
     store.probe().await.unwrap();
 

@@ -19,7 +19,10 @@ use super::client::{Client, keys, store, stored};
 async fn claims_and_records_are_readable_text() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let name = stored(&client.key);
     let token = Token::from_bytes([0xab; 16]);
     client.claim(claim(token)).await.unwrap();
@@ -30,13 +33,30 @@ async fn claims_and_records_are_readable_text() {
     );
 
     let headers = [
-        (HeaderName::from_static("location"), HeaderValue::from_static("/orders/7")),
-        (HeaderName::from_static("x-name"), HeaderValue::from_bytes(b"caf\xe9").unwrap()),
-        (HeaderName::from_static("x-name"), HeaderValue::from_static("a \"b\" \t\\")),
-        (HeaderName::from_static("x-utf8"), HeaderValue::from_bytes("é".as_bytes()).unwrap()),
+        (
+            HeaderName::from_static("location"),
+            HeaderValue::from_static("/orders/7"),
+        ),
+        (
+            HeaderName::from_static("x-name"),
+            HeaderValue::from_bytes(b"caf\xe9").unwrap(),
+        ),
+        (
+            HeaderName::from_static("x-name"),
+            HeaderValue::from_static("a \"b\" \t\\"),
+        ),
+        (
+            HeaderName::from_static("x-utf8"),
+            HeaderValue::from_bytes("é".as_bytes()).unwrap(),
+        ),
     ];
     let body = Some(Bytes::from_static(b"{\"id\":7}\n\xff"));
-    let record = Arc::new(Record::new(fingerprint(), StatusCode::CREATED, headers, body));
+    let record = Arc::new(Record::new(
+        fingerprint(),
+        StatusCode::CREATED,
+        headers,
+        body,
+    ));
     client.complete(token, Arc::clone(&record)).await.unwrap();
     let text = server.cli(&["GET", &name]);
     let mut lines = text.lines();
@@ -64,16 +84,29 @@ async fn records_and_claims_expire_in_time() {
         (2, Duration::from_secs(5), 4_000, 5_000),
         (3, Duration::MAX, 1 << 40, 1 << 42),
     ] {
-        let client = Client { store: &store, key: key(n) };
+        let client = Client {
+            store: &store,
+            key: key(n),
+        };
         let token = Token::unique();
         client.claim(claim(token)).await.unwrap();
         let completed = client.complete_for(token, record(1), retention).await;
         assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
         let left: i64 = server.cli(&["PTTL", &stored(&client.key)]).parse().unwrap();
-        assert!((least..=most).contains(&left), "{retention:?}: {left} ms left");
+        assert!(
+            (least..=most).contains(&left),
+            "{retention:?}: {left} ms left"
+        );
     }
-    for retention in [Duration::ZERO, Duration::from_nanos(1), Duration::from_micros(999)] {
-        let client = Client { store: &store, key: key(4) };
+    for retention in [
+        Duration::ZERO,
+        Duration::from_nanos(1),
+        Duration::from_micros(999),
+    ] {
+        let client = Client {
+            store: &store,
+            key: key(4),
+        };
         let token = Token::unique();
         let completed = client.complete_for(token, record(1), retention).await;
         assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
@@ -87,8 +120,14 @@ async fn records_and_claims_expire_in_time() {
         (Duration::MAX, Duration::MAX),
         (Duration::from_nanos(1), week),
     ] {
-        let client = Client { store: &store, key: key(5) };
-        let claim = Claim { lease, ..claim(Token::unique()) };
+        let client = Client {
+            store: &store,
+            key: key(5),
+        };
+        let claim = Claim {
+            lease,
+            ..claim(Token::unique())
+        };
         client.claim_for(claim, kept).await.unwrap();
         client.renew(claim).await.unwrap();
         client.release(claim.token).await.unwrap();
@@ -99,9 +138,15 @@ async fn records_and_claims_expire_in_time() {
 async fn a_claim_can_be_stored_for_longer_than_its_lease() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let (lease, kept) = (Duration::from_millis(300), Duration::from_hours(1));
-    let held = Claim { lease, ..claim(Token::unique()) };
+    let held = Claim {
+        lease,
+        ..claim(Token::unique())
+    };
     client.claim_for(held, lease + kept).await.unwrap();
     let left = async || {
         let found = client.claim(claim(Token::unique())).await.unwrap();
@@ -111,10 +156,15 @@ async fn a_claim_can_be_stored_for_longer_than_its_lease() {
         lease_left.unwrap()
     };
     let first = left().await;
-    assert!(first <= lease && first > Duration::from_millis(100), "{first:?}");
+    assert!(
+        first <= lease && first > Duration::from_millis(100),
+        "{first:?}"
+    );
     tokio::time::sleep(first + Duration::from_millis(5)).await;
     let found = client.claim(claim(Token::unique())).await.unwrap();
-    let lapsed = ClaimOutcome::LeaseExpired { fingerprint: fingerprint() };
+    let lapsed = ClaimOutcome::LeaseExpired {
+        fingerprint: fingerprint(),
+    };
     assert_eq!(found, lapsed);
     client.claim_for(held, lease + kept).await.unwrap();
     assert!(left().await <= lease);
@@ -125,14 +175,26 @@ async fn bodies_of_every_size_are_stored() {
     let server = RedisServer::start();
     let store = store(&server).await;
     for (n, size) in [(0, 0), (1, 1), (2, 65_536), (3, 3 << 20)] {
-        let client = Client { store: &store, key: key(n) };
-        client.complete(Token::unique(), record(size)).await.unwrap();
+        let client = Client {
+            store: &store,
+            key: key(n),
+        };
+        client
+            .complete(Token::unique(), record(size))
+            .await
+            .unwrap();
         let found = client.claim(claim(Token::unique())).await.unwrap();
         assert_eq!(found, ClaimOutcome::Completed(record(size)), "{size} bytes");
     }
     let gone = Arc::new(Record::new(fingerprint(), StatusCode::OK, [], None));
-    let client = Client { store: &store, key: key(4) };
-    client.complete(Token::unique(), Arc::clone(&gone)).await.unwrap();
+    let client = Client {
+        store: &store,
+        key: key(4),
+    };
+    client
+        .complete(Token::unique(), Arc::clone(&gone))
+        .await
+        .unwrap();
     let found = client.claim(claim(Token::unique())).await.unwrap();
     assert_eq!(found, ClaimOutcome::Completed(gone));
 }

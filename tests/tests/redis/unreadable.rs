@@ -18,7 +18,10 @@ fn must_be_unreadable<T: std::fmt::Debug>(what: &str, key: &str, answer: Result<
 async fn a_value_that_cannot_be_read_is_an_error_and_is_not_changed() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let name = stored(&client.key);
     let token = Token::unique();
     client.claim(claim(token)).await.unwrap();
@@ -72,13 +75,21 @@ async fn a_value_that_cannot_be_read_is_an_error_and_is_not_changed() {
 async fn fields_of_a_later_release_are_ignored() {
     let server = RedisServer::start();
     let store = store(&server).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     client.complete(token, record(3)).await.unwrap();
     let name = stored(&client.key);
-    let later = server.cli(&["GET", &name]).replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
+    let later = server
+        .cli(&["GET", &name])
+        .replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
     assert!(later.contains("later"), "{later}");
     server.cli(&["SET", &name, &later]);
     let found = client.claim(claim(Token::unique())).await.unwrap();
-    assert_eq!(found, idempotent_runtime::store::claim_rules::ClaimOutcome::Completed(record(3)));
+    assert_eq!(
+        found,
+        idempotent_runtime::store::claim_rules::ClaimOutcome::Completed(record(3))
+    );
 }

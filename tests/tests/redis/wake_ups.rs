@@ -27,7 +27,10 @@ async fn claimed(store: &RedisStore, n: u64) -> (Client<'_>, Token) {
 async fn waits<'a>(store: &'a RedisStore, client: &'a Client<'_>) -> BoxFuture<'a, ()> {
     let mut waiting = store.changed(&client.key);
     let ended = timeout(Duration::from_millis(150), &mut waiting).await;
-    assert!(ended.is_err(), "the wait ended although the claim has not changed");
+    assert!(
+        ended.is_err(),
+        "the wait ended although the claim has not changed"
+    );
     waiting
 }
 

@@ -54,7 +54,10 @@ const ANSWERS: [&str; 20] = [
 
 fn is_command_of_the_store(command: &[String]) -> bool {
     let name = command.first().map(|name| name.to_uppercase());
-    matches!(name.as_deref(), Some("SET" | "GET" | "GETRANGE" | "EVAL" | "EVALSHA"))
+    matches!(
+        name.as_deref(),
+        Some("SET" | "GET" | "GETRANGE" | "EVAL" | "EVALSHA")
+    )
 }
 
 /// Requests run without the store or are refused, and use the store again when the server works.
@@ -69,13 +72,24 @@ async fn check_service(wrong: &str) {
         let (is_wrong, wrong) = (Arc::clone(&is_wrong), wrong.to_owned());
         move |command| {
             let is_set = command.first().is_some_and(|name| name == "SET");
-            let right = if is_set { "$-1\r\n" } else { "*2\r\n$-1\r\n:-2\r\n" };
-            let answer = if is_wrong.load(Ordering::SeqCst) { &wrong } else { right };
+            let right = if is_set {
+                "$-1\r\n"
+            } else {
+                "*2\r\n$-1\r\n:-2\r\n"
+            };
+            let answer = if is_wrong.load(Ordering::SeqCst) {
+                &wrong
+            } else {
+                right
+            };
             is_command_of_the_store(command).then(|| answer.to_owned())
         }
     });
     let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
-    let runtime = runtime.store(store_at(&server.url()).await).build().unwrap();
+    let runtime = runtime
+        .store(store_at(&server.url()).await)
+        .build()
+        .unwrap();
     let runs = Runs::default();
     let app = Router::new()
         .route("/open", post(open))
@@ -96,7 +110,10 @@ async fn check_service(wrong: &str) {
         assert!(!reply.is_replay(), "{wrong}");
     }
     is_wrong.store(false, Ordering::SeqCst);
-    eventually("the store is used again", async || runtime.health().await.is_guarded()).await;
+    eventually("the store is used again", async || {
+        runtime.health().await.is_guarded()
+    })
+    .await;
     runtime.drain(Duration::from_mins(1)).await.unwrap();
     let reply = send(&app, keyed("/closed", "new", "x")).await;
     assert_eq!(reply.status, 200, "{wrong}");

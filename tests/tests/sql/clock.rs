@@ -1,4 +1,5 @@
-//! The clock of the database is set back by an hour. The tests move the times in the rows into the future instead.
+//! The clock of the database is set back by an hour. The tests move the times in the rows into the
+//! future instead.
 
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ async fn lose_a_run(shop: &Shop, path: &str) {
 async fn set_clock_back(shop: &Shop) {
     for column in ["leased_until", "expires_at"] {
         let postgres = format!("{column} + interval '1 hour'");
-        shop.set(column, &postgres, &format!("{column} + 3600000")).await;
+        shop.set(column, &postgres, &format!("{column} + 3600000"))
+            .await;
     }
 }
 
@@ -43,7 +45,10 @@ async fn after_the_clock_was_set_back_a_lost_claim_blocks_its_key_for_one_lease(
     let start = Instant::now();
     assert_eq!(replica(&shop).send("/", "x").await.outcome(), (201, false));
     let waited = start.elapsed();
-    assert!((LEASE / 2..LEASE * 4).contains(&waited), "the retry ran after {waited:?}");
+    assert!(
+        (LEASE / 2..LEASE * 4).contains(&waited),
+        "the retry ran after {waited:?}"
+    );
 }
 
 async fn after_the_clock_was_set_back_a_lost_run_is_still_noticed(shop: Shop) {
@@ -66,11 +71,12 @@ async fn after_the_clock_was_set_back_a_running_request_keeps_its_key(shop: Shop
     assert_eq!(shop.service.runs.count(), 1);
 }
 
-/// An earlier version does not write the column `lease`. So the column is NULL in a new row, and has its old value in a
-/// row that has replaced an expired one.
+/// An earlier version does not write the column `lease`. So the column is NULL in a new row, and
+/// has its old value in a row that has replaced an expired one.
 async fn a_longer_lease_of_an_earlier_version_is_respected(shop: Shop) {
     lose_a_run(&shop, "/").await;
-    shop.set("token", "decode(md5('earlier'), 'hex')", "randomblob(16)").await;
+    shop.set("token", "decode(md5('earlier'), 'hex')", "randomblob(16)")
+        .await;
     let retry = replica(&shop).spawn("/", "x");
     sleep(LEASE * 3 / 2).await;
     shop.set("lease", "NULL", "NULL").await;

@@ -37,7 +37,10 @@ async fn every_claim_of_a_dead_replica_ends_with_its_lease() {
     assert!(all > 0, "all requests have ended before the cut");
     assert_eq!(all, with_an_end);
     let replica = service.replica();
-    let retries: Vec<_> = keys.iter().map(|key| replica.spawn_with("/", key, "x")).collect();
+    let retries: Vec<_> = keys
+        .iter()
+        .map(|key| replica.spawn_with("/", key, "x"))
+        .collect();
     for retry in retries {
         assert_eq!(retry.await.unwrap().status, 201);
     }
@@ -69,16 +72,24 @@ const SLOW: &str = "
     CREATE TRIGGER slow BEFORE INSERT ON idempotency_records
         FOR EACH ROW EXECUTE FUNCTION slow();";
 
-/// The client leaves while the server writes the claim, so the claim is stored after its release. With
-/// `on_lost_run = "unknown"` it would refuse all retries until the retention is over.
+/// The client leaves while the server writes the claim, so the claim is stored after its release.
+/// With `on_lost_run = "unknown"` it would refuse all retries until the retention is over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_claim_that_arrives_after_its_release_is_removed() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(10)).await;
-    sqlx::raw_sql(SLOW).execute(&database.pool(1)).await.unwrap();
+    sqlx::raw_sql(SLOW)
+        .execute(&database.pool(1))
+        .await
+        .unwrap();
     let service = Service::on([store]);
     let replica = service.replica_with(Settings::default().lease(LEASE));
-    hang_up(&replica.app, keyed("/unknown", "k", "x"), Duration::from_millis(100)).await;
+    hang_up(
+        &replica.app,
+        keyed("/unknown", "k", "x"),
+        Duration::from_millis(100),
+    )
+    .await;
     sleep(Duration::from_millis(400)).await;
     assert_eq!(replica.send("/unknown", "x").await.outcome(), (201, false));
     assert_eq!(service.runs.count(), 1);

@@ -36,11 +36,14 @@ async fn a_response_is_stored_after_a_crash_of_the_server() {
     let health = async || replica.runtime.health().await.is_guarded();
     eventually("the database is used again", health).await;
     replica.runtime.drain(SECOND * 10).await.unwrap();
-    assert_eq!(service.replica().send("/", "x").await.outcome(), (201, true));
+    assert_eq!(
+        service.replica().send("/", "x").await.outcome(),
+        (201, true)
+    );
 }
 
-/// A commit waits for a replica that is away. So the claim takes effect after its request was refused, and nobody else
-/// would remove it before its retention is over.
+/// A commit waits for a replica that is away. So the claim takes effect after its request was
+/// refused, and nobody else would remove it before its retention is over.
 #[tokio::test]
 async fn a_claim_that_commits_too_late_is_released() {
     let server = PostgresServer::start();
@@ -51,7 +54,10 @@ async fn a_claim_that_commits_too_late_is_released() {
     let wait_for = async |replica: &str| {
         let wait = format!("ALTER SYSTEM SET synchronous_standby_names = '{replica}'");
         for command in [&wait, "SELECT pg_reload_conf()"] {
-            sqlx::raw_sql(AssertSqlSafe(command)).execute(&admin).await.unwrap();
+            sqlx::raw_sql(AssertSqlSafe(command))
+                .execute(&admin)
+                .await
+                .unwrap();
         }
         sleep(SECOND / 2).await;
     };
@@ -60,7 +66,10 @@ async fn a_claim_that_commits_too_late_is_released() {
     wait_for("").await;
     let claims = async || {
         let claims = "SELECT count(*) FROM idempotency_records WHERE record IS NULL";
-        sqlx::query_scalar::<_, i64>(claims).fetch_one(&admin).await.unwrap()
+        sqlx::query_scalar::<_, i64>(claims)
+            .fetch_one(&admin)
+            .await
+            .unwrap()
     };
     eventually("the claim is released", async || claims().await == 0).await;
     assert_eq!(replica.send("/unknown", "x").await.outcome(), (201, false));
@@ -85,7 +94,11 @@ async fn an_outage_delays_only_the_first_request() {
             assert_eq!(reply.outcome(), (201, false));
         }
         // Each request would wait for a second otherwise.
-        assert!(start.elapsed() < SECOND * 10, "{:?}, silent: {is_silent}", start.elapsed());
+        assert!(
+            start.elapsed() < SECOND * 10,
+            "{:?}, silent: {is_silent}",
+            start.elapsed()
+        );
     }
 }
 
@@ -102,7 +115,10 @@ async fn no_handler_runs_while_the_table_is_locked() {
     lock.execute(&mut *other).await.unwrap();
     assert_eq!(replica.send("/", "x").await.status, 503);
     other.rollback().await.unwrap();
-    eventually("the record is found", async || replica.send("/", "x").await.is_replay()).await;
+    eventually("the record is found", async || {
+        replica.send("/", "x").await.is_replay()
+    })
+    .await;
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -128,13 +144,21 @@ async fn a_response_does_not_wait_for_a_busy_file() {
 async fn a_read_only_server_still_replays() {
     let database = PostgresDatabase::new().await;
     let service = Service::on([stores::postgres(database.pool(5)).await]);
-    assert_eq!(service.replica().send("/", "x").await.outcome(), (201, false));
+    assert_eq!(
+        service.replica().send("/", "x").await.outcome(),
+        (201, false)
+    );
     let read_only = "DO $$ BEGIN EXECUTE format(
         'ALTER DATABASE %I SET default_transaction_read_only = on', current_database());
         END $$";
-    sqlx::raw_sql(read_only).execute(&database.pool(1)).await.unwrap();
+    sqlx::raw_sql(read_only)
+        .execute(&database.pool(1))
+        .await
+        .unwrap();
 
-    let store = idempotent_runtime::PostgresStore::new(database.pool(5), "tests").await.unwrap();
+    let store = idempotent_runtime::PostgresStore::new(database.pool(5), "tests")
+        .await
+        .unwrap();
     let replica = Service::on([store]).replica();
     for n in 0..10 {
         // Requests with new keys run without the store, as in every outage.
@@ -142,7 +166,10 @@ async fn a_read_only_server_still_replays() {
         assert_eq!(new.outcome(), (201, false));
         assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
     }
-    assert_eq!(replica.send("/", "y").await.problem(), "urn:idempotency:key-reused");
+    assert_eq!(
+        replica.send("/", "y").await.problem(),
+        "urn:idempotency:key-reused"
+    );
 }
 
 #[tokio::test]
@@ -160,7 +187,10 @@ async fn a_dead_connection_leaves_the_pool_after_its_transaction() {
     });
     let failure = processed.await.unwrap_err();
     assert!(matches!(failure, Failure::Outage(_)), "{failure}");
-    timeout(SECOND * 5, pool.acquire()).await.expect("the pool has a free place").unwrap();
+    timeout(SECOND * 5, pool.acquire())
+        .await
+        .expect("the pool has a free place")
+        .unwrap();
 }
 
 /// For example after a failover, or behind a router that forgets idle connections.
@@ -234,8 +264,12 @@ async fn a_file_that_another_process_writes_to_is_busy() {
     let store = SqliteStore::new(pool, "tests").await.unwrap();
     let other = file.pool().begin_with("BEGIN IMMEDIATE").await.unwrap();
 
-    let error = store.claim(&key(1), claim(Token::unique())).await.unwrap_err();
-    // This must not be reported as an outage, because during an outage requests may run without a claim.
+    let error = store
+        .claim(&key(1), claim(Token::unique()))
+        .await
+        .unwrap_err();
+    // This must not be reported as an outage, because during an outage requests may run without a
+    // claim.
     assert_eq!(error.kind(), StoreErrorKind::Full);
     assert!(error.to_string().contains("another transaction"), "{error}");
     other.rollback().await.unwrap();

@@ -31,7 +31,9 @@ const EXPIRED: u64 = 700;
 
 async fn expire<DB: SqlDatabase>(store: &SqlStore<DB>, records: u64) {
     for n in 0..records {
-        let completed = store.complete(&key(n), Token::unique(), record(1), Duration::ZERO).await;
+        let completed = store
+            .complete(&key(n), Token::unique(), record(1), Duration::ZERO)
+            .await;
         completed.unwrap();
     }
 }
@@ -59,7 +61,10 @@ async fn only_expired_rows_go<DB: SqlDatabase>(stores: [SqlStore<DB>; 2]) {
     assert_eq!(found.unwrap(), ClaimOutcome::Completed(record(1)));
     let found = store.claim(&claimed, claim(Token::unique())).await;
     let found = found.unwrap();
-    assert!(matches!(found, ClaimOutcome::InProgress { .. }), "{found:?}");
+    assert!(
+        matches!(found, ClaimOutcome::InProgress { .. }),
+        "{found:?}"
+    );
 }
 
 #[tokio::test]
@@ -153,7 +158,10 @@ async fn a_runtime_purges_by_itself_until_nothing_is_left() {
     tokio::time::sleep(Duration::from_secs(90)).await;
     assert_eq!(store.left.load(Ordering::SeqCst), 0);
     let asked = store.asked.load(Ordering::SeqCst);
-    assert_eq!(asked, 21, "a purge is repeated at once until nothing is left");
+    assert_eq!(
+        asked, 21,
+        "a purge is repeated at once until nothing is left"
+    );
     tokio::time::sleep(Duration::from_mins(1)).await;
     assert_eq!(store.asked.load(Ordering::SeqCst), asked + 1);
     // The purge does not delay a shutdown, and ends together with the runtime.

@@ -20,13 +20,19 @@ impl Shop {
         let database = PostgresDatabase::new().await;
         let store = async || stores::postgres(database.pool(10)).await;
         let service = Service::on([store().await, store().await]);
-        Self { service, database: Database::Postgres(database) }
+        Self {
+            service,
+            database: Database::Postgres(database),
+        }
     }
 
     pub(crate) async fn sqlite() -> Self {
         let file = SqliteFile::new();
         let service = Service::on([stores::sqlite(&file).await, stores::sqlite(&file).await]);
-        Self { service, database: Database::Sqlite(file) }
+        Self {
+            service,
+            database: Database::Sqlite(file),
+        }
     }
 
     /// Sets a column in all rows. Each database has its own SQL for the value.
@@ -35,7 +41,9 @@ impl Shop {
             |value| AssertSqlSafe(format!("UPDATE idempotency_records SET {column} = {value}"));
         let changed = match &self.database {
             Database::Postgres(database) => {
-                let done = sqlx::raw_sql(set(postgres)).execute(&database.pool(1)).await;
+                let done = sqlx::raw_sql(set(postgres))
+                    .execute(&database.pool(1))
+                    .await;
                 done.unwrap().rows_affected()
             }
             Database::Sqlite(file) => {

@@ -25,7 +25,10 @@ fn must_advise<T: std::fmt::Debug>(made: Result<T, Error>, advice: &str) {
 #[tokio::test]
 async fn a_missing_table_is_an_error_that_says_how_to_create_it() {
     let database = PostgresDatabase::new().await;
-    must_advise(PostgresStore::new(database.pool(1), "tests").await, "`migrate`");
+    must_advise(
+        PostgresStore::new(database.pool(1), "tests").await,
+        "`migrate`",
+    );
     let file = SqliteFile::new();
     must_advise(SqliteStore::new(file.pool(), "tests").await, "`migrate`");
 }
@@ -102,8 +105,10 @@ async fn many_processes_can_create_the_table_at_the_same_time() {
         migrated.unwrap();
     }
     let tables = "SELECT relname::text FROM pg_class WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace";
-    let tables: Vec<String> =
-        sqlx::query_scalar(tables).fetch_all(&database.pool(1)).await.unwrap();
+    let tables: Vec<String> = sqlx::query_scalar(tables)
+        .fetch_all(&database.pool(1))
+        .await
+        .unwrap();
     assert_eq!(tables, ["idempotency_records"]);
 }
 
@@ -135,13 +140,21 @@ async fn the_table_can_have_another_name_and_schema() {
         let store = store.unwrap();
         let claimed = store.claim(&key(1), claim(Token::unique())).await;
         assert_eq!(claimed.unwrap(), ClaimOutcome::Claimed);
-        let count = format!("SELECT count(*) FROM {}", name.replace("order", "\"order\""));
-        let rows: i64 = sqlx::query_scalar(AssertSqlSafe(count)).fetch_one(&pool).await.unwrap();
+        let count = format!(
+            "SELECT count(*) FROM {}",
+            name.replace("order", "\"order\"")
+        );
+        let rows: i64 = sqlx::query_scalar(AssertSqlSafe(count))
+            .fetch_one(&pool)
+            .await
+            .unwrap();
         assert_eq!(rows, 1, "{name}");
     }
     let file = SqliteFile::new();
     let table = Table::new("billing_records").unwrap();
-    SqliteStore::migrate_table(&file.pool(), &table).await.unwrap();
+    SqliteStore::migrate_table(&file.pool(), &table)
+        .await
+        .unwrap();
     let store = SqliteStore::with_table(file.pool(), "tests", table).await;
     store.unwrap();
 }

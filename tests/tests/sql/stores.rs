@@ -12,7 +12,9 @@ pub(crate) async fn migrated(pool: PgPool) -> PgPool {
 
 /// Creates the table if it is missing.
 pub(crate) async fn postgres(pool: PgPool) -> PostgresStore {
-    PostgresStore::new(migrated(pool).await, "tests").await.unwrap()
+    PostgresStore::new(migrated(pool).await, "tests")
+        .await
+        .unwrap()
 }
 
 /// Creates the table if it is missing. Each call has a pool of its own, like another process.

@@ -26,7 +26,9 @@ const LIMIT: Duration = Duration::from_secs(10);
 macro_rules! is_upgraded {
     ($store:ident, $made:expr, $pool:expr) => {
         let (store, pool) = ($made, $pool);
-        let completed = store.complete(&key(1), Token::unique(), record(1), HOUR).await;
+        let completed = store
+            .complete(&key(1), Token::unique(), record(1), HOUR)
+            .await;
         completed.unwrap();
         pool.execute(EARLIER).await.unwrap();
 
@@ -49,7 +51,11 @@ macro_rules! is_upgraded {
 #[tokio::test]
 async fn migrate_upgrades_a_table_of_an_earlier_version_in_postgres() {
     let database = PostgresDatabase::new().await;
-    is_upgraded!(PostgresStore, stores::postgres(database.pool(10)).await, database.pool(10));
+    is_upgraded!(
+        PostgresStore,
+        stores::postgres(database.pool(10)).await,
+        database.pool(10)
+    );
 }
 
 #[tokio::test]

@@ -27,7 +27,12 @@ impl Replicas {
     fn new() -> Self {
         let (cache, lock) = (MapCache::default(), FaultyLock::new());
         let store = || LockedStore::new(cache.clone()).lock(lock.clone());
-        Self { one: store(), two: store(), cache, lock }
+        Self {
+            one: store(),
+            two: store(),
+            cache,
+            lock,
+        }
     }
 
     /// Takes the lock of the key that all tests here use.
@@ -58,21 +63,38 @@ async fn renews(store: &impl Store, token: Token) -> Answer<RenewOutcome> {
 async fn the_lock_is_held_only_while_the_cache_changes() {
     let replicas = Replicas::new();
     let (a, b) = (Token::unique(), Token::unique());
-    assert_eq!(claims(&replicas.one, a).await.unwrap(), ClaimOutcome::Claimed);
+    assert_eq!(
+        claims(&replicas.one, a).await.unwrap(),
+        ClaimOutcome::Claimed
+    );
     assert!(replicas.lock.lock.is_empty());
     let acquired = replicas.lock.acquires.count();
     let busy = claims(&replicas.two, b).await.unwrap();
     assert!(matches!(busy, ClaimOutcome::InProgress { .. }), "{busy:?}");
-    assert_eq!(completes(&replicas.one, a).await.unwrap(), CompleteOutcome::Stored);
-    assert_eq!(claims(&replicas.two, b).await.unwrap(), ClaimOutcome::Completed(record(10)));
-    assert_eq!(replicas.lock.acquires.count(), acquired + 1, "only the record needs the lock");
+    assert_eq!(
+        completes(&replicas.one, a).await.unwrap(),
+        CompleteOutcome::Stored
+    );
+    assert_eq!(
+        claims(&replicas.two, b).await.unwrap(),
+        ClaimOutcome::Completed(record(10))
+    );
+    assert_eq!(
+        replicas.lock.acquires.count(),
+        acquired + 1,
+        "only the record needs the lock"
+    );
     assert!(replicas.lock.lock.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_record_of_an_earlier_release_is_replayed() {
     let replicas = Replicas::new();
-    let head = format!("IDP1C {} 01:{} 000000000000", "ab".repeat(16), "07".repeat(32));
+    let head = format!(
+        "IDP1C {} 01:{} 000000000000",
+        "ab".repeat(16),
+        "07".repeat(32)
+    );
     let rest = r#"{"status":201,"headers":[],"body":10}"#;
     let value = format!("{head}\n{rest}\nxxxxxxxxxx");
     replicas.cache.write(&key(1).to_string(), value, HOUR);
@@ -90,7 +112,10 @@ async fn a_running_request_of_an_earlier_release_is_respected() {
     assert!(matches!(busy, ClaimOutcome::InProgress { .. }), "{busy:?}");
     assert!(replicas.cache.keys().is_empty());
     drop(running);
-    assert_eq!(claims(&replicas.one, token).await.unwrap(), ClaimOutcome::Claimed);
+    assert_eq!(
+        claims(&replicas.one, token).await.unwrap(),
+        ClaimOutcome::Claimed
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -104,18 +129,26 @@ async fn no_claim_is_lost_while_the_lock_is_busy() {
         completes(&replicas.one, token).await.unwrap_err(),
         releases(&replicas.one, token).await.unwrap_err(),
     ] {
-        // This must not be reported as an outage, because during an outage requests may run without a claim.
+        // This must not be reported as an outage, because during an outage requests may run without
+        // a claim.
         assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
     }
     drop(guard);
-    assert_eq!(renews(&replicas.one, token).await.unwrap(), RenewOutcome::Renewed);
+    assert_eq!(
+        renews(&replicas.one, token).await.unwrap(),
+        RenewOutcome::Renewed
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_write_that_was_given_up_keeps_the_lock_until_it_ends() {
     let replicas = Replicas::new();
     replicas.cache.writes.hang();
-    let claim = timeout(Duration::from_secs(1), claims(&replicas.one, Token::unique())).await;
+    let claim = timeout(
+        Duration::from_secs(1),
+        claims(&replicas.one, Token::unique()),
+    )
+    .await;
     assert!(claim.is_err());
     assert!(!replicas.lock.lock.is_empty());
     sleep(Duration::from_secs(10)).await;
@@ -123,7 +156,11 @@ async fn a_write_that_was_given_up_keeps_the_lock_until_it_ends() {
     // A command that was given up before its write leaves nothing behind.
     replicas.cache.writes.work();
     replicas.cache.reads.hang();
-    let claim = timeout(Duration::from_secs(1), claims(&replicas.one, Token::unique())).await;
+    let claim = timeout(
+        Duration::from_secs(1),
+        claims(&replicas.one, Token::unique()),
+    )
+    .await;
     assert!(claim.is_err());
     assert!(replicas.lock.lock.is_empty() && replicas.cache.keys().is_empty());
 }
@@ -141,8 +178,13 @@ async fn an_error_says_whether_the_cache_or_the_lock_has_failed() {
         let error = claims(&replicas.one, Token::unique()).await.unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unavailable);
         assert!(error.to_string().starts_with(message), "{error}");
-        let source = error.source().expect("the error of the cache or of the lock");
-        assert!(source.to_string().contains("the test makes this call fail"), "{source}");
+        let source = error
+            .source()
+            .expect("the error of the cache or of the lock");
+        assert!(
+            source.to_string().contains("the test makes this call fail"),
+            "{source}"
+        );
         calls.work();
     }
 }
@@ -211,6 +253,8 @@ async fn a_chosen_lock_is_used_in_place_of_the_lock_of_the_cache() {
     let store = || LockedStore::new(CacheWithLock(MapCache::default(), own.clone()));
     claims(&store(), Token::unique()).await.unwrap();
     assert_eq!((own.acquires.count(), chosen.acquires.count()), (1, 0));
-    claims(&store().lock(chosen.clone()), Token::unique()).await.unwrap();
+    claims(&store().lock(chosen.clone()), Token::unique())
+        .await
+        .unwrap();
     assert_eq!((own.acquires.count(), chosen.acquires.count()), (1, 1));
 }

@@ -26,19 +26,27 @@ impl Shop {
     fn new() -> Self {
         let (cache, lock) = (MapCache::default(), FaultyLock::new());
         let store = LockedStore::new(cache.clone()).lock(lock.clone());
-        Self { cache, lock, service: Service::on([store]) }
+        Self {
+            cache,
+            lock,
+            service: Service::on([store]),
+        }
     }
 
     fn replica(&self, on_store_failure: OnStoreFailure) -> Replica {
         let settings = Settings::default().store_timeout(TIMEOUT);
-        self.service.replica_with(settings.on_store_failure(on_store_failure))
+        self.service
+            .replica_with(settings.on_store_failure(on_store_failure))
     }
 }
 
 async fn until_guarded(replica: &Replica) {
     let start = Instant::now();
     while !replica.runtime.health().await.is_guarded() {
-        assert!(start.elapsed() < Duration::from_secs(5), "the store is not used again");
+        assert!(
+            start.elapsed() < Duration::from_secs(5),
+            "the store is not used again"
+        );
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -52,11 +60,22 @@ async fn a_cache_or_a_lock_that_hangs_delays_only_the_first_request() {
         calls(&shop).hang();
         for n in 0..20 {
             let start = Instant::now();
-            let reply = replica.spawn_with("/", &n.to_string(), "tea").await.unwrap();
+            let reply = replica
+                .spawn_with("/", &n.to_string(), "tea")
+                .await
+                .unwrap();
             assert_eq!(reply.outcome(), (201, false));
             // The first request waits for its claim, and for a probe of the store.
-            let limit = if n == 0 { Duration::from_secs(2) } else { Duration::from_millis(1) };
-            assert!(start.elapsed() <= limit, "request {n} took {:?}", start.elapsed());
+            let limit = if n == 0 {
+                Duration::from_secs(2)
+            } else {
+                Duration::from_millis(1)
+            };
+            assert!(
+                start.elapsed() <= limit,
+                "request {n} took {:?}",
+                start.elapsed()
+            );
             sleep(Duration::from_millis(100)).await;
             let health = replica.runtime.health().await;
             assert!(matches!(health.store, StoreHealth::Down { .. }));
@@ -80,13 +99,17 @@ async fn the_health_notices_a_failing_lock_before_a_request_does() {
         } else {
             shop.lock.acquires.fail();
         }
-        assert!(!replica.runtime.health().await.is_guarded(), "the lock hangs: {hangs}");
+        assert!(
+            !replica.runtime.health().await.is_guarded(),
+            "the lock hangs: {hangs}"
+        );
         shop.lock.acquires.work();
         until_guarded(&replica).await;
     }
 }
 
-/// Another program holds the lock. A request waits for the lock like for another request with its key.
+/// Another program holds the lock. A request waits for the lock like for another request with its
+/// key.
 #[tokio::test(start_paused = true)]
 async fn a_busy_lock_is_no_outage() {
     for (seconds, outcome) in [(4, (201, false)), (60, (409, false))] {
@@ -121,7 +144,10 @@ fn degraded(
 ) -> BTreeMap<String, u64> {
     let recorder = DebuggingRecorder::new();
     metrics::with_local_recorder(&recorder, || {
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build();
         runtime.unwrap().block_on(async {
             let shop = Shop::new();
             let replica = shop.replica(on_store_failure);
@@ -152,13 +178,19 @@ fn failures_of_the_cache_and_of_the_lock_are_counted_separately() {
         ("lock", |shop| shop.lock.acquires.hang()),
         ("write", |shop| shop.cache.writes.fail()),
     ];
-    for (policy, outcome) in [(OnStoreFailure::Open, (201, 1)), (OnStoreFailure::Closed, (503, 0))]
-    {
+    for (policy, outcome) in [
+        (OnStoreFailure::Open, (201, 1)),
+        (OnStoreFailure::Closed, (503, 0)),
+    ] {
         for (operation, fail) in failures {
             let counted = degraded(policy, fail, outcome);
             assert!(counted.contains_key("claim"), "{operation}: {counted:?}");
             for other in ["read", "lock", "write"] {
-                assert_eq!(counted.contains_key(other), other == operation, "{counted:?}");
+                assert_eq!(
+                    counted.contains_key(other),
+                    other == operation,
+                    "{counted:?}"
+                );
             }
         }
         assert_eq!(degraded(policy, |_| {}, (201, 1)), BTreeMap::new());

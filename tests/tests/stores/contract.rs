@@ -51,7 +51,9 @@ async fn redis_cache_and_lock() {
 async fn postgres() {
     let database = PostgresDatabase::new().await;
     PostgresStore::migrate(&database.pool(1)).await.unwrap();
-    let store = PostgresStore::new(database.pool(10), "tests").await.unwrap();
+    let store = PostgresStore::new(database.pool(10), "tests")
+        .await
+        .unwrap();
     testing::contract(async || store.clone()).await;
 }
 

@@ -16,7 +16,10 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) async fn a_retry_gets_the_first_response(service: Service) {
     let replicas = [service.replica(), service.replica()];
     let first = replicas[0].send("/", "tea").await;
-    assert_eq!((first.outcome(), first.text().as_str()), ((201, false), "run 1"));
+    assert_eq!(
+        (first.outcome(), first.text().as_str()),
+        ((201, false), "run 1")
+    );
     // The last replica starts after the first request has ended.
     for replica in [&replicas[0], &replicas[1], &service.replica()] {
         let mut retry = replica.send("/", "tea").await;
@@ -41,12 +44,20 @@ pub(crate) async fn a_waiting_duplicate_gets_the_response_at_once(service: Servi
     assert_eq!(first.await.unwrap().outcome(), (201, false));
     let end = Instant::now();
     assert_eq!(replays(duplicates, "run 1").await, 10);
-    assert!(end.elapsed() < SECOND, "{:?} after the response", end.elapsed());
+    assert!(
+        end.elapsed() < SECOND,
+        "{:?} after the response",
+        end.elapsed()
+    );
 }
 
 pub(crate) async fn a_duplicate_is_refused_when_its_waiting_time_is_over(service: Service) {
     let settings = service.settings.clone().wait(SECOND);
-    let replicas = [0, 1].map(|_| service.replica_with(settings.clone()).plan_others(60_000, 201));
+    let replicas = [0, 1].map(|_| {
+        service
+            .replica_with(settings.clone())
+            .plan_others(60_000, 201)
+    });
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     let start = Instant::now();
@@ -61,13 +72,16 @@ pub(crate) async fn a_duplicate_is_refused_when_its_waiting_time_is_over(service
     first.abort();
 }
 
-/// Such a duplicate may find neither the running request nor its record if the store does not read both at once.
+/// Such a duplicate may find neither the running request nor its record if the store does not read
+/// both at once.
 pub(crate) async fn a_duplicate_at_the_end_of_a_run_does_not_run(service: Service) {
     let replicas = [0, 1].map(|_| service.replica().plan_others(100, 201));
     for round in 0..10 {
         let keys: Vec<_> = (0..20).map(|n| format!("{round}-{n}")).collect();
-        let mut sent: Vec<_> =
-            keys.iter().map(|key| replicas[0].spawn_with("/", key, "tea")).collect();
+        let mut sent: Vec<_> = keys
+            .iter()
+            .map(|key| replicas[0].spawn_with("/", key, "tea"))
+            .collect();
         sleep(Duration::from_millis(50)).await;
         for step in 0..30 {
             sleep(Duration::from_millis(3)).await;
@@ -84,8 +98,9 @@ pub(crate) async fn a_duplicate_at_the_end_of_a_run_does_not_run(service: Servic
 pub(crate) async fn requests_with_other_keys_do_not_wait(service: Service) {
     let replicas = [0, 1].map(|_| service.replica().plan_others(500, 201));
     let start = Instant::now();
-    let sent: Vec<_> =
-        (0..50).map(|n| replicas[n % 2].spawn_with("/", &n.to_string(), "tea")).collect();
+    let sent: Vec<_> = (0..50)
+        .map(|n| replicas[n % 2].spawn_with("/", &n.to_string(), "tea"))
+        .collect();
     for reply in sent {
         assert_eq!(reply.await.unwrap().outcome(), (201, false));
     }
@@ -116,9 +131,15 @@ pub(crate) async fn another_body_is_refused_while_the_first_request_is_running(s
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     for replica in &replicas {
-        assert_eq!(replica.send("/", "coffee").await.problem(), "urn:idempotency:key-reused");
+        assert_eq!(
+            replica.send("/", "coffee").await.problem(),
+            "urn:idempotency:key-reused"
+        );
     }
-    assert!(!first.is_finished(), "the refusal did not wait for the first request");
+    assert!(
+        !first.is_finished(),
+        "the refusal did not wait for the first request"
+    );
     // Duplicates whose clients leave do not disturb the first request either.
     let leaving = send_to_all(&replicas, 2);
     sleep(Duration::from_millis(100)).await;
@@ -126,14 +147,19 @@ pub(crate) async fn another_body_is_refused_while_the_first_request_is_running(s
     assert_eq!(first.await.unwrap().outcome(), (201, false));
     for replica in &replicas {
         assert_eq!(replica.send("/", "tea").await.outcome(), (201, true));
-        assert_eq!(replica.send("/", "coffee").await.problem(), "urn:idempotency:key-reused");
+        assert_eq!(
+            replica.send("/", "coffee").await.problem(),
+            "urn:idempotency:key-reused"
+        );
     }
     assert_eq!(service.runs.count(), 1);
 }
 
 /// Sends the same request many times, to the replicas in turn.
 pub(crate) fn send_to_all(replicas: &[Replica; 2], count: usize) -> Vec<JoinHandle<Reply>> {
-    (0..count).map(|n| replicas[n % 2].spawn("/", "tea")).collect()
+    (0..count)
+        .map(|n| replicas[n % 2].spawn("/", "tea"))
+        .collect()
 }
 
 /// Returns how many responses were replays. All of them must have this body.

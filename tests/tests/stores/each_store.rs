@@ -1,4 +1,5 @@
-//! Runs a test on one store. Up to three replicas connect to the store, each by connections of its own.
+//! Runs a test on one store. Up to three replicas connect to the store, each by connections of its
+//! own.
 
 use std::time::Duration;
 
@@ -33,7 +34,10 @@ pub(crate) fn cache_and_lock(test: impl AsyncFnOnce(Service)) {
 
 /// Uses a paused clock, so the test does not wait.
 fn without_server(service: Service, test: impl AsyncFnOnce(Service)) {
-    let runtime = Builder::new_current_thread().enable_all().start_paused(true).build();
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build();
     runtime.expect("a runtime").block_on(test(service));
 }
 
@@ -49,7 +53,9 @@ pub(crate) fn redis(test: impl AsyncFnOnce(Service)) {
 pub(crate) fn postgres(test: impl AsyncFnOnce(Service)) {
     on_server(async {
         let database = PostgresDatabase::new().await;
-        PostgresStore::migrate(&database.pool(1)).await.expect("a new table");
+        PostgresStore::migrate(&database.pool(1))
+            .await
+            .expect("a new table");
         let store = || PostgresStore::new(database.pool(3), "tests");
         on_stores(join_all((0..REPLICAS).map(|_| store())).await, test).await;
     });
@@ -58,14 +64,19 @@ pub(crate) fn postgres(test: impl AsyncFnOnce(Service)) {
 pub(crate) fn sqlite(test: impl AsyncFnOnce(Service)) {
     on_server(async {
         let file = SqliteFile::new();
-        SqliteStore::migrate(&file.pool()).await.expect("a new table");
+        SqliteStore::migrate(&file.pool())
+            .await
+            .expect("a new table");
         let store = || SqliteStore::new(file.pool(), "tests");
         on_stores(join_all((0..REPLICAS).map(|_| store())).await, test).await;
     });
 }
 
 fn on_server(test: impl Future<Output = ()>) {
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
     runtime.expect("a runtime").block_on(test);
 }
 
@@ -73,7 +84,9 @@ async fn on_stores<S: Store>(
     stores: Vec<Result<S, idempotent_runtime::Error>>,
     test: impl AsyncFnOnce(Service),
 ) {
-    let stores = stores.into_iter().map(|store| store.expect("the store can be used"));
+    let stores = stores
+        .into_iter()
+        .map(|store| store.expect("the store can be used"));
     let mut service = Service::on(stores);
     // A busy machine is no outage.
     service.settings = service.settings.store_timeout(Duration::from_secs(1));

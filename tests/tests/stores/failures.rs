@@ -1,4 +1,5 @@
-//! A request that does not succeed leaves its key free, and a success is stored in spite of failures.
+//! A request that does not succeed leaves its key free, and a success is stored in spite of
+//! failures.
 
 use idempotent_runtime::testing::{Fault, Operation};
 use idempotent_tests::{
@@ -13,11 +14,21 @@ pub(crate) async fn a_failure_frees_the_key(service: Service) {
     let replicas = [0, 1].map(|_| service.replica().plan(0, 502).plan(0, 400));
     let start = Instant::now();
     for (replica, status) in [(0, 502), (1, 502), (0, 400), (1, 400)] {
-        assert_eq!(replicas[replica].send("/", "tea").await.outcome(), (status, false));
+        assert_eq!(
+            replicas[replica].send("/", "tea").await.outcome(),
+            (status, false)
+        );
     }
     // Another request may use the key now.
-    assert_eq!(replicas[0].send("/", "coffee").await.outcome(), (201, false));
-    assert!(start.elapsed() < LEASE / 2, "a retry has waited {:?}", start.elapsed());
+    assert_eq!(
+        replicas[0].send("/", "coffee").await.outcome(),
+        (201, false)
+    );
+    assert!(
+        start.elapsed() < LEASE / 2,
+        "a retry has waited {:?}",
+        start.elapsed()
+    );
     assert_eq!(replicas[1].send("/", "coffee").await.outcome(), (201, true));
     assert_eq!(service.runs.count(), 5);
 }
@@ -27,7 +38,11 @@ pub(crate) async fn a_panic_frees_the_key(service: Service) {
     assert!(replicas[0].spawn("/", "tea").await.unwrap_err().is_panic());
     let start = Instant::now();
     assert_eq!(replicas[1].send("/", "tea").await.outcome(), (201, false));
-    assert!(start.elapsed() < LEASE / 2, "the retry has waited {:?}", start.elapsed());
+    assert!(
+        start.elapsed() < LEASE / 2,
+        "the retry has waited {:?}",
+        start.elapsed()
+    );
     assert_eq!(replicas[0].send("/", "tea").await.outcome(), (201, true));
 }
 
@@ -56,9 +71,19 @@ pub(crate) async fn a_lost_answer_to_a_claim_costs_nothing(service: Service) {
     let replicas = [service.replica(), service.replica()];
     replicas[0].link.next(Operation::Claim, Fault::LoseReply);
     let start = Instant::now();
-    assert_eq!(replicas[0].send("/closed", "tea").await.outcome(), (201, false));
-    assert!(start.elapsed() < LEASE / 2, "the request has waited {:?}", start.elapsed());
-    assert_eq!(replicas[1].send("/closed", "tea").await.outcome(), (201, true));
+    assert_eq!(
+        replicas[0].send("/closed", "tea").await.outcome(),
+        (201, false)
+    );
+    assert!(
+        start.elapsed() < LEASE / 2,
+        "the request has waited {:?}",
+        start.elapsed()
+    );
+    assert_eq!(
+        replicas[1].send("/closed", "tea").await.outcome(),
+        (201, true)
+    );
 }
 
 pub(crate) async fn a_response_that_could_not_be_stored_is_stored_later(service: Service) {
@@ -70,7 +95,11 @@ pub(crate) async fn a_response_that_could_not_be_stored_is_stored_later(service:
         assert_eq!(first.outcome(), (201, false), "{fault:?}");
         for replica in [&replicas[1], &replicas[0]] {
             let retry = replica.spawn_with("/", &key, "tea").await.unwrap();
-            assert_eq!((retry.outcome(), &retry.body), ((201, true), &first.body), "{fault:?}");
+            assert_eq!(
+                (retry.outcome(), &retry.body),
+                ((201, true), &first.body),
+                "{fault:?}"
+            );
         }
     }
     // The request does not know whether its response is stored, so it must not release the key.

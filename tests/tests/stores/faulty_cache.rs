@@ -114,7 +114,10 @@ pub(crate) struct FaultyLock {
 
 impl FaultyLock {
     pub(crate) fn new() -> Self {
-        Self { lock: InProcessLock::new(), acquires: Calls::default() }
+        Self {
+            lock: InProcessLock::new(),
+            acquires: Calls::default(),
+        }
     }
 }
 

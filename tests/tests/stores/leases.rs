@@ -33,12 +33,15 @@ pub(crate) async fn a_dead_replica_frees_its_key_after_the_lease(service: Servic
     let living = service.replica_with(settings);
     assert_eq!(living.send("/", "tea").await.outcome(), (201, false));
     let waited = start.elapsed();
-    assert!((LEASE..LEASE * 4).contains(&waited), "the retry ran after {waited:?}");
+    assert!(
+        (LEASE..LEASE * 4).contains(&waited),
+        "the retry ran after {waited:?}"
+    );
     assert_eq!(service.runs.count(), 2);
 }
 
-/// The first replica is cut off for longer than its lease. A second one takes the key over, and then the run of the
-/// first one fails.
+/// The first replica is cut off for longer than its lease. A second one takes the key over, and
+/// then the run of the first one fails.
 pub(crate) async fn a_late_failure_does_not_free_the_key_of_another_run(service: Service) {
     let settings = service.settings.clone().lease(LEASE);
     let one = service.replica_with(settings.clone()).plan(2000, 502);
@@ -53,6 +56,9 @@ pub(crate) async fn a_late_failure_does_not_free_the_key_of_another_run(service:
     sleep(LEASE / 10).await;
     let third = two.spawn("/", "tea");
     let (second, third) = (second.await.unwrap(), third.await.unwrap());
-    assert_eq!((second.outcome(), third.outcome()), ((201, false), (201, true)));
+    assert_eq!(
+        (second.outcome(), third.outcome()),
+        ((201, false), (201, true))
+    );
     assert_eq!((service.runs.count(), second.body), (2, third.body));
 }

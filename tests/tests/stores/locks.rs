@@ -46,7 +46,11 @@ async fn own(lock: &impl DistributedLock, key: usize, wait: Duration, owners: &O
     let Some(guard) = lock.try_acquire(KEYS[key], TTL, wait).await.unwrap() else {
         return 0;
     };
-    assert_eq!(owners[key].fetch_add(1, Ordering::SeqCst), 0, "two tasks own the lock");
+    assert_eq!(
+        owners[key].fetch_add(1, Ordering::SeqCst),
+        0,
+        "two tasks own the lock"
+    );
     let owner = Owner(&owners[key]);
     task::yield_now().await;
     drop(owner);
@@ -58,7 +62,8 @@ async fn own(lock: &impl DistributedLock, key: usize, wait: Duration, owners: &O
     1
 }
 
-/// 64 tasks want three keys, and many of them give up at some point. Returns how often a lock was acquired.
+/// 64 tasks want three keys, and many of them give up at some point. Returns how often a lock was
+/// acquired.
 async fn acquire_from_many_tasks(lock: impl DistributedLock + Clone) -> usize {
     let owners = Owners::default();
     let mut tasks = JoinSet::new();
@@ -190,7 +195,11 @@ async fn use_locks_of_the_process() {
         let warnings = log.with("WARN");
         assert_eq!(warnings.len(), 2, "{warnings:?}");
     }
-    for (warning, name) in log.with("WARN").iter().zip(["`InProcessLock`", "`LockedStore`"]) {
+    for (warning, name) in log
+        .with("WARN")
+        .iter()
+        .zip(["`InProcessLock`", "`LockedStore`"])
+    {
         for part in ["several replicas", name, "`RedisLock`"] {
             assert!(warning.contains(part), "{part}: {warning}");
         }

@@ -1,4 +1,5 @@
-//! What a service promises, whatever its store is. Each promise is written once, and checked on every store.
+//! What a service promises, whatever its store is. Each promise is written once, and checked on
+//! every store.
 
 #![expect(
     clippy::cast_precision_loss,
@@ -78,7 +79,8 @@ stores! {
         steps::without_a_key_each_request_runs_its_steps,
     }
 
-    // The store in memory is left out: its commands cannot fail, and its replicas cannot die without it.
+    // The store in memory is left out: its commands cannot fail, and its replicas cannot die
+    // without it.
     [leased, cache_and_lock, redis, postgres, sqlite] => {
         failures::a_lost_answer_to_a_claim_costs_nothing,
         failures::a_response_that_could_not_be_stored_is_stored_later,

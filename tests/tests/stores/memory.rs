@@ -16,7 +16,11 @@ use tokio::time::{advance, sleep};
 const MIB: usize = 1 << 20;
 
 fn claim(token: Token) -> Entry {
-    Entry::Claim(Claim { token, fingerprint: fingerprint(), lease: HOUR })
+    Entry::Claim(Claim {
+        token,
+        fingerprint: fingerprint(),
+        lease: HOUR,
+    })
 }
 
 /// Stores a record with a body of this size.
@@ -80,7 +84,9 @@ async fn a_record_that_needs_most_of_the_store_is_kept_without_its_response() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_store_that_refuses_still_stores_the_responses_of_running_requests() {
-    let store = MemoryStore::new().max_bytes(MIB).when_full(WhenFull::Refuse);
+    let store = MemoryStore::new()
+        .max_bytes(MIB)
+        .when_full(WhenFull::Refuse);
     let token = Token::unique();
     for n in 0..100 {
         store.put(&key(n), claim(token), HOUR).await.unwrap();
@@ -104,7 +110,11 @@ async fn a_full_store_that_refuses_still_stores_the_responses_of_running_request
         with_response += usize::from(read(&store, n).await.unwrap().body.is_some());
     }
     assert!((10..90).contains(&with_response), "{with_response}");
-    assert!(store.stored_bytes() < MIB * 5 / 4, "{}", store.stored_bytes());
+    assert!(
+        store.stored_bytes() < MIB * 5 / 4,
+        "{}",
+        store.stored_bytes()
+    );
 
     advance(HOUR).await;
     store.put(&key(n), claim(token), HOUR).await.unwrap();
@@ -151,19 +161,41 @@ async fn an_idle_service_frees_its_memory() {
 #[tokio::test]
 async fn a_full_store_refuses_new_requests_and_replays_old_ones() {
     let limit = 256 * 1024;
-    let store = MemoryStore::new().max_bytes(limit).when_full(WhenFull::Refuse);
+    let store = MemoryStore::new()
+        .max_bytes(limit)
+        .when_full(WhenFull::Refuse);
     let service = Service::on([store.clone()]);
     let replica = service.replica();
     for n in 0..10_000 {
-        let reply = replica.spawn_with("/", &n.to_string(), "tea").await.unwrap();
-        let expected =
-            if n < service.runs.count() { "" } else { "urn:idempotency:store-unavailable" };
+        let reply = replica
+            .spawn_with("/", &n.to_string(), "tea")
+            .await
+            .unwrap();
+        let expected = if n < service.runs.count() {
+            ""
+        } else {
+            "urn:idempotency:store-unavailable"
+        };
         assert_eq!(reply.problem(), expected);
     }
     let runs = service.runs.count();
-    assert!(runs < 10_000 && runs == store.len(), "{runs} runs, {} records", store.len());
-    assert!(store.stored_bytes() <= limit * 5 / 4, "{} bytes", store.stored_bytes());
-    assert!(replica.spawn_with("/", "0", "tea").await.unwrap().is_replay());
+    assert!(
+        runs < 10_000 && runs == store.len(),
+        "{runs} runs, {} records",
+        store.len()
+    );
+    assert!(
+        store.stored_bytes() <= limit * 5 / 4,
+        "{} bytes",
+        store.stored_bytes()
+    );
+    assert!(
+        replica
+            .spawn_with("/", "0", "tea")
+            .await
+            .unwrap()
+            .is_replay()
+    );
     // A full store is no outage, so duplicates do not run without a claim.
     for duplicate in [replica.spawn("/", "tea"), replica.spawn("/", "tea")] {
         assert_eq!(duplicate.await.unwrap().status, 503);
@@ -193,7 +225,10 @@ async fn metrics_show_how_full_the_store_is_and_how_long_it_keeps_records() {
         }
     };
     assert_eq!(value("idempotency.evicted"), (4000 - left) as f64);
-    assert_eq!(value("idempotency.stored_bytes"), store.stored_bytes() as f64);
+    assert_eq!(
+        value("idempotency.stored_bytes"),
+        store.stored_bytes() as f64
+    );
     let seconds = left as f64 / 10.0;
     let age = value("idempotency.effective_retention");
     assert!((age - seconds).abs() < 1.0, "{age} s, expected {seconds} s");
@@ -201,7 +236,9 @@ async fn metrics_show_how_full_the_store_is_and_how_long_it_keeps_records() {
 
 #[tokio::test]
 async fn a_store_may_have_no_limit() {
-    let store = MemoryStore::new().max_bytes(usize::MAX).when_full(WhenFull::Refuse);
+    let store = MemoryStore::new()
+        .max_bytes(usize::MAX)
+        .when_full(WhenFull::Refuse);
     let replica = Service::on([store]).replica();
     for is_replay in [false, true] {
         assert_eq!(replica.send("/", "tea").await.outcome(), (201, is_replay));

@@ -42,37 +42,57 @@ async fn webhook(Extension(runs): Extension<Runs>, Json(event): Json<String>) ->
 pub(crate) async fn an_event_takes_effect_once_on_three_replicas(service: Service) {
     let runs = Runs::default();
     let apps = [service.replica(), service.replica(), service.replica()].map(|replica| {
-        let routes = Router::new().route("/", on_post(webhook)).layer(Extension(runs.clone()));
+        let routes = Router::new()
+            .route("/", on_post(webhook))
+            .layer(Extension(runs.clone()));
         routes.layer(Extension(replica.runtime))
     });
     let replies = (0..20).map(|n| {
         let request = post("/").header("content-type", "application/json");
-        let (app, request) = (apps[n % 3].clone(), request.body("\"evt_1\"".into()).unwrap());
+        let (app, request) = (
+            apps[n % 3].clone(),
+            request.body("\"evt_1\"".into()).unwrap(),
+        );
         tokio::spawn(async move { send(&app, request).await })
     });
     for reply in replies.collect::<Vec<_>>() {
         let reply = reply.await.unwrap();
-        assert_eq!((reply.status.as_u16(), &*reply.text()), (200, "run 1 of evt_1"));
+        assert_eq!(
+            (reply.status.as_u16(), &*reply.text()),
+            (200, "run 1 of evt_1")
+        );
     }
 }
 
 pub(crate) async fn work_that_has_failed_can_run_again(service: Service) {
     let (one, two) = (service.replica(), service.replica());
-    let failed = one.runtime.once("report", async { Err::<u8, _>("no data") }).await;
+    let failed = one
+        .runtime
+        .once("report", async { Err::<u8, _>("no data") })
+        .await;
     assert_eq!(failed, Err(OnceError::Failed("no data")));
-    assert_eq!(two.runtime.once("report", async { Ok::<_, &str>(1) }).await, Ok(1));
+    assert_eq!(
+        two.runtime.once("report", async { Ok::<_, &str>(1) }).await,
+        Ok(1)
+    );
 }
 
 /// A result of another type stands for a release that has changed the type.
 pub(crate) async fn work_without_a_readable_result_does_not_run_again(service: Service) {
     let (one, two) = (service.replica(), service.replica());
-    let large =
-        async || one.runtime.once("large", async { Ok::<_, ()>(vec![7_u8; 2 << 20]) }).await;
+    let large = async || {
+        one.runtime
+            .once("large", async { Ok::<_, ()>(vec![7_u8; 2 << 20]) })
+            .await
+    };
     for _ in 0..2 {
         assert_eq!(large().await, Err(OnceError::ResultUnavailable));
     }
     assert_eq!(
-        one.runtime.once("report", async { Ok::<_, ()>("text".to_owned()) }).await.as_deref(),
+        one.runtime
+            .once("report", async { Ok::<_, ()>("text".to_owned()) })
+            .await
+            .as_deref(),
         Ok("text")
     );
     let changed = two.runtime.once("report", async { Ok::<u64, ()>(1) }).await;
@@ -87,7 +107,14 @@ pub(crate) async fn work_finishes_when_its_caller_leaves(service: Service) {
         Ok::<_, ()>(counted.add())
     });
     assert!(timeout(millis(100), work.into_future()).await.is_err());
-    assert_eq!(service.replica().runtime.once("report", async { Ok::<usize, ()>(7) }).await, Ok(1));
+    assert_eq!(
+        service
+            .replica()
+            .runtime
+            .once("report", async { Ok::<usize, ()>(7) })
+            .await,
+        Ok(1)
+    );
     assert_eq!(runs.count(), 1);
 }
 
@@ -105,7 +132,9 @@ pub(crate) async fn a_limited_wait_ends(service: Service) {
     });
     until(|| started.count() == 1).await;
     let counted = runs.clone();
-    let late = two.runtime.once("report", async move { Ok::<_, ()>(counted.add()) });
+    let late = two
+        .runtime
+        .once("report", async move { Ok::<_, ()>(counted.add()) });
     assert_eq!(late.wait(millis(100)).await, Err(OnceError::StillRunning));
     assert_eq!((running.await.unwrap(), runs.count()), (Ok(1), 0));
 }

@@ -33,7 +33,10 @@ struct Provider {
 
 impl Provider {
     fn failing(errors: &[&'static str]) -> Self {
-        Self { errors: Arc::new(Mutex::new(errors.iter().copied().collect())), ..Self::default() }
+        Self {
+            errors: Arc::new(Mutex::new(errors.iter().copied().collect())),
+            ..Self::default()
+        }
     }
 
     async fn call(&self, what: &'static str, key: String) -> Result<usize, &'static str> {
@@ -48,7 +51,11 @@ impl Provider {
     /// The keys of all calls for this.
     fn keys(&self, what: &str) -> Vec<String> {
         let calls = self.calls.lock().unwrap();
-        calls.iter().filter(|call| call.0 == what).map(|call| call.1.clone()).collect()
+        calls
+            .iter()
+            .filter(|call| call.0 == what)
+            .map(|call| call.1.clone())
+            .collect()
     }
 }
 
@@ -60,7 +67,9 @@ async fn pay(
 ) -> Result<impl IntoResponse, StepError<&'static str>> {
     let charge = context.step("charge", |key| provider.call("charge", key));
     let charge = charge.unknown_if(|error| *error == "timeout").await?;
-    context.step("receipt", |key| provider.call("receipt", key)).await?;
+    context
+        .step("receipt", |key| provider.call("receipt", key))
+        .await?;
     Ok((StatusCode::CREATED, format!("charge {charge} of {amount}")))
 }
 
@@ -70,7 +79,9 @@ async fn pay_twice(
     Extension(provider): Extension<Provider>,
 ) -> Result<(), StepError<&'static str>> {
     for _ in 0..2 {
-        context.step("charge", |key| provider.call("charge", key)).await?;
+        context
+            .step("charge", |key| provider.call("charge", key))
+            .await?;
     }
     Ok(())
 }
@@ -89,8 +100,13 @@ async fn elsewhere(
     context: &IdempotencyContext,
     provider: &Provider,
 ) -> Result<(), StepError<&'static str>> {
-    context.step("charge", |key| provider.call("charge", key)).await?;
-    context.step("receipt", |key| provider.call("receipt", key)).await.map(drop)
+    context
+        .step("charge", |key| provider.call("charge", key))
+        .await?;
+    context
+        .step("receipt", |key| provider.call("receipt", key))
+        .await
+        .map(drop)
 }
 
 fn app(replica: &Replica, provider: &Provider) -> Router {
@@ -116,18 +132,30 @@ pub(crate) async fn a_retry_goes_on_after_the_last_step_that_succeeded(service: 
         assert_eq!(reply.status, status, "{amount}: {}", reply.text());
     }
     let replay = send_to(&service.replica(), &provider, "5").await;
-    assert_eq!((replay.outcome(), &*replay.text()), ((201, true), "charge 1 of 5"));
+    assert_eq!(
+        (replay.outcome(), &*replay.text()),
+        ((201, true), "charge 1 of 5")
+    );
     let receipts = provider.keys("receipt");
     assert_eq!((provider.keys("charge").len(), receipts.len()), (1, 3));
-    assert!(receipts.iter().all(|key| *key == receipts[0] && *key != provider.keys("charge")[0]));
+    assert!(
+        receipts
+            .iter()
+            .all(|key| *key == receipts[0] && *key != provider.keys("charge")[0])
+    );
 }
 
 pub(crate) async fn a_step_with_an_unknown_outcome_is_not_repeated(service: Service) {
     let provider = Provider::failing(&["declined", "timeout"]);
-    for problem in
-        ["about:blank", "urn:idempotency:outcome-unknown", "urn:idempotency:outcome-unknown"]
-    {
-        assert_eq!(send_to(&service.replica(), &provider, "5").await.problem(), problem);
+    for problem in [
+        "about:blank",
+        "urn:idempotency:outcome-unknown",
+        "urn:idempotency:outcome-unknown",
+    ] {
+        assert_eq!(
+            send_to(&service.replica(), &provider, "5").await.problem(),
+            problem
+        );
     }
     let keys = provider.keys("charge");
     assert_eq!((keys.len(), &keys[0]), (2, &keys[1]));
@@ -151,26 +179,57 @@ async fn pay_in_time(
 pub(crate) async fn a_step_that_was_dropped_has_an_unknown_outcome(service: Service) {
     let (replica, provider) = (service.replica(), Provider::default());
     let pay = async || send(&app(&replica, &provider), keyed("/in-time", "k", "")).await;
-    let find = async || replica.runtime.find(None, "POST /in-time", "k").await.unwrap();
+    let find = async || {
+        replica
+            .runtime
+            .find(None, "POST /in-time", "k")
+            .await
+            .unwrap()
+    };
     assert_eq!((find().await, pay().await.status.as_u16()), (None, 502));
     assert!(matches!(find().await, Some(KeyState::Unfinished(Some(_)))));
     assert_eq!(pay().await.problem(), "urn:idempotency:outcome-unknown");
     let charged = Resolution::StepSucceeded("charge".to_owned(), 7.into());
-    assert!(replica.runtime.resolve(None, "POST /in-time", "k", charged).await.unwrap());
-    assert_eq!((&*pay().await.text(), provider.keys("charge").len()), ("7", 1));
-    assert!(matches!(find().await, Some(KeyState::Succeeded(StatusCode::OK, Some(_)))));
+    assert!(
+        replica
+            .runtime
+            .resolve(None, "POST /in-time", "k", charged)
+            .await
+            .unwrap()
+    );
+    assert_eq!(
+        (&*pay().await.text(), provider.keys("charge").len()),
+        ("7", 1)
+    );
+    assert!(matches!(
+        find().await,
+        Some(KeyState::Succeeded(StatusCode::OK, Some(_)))
+    ));
 }
 
 pub(crate) async fn somebody_decides_a_step_with_an_unknown_outcome(service: Service) {
-    let (replica, provider) = (service.replica(), Provider::failing(&["timeout", "timeout"]));
+    let (replica, provider) = (
+        service.replica(),
+        Provider::failing(&["timeout", "timeout"]),
+    );
     let resolve = async |resolution| {
         assert_eq!(send_to(&replica, &provider, "5").await.status, 409);
-        replica.runtime.resolve(None, "POST /pay", "k", resolution).await.unwrap()
+        replica
+            .runtime
+            .resolve(None, "POST /pay", "k", resolution)
+            .await
+            .unwrap()
     };
-    assert!(!resolve(Resolution::StepFailed("receipt".to_owned())).await, "it has not begun");
+    assert!(
+        !resolve(Resolution::StepFailed("receipt".to_owned())).await,
+        "it has not begun"
+    );
     assert!(resolve(Resolution::StepFailed("charge".to_owned())).await);
     assert!(resolve(Resolution::StepSucceeded("charge".to_owned(), 70.into())).await);
-    assert_eq!(send_to(&replica, &provider, "5").await.text(), "charge 70 of 5");
+    assert_eq!(
+        send_to(&replica, &provider, "5").await.text(),
+        "charge 70 of 5"
+    );
     let keys = provider.keys("charge");
     assert_eq!((keys.len(), &keys[0]), (2, &keys[1]));
 }
@@ -180,18 +239,33 @@ pub(crate) async fn a_wrong_result_of_a_step_can_be_corrected(service: Service) 
     assert_eq!(send_to(&replica, &provider, "5").await.status, 409);
     for (result, status) in [("no number".into(), 409), (7.into(), 201)] {
         let resolution = Resolution::StepSucceeded("charge".to_owned(), result);
-        assert!(replica.runtime.resolve(None, "POST /pay", "\"k\"", resolution).await.unwrap());
+        assert!(
+            replica
+                .runtime
+                .resolve(None, "POST /pay", "\"k\"", resolution)
+                .await
+                .unwrap()
+        );
         assert_eq!(send_to(&replica, &provider, "5").await.status, status);
     }
     let again = Resolution::StepFailed("charge".to_owned());
-    assert!(!replica.runtime.resolve(None, "POST /pay", "k", again).await.unwrap());
+    assert!(
+        !replica
+            .runtime
+            .resolve(None, "POST /pay", "k", again)
+            .await
+            .unwrap()
+    );
 }
 
 /// The provider must recognize the request even then.
 pub(crate) async fn the_key_of_a_step_stays_if_the_store_loses_its_data(service: Service) {
     let provider = Provider::failing(&["lost", "lost"]);
     for service in [service, Service::default()] {
-        assert_eq!(send_to(&service.replica(), &provider, "5").await.status, 502);
+        assert_eq!(
+            send_to(&service.replica(), &provider, "5").await.status,
+            502
+        );
     }
     let keys = provider.keys("charge");
     assert_eq!((keys.len(), &keys[0]), (2, &keys[1]));
@@ -203,7 +277,13 @@ pub(crate) async fn steps_in_another_function_refuse_another_request(service: Se
         let reply = send(&app(&replica, &provider), keyed("/elsewhere", "k", amount)).await;
         assert_eq!(reply.status, status, "{amount}: {}", reply.text());
     }
-    assert_eq!((provider.keys("charge").len(), provider.keys("receipt").len()), (1, 2));
+    assert_eq!(
+        (
+            provider.keys("charge").len(),
+            provider.keys("receipt").len()
+        ),
+        (1, 2)
+    );
 }
 
 /// Stores every response, also errors.
@@ -212,7 +292,9 @@ async fn pay_finally(
     context: IdempotencyContext,
     Extension(provider): Extension<Provider>,
 ) -> Result<String, StepError<&'static str>> {
-    let charge = context.step("charge", |key| provider.call("charge", key)).await?;
+    let charge = context
+        .step("charge", |key| provider.call("charge", key))
+        .await?;
     Ok(charge.to_string())
 }
 
@@ -223,7 +305,11 @@ fn store_all(_: &Parts) -> Verdict {
 pub(crate) async fn the_error_of_a_step_is_never_stored(service: Service) {
     let provider = Provider::failing(&["busy"]);
     for outcome in [(502, false), (200, false), (200, true)] {
-        let reply = send(&app(&service.replica(), &provider), keyed("/finally", "k", "")).await;
+        let reply = send(
+            &app(&service.replica(), &provider),
+            keyed("/finally", "k", ""),
+        )
+        .await;
         assert_eq!(reply.outcome(), outcome);
     }
 }
@@ -234,7 +320,11 @@ async fn pay_patiently(
     context: IdempotencyContext,
     Extension(provider): Extension<Provider>,
 ) -> Result<String, StepError<&'static str>> {
-    let charge = async || context.step("charge", |key| provider.call("charge", key)).await;
+    let charge = async || {
+        context
+            .step("charge", |key| provider.call("charge", key))
+            .await
+    };
     let charge = match charge().await {
         Err(StepError::Failed("busy")) => charge().await,
         result => result,
@@ -264,7 +354,10 @@ pub(crate) async fn without_a_key_each_request_runs_its_steps(service: Service) 
     let app = app(&service.replica(), &provider);
     for _ in 0..2 {
         let request = unkeyed("/pay").header("content-type", "application/json");
-        assert_eq!(send(&app, request.body("5".into()).unwrap()).await.status, 201);
+        assert_eq!(
+            send(&app, request.body("5".into()).unwrap()).await.status,
+            201
+        );
     }
     let keys = provider.keys("charge");
     assert!(keys.len() == 2 && keys[0] != keys[1], "{keys:?}");

@@ -13,8 +13,10 @@ fn threads_have_no_token_in_common() {
             thread::spawn(|| (0..100_000).map(|_| Token::unique()).collect::<Vec<_>>())
         })
         .collect();
-    let tokens: HashSet<_> =
-        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
+    let tokens: HashSet<_> = threads
+        .into_iter()
+        .flat_map(|thread| thread.join().unwrap())
+        .collect();
     assert_eq!(tokens.len(), 800_000);
 }
 

@@ -27,12 +27,18 @@ fn timeout_is_unknown(response: &Parts) -> Verdict {
 #[idempotent(verdict = timeout_is_unknown)]
 async fn pay(Extension(runs): Extension<Runs>) -> (StatusCode, String) {
     let run = runs.add();
-    let status = if run == 1 { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::CREATED };
+    let status = if run == 1 {
+        StatusCode::GATEWAY_TIMEOUT
+    } else {
+        StatusCode::CREATED
+    };
     (status, format!("run {run}"))
 }
 
 fn app(replica: &Replica, runs: &Runs) -> Router {
-    let routes = Router::new().route("/payments/{id}", post(pay)).layer(Extension(runs.clone()));
+    let routes = Router::new()
+        .route("/payments/{id}", post(pay))
+        .layer(Extension(runs.clone()));
     routes.layer(Extension(replica.runtime.clone()))
 }
 
@@ -52,12 +58,26 @@ pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_resolved(service: 
     assert_eq!(kept, withheld);
 
     let paid = Resolution::Succeeded(StatusCode::CREATED, json!({ "payment": 7 }));
-    assert!(two.runtime.resolve(None, ROUTE, "k", paid.clone()).await.unwrap());
+    assert!(
+        two.runtime
+            .resolve(None, ROUTE, "k", paid.clone())
+            .await
+            .unwrap()
+    );
     let reply = pay(&one).await;
-    assert_eq!((reply.outcome(), &*reply.text()), ((201, true), r#"{"payment":7}"#));
+    assert_eq!(
+        (reply.outcome(), &*reply.text()),
+        ((201, true), r#"{"payment":7}"#)
+    );
     assert_eq!(reply.headers["content-type"], "application/json");
-    assert!(!two.runtime.resolve(None, ROUTE, "k", paid).await.unwrap(), "it is known now");
-    assert!(matches!(find().await, Some(KeyState::Succeeded(StatusCode::CREATED, Some(_)))));
+    assert!(
+        !two.runtime.resolve(None, ROUTE, "k", paid).await.unwrap(),
+        "it is known now"
+    );
+    assert!(matches!(
+        find().await,
+        Some(KeyState::Succeeded(StatusCode::CREATED, Some(_)))
+    ));
 
     two.runtime.forget(None, ROUTE, "k").await.unwrap();
     assert_eq!(find().await, None);
@@ -71,9 +91,18 @@ pub(crate) async fn the_outcome_of_a_dead_replica_can_be_resolved(service: Servi
     until(|| service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
     lost.abort();
-    assert_eq!(living.send("/unknown", "tea").await.problem(), "urn:idempotency:outcome-unknown");
+    assert_eq!(
+        living.send("/unknown", "tea").await.problem(),
+        "urn:idempotency:outcome-unknown"
+    );
     let resolution = Resolution::Succeeded(StatusCode::CREATED, json!(7));
-    assert!(living.runtime.resolve(None, "POST /unknown", "k", resolution).await.unwrap());
+    assert!(
+        living
+            .runtime
+            .resolve(None, "POST /unknown", "k", resolution)
+            .await
+            .unwrap()
+    );
     let reply = living.send("/unknown", "tea").await;
     assert_eq!((reply.outcome(), &*reply.text()), ((201, true), "7"));
 }
@@ -82,6 +111,11 @@ pub(crate) async fn a_request_that_had_no_effect_can_run_again(service: Service)
     let (one, runs) = (service.replica(), Runs::default());
     let pay = async || send(&app(&one, &runs), keyed("/payments/7", "k", "")).await;
     assert_eq!(pay().await.outcome(), (504, false));
-    assert!(one.runtime.resolve(None, ROUTE, "k", Resolution::Failed).await.unwrap());
+    assert!(
+        one.runtime
+            .resolve(None, ROUTE, "k", Resolution::Failed)
+            .await
+            .unwrap()
+    );
     assert_eq!(pay().await.text(), "run 2");
 }

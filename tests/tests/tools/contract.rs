@@ -55,34 +55,109 @@ enum Flaw {
 
 /// A part of the message for each mistake.
 const FOUND: [(Flaw, &str); 28] = [
-    (Flaw::ClaimReplacesAnyClaim, "another request's claim while the first request's claim"),
-    (Flaw::ClaimReplacesClaimOfRetry, "the retry's claim while the first request's claim"),
-    (Flaw::ClaimReplacesRecord, "the first request's claim while the first request's record"),
-    (Flaw::ClaimIsNotRenewed, "a request renews its claim. Soon afterwards the key is read: "),
-    (Flaw::OwnClaimIsRefused, "the first request's claim while the first request's claim"),
-    (Flaw::RecordNeedsOwnClaim, "the retry's record while the first request's claim"),
-    (Flaw::RecordNeedsAnyClaim, "the first request's record while nothing is stored"),
-    (Flaw::RecordReplacesRecord, "the retry's record while the first request's record"),
-    (Flaw::RecordIsProlonged, "must not prolong the lifetime. Later the key is read: "),
-    (Flaw::ReplacedClaimIsHidden, "the retry's record while the first request's claim"),
-    (Flaw::FingerprintOfAsker, "another request's claim while the first request's claim"),
-    (Flaw::RemoveIgnoresToken, "remove by the retry while the first request's claim"),
-    (Flaw::RemoveDeletesRecord, "remove by the first request while the first request's record"),
-    (Flaw::RemoveDoesNothing, "remove by the first request while the first request's claim"),
-    (Flaw::LifetimeTooShort, "a record with a short lifetime. Soon afterwards the key is read: "),
-    (Flaw::LifetimeWithoutEnd, "a record with a short lifetime. Later the key is read: "),
-    (Flaw::LeaseWithoutEnd, "a short lease and a long lifetime. Later the key is read: "),
+    (
+        Flaw::ClaimReplacesAnyClaim,
+        "another request's claim while the first request's claim",
+    ),
+    (
+        Flaw::ClaimReplacesClaimOfRetry,
+        "the retry's claim while the first request's claim",
+    ),
+    (
+        Flaw::ClaimReplacesRecord,
+        "the first request's claim while the first request's record",
+    ),
+    (
+        Flaw::ClaimIsNotRenewed,
+        "a request renews its claim. Soon afterwards the key is read: ",
+    ),
+    (
+        Flaw::OwnClaimIsRefused,
+        "the first request's claim while the first request's claim",
+    ),
+    (
+        Flaw::RecordNeedsOwnClaim,
+        "the retry's record while the first request's claim",
+    ),
+    (
+        Flaw::RecordNeedsAnyClaim,
+        "the first request's record while nothing is stored",
+    ),
+    (
+        Flaw::RecordReplacesRecord,
+        "the retry's record while the first request's record",
+    ),
+    (
+        Flaw::RecordIsProlonged,
+        "must not prolong the lifetime. Later the key is read: ",
+    ),
+    (
+        Flaw::ReplacedClaimIsHidden,
+        "the retry's record while the first request's claim",
+    ),
+    (
+        Flaw::FingerprintOfAsker,
+        "another request's claim while the first request's claim",
+    ),
+    (
+        Flaw::RemoveIgnoresToken,
+        "remove by the retry while the first request's claim",
+    ),
+    (
+        Flaw::RemoveDeletesRecord,
+        "remove by the first request while the first request's record",
+    ),
+    (
+        Flaw::RemoveDoesNothing,
+        "remove by the first request while the first request's claim",
+    ),
+    (
+        Flaw::LifetimeTooShort,
+        "a record with a short lifetime. Soon afterwards the key is read: ",
+    ),
+    (
+        Flaw::LifetimeWithoutEnd,
+        "a record with a short lifetime. Later the key is read: ",
+    ),
+    (
+        Flaw::LeaseWithoutEnd,
+        "a short lease and a long lifetime. Later the key is read: ",
+    ),
     (Flaw::ZeroLifetimeIsRefused, "the store failed: no lifetime"),
-    (Flaw::PurgeDeletesAll, "a claim with a short lifetime. Soon afterwards the key is read: "),
+    (
+        Flaw::PurgeDeletesAll,
+        "a claim with a short lifetime. Soon afterwards the key is read: ",
+    ),
     (Flaw::ReadsBeforeItWrites, "claims at once: 50 were written"),
-    (Flaw::LockIsNotReleased, "the store did not answer within 5s"),
+    (
+        Flaw::LockIsNotReleased,
+        "the store did not answer within 5s",
+    ),
     (Flaw::KeysAreCut, "keys that differ only in byte 31: "),
-    (Flaw::StatusIsLost, "a record with the status 599 came back with changes"),
-    (Flaw::HeadersAreSorted, "a record with unsorted headers came back with changes"),
-    (Flaw::HeadersAreText, "a record with header values that are not ASCII came back with changes"),
-    (Flaw::BodyIsCut, "a record with a body of 1 MiB came back with changes"),
-    (Flaw::EmptyBodyIsNone, "a record with an empty body came back with changes"),
-    (Flaw::SchemeIsLost, "a record with an unknown fingerprint scheme came back with changes"),
+    (
+        Flaw::StatusIsLost,
+        "a record with the status 599 came back with changes",
+    ),
+    (
+        Flaw::HeadersAreSorted,
+        "a record with unsorted headers came back with changes",
+    ),
+    (
+        Flaw::HeadersAreText,
+        "a record with header values that are not ASCII came back with changes",
+    ),
+    (
+        Flaw::BodyIsCut,
+        "a record with a body of 1 MiB came back with changes",
+    ),
+    (
+        Flaw::EmptyBodyIsNone,
+        "a record with an empty body came back with changes",
+    ),
+    (
+        Flaw::SchemeIsLost,
+        "a record with an unknown fingerprint scheme came back with changes",
+    ),
 ];
 
 #[tokio::test(start_paused = true)]
@@ -93,7 +168,10 @@ async fn each_mistake_is_found_and_named() {
         let panic = AssertUnwindSafe(contract).catch_unwind().await;
         let panic = panic.expect_err("a store with a mistake was accepted");
         let message = panic.downcast_ref::<String>().unwrap();
-        assert!(message.contains(words), "{flaw:?}, not found: {words}\n{message}");
+        assert!(
+            message.contains(words),
+            "{flaw:?}, not found: {words}\n{message}"
+        );
     }
 }
 
@@ -132,18 +210,26 @@ impl Store for Flawed {
             {
                 self.store.clear();
                 self.store.put(key, entry, lifetime).await?;
-                return Ok(Put::Refused { stored: old.clone() });
+                return Ok(Put::Refused {
+                    stored: old.clone(),
+                });
             }
             (Flaw::ClaimIsNotRenewed, Entry::Claim(claim), Some(Entry::Claim(_))) if is_own => {
-                return Ok(Put::Written { replaced: Some(claim.token) });
+                return Ok(Put::Written {
+                    replaced: Some(claim.token),
+                });
             }
             (Flaw::OwnClaimIsRefused, Entry::Claim(_), Some(old @ Entry::Claim(_))) if is_own => {
-                return Ok(Put::Refused { stored: old.clone() });
+                return Ok(Put::Refused {
+                    stored: old.clone(),
+                });
             }
             (Flaw::RecordNeedsOwnClaim, Entry::Record { .. }, Some(old @ Entry::Claim(_)))
                 if !is_own =>
             {
-                return Ok(Put::Refused { stored: old.clone() });
+                return Ok(Put::Refused {
+                    stored: old.clone(),
+                });
             }
             (Flaw::RecordNeedsAnyClaim, Entry::Record { .. }, None) => {
                 return Ok(Put::Written { replaced: None });
@@ -185,7 +271,11 @@ impl Store for Flawed {
 
 impl Flawed {
     fn new(flaw: Flaw) -> Self {
-        Self { store: LeasedStore::new(), flaw, is_locked: AtomicBool::new(false) }
+        Self {
+            store: LeasedStore::new(),
+            flaw,
+            is_locked: AtomicBool::new(false),
+        }
     }
 
     async fn change(&self, entry: &mut Entry, lifetime: &mut Duration) -> Result<(), StoreError> {
@@ -214,7 +304,9 @@ impl Flawed {
             (Flaw::ReplacedClaimIsHidden, Put::Written { replaced }, _) => *replaced = None,
             (
                 Flaw::FingerprintOfAsker,
-                Put::Refused { stored: Entry::Claim(stored) },
+                Put::Refused {
+                    stored: Entry::Claim(stored),
+                },
                 Entry::Claim(asker),
             ) => stored.fingerprint = asker.fingerprint,
             _ => {}

@@ -14,12 +14,19 @@ const SECOND: Duration = Duration::from_secs(1);
 const TOKEN: Token = Token::from_bytes([1; 16]);
 
 fn claim(token: Token) -> Entry {
-    Entry::Claim(Claim { token, fingerprint: fingerprint(), lease: SECOND * 30 })
+    Entry::Claim(Claim {
+        token,
+        fingerprint: fingerprint(),
+        lease: SECOND * 30,
+    })
 }
 
 /// Sends the command of a request for this operation.
 async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError> {
-    let record = Entry::Record { token: TOKEN, record: record(1) };
+    let record = Entry::Record {
+        token: TOKEN,
+        record: record(1),
+    };
     match operation {
         Operation::Complete => store.put(&key(1), record, HOUR).await.map(drop),
         Operation::Release => store.remove(&key(1), TOKEN).await.map(drop),
@@ -73,7 +80,9 @@ async fn a_late_command_is_carried_out_although_its_caller_gave_up() {
     assert_eq!(start.elapsed(), SECOND);
 
     store.next(Operation::Release, Fault::Delay(SECOND));
-    timeout(SECOND / 2, send(&store, Operation::Release)).await.unwrap_err();
+    timeout(SECOND / 2, send(&store, Operation::Release))
+        .await
+        .unwrap_err();
     sleep(SECOND).await;
     assert!(is_claimed(&store, &key(1)).await);
 
@@ -84,7 +93,9 @@ async fn a_late_command_is_carried_out_although_its_caller_gave_up() {
     assert!(!is_claimed(&store, &key(1)).await);
 
     store.next(Operation::Probe, Fault::Hang);
-    timeout(HOUR, send(&store, Operation::Probe)).await.unwrap_err();
+    timeout(HOUR, send(&store, Operation::Probe))
+        .await
+        .unwrap_err();
 }
 
 #[tokio::test]
@@ -106,7 +117,10 @@ async fn clones_of_a_leased_store_share_their_entries() {
     let store = LeasedStore::new();
     let replica = store.clone();
     let written = Put::Written { replaced: None };
-    assert_eq!(store.put(&key(1), claim(TOKEN), HOUR).await.unwrap(), written);
+    assert_eq!(
+        store.put(&key(1), claim(TOKEN), HOUR).await.unwrap(),
+        written
+    );
     let other = claim(Token::unique());
     let put = replica.put(&key(1), other.clone(), HOUR).await.unwrap();
     assert!(matches!(put, Put::Refused { .. }));

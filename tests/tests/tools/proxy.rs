@@ -100,7 +100,11 @@ fn a_cut_closes_and_refuses_until_it_heals() {
     let refused = TcpStream::connect(proxy.address()).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
     proxy.pass();
-    assert_eq!(client.say("c"), Answer::Closed, "a closed connection stays closed");
+    assert_eq!(
+        client.say("c"),
+        Answer::Closed,
+        "a closed connection stays closed"
+    );
     assert_eq!(Client::of(&proxy).say("d"), said("d"));
 }
 

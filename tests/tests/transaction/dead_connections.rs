@@ -1,4 +1,5 @@
-//! Connections on which nothing arrives any more, for example after a failover. The pool must not wait for them.
+//! Connections on which nothing arrives any more, for example after a failover. The pool must not
+//! wait for them.
 
 use std::time::Duration;
 
@@ -69,6 +70,16 @@ async fn a_client_that_leaves_during_its_claim_blocks_no_place_in_the_pool() {
     let mut transaction = elsewhere.begin().await.unwrap();
     let lock = sqlx::raw_sql("LOCK TABLE idempotency_records IN ACCESS EXCLUSIVE MODE");
     lock.execute(&mut *transaction).await.unwrap();
-    timeout(Duration::from_millis(500), shop.order("k", "tea", "succeed")).await.unwrap_err();
-    drop(timeout(Duration::from_secs(3), pool.acquire()).await.unwrap().unwrap());
+    timeout(
+        Duration::from_millis(500),
+        shop.order("k", "tea", "succeed"),
+    )
+    .await
+    .unwrap_err();
+    drop(
+        timeout(Duration::from_secs(3), pool.acquire())
+            .await
+            .unwrap()
+            .unwrap(),
+    );
 }

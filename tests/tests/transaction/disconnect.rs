@@ -40,7 +40,9 @@ async fn no_transaction_stays_open_whenever_a_client_leaves(shop: Shop) {
         assert_eq!(open, 0);
     }
     for number in 0..15 {
-        let reply = shop.order(&format!("next-{number}"), "next", "succeed").await;
+        let reply = shop
+            .order(&format!("next-{number}"), "next", "succeed")
+            .await;
         assert_eq!(reply.outcome(), (201, false), "{}", reply.text());
     }
 }

@@ -22,12 +22,20 @@ async fn send_duplicates(apps: &[Router], count: usize) -> (usize, usize) {
         async move { send(&app, order("k", "tea", "succeed", 300)).await }
     }))
     .await;
-    let of = |outcome| replies.iter().filter(|reply| reply.outcome() == outcome).count();
+    let of = |outcome| {
+        replies
+            .iter()
+            .filter(|reply| reply.outcome() == outcome)
+            .count()
+    };
     (of((201, false)), of((201, true)))
 }
 
 async fn duplicates_in_one_process_run_once(shop: Shop) {
-    assert_eq!(send_duplicates(std::slice::from_ref(&shop.app), 50).await, (1, 49));
+    assert_eq!(
+        send_duplicates(std::slice::from_ref(&shop.app), 50).await,
+        (1, 49)
+    );
     assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
 }
 
@@ -45,7 +53,10 @@ async fn another_body_is_refused_while_the_first_request_is_running(shop: Shop) 
     idempotent_tests::http::until(|| shop.runs.count() == 1).await;
     let other = shop.order("k", "milk", "succeed").await;
     assert_eq!(other.problem(), "urn:idempotency:key-reused");
-    assert!(!first.is_finished(), "the refusal did not wait for the first request");
+    assert!(
+        !first.is_finished(),
+        "the refusal did not wait for the first request"
+    );
     assert_eq!(first.await.unwrap().outcome(), (201, false));
 }
 

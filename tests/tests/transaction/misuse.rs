@@ -1,4 +1,5 @@
-//! Handlers that misuse their transaction. Their requests fail, and later requests are not affected.
+//! Handlers that misuse their transaction. Their requests fail, and later requests are not
+//! affected.
 
 use crate::{
     on_both,
@@ -91,7 +92,10 @@ async fn nothing_is_committed_after_a_savepoint_has_failed(shop: Shop) {
     match shop.database {
         // After a failed statement no savepoint can begin.
         Database::Postgres(_) => {
-            assert_eq!((reply.problem().as_str(), shop.rows("tea").await), (FAILED, 0));
+            assert_eq!(
+                (reply.problem().as_str(), shop.rows("tea").await),
+                (FAILED, 0)
+            );
         }
         Database::Sqlite(_) => {
             assert_eq!((reply.status.as_u16(), shop.rows("tea").await), (201, 5));
@@ -103,7 +107,9 @@ async fn nothing_is_committed_after_a_savepoint_has_failed(shop: Shop) {
 /// More requests than the pool has connections.
 async fn later_requests_succeed(shop: &Shop) {
     for number in 0..15 {
-        let reply = shop.order(&format!("next-{number}"), "next", "succeed").await;
+        let reply = shop
+            .order(&format!("next-{number}"), "next", "succeed")
+            .await;
         assert_eq!(reply.outcome(), (201, false), "{}", reply.text());
     }
     assert_eq!(shop.rows("next").await, 15);

@@ -46,7 +46,11 @@ macro_rules! handlers {
             async fn webhook(mut tx: Tx<$db>, Json(event): Json<(String, bool)>) -> StatusCode {
                 let insert = sqlx::query("INSERT INTO orders (item) VALUES ('event')");
                 insert.execute(&mut *tx).await.unwrap();
-                if event.1 { StatusCode::OK } else { StatusCode::BAD_REQUEST }
+                if event.1 {
+                    StatusCode::OK
+                } else {
+                    StatusCode::BAD_REQUEST
+                }
             }
 
             #[idempotent(transaction, verdict = timeout_is_unknown)]
@@ -66,8 +70,14 @@ macro_rules! handlers {
             ) -> Result<impl IntoResponse, StepError<&'static str>> {
                 let insert = sqlx::query("INSERT INTO orders (item) VALUES ('step')");
                 insert.execute(&mut *tx).await.unwrap();
-                let run = context.step("charge", async |_| Ok::<_, &str>(runs.add())).await?;
-                if runs.add() == 2 { Err(StepError::Failed("later")) } else { Ok(run.to_string()) }
+                let run = context
+                    .step("charge", async |_| Ok::<_, &str>(runs.add()))
+                    .await?;
+                if runs.add() == 2 {
+                    Err(StepError::Failed("later"))
+                } else {
+                    Ok(run.to_string())
+                }
             }
 
             pub(super) fn app(runs: &Runs) -> Router {
@@ -100,14 +110,23 @@ async fn an_event_and_what_it_changes_are_one_commit(shop: Shop) {
     let app = app(&shop);
     assert_eq!(deliver(&app, r#"["evt_1",false]"#).await.status, 400);
     assert_eq!(shop.rows("event").await, 0);
-    assert_eq!(deliver(&app, r#"["evt_1",true]"#).await.outcome(), (200, false));
-    assert_eq!(deliver(&app, r#"["evt_1",false]"#).await.outcome(), (200, true));
+    assert_eq!(
+        deliver(&app, r#"["evt_1",true]"#).await.outcome(),
+        (200, false)
+    );
+    assert_eq!(
+        deliver(&app, r#"["evt_1",false]"#).await.outcome(),
+        (200, true)
+    );
     assert_eq!(shop.rows("event").await, 1);
 }
 
 async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
     let app = app(&shop);
-    assert_eq!(send(&app, keyed("/pay", "k", "")).await.outcome(), (504, false));
+    assert_eq!(
+        send(&app, keyed("/pay", "k", "")).await.outcome(),
+        (504, false)
+    );
     let again = send(&app, keyed("/pay", "k", "")).await;
     assert_eq!(
         (again.problem(), shop.rows("payment").await),
@@ -116,8 +135,16 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
     let find = async || shop.runtime.find(None, "POST /pay", "k").await.unwrap();
     assert!(matches!(find().await, Some(KeyState::OutcomeUnknown(_))));
     let paid = Resolution::Succeeded(StatusCode::OK, "{}".into());
-    assert!(shop.runtime.resolve(None, "POST /pay", "k", paid).await.unwrap());
-    assert_eq!(send(&app, keyed("/pay", "k", "")).await.outcome(), (200, true));
+    assert!(
+        shop.runtime
+            .resolve(None, "POST /pay", "k", paid)
+            .await
+            .unwrap()
+    );
+    assert_eq!(
+        send(&app, keyed("/pay", "k", "")).await.outcome(),
+        (200, true)
+    );
 }
 
 /// The payment may have been made, although the rows of the handler are lost.
@@ -154,9 +181,19 @@ async fn an_unknown_outcome_is_stored_after_an_outage() {
         .route("/pay", on_post(pay_and_cut))
         .layer(Extension(Arc::clone(&proxy)))
         .layer(Extension(shop.runtime.clone()));
-    assert_eq!(send(&app, keyed("/pay", "k", "")).await.outcome(), (504, false));
+    assert_eq!(
+        send(&app, keyed("/pay", "k", "")).await.outcome(),
+        (504, false)
+    );
     proxy.pass();
-    while shop.runtime.find(None, "POST /pay", "k").await.ok().flatten().is_none() {
+    while shop
+        .runtime
+        .find(None, "POST /pay", "k")
+        .await
+        .ok()
+        .flatten()
+        .is_none()
+    {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let again = send(&app, keyed("/pay", "k", "")).await;
@@ -196,7 +233,10 @@ async fn steps_and_transactions_may_use_different_databases() {
         .transactions(PostgresStore::new(orders.clone(), "orders").await.unwrap());
     let app = in_postgres::app(&shop.runs).layer(Extension(runtime.build().unwrap()));
     for outcome in [502, 200] {
-        assert_eq!(send(&app, keyed("/steps", "k", "tea")).await.status, outcome);
+        assert_eq!(
+            send(&app, keyed("/steps", "k", "tea")).await.status,
+            outcome
+        );
     }
 }
 
@@ -204,5 +244,12 @@ async fn steps_and_transactions_may_use_different_databases() {
 async fn a_step_beside_a_transaction_of_sqlite_is_an_error() {
     let shop = Shop::sqlite().await;
     let refused = send(&app(&shop), keyed("/steps", "k", "tea")).await;
-    assert_eq!((refused.status.as_u16(), shop.rows("step").await, shop.runs.count()), (500, 0, 0));
+    assert_eq!(
+        (
+            refused.status.as_u16(),
+            shop.rows("step").await,
+            shop.runs.count()
+        ),
+        (500, 0, 0)
+    );
 }

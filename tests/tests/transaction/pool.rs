@@ -35,7 +35,10 @@ async fn waiting_duplicates_need_no_connection() {
     };
     let (replies, slowest) = tokio::join!(duplicates, others);
     assert_eq!(replies.iter().filter(|reply| reply.is_replay()).count(), 49);
-    assert!(slowest < Duration::from_secs(1), "an unrelated query took {slowest:?}");
+    assert!(
+        slowest < Duration::from_secs(1),
+        "an unrelated query took {slowest:?}"
+    );
 }
 
 /// For example, the hook sets the tenant for which the connection writes.
@@ -44,10 +47,12 @@ async fn the_hooks_of_the_pool_run_for_each_transaction() {
     let database = PostgresDatabase::new().await;
     let prepared = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&prepared);
-    let options = PgPoolOptions::new().max_connections(1).before_acquire(move |_, _| {
-        count.fetch_add(1, Relaxed);
-        Box::pin(async { Ok(true) })
-    });
+    let options = PgPoolOptions::new()
+        .max_connections(1)
+        .before_acquire(move |_, _| {
+            count.fetch_add(1, Relaxed);
+            Box::pin(async { Ok(true) })
+        });
     let pool = options.connect_lazy(database.url()).unwrap();
     let shop = Shop::with_pool(pool).await;
     let before = prepared.load(Relaxed);

@@ -12,16 +12,24 @@ use crate::shop::{Database, Shop, order, settled};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
     let shop = Shop::postgres().await;
-    let Database::Postgres(pool) = &shop.database else { panic!("the shop is on SQLite") };
+    let Database::Postgres(pool) = &shop.database else {
+        panic!("the shop is on SQLite")
+    };
     let cut = tokio::task::spawn({
         let app = shop.app.clone();
         async move { send(&app, order("k", "tea", "succeed", 500)).await }
     });
-    // The handler has written its row, and waits. A session is idle for a moment after each statement, too.
+    // The handler has written its row, and waits. A session is idle for a moment after each
+    // statement, too.
     let terminate = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity
         WHERE datname = current_database() AND state = 'idle in transaction' AND query LIKE 'INSERT INTO orders%'
         AND state_change < clock_timestamp() - interval '100 ms'";
-    while sqlx::query_scalar::<_, i64>(terminate).fetch_one(pool).await.unwrap() == 0 {
+    while sqlx::query_scalar::<_, i64>(terminate)
+        .fetch_one(pool)
+        .await
+        .unwrap()
+        == 0
+    {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let reply = cut.await.unwrap();
@@ -34,14 +42,19 @@ async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_commit_that_fails_is_no_success() {
     let shop = Shop::postgres().await;
-    let Database::Postgres(pool) = &shop.database else { panic!("the shop is on SQLite") };
+    let Database::Postgres(pool) = &shop.database else {
+        panic!("the shop is on SQLite")
+    };
     sqlx::raw_sql(
         "ALTER TABLE orders ADD CONSTRAINT once UNIQUE (item) DEFERRABLE INITIALLY DEFERRED",
     )
     .execute(pool)
     .await
     .unwrap();
-    assert_eq!(shop.order("a", "tea", "succeed").await.outcome(), (201, false));
+    assert_eq!(
+        shop.order("a", "tea", "succeed").await.outcome(),
+        (201, false)
+    );
     let second = shop.order("b", "tea", "succeed").await;
     assert_eq!(second.problem(), "urn:idempotency:transaction-failed");
     let next = shop.order("b", "milk", "succeed").await;
@@ -84,7 +97,10 @@ async fn duplicates_run_once_on_partitioned_tables() {
 async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
     let mut server = PostgresServer::with(&[]);
     let shop = Shop::with_pool(server.pool(10)).await;
-    assert_eq!(shop.order("a", "tea", "succeed").await.outcome(), (201, false));
+    assert_eq!(
+        shop.order("a", "tea", "succeed").await.outcome(),
+        (201, false)
+    );
     let cut = tokio::task::spawn({
         let app = shop.app.clone();
         async move { send(&app, order("b", "milk", "succeed", 300)).await }

@@ -28,13 +28,18 @@ async fn without_a_store_for_transactions_the_log_says_what_to_add() {
     let reply = send(&without_store(&shop), order("k", "tea", "succeed", 0)).await;
     assert_eq!(reply.problem(), "urn:idempotency:runtime-missing");
     let errors = log.with("ERROR");
-    assert!(errors[0].contains(".transactions(..)") && errors[0].contains("SQLite"), "{errors:?}");
+    assert!(
+        errors[0].contains(".transactions(..)") && errors[0].contains("SQLite"),
+        "{errors:?}"
+    );
 }
 
 #[tokio::test]
 async fn a_unit_test_can_pass_its_own_transaction() {
     let shop = Shop::sqlite().await;
-    let Database::Sqlite(pool) = &shop.database else { panic!("a shop on SQLite") };
+    let Database::Sqlite(pool) = &shop.database else {
+        panic!("a shop on SQLite")
+    };
     let (tx, lent) = Tx::lend(pool.begin().await.unwrap());
     let response = called(Runs::default(), tx, "tea").await;
     assert_eq!(response.status(), StatusCode::CREATED);

@@ -132,7 +132,10 @@ macro_rules! handler {
                 Then::CutSavepoint => {
                     let mut begin = Box::pin(tx.savepoint());
                     let poll = std::future::poll_fn(|cx| Poll::Ready(begin.as_mut().poll(cx)));
-                    assert!(poll.await.is_pending(), "a savepoint needs an answer of the database");
+                    assert!(
+                        poll.await.is_pending(),
+                        "a savepoint needs an answer of the database"
+                    );
                     drop(begin);
                     insert().execute(&mut **tx).await.unwrap();
                 }
@@ -207,7 +210,13 @@ impl Shop {
     async fn of(database: Database, home: Option<Home>) -> Self {
         let runtime = runtime(&database).await;
         let runs = Runs::default();
-        Self { app: app(&database, &runtime, &runs), runs, runtime, database, home }
+        Self {
+            app: app(&database, &runtime, &runs),
+            runs,
+            runtime,
+            database,
+            home,
+        }
     }
 
     /// The number of rows with this item.
@@ -282,10 +291,16 @@ fn app(database: &Database, runtime: &IdempotencyRuntime, runs: &Runs) -> Router
 
 /// A service with its records in memory, and only transactions in the database.
 pub(crate) async fn with_records_in_memory(shop: &Shop) -> Router {
-    let Database::Sqlite(pool) = &shop.database else { panic!("the shop is on PostgreSQL") };
+    let Database::Sqlite(pool) = &shop.database else {
+        panic!("the shop is on PostgreSQL")
+    };
     let runtime = IdempotencyRuntime::builder()
         .caller(Caller::shared())
-        .transactions(SqliteStore::new(pool.clone(), "transactions").await.unwrap())
+        .transactions(
+            SqliteStore::new(pool.clone(), "transactions")
+                .await
+                .unwrap(),
+        )
         .build()
         .unwrap();
     app(&shop.database, &runtime, &shop.runs)
@@ -298,6 +313,12 @@ pub(crate) fn without_store(shop: &Shop) -> Router {
 
 /// Calls the handler for SQLite as a function.
 pub(crate) async fn called(runs: Runs, tx: Tx<Sqlite>, item: &str) -> Response {
-    let order = Order { item: item.to_owned(), then: Then::Succeed, millis: 0 };
-    order_in_sqlite(State(runs), tx.into(), Json(order).into()).original().await
+    let order = Order {
+        item: item.to_owned(),
+        then: Then::Succeed,
+        millis: 0,
+    };
+    order_in_sqlite(State(runs), tx.into(), Json(order).into())
+        .original()
+        .await
 }

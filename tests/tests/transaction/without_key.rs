@@ -19,10 +19,19 @@ async fn failures_are_rolled_back(shop: Shop) {
     let failed = "urn:idempotency:transaction-failed";
     assert_eq!(shop.order_without_key("tea", "refuse").await.status, 402);
     assert_eq!(shop.order_without_key("tea", "panic").await.status, 500);
-    assert_eq!(shop.order_without_key("tea", "spawn").await.problem(), failed);
-    assert_eq!(shop.order_without_key("tea", "roll_back").await.problem(), failed);
+    assert_eq!(
+        shop.order_without_key("tea", "spawn").await.problem(),
+        failed
+    );
+    assert_eq!(
+        shop.order_without_key("tea", "roll_back").await.problem(),
+        failed
+    );
     assert_eq!(shop.rows("tea").await, 0);
     // The handler has committed its row, but its request fails.
-    assert_eq!(shop.order_without_key("milk", "commit").await.problem(), failed);
+    assert_eq!(
+        shop.order_without_key("milk", "commit").await.problem(),
+        failed
+    );
     assert_eq!(shop.rows("milk").await, 1);
 }

@@ -36,7 +36,10 @@ impl Fixture {
         copy(&package.join("fixtures").join(name), &directory).expect("a copy of the fixture");
         fs::copy(root.join("Cargo.lock"), directory.join("Cargo.lock"))
             .expect("a copy of the lock file");
-        Self { directory, target: target.join("target") }
+        Self {
+            directory,
+            target: target.join("target"),
+        }
     }
 
     /// Runs cargo in the package, without the network.

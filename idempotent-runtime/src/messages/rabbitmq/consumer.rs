@@ -36,7 +36,8 @@ use crate::{
 /// The shortest and the longest pause before a lost connection is opened again.
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(10);
-/// In bytes. RabbitMQ allows 255 bytes, but some queues have this name plus a suffix such as `.unhandled`.
+/// In bytes. RabbitMQ allows 255 bytes, but some queues have this name plus a suffix such as
+/// `.unhandled`.
 const MAX_QUEUE_LENGTH: usize = 240;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -66,36 +67,41 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Missing queues are created, and existing queues are not changed. All names begin with the
 /// [`endpoint_prefix`](crate::MessageBusSettings::endpoint_prefix).
 ///
-/// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were counted
-/// (`x-idempotent-attempts`), and where it was first published (`x-idempotent-exchange` and
-/// `x-idempotent-routing-key`). When you have fixed the cause, move the message back to `billing` without changes. Then
-/// it gets as many retries as a new message.
+/// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
+/// counted (`x-idempotent-attempts`), and where it was first published (`x-idempotent-exchange` and
+/// `x-idempotent-routing-key`). When you have fixed the cause, move the message back to `billing`
+/// without changes. Then it gets as many retries as a new message.
 ///
 /// # What happens to a message
 ///
 /// A message is acknowledged after the transaction of its handler has committed. The setting
-/// [`prefetch`](crate::MessageBusSettings::prefetch) says how many messages are handled at the same time. A small
-/// connection pool reduces this number: each message needs a connection, and one connection stays free.
+/// [`prefetch`](crate::MessageBusSettings::prefetch) says how many messages are handled at the same
+/// time. A small connection pool reduces this number: each message needs a connection, and one
+/// connection stays free.
 ///
-/// * **The handler fails:** the message is delivered again after a growing pause, and other messages do not wait for
-///   it. After the [`retry_limit`](crate::MessageBusSettings::retry_limit) it becomes a dead letter.
-/// * **No retry can help:** the handler fails with [`Failure::Permanent`], the body cannot be read, or the message has
-///   no [id](Self::message_id). The message becomes a dead letter at once.
-/// * **The database cannot be reached:** the message waits, and this does not count as a failure. But if five outages
-///   happen while the handler of this message runs, they count as one failure, because the message may be the cause.
-/// * **This process has no handler for the event:** another replica may have one, for example during a deployment. The
-///   message is delivered again after pauses of up to 30 s, and after the
-///   [`unhandled_timeout`](crate::MessageBusSettings::unhandled_timeout) it becomes a dead letter. To ignore a type of
-///   event, do not bind the queue to it, or add a handler that does nothing.
-/// * **The message crashes the process, or closes the connection** because its id is not UTF-8: after 20 deliveries
-///   RabbitMQ makes the message a dead letter, without the header `x-idempotent-reason`. This takes some seconds, and
-///   the other messages of the queue wait. Classic queues do not count deliveries: they deliver such a message again
-///   until somebody removes it.
+/// * **The handler fails:** the message is delivered again after a growing pause, and other
+///   messages do not wait for it. After the [`retry_limit`](crate::MessageBusSettings::retry_limit)
+///   it becomes a dead letter.
+/// * **No retry can help:** the handler fails with [`Failure::Permanent`], the body cannot be read,
+///   or the message has no [id](Self::message_id). The message becomes a dead letter at once.
+/// * **The database cannot be reached:** the message waits, and this does not count as a failure.
+///   But if five outages happen while the handler of this message runs, they count as one failure,
+///   because the message may be the cause.
+/// * **This process has no handler for the event:** another replica may have one, for example
+///   during a deployment. The message is delivered again after pauses of up to 30 s, and after the
+///   [`unhandled_timeout`](crate::MessageBusSettings::unhandled_timeout) it becomes a dead letter.
+///   To ignore a type of event, do not bind the queue to it, or add a handler that does nothing.
+/// * **The message crashes the process, or closes the connection** because its id is not UTF-8:
+///   after 20 deliveries RabbitMQ makes the message a dead letter, without the header
+///   `x-idempotent-reason`. This takes some seconds, and the other messages of the queue wait.
+///   Classic queues do not count deliveries: they deliver such a message again until somebody
+///   removes it.
 ///
 /// # Quorum queues
 ///
-/// New queues are quorum queues. RabbitMQ counts the deliveries of their messages, and stores the messages on several
-/// nodes of a cluster. Choose [classic queues](Self::classic) if throughput matters more.
+/// New queues are quorum queues. RabbitMQ counts the deliveries of their messages, and stores the
+/// messages on several nodes of a cluster. Choose [classic queues](Self::classic) if throughput
+/// matters more.
 pub struct RabbitMq {
     uri: AMQPUri,
     queue: String,
@@ -108,8 +114,8 @@ pub struct RabbitMq {
 type FindId = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
 
 impl RabbitMq {
-    /// The queue with this name, on the broker at `amqp://user:password@host:port/vhost`. For `amqps://` add `lapin` to
-    /// your dependencies, with a feature for TLS such as `rustls`.
+    /// The queue with this name, on the broker at `amqp://user:password@host:port/vhost`. For
+    /// `amqps://` add `lapin` to your dependencies, with a feature for TLS such as `rustls`.
     ///
     /// # Errors
     ///
@@ -121,35 +127,39 @@ impl RabbitMq {
             bindings: Vec::new(),
             is_classic: false,
             find_id: Box::new(|delivery| {
-                delivery.properties.message_id().as_ref().map(ToString::to_string)
+                delivery
+                    .properties
+                    .message_id()
+                    .as_ref()
+                    .map(ToString::to_string)
             }),
             drain: Duration::from_secs(30),
         })
     }
 
-    /// Binds the queue to an exchange, so that the queue receives the messages with this routing key. In the key, `*`
-    /// stands for one word, and `#` for any number of words. If the exchange does not exist, a durable one of the type
-    /// `topic` is created.
+    /// Binds the queue to an exchange, so that the queue receives the messages with this routing
+    /// key. In the key, `*` stands for one word, and `#` for any number of words. If the exchange
+    /// does not exist, a durable one of the type `topic` is created.
     ///
-    /// Without a call of `bind`, the queue receives all events that the consumer has a handler for, from the exchange
-    /// `events`.
+    /// Without a call of `bind`, the queue receives all events that the consumer has a handler for,
+    /// from the exchange `events`.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
         self.bindings.push((exchange.into(), routing_key.into()));
         self
     }
 
-    /// Creates classic queues for messages and dead letters, instead of quorum queues. They are faster, but a message
-    /// that kills its process is then delivered for ever.
+    /// Creates classic queues for messages and dead letters, instead of quorum queues. They are
+    /// faster, but a message that kills its process is then delivered for ever.
     #[must_use]
     pub fn classic(mut self) -> Self {
         self.is_classic = true;
         self
     }
 
-    /// Sets a function that finds the id of a message. This is needed if the id is not in the property `message_id`.
-    /// The function gets the `Delivery` of `lapin`. It must return the same id for each delivery of a message, and
-    /// different ids for different messages.
+    /// Sets a function that finds the id of a message. This is needed if the id is not in the
+    /// property `message_id`. The function gets the `Delivery` of `lapin`. It must return the same
+    /// id for each delivery of a message, and different ids for different messages.
     ///
     /// ```
     /// # fn queue(queue: idempotent_runtime::messages::RabbitMq) -> idempotent_runtime::messages::RabbitMq {
@@ -168,21 +178,23 @@ impl RabbitMq {
         self
     }
 
-    /// How long handlers may take to finish after the shutdown has begun. Default 30 s. The messages of slower handlers
-    /// are delivered again.
+    /// How long handlers may take to finish after the shutdown has begun. Default 30 s. The
+    /// messages of slower handlers are delivered again.
     #[must_use]
     pub fn drain(mut self, limit: Duration) -> Self {
         self.drain = limit;
         self
     }
 
-    /// Handles messages until the future `shutdown` ends, for example `tokio::signal::ctrl_c()`. Then waits for the
-    /// running handlers. If the connection to RabbitMQ is lost, a new one is opened.
+    /// Handles messages until the future `shutdown` ends, for example `tokio::signal::ctrl_c()`.
+    /// Then waits for the running handlers. If the connection to RabbitMQ is lost, a new one is
+    /// opened.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the consumer has two handlers
-    /// for one type of event, or RabbitMQ would not accept the name of the queue or of a binding.
+    /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
+    /// consumer has two handlers for one type of event, or RabbitMQ would not accept the name of
+    /// the queue or of a binding.
     pub async fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
@@ -193,7 +205,9 @@ impl RabbitMq {
         self.queue.insert_str(0, &settings.endpoint_prefix);
         if self.bindings.is_empty() {
             let events = consumer.event_types();
-            self.bindings = events.map(|event| (EVENTS.to_owned(), event.to_owned())).collect();
+            self.bindings = events
+                .map(|event| (EVENTS.to_owned(), event.to_owned()))
+                .collect();
         }
         self.check_names()?;
         let worker = Arc::new(Worker {
@@ -254,10 +268,11 @@ impl<DB: SqlDatabase> Worker<DB> {
                 Err(error) => error,
             };
             (prefetch, failures) = match error.kind() {
-                // The client library lapin cannot read one of the messages, and closes the connection each time this
-                // message arrives. RabbitMQ then counts a delivery for all messages that are not acknowledged yet.
-                // After `DELIVERY_LIMIT` deliveries all of them would be dead letters. So this process now asks for
-                // only one message at a time, until the unreadable message is a dead letter.
+                // The client library lapin cannot read one of the messages, and closes the
+                // connection each time this message arrives. RabbitMQ then counts a delivery for
+                // all messages that are not acknowledged yet. After `DELIVERY_LIMIT` deliveries all
+                // of them would be dead letters. So this process now asks for only one message at a
+                // time, until the unreadable message is a dead letter.
                 ErrorKind::ParsingError(_) => (1, 1),
                 _ if begun.elapsed() > MAX_PAUSE => (max_prefetch, 1),
                 _ => (max_prefetch, failures + 1),
@@ -280,8 +295,8 @@ impl<DB: SqlDatabase> Worker<DB> {
         }
     }
 
-    /// Handles messages until the shutdown begins. Then returns the connection and its channel, because the running
-    /// handlers need them to acknowledge their messages.
+    /// Handles messages until the shutdown begins. Then returns the connection and its channel,
+    /// because the running handlers need them to acknowledge their messages.
     async fn consume(
         self: &Arc<Self>,
         mut prefetch: u16,
@@ -303,36 +318,60 @@ impl<DB: SqlDatabase> Worker<DB> {
                 .into());
             };
             let delivery = delivery?;
-            // While RabbitMQ delivers an unreadable message again and again, `prefetch` is 1: see `run`. When a new
-            // message arrives, the unreadable one has left the queue.
+            // While RabbitMQ delivers an unreadable message again and again, `prefetch` is 1: see
+            // `run`. When a new message arrives, the unreadable one has left the queue.
             if prefetch < max_prefetch && !delivery.redelivered {
                 prefetch = max_prefetch;
-                channel.basic_cancel(deliveries.tag(), BasicCancelOptions::default()).await?;
+                channel
+                    .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
+                    .await?;
                 deliveries = self.subscribe(&channel, prefetch).await?;
             }
             tasks.spawn(Arc::clone(self).handle(delivery));
         }
-        channel.basic_cancel(deliveries.tag(), BasicCancelOptions::default()).await?;
+        channel
+            .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
+            .await?;
         Ok((connection, channel))
     }
 
     async fn declare(&self, connection: &Connection) -> lapin::Result<()> {
-        let RabbitMq { queue, is_classic, bindings, .. } = &self.rabbit;
-        declare(connection, queue, *is_classic, self.consumer.settings.retry_limit, bindings).await
+        let RabbitMq {
+            queue,
+            is_classic,
+            bindings,
+            ..
+        } = &self.rabbit;
+        declare(
+            connection,
+            queue,
+            *is_classic,
+            self.consumer.settings.retry_limit,
+            bindings,
+        )
+        .await
     }
 
     async fn subscribe(&self, channel: &Channel, prefetch: u16) -> lapin::Result<lapin::Consumer> {
-        channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
-        let (queue, options) = (self.rabbit.queue.as_str().into(), BasicConsumeOptions::default());
-        channel.basic_consume(queue, "".into(), options, FieldTable::default()).await
+        channel
+            .basic_qos(prefetch, BasicQosOptions::default())
+            .await?;
+        let (queue, options) = (
+            self.rabbit.queue.as_str().into(),
+            BasicConsumeOptions::default(),
+        );
+        channel
+            .basic_consume(queue, "".into(), options, FieldTable::default())
+            .await
     }
 
-    /// Handles the message, and then acknowledges it. If the handler fails, another queue first stores a copy, for a
-    /// retry or as a dead letter. Without an acknowledgement, RabbitMQ delivers the message again after the connection
-    /// has closed.
+    /// Handles the message, and then acknowledges it. If the handler fails, another queue first
+    /// stores a copy, for a retry or as a dead letter. Without an acknowledgement, RabbitMQ
+    /// delivers the message again after the connection has closed.
     async fn handle(self: Arc<Self>, delivery: Delivery) {
-        // After a crash RabbitMQ delivers several messages again, and one of them may have caused the crash. A random
-        // pause lets some of the others finish before the process crashes again.
+        // After a crash RabbitMQ delivers several messages again, and one of them may have caused
+        // the crash. A random pause lets some of the others finish before the process crashes
+        // again.
         if delivery.redelivered && !self.wait(clock::jittered(MIN_PAUSE)).await {
             return;
         }
@@ -348,11 +387,13 @@ impl<DB: SqlDatabase> Worker<DB> {
             };
             let message = &mut received.message;
             let pause = self.consumer.count_failure(message, &failure);
-            // RabbitMQ makes a message a dead letter after too many deliveries. So after half of them the message is
-            // copied to another queue, where RabbitMQ counts from 0 again.
+            // RabbitMQ makes a message a dead letter after too many deliveries. So after half of
+            // them the message is copied to another queue, where RabbitMQ counts from 0 again.
             let can_wait = received.deliveries < DELIVERY_LIMIT / 2;
             let (Failure::Outage(reason), Some(pause), true) = (&failure, pause, can_wait) else {
-                return self.move_to_other_queue(received, &acker, failure, pause).await;
+                return self
+                    .move_to_other_queue(received, &acker, failure, pause)
+                    .await;
             };
             if !is_waiting {
                 tracing::warn!("the {message:?} waits for the database: {reason}");
@@ -364,8 +405,8 @@ impl<DB: SqlDatabase> Worker<DB> {
         }
     }
 
-    /// Sends a copy of the message to a retry queue, or to the dead-letter queue if `pause` is `None`. Then
-    /// acknowledges the message.
+    /// Sends a copy of the message to a retry queue, or to the dead-letter queue if `pause` is
+    /// `None`. Then acknowledges the message.
     async fn move_to_other_queue(
         &self,
         mut received: Received,
@@ -391,8 +432,8 @@ impl<DB: SqlDatabase> Worker<DB> {
                             metrics::inbox("inbox.dead_lettered");
                             tracing::error!("the {message:?} is now a dead letter: {failure}");
                         }
-                        // A message without a handler is delivered again and again until a replica has one, so only the
-                        // first time is logged.
+                        // A message without a handler is delivered again and again until a replica
+                        // has one, so only the first time is logged.
                         Some(pause) if is_handled || message.unhandled_for == pause => {
                             tracing::warn!(
                                 "the {message:?} is delivered again in {pause:.1?}: {failure}"
@@ -402,8 +443,9 @@ impl<DB: SqlDatabase> Worker<DB> {
                     }
                     return acknowledge(acker).await;
                 }
-                // RabbitMQ has refused the copy, because its headers have become too large. So the copy is sent again
-                // without them. The handler may need them, so the copy is a dead letter.
+                // RabbitMQ has refused the copy, because its headers have become too large. So the
+                // copy is sent again without them. The handler may need them, so the copy is a dead
+                // letter.
                 Err(refusal @ Failure::Permanent(_)) => {
                     received.remove_headers();
                     (failure, pause) = (refusal, None);
@@ -412,7 +454,8 @@ impl<DB: SqlDatabase> Worker<DB> {
                     tracing::warn!(
                         "the {message:?} has failed, but could not be moved to the queue `{other_queue}`, and this is tried again: {error}"
                     );
-                    // Creates the retry queues and the dead-letter queue again, because somebody may have deleted them.
+                    // Creates the retry queues and the dead-letter queue again, because somebody
+                    // may have deleted them.
                     if let Ok(connection) = self.publisher.connection().await {
                         drop(self.declare(&connection).await);
                     }
@@ -430,7 +473,8 @@ impl<DB: SqlDatabase> Worker<DB> {
     }
 }
 
-/// If the acknowledgement fails, RabbitMQ delivers the message again, and the inbox skips it as a duplicate.
+/// If the acknowledgement fails, RabbitMQ delivers the message again, and the inbox skips it as a
+/// duplicate.
 async fn acknowledge(acker: &Acker) {
     if let Err(error) = acker.ack(BasicAckOptions::default()).await {
         tracing::debug!("a message was not acknowledged, and is delivered again: {error}");

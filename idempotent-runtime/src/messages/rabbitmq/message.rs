@@ -13,12 +13,13 @@ use crate::messages::{message::Message, outcome::Failure};
 
 /// This header says how many failures of a message were counted.
 const ATTEMPTS: &str = "x-idempotent-attempts";
-/// This header says for how many milliseconds a message has waited for a replica that has a handler for it.
+/// This header says for how many milliseconds a message has waited for a replica that has a handler
+/// for it.
 const UNHANDLED_MS: &str = "x-idempotent-unhandled-ms";
 /// This header says why a message is a dead letter.
 const REASON: &str = "x-idempotent-reason";
-/// These headers keep the exchange and the routing key of the first publication. A copy for another queue is published
-/// with a different exchange and routing key.
+/// These headers keep the exchange and the routing key of the first publication. A copy for another
+/// queue is published with a different exchange and routing key.
 const EXCHANGE: &str = "x-idempotent-exchange";
 const ROUTING_KEY: &str = "x-idempotent-routing-key";
 /// This delivery mode tells RabbitMQ to store a message on disk.
@@ -48,7 +49,11 @@ impl Publishing {
             .with_content_type("application/json".into())
             .with_delivery_mode(PERSISTENT)
             .with_headers(headers);
-        Ok(Self { routing_key: event_type, properties, body: message.body.clone() })
+        Ok(Self {
+            routing_key: event_type,
+            properties,
+            body: message.body.clone(),
+        })
     }
 }
 
@@ -58,7 +63,8 @@ pub(super) struct Received {
     /// The headers of the producer, and two headers that say where the message was first published.
     headers: BTreeMap<ShortString, AMQPValue>,
     properties: BasicProperties,
-    /// How often RabbitMQ has delivered this message before. 0 for classic queues, which do not count deliveries.
+    /// How often RabbitMQ has delivered this message before. 0 for classic queues, which do not
+    /// count deliveries.
     pub(super) deliveries: i32,
 }
 
@@ -72,14 +78,15 @@ impl Received {
         let properties = delivery.properties;
         let received = properties.headers().clone().unwrap_or_default();
         let header = |name| received.inner().get(name).and_then(read_text);
-        // A message that comes back from a retry queue or from the dead-letter queue has another exchange and routing
-        // key than before. This library or RabbitMQ has stored the first ones in headers.
+        // A message that comes back from a retry queue or from the dead-letter queue has another
+        // exchange and routing key than before. This library or RabbitMQ has stored the first ones
+        // in headers.
         let first_address = header(EXCHANGE).zip(header(ROUTING_KEY));
         let (exchange, routing_key) = first_address
             .or_else(|| first_death(&received, queue).filter(|_| delivery.exchange.is_empty()))
             .unwrap_or_else(|| (delivery.exchange.into(), delivery.routing_key.into()));
-        // Producers that do not use this library may use the property `type` for something else. Then the routing key
-        // is the event type.
+        // Producers that do not use this library may use the property `type` for something else.
+        // Then the routing key is the event type.
         let event_type = properties.kind().as_ref().map_or("", ShortString::as_str);
         let is_type =
             has_handler(event_type) || !event_type.is_empty() && !has_handler(&routing_key);
@@ -88,12 +95,14 @@ impl Received {
         let mut message = Message::new(id.unwrap_or_default(), event_type, delivery.data);
         let mut headers = received.inner().clone();
         headers.retain(|name, _| !is_about_delivery(name.as_str()));
-        let texts = headers.iter().map(|(name, value)| Some((name.to_string(), read_text(value)?)));
+        let texts = headers
+            .iter()
+            .map(|(name, value)| Some((name.to_string(), read_text(value)?)));
         message.headers = texts.flatten().collect();
         headers.insert(EXCHANGE.into(), text(&exchange));
         headers.insert(ROUTING_KEY.into(), text(&routing_key));
-        // The header `REASON` shows that the message was a dead letter, and that somebody has moved it back to the
-        // queue. It gets all its retries again, so the old counts are ignored.
+        // The header `REASON` shows that the message was a dead letter, and that somebody has moved
+        // it back to the queue. It gets all its retries again, so the old counts are ignored.
         if header(REASON).is_none() {
             let number = |name| header(name)?.parse().ok();
             message.failures = number(ATTEMPTS).unwrap_or_default();
@@ -101,11 +110,17 @@ impl Received {
             message.unhandled_for = Duration::from_millis(unhandled_ms.into());
         }
         let deliveries = header("x-delivery-count").and_then(|count| count.parse().ok());
-        Self { message, headers, properties, deliveries: deliveries.unwrap_or_default() }
+        Self {
+            message,
+            headers,
+            properties,
+            deliveries: deliveries.unwrap_or_default(),
+        }
     }
 
-    /// Makes a copy of the message for another queue. If there is a `pause`, the copy waits in a retry queue for this
-    /// time, and then RabbitMQ moves it back. Otherwise the copy is a dead letter, and a header contains the reason.
+    /// Makes a copy of the message for another queue. If there is a `pause`, the copy waits in a
+    /// retry queue for this time, and then RabbitMQ moves it back. Otherwise the copy is a dead
+    /// letter, and a header contains the reason.
     pub(super) fn copy(
         &self,
         queue: &str,
@@ -127,19 +142,25 @@ impl Received {
             insert(REASON, &failure.short_reason());
         }
         let properties = properties.with_headers(headers.into());
-        Publishing { routing_key: queue.into(), properties, body: self.message.body.clone() }
+        Publishing {
+            routing_key: queue.into(),
+            properties,
+            body: self.message.body.clone(),
+        }
     }
 
-    /// Removes the headers of the producer. This is necessary if they are so large that RabbitMQ does not store the
-    /// message in another queue.
+    /// Removes the headers of the producer. This is necessary if they are so large that RabbitMQ
+    /// does not store the message in another queue.
     pub(super) fn remove_headers(&mut self) {
-        self.headers.retain(|name, _| is_about_delivery(name.as_str()));
+        self.headers
+            .retain(|name, _| is_about_delivery(name.as_str()));
     }
 }
 
-/// Copies all properties except the headers, `user_id` and `expiration`. RabbitMQ refuses a message if its `user_id` is
-/// not the user that publishes it. And a dead letter must not expire. Also leaves out a text that contains a NUL,
-/// because lapin can receive such a text, but cannot send it.
+/// Copies all properties except the headers, `user_id` and `expiration`. RabbitMQ refuses a message
+/// if its `user_id` is not the user that publishes it. And a dead letter must not expire. Also
+/// leaves out a text that contains a NUL, because lapin can receive such a text, but cannot send
+/// it.
 fn copy_properties(properties: &BasicProperties) -> BasicProperties {
     let mut copy = BasicProperties::default().with_delivery_mode(PERSISTENT);
     macro_rules! copy {
@@ -157,23 +178,38 @@ fn copy_properties(properties: &BasicProperties) -> BasicProperties {
     copy
 }
 
-/// Returns the exchange and the routing key that the message had before RabbitMQ itself made it a dead letter of this
-/// queue. `None` if RabbitMQ has not done so. <https://www.rabbitmq.com/docs/dlx#effects>
+/// Returns the exchange and the routing key that the message had before RabbitMQ itself made it a
+/// dead letter of this queue. `None` if RabbitMQ has not done so.
+/// <https://www.rabbitmq.com/docs/dlx#effects>
 fn first_death(headers: &FieldTable, queue: &str) -> Option<(String, String)> {
     let deaths = headers.inner().get("x-death")?.as_array()?.as_slice();
-    let mut deaths = deaths.iter().filter_map(AMQPValue::as_field_table).map(FieldTable::inner);
+    let mut deaths = deaths
+        .iter()
+        .filter_map(AMQPValue::as_field_table)
+        .map(FieldTable::inner);
     let death = deaths.find(|death| {
-        death.get("queue").and_then(read_text).is_some_and(|died_in| died_in == queue)
+        death
+            .get("queue")
+            .and_then(read_text)
+            .is_some_and(|died_in| died_in == queue)
     })?;
     let routing_keys = death.get("routing-keys")?.as_array()?.as_slice();
-    Some((read_text(death.get("exchange")?)?, read_text(routing_keys.first()?)?))
+    Some((
+        read_text(death.get("exchange")?)?,
+        read_text(routing_keys.first()?)?,
+    ))
 }
 
-/// True for headers that do not come from the producer of the message, but from RabbitMQ or this library. Also true for
-/// `CC` and `BCC`, which would send a copy of the message to more queues.
+/// True for headers that do not come from the producer of the message, but from RabbitMQ or this
+/// library. Also true for `CC` and `BCC`, which would send a copy of the message to more queues.
 fn is_about_delivery(name: &str) -> bool {
-    let prefixes =
-        ["x-idempotent-", "x-death", "x-first-death-", "x-last-death-", "x-delivery-count"];
+    let prefixes = [
+        "x-idempotent-",
+        "x-death",
+        "x-first-death-",
+        "x-last-death-",
+        "x-delivery-count",
+    ];
     ["CC", "BCC"].contains(&name) || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }
 

@@ -1,5 +1,6 @@
-//! Sends and receives messages through RabbitMQ. The publisher sends the events of an outbox, and the consumer handles
-//! the messages of a queue. Each of them opens its own connection with the function `connect`.
+//! Sends and receives messages through RabbitMQ. The publisher sends the events of an outbox, and
+//! the consumer handles the messages of a queue. Each of them opens its own connection with the
+//! function `connect`.
 
 mod consumer;
 mod publisher;
@@ -14,22 +15,24 @@ use tokio::time::timeout;
 pub use self::{consumer::RabbitMq, publisher::RabbitPublisher};
 use crate::error::{Error, ErrorKind};
 
-/// In seconds. RabbitMQ and this process send each other a heartbeat at least this often. The URL can set another
-/// interval. If no heartbeat arrives for two intervals, all calls on the connection fail. So most calls need no time
-/// limit of their own.
+/// In seconds. RabbitMQ and this process send each other a heartbeat at least this often. The URL
+/// can set another interval. If no heartbeat arrives for two intervals, all calls on the connection
+/// fail. So most calls need no time limit of their own.
 const HEARTBEAT: u16 = 5;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads an address such as `amqp://user:password@host:5672/vhost`.
 fn parse(url: &str) -> Result<AMQPUri, Error> {
     let mut uri: AMQPUri = url.parse().map_err(|_| {
-        // The error of the parser is not shown, because it may quote the address, which contains a password.
+        // The error of the parser is not shown, because it may quote the address, which contains a
+        // password.
         let reason = "the address of RabbitMQ is not valid: it must look like `amqp://user:password@host:5672/vhost`, with special characters of the password encoded as in any URL";
         Error::new(ErrorKind::Configuration, reason)
     })?;
     uri.query.heartbeat.get_or_insert(HEARTBEAT);
     if uri.vhost.is_empty() {
-        // The address ends with a slash. This usually means the default virtual host, which has the name `/`.
+        // The address ends with a slash. This usually means the default virtual host, which has the
+        // name `/`.
         uri.vhost.push('/');
     }
     Ok(uri)
@@ -38,8 +41,12 @@ fn parse(url: &str) -> Result<AMQPUri, Error> {
 /// Opens a connection. RabbitMQ shows `name` in its management pages.
 async fn connect(uri: &AMQPUri, name: &str) -> lapin::Result<Connection> {
     let properties = ConnectionProperties::default().with_connection_name(name.into());
-    // lapin has a time limit for opening the network connection, but not for the answer of RabbitMQ.
-    timeout(CONNECT_TIMEOUT, Box::pin(Connection::connect_uri(uri.clone(), properties)))
-        .await
-        .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+    // lapin has a time limit for opening the network connection, but not for the answer of
+    // RabbitMQ.
+    timeout(
+        CONNECT_TIMEOUT,
+        Box::pin(Connection::connect_uri(uri.clone(), properties)),
+    )
+    .await
+    .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }

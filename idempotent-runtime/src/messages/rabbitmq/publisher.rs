@@ -34,8 +34,8 @@ use crate::{
 
 /// Publishes events to one exchange of RabbitMQ. The routing key is the type of the event.
 ///
-/// A message counts as published when RabbitMQ has confirmed that a queue has stored it. Messages are persistent, and
-/// have their id and type in the properties `message_id` and `type`.
+/// A message counts as published when RabbitMQ has confirmed that a queue has stored it. Messages
+/// are persistent, and have their id and type in the properties `message_id` and `type`.
 ///
 /// ```no_run
 /// # async fn publish() -> Result<(), Box<dyn std::error::Error>> {
@@ -52,17 +52,18 @@ pub struct RabbitPublisher {
     uri: AMQPUri,
     exchange: String,
     confirm_timeout: Duration,
-    /// Consumers have a connection of their own. When RabbitMQ is short of memory, it reads nothing from connections
-    /// that publish, not even acknowledgements.
+    /// Consumers have a connection of their own. When RabbitMQ is short of memory, it reads nothing
+    /// from connections that publish, not even acknowledgements.
     connection: tokio::sync::Mutex<Option<Arc<Connection>>>,
-    /// Open channels that no batch is using. Batches do not share a channel: if RabbitMQ returns a message, lapin may
-    /// report this together with the confirmation of another message on the same channel.
+    /// Open channels that no batch is using. Batches do not share a channel: if RabbitMQ returns a
+    /// message, lapin may report this together with the confirmation of another message on the same
+    /// channel.
     idle_channels: Mutex<Vec<Channel>>,
 }
 
 impl RabbitPublisher {
-    /// Publishes to the exchange `events` of the broker at `amqp://user:password@host:port/vhost`. For `amqps://` add
-    /// `lapin` to your dependencies, with a feature for TLS such as `rustls`.
+    /// Publishes to the exchange `events` of the broker at `amqp://user:password@host:port/vhost`.
+    /// For `amqps://` add `lapin` to your dependencies, with a feature for TLS such as `rustls`.
     ///
     /// # Errors
     ///
@@ -81,8 +82,8 @@ impl RabbitPublisher {
         }
     }
 
-    /// Publishes to this exchange instead of `events`. If it does not exist, a durable exchange of the type `topic` is
-    /// created.
+    /// Publishes to this exchange instead of `events`. If it does not exist, a durable exchange of
+    /// the type `topic` is created.
     ///
     /// # Errors
     ///
@@ -96,8 +97,8 @@ impl RabbitPublisher {
         Ok(self)
     }
 
-    /// How long RabbitMQ may take to confirm a message. Default 10 s. After that the message counts as failed and is
-    /// published again, although RabbitMQ may have stored it.
+    /// How long RabbitMQ may take to confirm a message. Default 10 s. After that the message counts
+    /// as failed and is published again, although RabbitMQ may have stored it.
     #[must_use]
     pub fn confirm_timeout(mut self, limit: Duration) -> Self {
         self.confirm_timeout = limit;
@@ -112,12 +113,15 @@ impl RabbitPublisher {
     pub(super) async fn send(&self, messages: &[Publishing]) -> Result<Vec<Outcome>, Failure> {
         let (mut outcomes, is_refused) = self.send_batch(messages).await?;
         if is_refused {
-            // If RabbitMQ refuses one message, it closes the channel or the connection. Then the other messages on it
-            // fail too. So each failed message is sent again alone, on a new connection.
+            // If RabbitMQ refuses one message, it closes the channel or the connection. Then the
+            // other messages on it fail too. So each failed message is sent again alone, on a new
+            // connection.
             let alone = Self::to(self.uri.clone(), self.exchange.clone());
             let alone = alone.confirm_timeout(self.confirm_timeout);
-            let outcomes =
-                messages.iter().zip(&mut outcomes).filter(|(_, outcome)| outcome.is_err());
+            let outcomes = messages
+                .iter()
+                .zip(&mut outcomes)
+                .filter(|(_, outcome)| outcome.is_err());
             for (message, outcome) in outcomes {
                 let (sent, _) = alone.send_batch(slice::from_ref(message)).await?;
                 *outcome = sent.into_iter().collect();
@@ -126,15 +130,23 @@ impl RabbitPublisher {
         Ok(outcomes)
     }
 
-    /// Sends all messages before it waits for the first confirmation. The returned `bool` is true if RabbitMQ has
-    /// refused one of them.
+    /// Sends all messages before it waits for the first confirmation. The returned `bool` is true
+    /// if RabbitMQ has refused one of them.
     async fn send_batch(&self, messages: &[Publishing]) -> Result<(Vec<Outcome>, bool), Failure> {
         let channel = self.channel().await?;
         let deadline = clock::after(self.confirm_timeout);
         let mut sent = Vec::with_capacity(messages.len());
-        for Publishing { routing_key, properties, body } in messages {
+        for Publishing {
+            routing_key,
+            properties,
+            body,
+        } in messages
+        {
             let (exchange, key) = (self.exchange.as_str().into(), routing_key.clone());
-            let options = BasicPublishOptions { mandatory: true, ..Default::default() };
+            let options = BasicPublishOptions {
+                mandatory: true,
+                ..Default::default()
+            };
             let sending = channel.basic_publish(exchange, key, options, body, properties.clone());
             let confirmation = timeout_at(deadline, sending).await;
             sent.push(
@@ -146,11 +158,15 @@ impl RabbitPublisher {
             confirmations.push(timeout_at(deadline, async { confirmation?.await }).await);
         }
 
-        if confirmations.iter().all(|confirmation| matches!(confirmation, Ok(Ok(_)))) {
+        if confirmations
+            .iter()
+            .all(|confirmation| matches!(confirmation, Ok(Ok(_))))
+        {
             self.idle_channels.lock().push(channel);
         } else if confirmations.iter().any(Result::is_err) {
-            // RabbitMQ has not answered in time, so the connection may be dead and is dropped. A blocked connection is
-            // not dead and is kept: RabbitMQ blocks connections while it is short of memory or disk.
+            // RabbitMQ has not answered in time, so the connection may be dead and is dropped. A
+            // blocked connection is not dead and is kept: RabbitMQ blocks connections while it is
+            // short of memory or disk.
             let mut connection = self.connection.lock().await;
             drop(connection.take_if(|open| !open.status().blocked()));
         }
@@ -167,22 +183,26 @@ impl RabbitPublisher {
         confirmations: Vec<Result<lapin::Result<Confirmation>, Elapsed>>,
     ) -> Vec<Outcome> {
         let mut returned = Vec::new();
-        let outcomes = confirmations.into_iter().map(|confirmation| match confirmation {
-            Ok(Ok(confirmation)) => {
-                let is_stored = confirmation.is_ack();
-                returned.extend(confirmation.take_message());
-                let full = "RabbitMQ has rejected the message: a queue may be full";
-                is_stored.then_some(()).ok_or_else(|| Failure::Temporary(full.to_owned()))
-            }
-            Ok(Err(error)) => Err(failure(&error)),
-            Err(_) => Err(Failure::Temporary(format!(
-                "RabbitMQ has not confirmed the message within {:?}",
-                self.confirm_timeout
-            ))),
-        });
+        let outcomes = confirmations
+            .into_iter()
+            .map(|confirmation| match confirmation {
+                Ok(Ok(confirmation)) => {
+                    let is_stored = confirmation.is_ack();
+                    returned.extend(confirmation.take_message());
+                    let full = "RabbitMQ has rejected the message: a queue may be full";
+                    is_stored
+                        .then_some(())
+                        .ok_or_else(|| Failure::Temporary(full.to_owned()))
+                }
+                Ok(Err(error)) => Err(failure(&error)),
+                Err(_) => Err(Failure::Temporary(format!(
+                    "RabbitMQ has not confirmed the message within {:?}",
+                    self.confirm_timeout
+                ))),
+            });
         let mut outcomes: Vec<_> = outcomes.collect();
-        // If no queue receives a message, RabbitMQ returns the message, but also confirms it. So a returned message
-        // counts as failed.
+        // If no queue receives a message, RabbitMQ returns the message, but also confirms it. So a
+        // returned message counts as failed.
         for returned in returned {
             for (message, outcome) in messages.iter().zip(&mut outcomes) {
                 let is_returned = message.routing_key == returned.routing_key
@@ -201,7 +221,9 @@ impl RabbitPublisher {
     async fn channel(&self) -> Result<Channel, Failure> {
         let connection = self.connection().await?;
         if connection.status().blocked() {
-            return Err(outage("the broker is short of memory or disk, and accepts no messages"));
+            return Err(outage(
+                "the broker is short of memory or disk, and accepts no messages",
+            ));
         }
         while let Some(channel) = { self.idle_channels.lock().pop() } {
             if channel.status().connected() {
@@ -213,7 +235,9 @@ impl RabbitPublisher {
                 declare_exchange(&connection, &self.exchange).await?;
             }
             let channel = connection.create_channel().await?;
-            channel.confirm_select(ConfirmSelectOptions::default()).await?;
+            channel
+                .confirm_select(ConfirmSelectOptions::default())
+                .await?;
             Ok(channel)
         };
         open.await.map_err(|error: lapin::Error| outage(&error))
@@ -228,7 +252,9 @@ impl RabbitPublisher {
             return Ok(Arc::clone(open));
         }
         let name = format!("publisher to `{}`", self.exchange);
-        let open = connect(&self.uri, &name).await.map_err(|error| outage(&error))?;
+        let open = connect(&self.uri, &name)
+            .await
+            .map_err(|error| outage(&error))?;
         Ok(Arc::clone(connection.insert(Arc::new(open))))
     }
 }
@@ -237,8 +263,8 @@ fn outage(reason: impl fmt::Display) -> Failure {
     Failure::Outage(format!("RabbitMQ cannot be used: {reason}"))
 }
 
-/// Converts an error of the client library lapin. If the message has not caused the error, returns a
-/// [`Failure::Outage`], which does not count as a failure of the message.
+/// Converts an error of the client library lapin. If the message has not caused the error, returns
+/// a [`Failure::Outage`], which does not count as a failure of the message.
 fn failure(error: &lapin::Error) -> Failure {
     let reason = format!("RabbitMQ does not accept the message: {error}");
     match error.kind() {
@@ -246,8 +272,8 @@ fn failure(error: &lapin::Error) -> Failure {
         ErrorKind::ProtocolError(refusal) => match refusal.kind() {
             // Not permanent, because somebody can give the permission or create the exchange later.
             Soft(ACCESSREFUSED | NOTFOUND) => Failure::Temporary(reason),
-            // RabbitMQ will never accept this message. For example, the message is too large, or its headers do not fit
-            // into one AMQP frame.
+            // RabbitMQ will never accept this message. For example, the message is too large, or
+            // its headers do not fit into one AMQP frame.
             Soft(_) | Hard(FRAMEERROR) => Failure::Permanent(reason),
             Hard(_) => outage(error),
         },

@@ -11,31 +11,34 @@ use super::message::text;
 
 /// The exchange that events are published to by default.
 pub(super) const EVENTS: &str = "events";
-/// After this many deliveries without an acknowledgement, RabbitMQ makes a message a dead letter. Without this limit, a
-/// message that crashes the process, or that lapin cannot read, would be delivered for ever.
+/// After this many deliveries without an acknowledgement, RabbitMQ makes a message a dead letter.
+/// Without this limit, a message that crashes the process, or that lapin cannot read, would be
+/// delivered for ever.
 pub(super) const DELIVERY_LIMIT: i32 = 20;
 
 pub(super) fn dead_letter_queue(queue: &str) -> String {
     format!("{queue}.dead")
 }
 
-/// The name of the retry queue for messages that have failed this many times. A message waits there until its pause has
-/// ended.
+/// The name of the retry queue for messages that have failed this many times. A message waits there
+/// until its pause has ended.
 ///
-/// There is a retry queue for each number of failures, because RabbitMQ only checks whether the pause of the first
-/// message in a queue has ended. In a single queue, a message with a short pause would wait behind a message with a
-/// long pause.
+/// There is a retry queue for each number of failures, because RabbitMQ only checks whether the
+/// pause of the first message in a queue has ended. In a single queue, a message with a short pause
+/// would wait behind a message with a long pause.
 pub(super) fn retry_queue(queue: &str, failures: u32) -> String {
     format!("{queue}.retry.{failures}")
 }
 
-/// The name of the queue for messages that have no handler in this process, or that were delivered often while the
-/// database was down. They wait there until RabbitMQ moves them back, and may then reach a replica with a handler.
+/// The name of the queue for messages that have no handler in this process, or that were delivered
+/// often while the database was down. They wait there until RabbitMQ moves them back, and may then
+/// reach a replica with a handler.
 pub(super) fn unhandled_queue(queue: &str) -> String {
     format!("{queue}.unhandled")
 }
 
-/// Creates the queues, exchanges and bindings that are missing. Does not change existing queues and exchanges.
+/// Creates the queues, exchanges and bindings that are missing. Does not change existing queues and
+/// exchanges.
 pub(super) async fn declare(
     connection: &Connection,
     queue: &str,
@@ -44,7 +47,12 @@ pub(super) async fn declare(
     bindings: &[(String, String)],
 ) -> lapin::Result<()> {
     let dead = dead_letter_queue(queue);
-    declare_queue(connection, &dead, &arguments(is_classic, None, Some(i32::MAX))).await?;
+    declare_queue(
+        connection,
+        &dead,
+        &arguments(is_classic, None, Some(i32::MAX)),
+    )
+    .await?;
     let arguments_of_queue = arguments(is_classic, Some(&dead), Some(DELIVERY_LIMIT));
     declare_queue(connection, queue, &arguments_of_queue).await?;
     let retries = (1..=retries).map(|failures| retry_queue(queue, failures));
@@ -56,7 +64,10 @@ pub(super) async fn declare(
         let (options, none) = (QueueBindOptions::default(), FieldTable::default());
         let (exchange, key) = (exchange.as_str().into(), routing_key.as_str().into());
         let channel = connection.create_channel().await?;
-        match channel.queue_bind(queue.into(), exchange, key, options, none).await {
+        match channel
+            .queue_bind(queue.into(), exchange, key, options, none)
+            .await
+        {
             Err(error) if soft_error(&error) == Some(AMQPSoftError::ACCESSREFUSED) => {
                 tracing::warn!(
                     "the RabbitMQ user of this process may not bind the queue `{queue}` to `{routing_key}`: give it this permission or bind the queue yourself, otherwise these events do not arrive: {error}"
@@ -68,10 +79,10 @@ pub(super) async fn declare(
     Ok(())
 }
 
-/// The arguments for creating a queue. Messages that expire or are rejected in this queue move to the queue `next`, and
-/// so do messages that were delivered more than `limit` times. Without a `next`, they are deleted. Always give a
-/// `limit` to a queue without a `next`: the default of RabbitMQ 4 is 20, and each look at a message in its management
-/// UI counts as a delivery.
+/// The arguments for creating a queue. Messages that expire or are rejected in this queue move to
+/// the queue `next`, and so do messages that were delivered more than `limit` times. Without a
+/// `next`, they are deleted. Always give a `limit` to a queue without a `next`: the default of
+/// RabbitMQ 4 is 20, and each look at a message in its management UI counts as a delivery.
 fn arguments(is_classic: bool, next: Option<&str>, limit: Option<i32>) -> FieldTable {
     let mut arguments = FieldTable::default();
     if let Some(limit) = limit.filter(|_| !is_classic) {
@@ -80,13 +91,17 @@ fn arguments(is_classic: bool, next: Option<&str>, limit: Option<i32>) -> FieldT
     let mut insert = |name: &str, value| {
         arguments.insert(name.into(), text(value));
     };
-    insert("x-queue-type", if is_classic { "classic" } else { "quorum" });
+    insert(
+        "x-queue-type",
+        if is_classic { "classic" } else { "quorum" },
+    );
     if let Some(next) = next {
         insert("x-dead-letter-exchange", "");
         insert("x-dead-letter-routing-key", next);
         if !is_classic {
-            // With `at-least-once`, RabbitMQ removes a message only after the queue `next` has stored it. This works
-            // only together with `reject-publish`, which lets a full queue refuse new messages and keep the old ones.
+            // With `at-least-once`, RabbitMQ removes a message only after the queue `next` has
+            // stored it. This works only together with `reject-publish`, which lets a full queue
+            // refuse new messages and keep the old ones.
             insert("x-dead-letter-strategy", "at-least-once");
             insert("x-overflow", "reject-publish");
         }
@@ -101,9 +116,15 @@ async fn declare_queue(
     arguments: &FieldTable,
 ) -> lapin::Result<()> {
     create_or_find(|passive| async move {
-        let options = QueueDeclareOptions { passive, ..QueueDeclareOptions::durable() };
+        let options = QueueDeclareOptions {
+            passive,
+            ..QueueDeclareOptions::durable()
+        };
         let channel = connection.create_channel().await?;
-        channel.queue_declare(name.into(), options, arguments.clone()).await.map(drop)
+        channel
+            .queue_declare(name.into(), options, arguments.clone())
+            .await
+            .map(drop)
     })
     .await
 }
@@ -111,17 +132,23 @@ async fn declare_queue(
 /// Creates a durable exchange of the type `topic`, unless there is an exchange with this name.
 pub(super) async fn declare_exchange(connection: &Connection, name: &str) -> lapin::Result<()> {
     create_or_find(|passive| async move {
-        let options = ExchangeDeclareOptions { passive, durable: true, ..Default::default() };
+        let options = ExchangeDeclareOptions {
+            passive,
+            durable: true,
+            ..Default::default()
+        };
         let channel = connection.create_channel().await?;
         let arguments = FieldTable::default();
-        channel.exchange_declare(name.into(), ExchangeKind::Topic, options, arguments).await
+        channel
+            .exchange_declare(name.into(), ExchangeKind::Topic, options, arguments)
+            .await
     })
     .await
 }
 
-/// Creates a queue or an exchange if it does not exist. `declare(false)` creates it. `declare(true)` only checks
-/// whether it exists, and lapin logs an error if not. So this function calls `declare(true)` only if the user of
-/// RabbitMQ may not create anything.
+/// Creates a queue or an exchange if it does not exist. `declare(false)` creates it.
+/// `declare(true)` only checks whether it exists, and lapin logs an error if not. So this function
+/// calls `declare(true)` only if the user of RabbitMQ may not create anything.
 async fn create_or_find<F>(declare: impl Fn(bool) -> F) -> lapin::Result<()>
 where
     F: Future<Output = lapin::Result<()>>,
@@ -137,15 +164,15 @@ where
     match answer.as_ref().map_err(soft_error) {
         // The queue or exchange exists with other properties. It is used without changes.
         Err(Some(AMQPSoftError::PRECONDITIONFAILED)) => Ok(()),
-        // Since version 4.2.6, RabbitMQ may also forbid this user to check whether the queue exists. Then the queue is
-        // assumed to exist.
+        // Since version 4.2.6, RabbitMQ may also forbid this user to check whether the queue
+        // exists. Then the queue is assumed to exist.
         _ if is_refused(&answer) => Ok(()),
         _ => answer,
     }
 }
 
-/// Returns the error if it is a soft error of AMQP. After a soft error RabbitMQ closes the channel, but not the
-/// connection.
+/// Returns the error if it is a soft error of AMQP. After a soft error RabbitMQ closes the channel,
+/// but not the connection.
 pub(super) fn soft_error(error: &lapin::Error) -> Option<AMQPSoftError> {
     if let ErrorKind::ProtocolError(error) = error.kind()
         && let AMQPErrorKind::Soft(error) = error.kind()

@@ -1,5 +1,6 @@
-//! A cache and a lock in Redis, from which a `LockedStore` makes a store. They are for services that use the cache and
-//! the lock for other things too. Other services should use a `RedisStore`, which is faster and needs no lock.
+//! A cache and a lock in Redis, from which a `LockedStore` makes a store. They are for services
+//! that use the cache and the lock for other things too. Other services should use a `RedisStore`,
+//! which is faster and needs no lock.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,10 +16,10 @@ use crate::{
 
 /// A [`Cache`] in Redis 7.0 or later, with a [`RedisLock`] on the same connection.
 ///
-/// Prefer a [`RedisStore`], unless your service must use the cache and the lock for other things too. A
-/// [`LockedStore`](crate::store::LockedStore) on this cache needs about ten round trips for a first request. If its
-/// lock expires too early, a request can run twice. A `RedisStore` needs two round trips and no lock. Both need one
-/// round trip for a replay.
+/// Prefer a [`RedisStore`], unless your service must use the cache and the lock for other things
+/// too. A [`LockedStore`](crate::store::LockedStore) on this cache needs about ten round trips for
+/// a first request. If its lock expires too early, a request can run twice. A `RedisStore` needs
+/// two round trips and no lock. Both need one round trip for a replay.
 ///
 /// The keys in Redis are `<namespace>:cache:<key>`.
 ///
@@ -44,7 +45,8 @@ impl RedisCache {
         Self(store)
     }
 
-    /// Connects to one server. For Sentinel or a cluster, make a [`RedisStore`] and give it to [`new`](Self::new).
+    /// Connects to one server. For Sentinel or a cluster, make a [`RedisStore`] and give it to
+    /// [`new`](Self::new).
     ///
     /// # Errors
     ///
@@ -53,7 +55,8 @@ impl RedisCache {
         RedisStore::connect(url, namespace).await.map(Self)
     }
 
-    /// Adds the namespace to `key`. Then sends the command that `command` returns for this full key.
+    /// Adds the namespace to `key`. Then sends the command that `command` returns for this full
+    /// key.
     async fn send<T: FromRedisValue>(
         &self,
         key: &str,

@@ -1,12 +1,12 @@
 //! The connection to Redis that all requests share.
 //!
-//! redis-rs sends the commands of all requests over one connection, and returns each answer to its request. This module
-//! adds what redis-rs lacks:
+//! redis-rs sends the commands of all requests over one connection, and returns each answer to its
+//! request. This module adds what redis-rs lacks:
 //!
-//! - [`Connection::reconnect`] replaces a connection on which no answer arrives any more, or whose server is no longer
-//!   the master. `redis::aio::ConnectionManager` keeps such a connection.
-//! - [`Script`] works while a node of a cluster is down. `redis::Script` fails then, because it loads a script on all
-//!   nodes.
+//! - [`Connection::reconnect`] replaces a connection on which no answer arrives any more, or whose
+//!   server is no longer the master. `redis::aio::ConnectionManager` keeps such a connection.
+//! - [`Script`] works while a node of a cluster is down. `redis::Script` fails then, because it
+//!   loads a script on all nodes.
 
 use std::{
     io,
@@ -34,9 +34,11 @@ pub(super) struct Connection {
     pub(super) server: Server,
     /// `None` until the server has been reached for the first time.
     link: Mutex<Option<Arc<Link>>>,
-    /// Locked while a request opens a new connection. Other requests wait, and then use the same connection.
+    /// Locked while a request opens a new connection. Other requests wait, and then use the same
+    /// connection.
     reconnecting: tokio::sync::Mutex<()>,
-    /// True if the server refused the last attempt to connect. Of several refusals in a row, only the first is logged.
+    /// True if the server refused the last attempt to connect. Of several refusals in a row, only
+    /// the first is logged.
     is_refusal_logged: AtomicBool,
 }
 
@@ -47,8 +49,8 @@ impl Connection {
             server,
             link: Mutex::default(),
             reconnecting: tokio::sync::Mutex::default(),
-            // If the server refuses the first connection, `RedisStore::connect` returns an error, so this need not be
-            // logged.
+            // If the server refuses the first connection, `RedisStore::connect` returns an error,
+            // so this need not be logged.
             is_refusal_logged: AtomicBool::new(true),
         }
     }
@@ -62,7 +64,8 @@ impl Connection {
                 return Ok(from_redis_value(answer?)?);
             }
         }
-        // This future is large and rarely needed. On the heap, it does not enlarge the future of every `send`.
+        // This future is large and rarely needed. On the heap, it does not enlarge the future of
+        // every `send`.
         let answer = Box::pin(async { self.replace(link).await?.send(command).await });
         Ok(from_redis_value(answer.await?)?)
     }
@@ -77,7 +80,12 @@ impl Connection {
         let call = |command, script: &str| {
             // Room for all arguments, so that a large value is copied only once.
             let mut call = Cmd::with_capacity(8, value.len() + 512);
-            call.arg(command).arg(script).arg(keys.len()).arg(keys).arg(value).arg(lifetime);
+            call.arg(command)
+                .arg(script)
+                .arg(keys.len())
+                .arg(keys)
+                .arg(value)
+                .arg(lifetime);
             call
         };
         match self.send(&call("EVALSHA", &script.digest)).await {
@@ -88,20 +96,25 @@ impl Connection {
         }
     }
 
-    /// Waits until the entry under `key` has changed. May also return without a change, so the caller must read the
-    /// entry.
+    /// Waits until the entry under `key` has changed. May also return without a change, so the
+    /// caller must read the entry.
     pub(super) async fn changed(&self, key: &str) {
         let link = self.link.lock().clone();
         match link.as_deref() {
-            Some(Link::Single { connection, waiters, .. }) => {
+            Some(Link::Single {
+                connection,
+                waiters,
+                ..
+            }) => {
                 waiters.wait(connection.clone(), key).await;
             }
             _ => Waiters::poll().await,
         }
     }
 
-    /// True if this process has found a claim under `key`, and Redis has not reported a change since. Then a `SET` with
-    /// the option `NX` would write nothing, so the caller need not send it.
+    /// True if this process has found a claim under `key`, and Redis has not reported a change
+    /// since. Then a `SET` with the option `NX` would write nothing, so the caller need not send
+    /// it.
     pub(super) fn knows_claim(&self, key: &str) -> bool {
         let link = self.link.lock();
         matches!(link.as_deref(), Some(Link::Single { waiters, .. }) if waiters.knows_claim(key))
@@ -113,8 +126,8 @@ impl Connection {
         self.replace(link).await.map(drop)
     }
 
-    /// Opens a new connection instead of `old`. If another request has already replaced `old`, returns the newer
-    /// connection.
+    /// Opens a new connection instead of `old`. If another request has already replaced `old`,
+    /// returns the newer connection.
     async fn replace(&self, old: Option<Arc<Link>>) -> RedisResult<Arc<Link>> {
         let _reconnecting = self.reconnecting.lock().await;
         if let Some(newest) = &*self.link.lock()
@@ -131,7 +144,10 @@ impl Connection {
             && is_refused
             && !is_logged
         {
-            tracing::error!("{} can be reached, but cannot be used: {error}", self.server);
+            tracing::error!(
+                "{} can be reached, but cannot be used: {error}",
+                self.server
+            );
         }
         let newest = Arc::new(opened?);
         *self.link.lock() = Some(Arc::clone(&newest));
@@ -139,7 +155,8 @@ impl Connection {
     }
 }
 
-/// A Lua script. Usually only its digest is sent. A server that does not know the digest gets the text.
+/// A Lua script. Usually only its digest is sent. A server that does not know the digest gets the
+/// text.
 pub(super) struct Script {
     text: &'static str,
     digest: String,
@@ -147,6 +164,9 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn new(text: &'static str) -> Self {
-        Self { text, digest: redis::Script::new(text).get_hash().to_owned() }
+        Self {
+            text,
+            digest: redis::Script::new(text).get_hash().to_owned(),
+        }
     }
 }

@@ -14,17 +14,20 @@ pub(super) fn is_connection_lost(error: &RedisError) -> bool {
         )
 }
 
-/// True if the server can be reached but refuses this client, and a later attempt would fail too. Somebody must first
-/// change the password, the certificate or the version of the server.
+/// True if the server can be reached but refuses this client, and a later attempt would fail too.
+/// Somebody must first change the password, the certificate or the version of the server.
 pub(super) fn is_refusal(error: &RedisError) -> bool {
     let is_permanent = match error.kind() {
         ErrorKind::AuthenticationFailed
         | ErrorKind::InvalidClientConfig
         | ErrorKind::RESP3NotSupported => true,
-        // `startup_check` returns an I/O error of this kind if no retry can help, for example because the server is too
-        // old.
+        // `startup_check` returns an I/O error of this kind if no retry can help, for example
+        // because the server is too old.
         ErrorKind::Io => matches!(error.retry_method(), RetryMethod::NoRetry),
-        _ => matches!(error.code(), Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED")),
+        _ => matches!(
+            error.code(),
+            Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED")
+        ),
     };
     let message = error.to_string().to_lowercase();
     is_permanent || message.contains("certificate") || message.contains("db index")
@@ -35,7 +38,8 @@ pub(super) fn is_read_only(error: &RedisError) -> bool {
     matches!(error.code(), Some("OOM" | "NOREPLICAS" | "MISCONF"))
 }
 
-/// Adds advice for the operator to the error of a command. `place` is the key or the server of the command.
+/// Adds advice for the operator to the error of a command. `place` is the key or the server of the
+/// command.
 pub(super) fn explain(place: &str, error: RedisError) -> StoreError {
     let advice = match error.code() {
         Some("WRONGTYPE") => {

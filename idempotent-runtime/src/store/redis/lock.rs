@@ -28,9 +28,9 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 /// A lock for all replicas that use the same Redis and the same namespace.
 ///
-/// A lock is stored like the claim of a request, under the key `<namespace>:lock:<key>`. If its owner dies, the lock is
-/// free after its `ttl`. When a lock becomes free, Redis wakes all waiting tasks, and any of them can get the lock
-/// next.
+/// A lock is stored like the claim of a request, under the key `<namespace>:lock:<key>`. If its
+/// owner dies, the lock is free after its `ttl`. When a lock becomes free, Redis wakes all waiting
+/// tasks, and any of them can get the lock next.
 ///
 /// The Redis user needs the same rights as for a [`RedisStore`].
 ///
@@ -60,7 +60,8 @@ impl RedisLock {
         Self(store)
     }
 
-    /// Connects to one server. For Sentinel or a cluster, make a [`RedisStore`] and give it to [`new`](Self::new).
+    /// Connects to one server. For Sentinel or a cluster, make a [`RedisStore`] and give it to
+    /// [`new`](Self::new).
     ///
     /// # Errors
     ///
@@ -96,7 +97,11 @@ impl DistributedLock for RedisLock {
         let mut pause = MIN_PAUSE;
         loop {
             guard.may_be_held = true;
-            let put = || guard.store.put_claim(&guard.key, &guard.claim, milliseconds(ttl));
+            let put = || {
+                guard
+                    .store
+                    .put_claim(&guard.key, &guard.claim, milliseconds(ttl))
+            };
             let (stored, _) = guard.send(put).await?;
             if stored.is_none_or(|stored| stored == guard.claim) {
                 guard.is_acquired = true;
@@ -126,8 +131,8 @@ struct RedisGuard {
     token: Token,
     /// The value of the key in Redis while this guard has the lock.
     claim: Bytes,
-    /// True if `drop` must free the lock. Set before the lock is requested, because Redis may grant the lock although
-    /// its answer is lost.
+    /// True if `drop` must free the lock. Set before the lock is requested, because Redis may grant
+    /// the lock although its answer is lost.
     may_be_held: bool,
     is_acquired: bool,
     runtime: Handle,
@@ -136,7 +141,9 @@ struct RedisGuard {
 impl RedisGuard {
     /// Frees the lock. Returns false if this guard did not have the lock any more.
     async fn remove(&self) -> Result<bool, StoreError> {
-        let (stored, _) = self.send(|| self.store.remove_claim(&self.key, self.token)).await?;
+        let (stored, _) = self
+            .send(|| self.store.remove_claim(&self.key, self.token))
+            .await?;
         let was_held = stored.is_some_and(|stored| stored == self.claim);
         if self.is_acquired && !was_held {
             tracing::warn!(
@@ -147,7 +154,8 @@ impl RedisGuard {
         Ok(was_held)
     }
 
-    /// Sends a command. If no answer arrives in time, sends the command once more on a new connection.
+    /// Sends a command. If no answer arrives in time, sends the command once more on a new
+    /// connection.
     async fn send<T, F>(&self, command: impl Fn() -> F) -> Result<T, StoreError>
     where
         F: Future<Output = RedisResult<T>>,
@@ -161,15 +169,19 @@ impl RedisGuard {
             answer = timeout(COMMAND_TIMEOUT, again).await;
         }
         let late = |_| Err(io::Error::from(io::ErrorKind::TimedOut).into());
-        answer.unwrap_or_else(late).map_err(|error| explain(&self.key, error))
+        answer
+            .unwrap_or_else(late)
+            .map_err(|error| explain(&self.key, error))
     }
 }
 
 #[async_trait]
 impl Guard for RedisGuard {
     async fn renew(&self, ttl: Duration) -> Result<bool, StoreError> {
-        // If this lock has expired, it is not taken again, because another owner may have had it meanwhile.
-        self.send(|| self.store.swap_entry(&self.key, &self.claim, ttl)).await
+        // If this lock has expired, it is not taken again, because another owner may have had it
+        // meanwhile.
+        self.send(|| self.store.swap_entry(&self.key, &self.claim, ttl))
+            .await
     }
 
     async fn release(mut self: Box<Self>) -> Result<bool, StoreError> {

@@ -32,26 +32,28 @@ static PUT: Lazy<Script> = Lazy::new(|| Script::new(include_str!("put.lua")));
 static REMOVE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("remove.lua")));
 static SWAP: Lazy<Script> = Lazy::new(|| Script::new(include_str!("swap.lua")));
 
-/// A record up to this size is sent as an argument of the script `put.lua`. A larger record is first stored with `SET`,
-/// because Lua copies its arguments several times.
+/// A record up to this size is sent as an argument of the script `put.lua`. A larger record is
+/// first stored with `SET`, because Lua copies its arguments several times.
 const MAX_SCRIPT_BYTES: usize = 2 << 10;
-/// Scripts are slow with large arguments. So `SET` stores a large record under a temporary key, and the script renames
-/// this key. If the script does not run, the temporary key expires after this time.
+/// Scripts are slow with large arguments. So `SET` stores a large record under a temporary key, and
+/// the script renames this key. If the script does not run, the temporary key expires after this
+/// time.
 const STAGING_TIME: Duration = Duration::from_secs(10);
 /// If a value is larger, Redis closes the connection that all requests share.
 const MAX_VALUE_BYTES: usize = 512 << 20;
 /// 100 years. Redis refuses an expiry that is much later.
 const MAX_LIFETIME: Duration = Duration::from_hours(100 * 365 * 24);
 
-/// The value that was stored under a key, and the milliseconds until it expires. A negative number means that the value
-/// never expires.
+/// The value that was stored under a key, and the milliseconds until it expires. A negative number
+/// means that the value never expires.
 type Stored = (Option<Vec<u8>>, i64);
 
-/// Keeps claims and records in Redis 7.0 or later, or in Valkey: on one server, on a master that Sentinel watches, or
-/// in a cluster.
+/// Keeps claims and records in Redis 7.0 or later, or in Valkey: on one server, on a master that
+/// Sentinel watches, or in a cluster.
 ///
-/// A first request needs two round trips, and a replay needs one. If a duplicate waits for a request in another
-/// replica, Redis wakes the duplicate when that request has ended. All clones share one connection.
+/// A first request needs two round trips, and a replay needs one. If a duplicate waits for a
+/// request in another replica, Redis wakes the duplicate when that request has ended. All clones
+/// share one connection.
 ///
 /// ```no_run
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore};
@@ -69,35 +71,39 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// # The server
 ///
-/// * **Memory.** Set `maxmemory-policy noeviction`. With any other policy, a full server deletes claims and records,
-///   and requests run a second time. The store logs a warning when the service starts with such a server. With
-///   `noeviction`, a full server still replays records, and requests with new keys get a 503.
-/// * **Persistence and failover.** Redis confirms a write before a replica or the disk has it. If a claim or a record
-///   is lost in a crash or a failover, its request can run again. `appendonly yes` with `appendfsync always`, and
-///   `min-replicas-to-write`, make this less likely, but not impossible. If it must not happen, keep the record in the
-///   database that the handler writes to.
-/// * **Leases.** The clock of the Redis server measures leases. Leases also expire while this server hangs. If somebody
-///   sets its clock back, claims and locks last longer by the same time.
+/// * **Memory.** Set `maxmemory-policy noeviction`. With any other policy, a full server deletes
+///   claims and records, and requests run a second time. The store logs a warning when the service
+///   starts with such a server. With `noeviction`, a full server still replays records, and
+///   requests with new keys get a 503.
+/// * **Persistence and failover.** Redis confirms a write before a replica or the disk has it. If a
+///   claim or a record is lost in a crash or a failover, its request can run again.
+///   `appendonly yes` with `appendfsync always`, and `min-replicas-to-write`, make this less
+///   likely, but not impossible. If it must not happen, keep the record in the database that the
+///   handler writes to.
+/// * **Leases.** The clock of the Redis server measures leases. Leases also expire while this
+///   server hangs. If somebody sets its clock back, claims and locks last longer by the same time.
 ///
 /// # The connection
 ///
-/// If the server cannot be reached, the service starts all the same. The store logs a warning and connects later.
+/// If the server cannot be reached, the service starts all the same. The store logs a warning and
+/// connects later.
 ///
-/// The store replaces a connection that is lost, or on which no answer arrives any more. The server closes the old
-/// connection first. Otherwise it could carry out an old command after a newer one.
+/// The store replaces a connection that is lost, or on which no answer arrives any more. The server
+/// closes the old connection first. Otherwise it could carry out an old command after a newer one.
 ///
-/// * **Sentinel.** The store asks all sentinels at once. It uses a server only if this server says that it is the
-///   master.
-/// * **Cluster.** All keys of a request are on one node. A cluster does not wake waiting requests, so they ask the
-///   store again at least every 250 ms.
+/// * **Sentinel.** The store asks all sentinels at once. It uses a server only if this server says
+///   that it is the master.
+/// * **Cluster.** All keys of a request are on one node. A cluster does not wake waiting requests,
+///   so they ask the store again at least every 250 ms.
 /// * **TLS.** Use a `rediss://` URL and the feature `redis-rustls`.
 ///
 /// # What is stored
 ///
-/// Each request has one key, `<namespace>:{<64 hexadecimal digits>}`. The digits are the storage key that log lines
-/// show. A large record is first stored under a temporary key, `<key>:<token>`, and then renamed. Every key expires: a
-/// claim at the end of its lease, and a record at the end of its retention. With `on_lost_run = "unknown"`, a claim is
-/// kept for one retention after its lease. `redis-cli GET` shows a record as text.
+/// Each request has one key, `<namespace>:{<64 hexadecimal digits>}`. The digits are the storage
+/// key that log lines show. A large record is first stored under a temporary key, `<key>:<token>`,
+/// and then renamed. Every key expires: a claim at the end of its lease, and a record at the end of
+/// its retention. With `on_lost_run = "unknown"`, a claim is kept for one retention after its
+/// lease. `redis-cli GET` shows a record as text.
 ///
 /// The store never overwrites a value that it cannot read. Requests with such a key get a 503.
 ///
@@ -113,9 +119,9 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// A database in the URL also needs `+select`, and a cluster needs `+cluster|slots +ping`.
 ///
-/// Also grant `+info +getrange +client|info +client|kill +client|tracking +client|caching`, and `+client|setinfo` from
-/// version 7.2. Without these rights, the store cannot check the version and the memory policy, close old connections,
-/// or wake waiting requests.
+/// Also grant `+info +getrange +client|info +client|kill +client|tracking
+/// +client|caching`, and `+client|setinfo` from version 7.2. Without these rights, the store cannot
+/// check the version and the memory policy, close old connections, or wake waiting requests.
 #[derive(Clone)]
 pub struct RedisStore {
     connection: Arc<Connection>,
@@ -123,25 +129,27 @@ pub struct RedisStore {
 }
 
 impl RedisStore {
-    /// Connects to one server. The URL is `redis://[user:password@]host[:port][/database]`, `rediss://` for TLS, or
-    /// `unix:///path`.
+    /// Connects to one server. The URL is `redis://[user:password@]host[:port][/database]`,
+    /// `rediss://` for TLS, or `unix:///path`.
     ///
-    /// The `namespace` separates the keys of several services on one server. All replicas of a service use the same
-    /// namespace. It has 1 to 64 characters of printable ASCII without spaces and braces.
+    /// The `namespace` separates the keys of several services on one server. All replicas of a
+    /// service use the same namespace. It has 1 to 64 characters of printable ASCII without spaces
+    /// and braces.
     ///
     /// If the server cannot be reached, this is no error: the store connects later.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): the URL or the namespace is malformed. [`Store`](ErrorKind::Store):
-    /// the server is older than version 7.0, or refuses the password.
+    /// [`Configuration`](ErrorKind::Configuration): the URL or the namespace is malformed.
+    /// [`Store`](ErrorKind::Store): the server is older than version 7.0, or refuses the password.
     pub async fn connect(url: &str, namespace: &str) -> Result<Self, Error> {
         let server = Server::Single(Box::new(parse(url)?));
         Self::open(server, namespace).await
     }
 
-    /// Connects to the master that the sentinels at `urls` know by the name `master`. Write the user, the password and
-    /// the database of the master into these URLs. If a sentinel needs a password, it must be the same password.
+    /// Connects to the master that the sentinels at `urls` know by the name `master`. Write the
+    /// user, the password and the database of the master into these URLs. If a sentinel needs a
+    /// password, it must be the same password.
     ///
     /// # Errors
     ///
@@ -167,9 +175,9 @@ impl RedisStore {
         Self::open(Server::Cluster(parse_all(urls)?), namespace).await
     }
 
-    /// Uses a connection that the application has opened, such as a `redis::aio::ConnectionManager`. The connection
-    /// must reconnect by itself. Redis cannot wake waiting requests over this connection, so they ask the store again
-    /// at least every 250 ms.
+    /// Uses a connection that the application has opened, such as a
+    /// `redis::aio::ConnectionManager`. The connection must reconnect by itself. Redis cannot wake
+    /// waiting requests over this connection, so they ask the store again at least every 250 ms.
     ///
     /// # Errors
     ///
@@ -196,28 +204,40 @@ impl RedisStore {
             ),
             Ok(()) => {}
         }
-        Ok(Self { connection: Arc::new(connection), namespace })
+        Ok(Self {
+            connection: Arc::new(connection),
+            namespace,
+        })
     }
 
-    /// The key in Redis. A cluster chooses the node by the text in braces, so all keys of a request are on one node.
+    /// The key in Redis. A cluster chooses the node by the text in braces, so all keys of a request
+    /// are on one node.
     fn key(&self, key: &StorageKey) -> String {
-        [self.namespace.as_str(), ":{", &const_hex::encode(key.as_bytes()), "}"].concat()
+        [
+            self.namespace.as_str(),
+            ":{",
+            &const_hex::encode(key.as_bytes()),
+            "}",
+        ]
+        .concat()
     }
 
-    /// Writes a claim if nothing is stored under `key`, or if the same request has written the stored claim.
+    /// Writes a claim if nothing is stored under `key`, or if the same request has written the
+    /// stored claim.
     async fn put_claim(&self, key: &str, claim: &[u8], lifetime: u64) -> RedisResult<Stored> {
-        // This `SET` writes only if the key is free, and otherwise returns what is stored. It is faster than the script
-        // `put.lua`, and is enough if the key is free or has a record. If the key has a claim, only the script can
-        // compare the tokens.
+        // This `SET` writes only if the key is free, and otherwise returns what is stored. It is
+        // faster than the script `put.lua`, and is enough if the key is free or has a record. If
+        // the key has a claim, only the script can compare the tokens.
         if !self.connection.knows_claim(key) {
             let mut set = Cmd::with_capacity(7, key.len() + claim.len() + 32);
             set.arg("SET").arg(key).arg(claim);
             set.arg("NX").arg("GET").arg("PX").arg(lifetime);
             match self.connection.send::<Option<Vec<u8>>>(&set).await {
-                // The key has a claim. The script compares the tokens, and reads how long this claim is valid.
+                // The key has a claim. The script compares the tokens, and reads how long this
+                // claim is valid.
                 Ok(Some(stored)) if stored.starts_with(format::CLAIM.as_bytes()) => {}
-                // The server accepts no writes at the moment. If there is a record, the script below writes nothing, and
-                // can still return this record.
+                // The server accepts no writes at the moment. If there is a record, the script
+                // below writes nothing, and can still return this record.
                 Err(error) if is_read_only(&error) => {}
                 answer => return Ok((answer?, 0)),
             }
@@ -225,7 +245,8 @@ impl RedisStore {
         Box::pin(self.connection.run(&PUT, &[key], claim, Some(lifetime))).await
     }
 
-    /// Writes a record, unless `key` has one already. The record also replaces the claim of another request.
+    /// Writes a record, unless `key` has one already. The record also replaces the claim of another
+    /// request.
     async fn put_record(
         &self,
         key: &str,
@@ -240,30 +261,40 @@ impl RedisStore {
             set.arg("PX").arg(milliseconds(STAGING_TIME));
             let first_line = record.get(..format::FIRST_LINE).unwrap_or(record);
             let keys = [key, &staged];
-            // Scripts are slow with large arguments. So `SET` stores the record under a temporary key, and the script
-            // renames this key. Both commands are sent at once, to save a round trip.
+            // Scripts are slow with large arguments. So `SET` stores the record under a temporary
+            // key, and the script renames this key. Both commands are sent at once, to save a round
+            // trip.
             let set = self.connection.send::<()>(&set);
             let put = self.connection.run(&PUT, &keys, first_line, Some(lifetime));
             if let (_, Ok(stored)) = Box::pin(join(set, put)).await {
                 return Ok(stored);
             }
-            // The script has failed, for example because a cluster refuses a script with two keys while it moves them
-            // to another node. So the whole record is now sent to the script, which then needs only one key.
+            // The script has failed, for example because a cluster refuses a script with two keys
+            // while it moves them to another node. So the whole record is now sent to the script,
+            // which then needs only one key.
         }
-        self.connection.run(&PUT, &[key], record, Some(lifetime)).await
+        self.connection
+            .run(&PUT, &[key], record, Some(lifetime))
+            .await
     }
 
-    /// Replaces what is stored under `key` if it has the same token as `entry`. Returns false if nothing was replaced.
+    /// Replaces what is stored under `key` if it has the same token as `entry`. Returns false if
+    /// nothing was replaced.
     async fn swap_entry(&self, key: &str, entry: &[u8], lifetime: Duration) -> RedisResult<bool> {
         let lifetime = Some(milliseconds(lifetime));
-        let swapped = self.connection.run::<Option<()>>(&SWAP, &[key], entry, lifetime).await;
+        let swapped = self
+            .connection
+            .run::<Option<()>>(&SWAP, &[key], entry, lifetime)
+            .await;
         Ok(swapped?.is_some())
     }
 
     /// Removes the entry under `key` if it is a claim with this token.
     async fn remove_claim(&self, key: &str, token: Token) -> RedisResult<Stored> {
         let token = const_hex::encode(token.as_bytes());
-        self.connection.run(&REMOVE, &[key], token.as_bytes(), None).await
+        self.connection
+            .run(&REMOVE, &[key], token.as_bytes(), None)
+            .await
     }
 }
 
@@ -285,7 +316,9 @@ impl Store for RedisStore {
         };
         Ok(match read(&key, stored)? {
             Some(stored) if !entry.may_replace(&stored) => Put::Refused { stored },
-            stored => Put::Written { replaced: stored.map(|stored| stored.token()) },
+            stored => Put::Written {
+                replaced: stored.map(|stored| stored.token()),
+            },
         })
     }
 
@@ -325,8 +358,8 @@ fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreEr
     let (value, expires_in) = stored.map_err(|error| explain(key, error))?;
     let expires_in = u64::try_from(expires_in).map_or(Duration::MAX, Duration::from_millis);
     let lease_left = |kept: Duration| match kept {
-        // Redis removes this claim at the end of its lease. So the lease is still valid, even if Redis has rounded the
-        // remaining time down to zero.
+        // Redis removes this claim at the end of its lease. So the lease is still valid, even if
+        // Redis has rounded the remaining time down to zero.
         Duration::ZERO => expires_in.max(Duration::from_millis(1)),
         kept => expires_in.saturating_sub(kept),
     };

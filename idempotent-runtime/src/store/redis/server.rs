@@ -37,8 +37,9 @@ pub(super) enum Server {
 pub(super) enum Link {
     Single {
         connection: MultiplexedConnection,
-        /// The answer to `CLIENT INFO`. It contains the id by which the server closes this connection when a new one
-        /// replaces it. Otherwise the server could still carry out old commands.
+        /// The answer to `CLIENT INFO`. It contains the id by which the server closes this
+        /// connection when a new one replaces it. Otherwise the server could still carry out old
+        /// commands.
         info: Arc<str>,
         waiters: Arc<Waiters>,
     },
@@ -59,8 +60,8 @@ impl Link {
 }
 
 impl Server {
-    /// Opens a connection that replaces `old`, and tells the server to close `old`. A connection to a cluster is only
-    /// replaced if no node answers.
+    /// Opens a connection that replaces `old`, and tells the server to close `old`. A connection to
+    /// a cluster is only replaced if no node answers.
     pub(super) async fn open(&self, old: Option<&Link>) -> RedisResult<Link> {
         match self {
             Self::Single(server) => self.open_single((**server).clone(), old).await,
@@ -71,8 +72,8 @@ impl Server {
                         self.open_single(server, old).await
                     })
                 });
-                // All sentinels are asked at once, so that a sentinel that hangs does not delay the others. The first
-                // working master that a sentinel names is used.
+                // All sentinels are asked at once, so that a sentinel that hangs does not delay the
+                // others. The first working master that a sentinel names is used.
                 select_ok(masters).await.map(|(master, _)| master)
             }
             Self::Cluster(nodes) => self.open_cluster(nodes, old).await,
@@ -98,19 +99,23 @@ impl Server {
         let connection = client.get_multiplexed_async_connection_with_config(&config);
         let mut connection = connection.await?;
 
-        // These commands check the version of the server, turn on its messages about changed keys, and close the old
-        // connection. The Redis user may have no rights for them, so their errors are ignored. Then the server is not
-        // checked, waiting requests are not woken, and the old connection stays open. A claim that arrives late over
-        // the old connection can block its key for one lease.
+        // These commands check the version of the server, turn on its messages about changed keys,
+        // and close the old connection. The Redis user may have no rights for them, so their errors
+        // are ignored. Then the server is not checked, waiting requests are not woken, and the old
+        // connection stays open. A claim that arrives late over the old connection can block its
+        // key for one lease.
         let mut commands = pipe();
         commands.ignore_errors();
         commands.cmd("INFO");
         commands.cmd("CLIENT").arg("INFO");
-        commands.cmd("CLIENT").arg(&["TRACKING", "ON", "OPTIN"]).ignore();
+        commands
+            .cmd("CLIENT")
+            .arg(&["TRACKING", "ON", "OPTIN"])
+            .ignore();
         if let Some(Link::Single { info, .. }) = old {
-            // Tells the server to close the old connection. Otherwise the server could carry out an old command after
-            // newer commands. `ID` and `ADDR` must both match, because after a restart of the server another client may
-            // have the same id or the same address.
+            // Tells the server to close the old connection. Otherwise the server could carry out an
+            // old command after newer commands. `ID` and `ADDR` must both match, because after a
+            // restart of the server another client may have the same id or the same address.
             let field = |name| info.split(' ').find_map(|field| field.strip_prefix(name));
             let (id, address) = (field("id="), field("addr="));
             commands.cmd("CLIENT").arg(&["KILL", "ID"]).arg(id);
@@ -119,18 +124,23 @@ impl Server {
         let answers = commands.query_async(&mut connection).await?;
         let (server_info, info): (RedisResult<Value>, RedisResult<String>) = answers;
         check(self, server_info, old.is_none())?;
-        Ok(Link::Single { connection, info: info.unwrap_or_default().into(), waiters })
+        Ok(Link::Single {
+            connection,
+            info: info.unwrap_or_default().into(),
+            waiters,
+        })
     }
 
-    /// Keeps the `old` connection if at least one node answers, because redis-rs reconnects to the other nodes by
-    /// itself.
+    /// Keeps the `old` connection if at least one node answers, because redis-rs reconnects to the
+    /// other nodes by itself.
     async fn open_cluster(
         &self,
         nodes: &[ConnectionInfo],
         old: Option<&Link>,
     ) -> RedisResult<Link> {
         let info = async |cluster: &mut ClusterConnection| {
-            // The cluster works if one node answers: while a node is down, the keys on the others can be used.
+            // The cluster works if one node answers: while a node is down, the keys on the others
+            // can be used.
             let masters = MultipleNodeRoutingInfo::AllMasters;
             let one = RoutingInfo::MultiNode((masters, Some(ResponsePolicy::OneSucceeded)));
             cluster.route_command(cmd("INFO"), one).await
@@ -143,10 +153,12 @@ impl Server {
         }
         let client = ClusterClient::builder(nodes.to_vec())
             .tcp_settings(tcp_settings())
-            // redis-rs first waits for all addresses that the application has named, then for all nodes that these have
-            // reported. One that does not answer must not use up the time for the whole attempt.
+            // redis-rs first waits for all addresses that the application has named, then for all
+            // nodes that these have reported. One that does not answer must not use up the time for
+            // the whole attempt.
             .connection_timeout(Duration::from_millis(300))
-            // Longer than the largest `store_timeout`, so that only `store_timeout` limits a command.
+            // Longer than the largest `store_timeout`, so that only `store_timeout` limits a
+            // command.
             .response_timeout(Duration::from_secs(61))
             .retries(2)
             .min_retry_wait(10)
@@ -155,8 +167,8 @@ impl Server {
         let mut cluster = match client.get_async_connection().await {
             Ok(cluster) => cluster,
             Err(error) => {
-                // This error does not name the reason, for example a wrong password. The error of a single node does,
-                // so connect to each node.
+                // This error does not name the reason, for example a wrong password. The error of a
+                // single node does, so connect to each node.
                 let nodes = nodes.iter().map(|node| Box::pin(connect(node.clone())));
                 let reason = select_ok(nodes).await.err().filter(is_refusal);
                 return Err(reason.unwrap_or(error));
@@ -167,13 +179,14 @@ impl Server {
     }
 }
 
-/// Asks a sentinel for the address of the master. The connection to the master uses the user, the password and the
-/// encryption in the URL of the sentinel.
+/// Asks a sentinel for the address of the master. The connection to the master uses the user, the
+/// password and the encryption in the URL of the sentinel.
 async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<ConnectionInfo> {
     // The database in the URL is meant for the master. A sentinel has only the database 0.
     let settings = sentinel.redis_settings().clone().set_db(0);
     let mut connection = match connect(sentinel.clone().set_redis_settings(settings)).await {
-        // The password in the URL is meant for the master. This sentinel refuses it, so try without a password.
+        // The password in the URL is meant for the master. This sentinel refuses it, so try without
+        // a password.
         Err(error) if is_refusal(&error) => {
             let settings = RedisConnectionInfo::default();
             connect(sentinel.clone().set_redis_settings(settings)).await?
@@ -183,20 +196,32 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
     let mut ask = cmd("SENTINEL");
     ask.arg("GET-MASTER-ADDR-BY-NAME").arg(master);
     let Some((host, port)) = ask.query_async(&mut connection).await? else {
-        let reason = format!("the sentinel at {} knows no master `{master}`", sentinel.addr());
+        let reason = format!(
+            "the sentinel at {} knows no master `{master}`",
+            sentinel.addr()
+        );
         return Err(io::Error::new(io::ErrorKind::Unsupported, reason).into());
     };
     let address = match sentinel.addr().clone() {
-        ConnectionAddr::TcpTls { insecure, tls_params, .. } => {
-            ConnectionAddr::TcpTls { host, port, insecure, tls_params }
-        }
+        ConnectionAddr::TcpTls {
+            insecure,
+            tls_params,
+            ..
+        } => ConnectionAddr::TcpTls {
+            host,
+            port,
+            insecure,
+            tls_params,
+        },
         _ => ConnectionAddr::Tcp(host, port),
     };
     Ok(sentinel.clone().set_addr(address))
 }
 
 async fn connect(server: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
-    Client::open(server)?.get_multiplexed_async_connection().await
+    Client::open(server)?
+        .get_multiplexed_async_connection()
+        .await
 }
 
 pub(super) fn parse_all<U: AsRef<str>>(
@@ -222,12 +247,13 @@ pub(super) fn parse(url: &str) -> Result<ConnectionInfo, Error> {
     }
     #[cfg(feature = "redis-rustls")]
     if rustls::crypto::CryptoProvider::get_default().is_none() {
-        // This fails only if another thread has installed a provider at the same moment. Then that provider is used.
+        // This fails only if another thread has installed a provider at the same moment. Then that
+        // provider is used.
         drop(rustls::crypto::ring::default_provider().install_default());
     }
     let settings = server.redis_settings().clone();
-    // Redis reports changed keys, and this wakes waiting requests. With version 3 of its protocol, these reports need
-    // no second connection.
+    // Redis reports changed keys, and this wakes waiting requests. With version 3 of its protocol,
+    // these reports need no second connection.
     let settings = settings.set_protocol(ProtocolVersion::RESP3);
     let server = server.set_redis_settings(settings);
     Ok(server.set_tcp_settings(tcp_settings()))
@@ -240,11 +266,12 @@ fn tcp_settings() -> TcpSettings {
         .with_interval(Duration::from_secs(5));
     let settings = TcpSettings::default()
         .set_keepalive(keepalive)
-        // Without this option, the operating system may delay a command until the server has confirmed the previous
-        // command. With 2 ms to the server and 8 requests at a time, a replay then took 1.7 times as long.
+        // Without this option, the operating system may delay a command until the server has
+        // confirmed the previous command. With 2 ms to the server and 8 requests at a time, a
+        // replay then took 1.7 times as long.
         .set_nodelay(true);
-    // Closes a connection if the server does not confirm sent data for 5 s. Otherwise redis-rs would keep using a dead
-    // connection to a cluster node.
+    // Closes a connection if the server does not confirm sent data for 5 s. Otherwise redis-rs
+    // would keep using a dead connection to a cluster node.
     #[cfg(target_os = "linux")]
     let settings = settings.set_user_timeout(Duration::from_secs(5));
     settings

@@ -14,21 +14,28 @@ pub(super) fn check(
     is_first_server: bool,
 ) -> RedisResult<()> {
     let info = match info {
-        // The Redis user may not run `INFO`, or the server does not know this command. So nothing can be checked.
+        // The Redis user may not run `INFO`, or the server does not know this command. So nothing
+        // can be checked.
         Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => return Ok(()),
         info => info?,
     };
-    let Ok(info) = from_redis_value::<InfoDict>(info) else { return Ok(()) };
+    let Ok(info) = from_redis_value::<InfoDict>(info) else {
+        return Ok(());
+    };
     let field = |name: &str| info.get::<String>(name);
     if field("redis_mode").as_deref() == Some("sentinel") {
-        return Err(unusable("this server is a sentinel: use `connect_sentinel`"));
+        return Err(unusable(
+            "this server is a sentinel: use `connect_sentinel`",
+        ));
     }
     if let Some(version) = field("redis_version")
         && let Some(Ok(major)) = version.split('.').next().map(str::parse::<u32>)
         && major < MIN_MAJOR_VERSION
     {
         let needed = format!("install Redis {MIN_MAJOR_VERSION}.0 or later");
-        return Err(unusable(&format!("this server runs Redis {version}: {needed}")));
+        return Err(unusable(&format!(
+            "this server runs Redis {version}: {needed}"
+        )));
     }
     if let Some(role) = field("role")
         && role != "master"
@@ -52,7 +59,8 @@ pub(super) fn check(
     Ok(())
 }
 
-/// The error for a server that cannot be used until somebody changes it. `is_refusal` recognizes this error.
+/// The error for a server that cannot be used until somebody changes it. `is_refusal` recognizes
+/// this error.
 fn unusable(reason: &str) -> redis::RedisError {
     io::Error::new(io::ErrorKind::Unsupported, reason).into()
 }

@@ -1,7 +1,8 @@
 //! Wakes a waiting duplicate when the first request with its key has ended in another process.
 //!
-//! Redis can remember that a connection has read a key, and send a message when this key changes ("client tracking"). A
-//! waiting request also asks the store again from time to time, so a lost message only costs time.
+//! Redis can remember that a connection has read a key, and send a message when this key changes
+//! ("client tracking"). A waiting request also asks the store again from time to time, so a lost
+//! message only costs time.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -13,12 +14,12 @@ use crate::store::format::CLAIM;
 
 /// How often a waiting request asks the store again if the server does not report changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// If requests wait for more keys than this, the list of keys is cleared. Redis then no longer wakes these requests,
-/// but they still ask the store again from time to time.
+/// If requests wait for more keys than this, the list of keys is cleared. Redis then no longer
+/// wakes these requests, but they still ask the store again from time to time.
 const MAX_KEYS: usize = 10_000;
 
-/// The claimed keys whose next change Redis will report over one connection. The `Notify` of a key wakes the requests
-/// that wait for this change.
+/// The claimed keys whose next change Redis will report over one connection. The `Notify` of a key
+/// wakes the requests that wait for this change.
 #[derive(Default)]
 pub(super) struct Waiters(Mutex<HashMap<Vec<u8>, Arc<Notify>>>);
 
@@ -41,7 +42,8 @@ impl Waiters {
             (is_first, Arc::clone(changed).notified_owned())
         };
         if is_first {
-            // `CLIENT CACHING YES` tells Redis to report the next change of the key that the following command reads.
+            // `CLIENT CACHING YES` tells Redis to report the next change of the key that the
+            // following command reads.
             let mut read = pipe();
             read.cmd("CLIENT").arg(&["CACHING", "YES"]).ignore();
             read.cmd("GETRANGE").arg(key).arg(0).arg(CLAIM.len() - 1);

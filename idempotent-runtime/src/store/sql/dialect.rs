@@ -1,5 +1,5 @@
-//! Sends statements to PostgreSQL or SQLite. The statements differ, but their placeholders have the same values in the
-//! same order.
+//! Sends statements to PostgreSQL or SQLite. The statements differ, but their placeholders have the
+//! same values in the same order.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -19,40 +19,43 @@ pub(crate) trait Dialect: Database {
     const ONE_WRITER: bool;
 
     const SCHEMA: &'static str;
-    /// Adds the columns that are missing in a table of an earlier version. Empty if `SCHEMA` already does this.
+    /// Adds the columns that are missing in a table of an earlier version. Empty if `SCHEMA`
+    /// already does this.
     const UPGRADE: &'static str;
     /// Returns the entry under a key.
     const FIND: &'static str;
-    /// Writes an entry if it may replace the stored one. Returns the entry that was stored before. If the new entry was
-    /// written, another row says so: see [`EntryRow`].
+    /// Writes an entry if it may replace the stored one. Returns the entry that was stored before.
+    /// If the new entry was written, another row says so: see [`EntryRow`].
     const PUT: &'static str;
-    /// Claims a new key in a transaction. This is faster than `PUT`, which follows if this statement writes nothing.
+    /// Claims a new key in a transaction. This is faster than `PUT`, which follows if this
+    /// statement writes nothing.
     const CLAIM: Option<&'static str>;
-    /// Removes a claim by its token. Returns the entry that was stored before. If the claim was removed, a second row
-    /// says so: see [`EntryRow`].
+    /// Removes a claim by its token. Returns the entry that was stored before. If the claim was
+    /// removed, a second row says so: see [`EntryRow`].
     const REMOVE: &'static str;
-    /// Stores another record in an entry, if the entry still has the given token. `IdempotencyRuntime::resolve` and
-    /// `IdempotencyRuntime::forget` use this.
+    /// Stores another record in an entry, if the entry still has the given token.
+    /// `IdempotencyRuntime::resolve` and `IdempotencyRuntime::forget` use this.
     const SWAP: &'static str;
     const COMPLETE: &'static str;
     const RESTART_LEASE: &'static str;
     const PURGE: &'static str;
 
-    /// Begins a transaction that creates or upgrades a table. Only one such transaction runs at a time.
+    /// Begins a transaction that creates or upgrades a table. Only one such transaction runs at a
+    /// time.
     const BEGIN_TO_MIGRATE: &'static str;
     /// Counts the columns in the JSON array `$2` that are missing in the table `$1`.
     const MISSING_COLUMNS: &'static str;
-    /// Makes the server end a transaction if its client has disconnected, even while the transaction waits for a lock.
-    /// Some servers refuse this statement.
+    /// Makes the server end a transaction if its client has disconnected, even while the
+    /// transaction waits for a lock. Some servers refuse this statement.
     const CHECK_CLIENT: Option<&'static str>;
-    /// Commits a transaction that was begun with [`begin`](Self::begin). Unlike the commit of `sqlx`, this fails if the
-    /// handler has already ended the transaction itself. `sqlx` does not know about this commit, and sends a harmless
-    /// rollback afterwards.
+    /// Commits a transaction that was begun with [`begin`](Self::begin). Unlike the commit of
+    /// `sqlx`, this fails if the handler has already ended the transaction itself. `sqlx` does not
+    /// know about this commit, and sends a harmless rollback afterwards.
     const COMMIT: &'static str;
 
-    /// Begins a transaction, and sets a mark that disappears when the transaction ends. So [`COMMIT`](Self::COMMIT)
-    /// notices if the handler has ended the transaction itself. PostgreSQL also ends the transaction if no statement
-    /// arrives for `idle_timeout`.
+    /// Begins a transaction, and sets a mark that disappears when the transaction ends. So
+    /// [`COMMIT`](Self::COMMIT) notices if the handler has ended the transaction itself. PostgreSQL
+    /// also ends the transaction if no statement arrives for `idle_timeout`.
     fn begin(idle_timeout: Duration) -> String;
 
     /// The file of an SQLite database. `None` for PostgreSQL.
@@ -102,16 +105,18 @@ impl Dialect for sqlx::Postgres {
         WHERE attrelid = to_regclass($1) AND attname IN (SELECT json_array_elements_text($2::json))";
     const CHECK_CLIENT: Option<&'static str> =
         Some("SET LOCAL client_connection_check_interval = 2000");
-    // If the transaction has ended, the setting `idempotent.open` is an empty text, and the cast to `bool` fails.
-    // `sqlx` does not know about this commit, and sends a rollback afterwards. `AND CHAIN` begins an empty transaction
-    // for this rollback. Otherwise the server would log a warning.
+    // If the transaction has ended, the setting `idempotent.open` is an empty text, and the cast to
+    // `bool` fails. `sqlx` does not know about this commit, and sends a rollback afterwards.
+    // `AND CHAIN` begins an empty transaction for this rollback. Otherwise the server would log a
+    // warning.
     const COMMIT: &'static str = "/* fails if the handler has ended its transaction */ \
         SELECT coalesce(current_setting('idempotent.open', true), '')::bool; COMMIT AND CHAIN";
 
     fn begin(idle_timeout: Duration) -> String {
         format!(
             "BEGIN; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL idempotent.open = 'yes'",
-            // For PostgreSQL, zero means "no limit". It refuses numbers that do not fit into an `i32`.
+            // For PostgreSQL, zero means "no limit". It refuses numbers that do not fit into an
+            // `i32`.
             i32::try_from(idle_timeout.as_millis()).map_or(i32::MAX, |millis| millis.max(1))
         )
     }
@@ -131,11 +136,17 @@ impl Dialect for sqlx::Sqlite {
     const UPGRADE: &'static str = "ALTER TABLE \"idempotency_records\" ADD COLUMN lease INTEGER; \
         ALTER TABLE \"idempotency_records\" ADD COLUMN replaced_token BLOB";
     const FIND: &'static str = include_str!("sqlite/find.sql");
-    const PUT: &'static str =
-        concat!(include_str!("sqlite/find.sql"), ";", include_str!("sqlite/put.sql"));
+    const PUT: &'static str = concat!(
+        include_str!("sqlite/find.sql"),
+        ";",
+        include_str!("sqlite/put.sql")
+    );
     const CLAIM: Option<&'static str> = None;
-    const REMOVE: &'static str =
-        concat!(include_str!("sqlite/find.sql"), ";", include_str!("sqlite/remove.sql"));
+    const REMOVE: &'static str = concat!(
+        include_str!("sqlite/find.sql"),
+        ";",
+        include_str!("sqlite/remove.sql")
+    );
     const SWAP: &'static str = "UPDATE \"idempotency_records\" \
         SET record = $4, expires_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $5 \
         WHERE namespace = $1 AND key = $2 AND token = $3 \
@@ -149,7 +160,8 @@ impl Dialect for sqlx::Sqlite {
     const CHECK_CLIENT: Option<&'static str> = None;
     const COMMIT: &'static str = "RELEASE idempotent; COMMIT";
 
-    /// `IMMEDIATE`, because a plain `BEGIN` can fail at its first write if another transaction writes.
+    /// `IMMEDIATE`, because a plain `BEGIN` can fail at its first write if another transaction
+    /// writes.
     fn begin(_: Duration) -> String {
         "BEGIN IMMEDIATE; SAVEPOINT idempotent".to_owned()
     }
@@ -176,14 +188,31 @@ pub(crate) enum Value<'a> {
     OptionalTime(Option<Duration>),
 }
 
-/// A row that a statement about claims and records returns. If the first column is false, the row is the entry that was
-/// stored before: its token, its fingerprint, the milliseconds until its lease expires, and its record. If it is true,
-/// the statement has written, and the only other value is the token of another request whose claim was replaced.
-pub(crate) type EntryRow = (bool, Option<Vec<u8>>, Option<Vec<u8>>, Option<i64>, Option<Vec<u8>>);
+/// A row that a statement about claims and records returns. If the first column is false, the row
+/// is the entry that was stored before: its token, its fingerprint, the milliseconds until its
+/// lease expires, and its record. If it is true, the statement has written, and the only other
+/// value is the token of another request whose claim was replaced.
+pub(crate) type EntryRow = (
+    bool,
+    Option<Vec<u8>>,
+    Option<Vec<u8>>,
+    Option<i64>,
+    Option<Vec<u8>>,
+);
 
-/// A message of the outbox: the number of its row, its id, type, body, headers and ordering key, how often it has
-/// failed, and for how many milliseconds it has waited for a consumer with a handler for it.
-pub(crate) type Enqueued = (i64, String, String, Vec<u8>, String, Option<String>, i64, i64);
+/// A message of the outbox: the number of its row, its id, type, body, headers and ordering key,
+/// how often it has failed, and for how many milliseconds it has waited for a consumer with a
+/// handler for it.
+pub(crate) type Enqueued = (
+    i64,
+    String,
+    String,
+    Vec<u8>,
+    String,
+    Option<String>,
+    i64,
+    i64,
+);
 
 /// Sends a statement with its values.
 //
@@ -224,8 +253,9 @@ pub(crate) trait Statements: Dialect {
     fn query(statement: &SqlStr, values: &[Value<'_>]) -> Query<'static, Self, Self::Arguments>;
 }
 
-// These functions call `fetch_all` even for a single row. With SQLite, `fetch_one` stops after the first row. But
-// SQLite commits a statement only after its last row, so an error of this commit would not be reported.
+// These functions call `fetch_all` even for a single row. With SQLite, `fetch_one` stops after the
+// first row. But SQLite commits a statement only after its last row, so an error of this commit
+// would not be reported.
 impl<DB> Statements for DB
 where
     DB: Dialect<Arguments: IntoArguments<DB>>,
@@ -262,7 +292,9 @@ where
         values: &[Value<'_>],
     ) -> sqlx::Result<i64> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
-        rows.first().map_or(Ok((0,)), FromRow::from_row).map(|(number,)| number)
+        rows.first()
+            .map_or(Ok((0,)), FromRow::from_row)
+            .map(|(number,)| number)
     }
 
     async fn execute(
@@ -275,24 +307,30 @@ where
     }
 
     async fn run(connection: &mut DB::Connection, statements: SqlStr) -> sqlx::Result<()> {
-        sqlx::raw_sql(statements).execute(connection).await.map(drop)
+        sqlx::raw_sql(statements)
+            .execute(connection)
+            .await
+            .map(drop)
     }
 
     fn query(statement: &SqlStr, values: &[Value<'_>]) -> Query<'static, DB, DB::Arguments> {
-        values.iter().fold(sqlx::query(statement.clone()), |query, value| match *value {
-            Value::Text(text) => query.bind(Some(text)),
-            Value::OptionalText(text) => query.bind(text),
-            Value::Bytes(bytes) => query.bind(Some(bytes)),
-            Value::OptionalBytes(bytes) => query.bind(bytes),
-            Value::Number(number) => query.bind(Some(number)),
-            Value::OptionalTime(None) => query.bind(None::<f64>),
-            Value::Time(time) | Value::OptionalTime(Some(time)) if DB::ONE_WRITER => {
-                query.bind(Some(millis(time)))
-            }
-            Value::Time(time) | Value::OptionalTime(Some(time)) => {
-                query.bind(Some(bounded(time).as_secs_f64()))
-            }
-        })
+        values.iter().fold(
+            sqlx::query(statement.clone()),
+            |query, value| match *value {
+                Value::Text(text) => query.bind(Some(text)),
+                Value::OptionalText(text) => query.bind(text),
+                Value::Bytes(bytes) => query.bind(Some(bytes)),
+                Value::OptionalBytes(bytes) => query.bind(bytes),
+                Value::Number(number) => query.bind(Some(number)),
+                Value::OptionalTime(None) => query.bind(None::<f64>),
+                Value::Time(time) | Value::OptionalTime(Some(time)) if DB::ONE_WRITER => {
+                    query.bind(Some(millis(time)))
+                }
+                Value::Time(time) | Value::OptionalTime(Some(time)) => {
+                    query.bind(Some(bounded(time).as_secs_f64()))
+                }
+            },
+        )
     }
 }
 

@@ -16,7 +16,8 @@ use crate::{
     store::{Claim, Entry, Put, StoreError, format},
 };
 
-/// Makes the advisory locks of this library differ from those of other programs in the same database.
+/// Makes the advisory locks of this library differ from those of other programs in the same
+/// database.
 const ADVISORY_LOCKS: i64 = i64::from_be_bytes(*b"idempote");
 
 /// The answer of the database to one statement.
@@ -37,12 +38,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         key: &StorageKey,
         entry: &Entry,
     ) -> Result<Option<Put>, StoreError> {
-        let reply = self.send(connection, DB::FIND, key, &self.place(key)).await?;
+        let reply = self
+            .send(connection, DB::FIND, key, &self.place(key))
+            .await?;
         Ok(reply.and_then(|reply| refuse(entry, reply.found)))
     }
 
-    /// Writes `entry` if it may replace the stored entry. Returns `None` if another request has just written under this
-    /// key, or has claimed the key in an open transaction.
+    /// Writes `entry` if it may replace the stored entry. Returns `None` if another request has
+    /// just written under this key, or has claimed the key in an open transaction.
     pub(crate) async fn write(
         &self,
         connection: &mut DB::Connection,
@@ -61,9 +64,13 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 (*token, record.fingerprint, None, Some(bytes))
             }
         };
-        // The advisory lock of `put.sql` is made from only 8 bytes of the key. If two keys share a lock, one counts as
-        // busy while the other is written.
-        let lock = storage_key.as_bytes().first_chunk().copied().unwrap_or_default();
+        // The advisory lock of `put.sql` is made from only 8 bytes of the key. If two keys share a
+        // lock, one counts as busy while the other is written.
+        let lock = storage_key
+            .as_bytes()
+            .first_chunk()
+            .copied()
+            .unwrap_or_default();
         let [namespace, key] = self.place(storage_key);
         let values = [
             namespace,
@@ -83,19 +90,22 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 Some(_) => return Ok(Some(Put::Written { replaced: None })),
             }
         }
-        Ok(match self.send(connection, DB::PUT, storage_key, &values).await? {
-            Some(answer) if answer.has_written => {
-                let found = answer.found.map(|found| found.token());
-                let replaced = answer.replaced.or(found);
-                Some(Put::Written { replaced })
-            }
-            Some(answer) => refuse(entry, answer.found),
-            None => None,
-        })
+        Ok(
+            match self.send(connection, DB::PUT, storage_key, &values).await? {
+                Some(answer) if answer.has_written => {
+                    let found = answer.found.map(|found| found.token());
+                    let replaced = answer.replaced.or(found);
+                    Some(Put::Written { replaced })
+                }
+                Some(answer) => refuse(entry, answer.found),
+                None => None,
+            },
+        )
     }
 
-    /// Removes the claim with this token. Returns the entry that the key had before, if there was one. The outer `None`
-    /// means that another request has written to the same row at the same time, so the caller must try again.
+    /// Removes the claim with this token. Returns the entry that the key had before, if there was
+    /// one. The outer `None` means that another request has written to the same row at the same
+    /// time, so the caller must try again.
     pub(super) async fn delete(
         &self,
         connection: &mut DB::Connection,
@@ -105,16 +115,20 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let [namespace, key_value] = self.place(key);
         let values = [namespace, key_value, Value::Bytes(token.as_bytes())];
         let reply = self.send(connection, DB::REMOVE, key, &values).await?;
-        Ok(reply.and_then(|Reply { found, has_written, .. }| {
-            let is_own = matches!(&found, Some(Entry::Claim(claim)) if claim.token == token);
-            (has_written || !is_own).then_some(found)
-        }))
+        Ok(reply.and_then(
+            |Reply {
+                 found, has_written, ..
+             }| {
+                let is_own = matches!(&found, Some(Entry::Claim(claim)) if claim.token == token);
+                (has_written || !is_own).then_some(found)
+            },
+        ))
     }
 
-    /// Replaces the entry with the same token by a record. `statement` is `COMPLETE` at the end of a transaction, and
-    /// `SWAP` for [`Store::swap`](crate::store::Store::swap). Returns false if there is no such entry. Returns `None`
-    /// if the database has refused the write, because another request was writing to the same row.
-    #[expect(clippy::too_many_arguments, reason = "`COMPLETE` and `SWAP` share this function")]
+    /// Replaces the entry with the same token by a record. `statement` is `COMPLETE` at the end of
+    /// a transaction, and `SWAP` for [`Store::swap`](crate::store::Store::swap). Returns false if
+    /// there is no such entry. Returns `None` if the database has refused the write, because
+    /// another request was writing to the same row.
     pub(crate) async fn replace(
         &self,
         connection: &mut DB::Connection,
@@ -131,7 +145,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(replaced.map(|rows| rows > 0))
     }
 
-    /// Returns how many rows were written, or `None` if another command has written to the same rows.
+    /// Returns how many rows were written, or `None` if another command has written to the same
+    /// rows.
     pub(super) async fn execute(
         &self,
         connection: &mut DB::Connection,
@@ -151,7 +166,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         values: &[Value<'_>],
     ) -> Result<Option<Reply>, StoreError> {
         let rows = DB::entries(connection, &self.table.statement(statement), values).await;
-        let Some(rows) = unless_conflict(rows)? else { return Ok(None) };
+        let Some(rows) = unless_conflict(rows)? else {
+            return Ok(None);
+        };
         let mut answer = Reply::default();
         for row in rows {
             if let (true, token, ..) = row {
@@ -184,7 +201,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
         let claim = || {
             // The number is negative if the lease has expired.
-            let lease = lease_left.unwrap_or_default().try_into().unwrap_or_default();
+            let lease = lease_left
+                .unwrap_or_default()
+                .try_into()
+                .unwrap_or_default();
             let fingerprint = fingerprint?;
             let (&scheme, digest) = fingerprint.split_first()?;
             Some(Entry::Claim(Claim {

@@ -11,10 +11,11 @@ use crate::error::StoreError;
 pub(crate) enum SqlErrorKind {
     /// The database cannot be reached, or is starting or shutting down.
     Outage,
-    /// There was no free connection. Other requests may use all of them, or the database may be down.
+    /// There was no free connection. Other requests may use all of them, or the database may be
+    /// down.
     NoFreeConnection,
-    /// The database works, but another transaction blocks this command, other commands use the whole pool, or the
-    /// server has no disk space or memory left.
+    /// The database works, but another transaction blocks this command, other commands use the
+    /// whole pool, or the server has no disk space or memory left.
     Busy,
     /// Two transactions have written to the same rows. The command can be repeated immediately.
     Conflict,
@@ -94,9 +95,10 @@ impl SqlErrorKind {
     }
 }
 
-/// True if a statement got wrong values, or the wrong number of values. PostgreSQL reports this with a code for failed
-/// connections, although it is no outage. Connection poolers use the same code for their own errors. Only an error of
-/// PostgreSQL itself names the C function (`routine`) that has reported it.
+/// True if a statement got wrong values, or the wrong number of values. PostgreSQL reports this
+/// with a code for failed connections, although it is no outage. Connection poolers use the same
+/// code for their own errors. Only an error of PostgreSQL itself names the C function (`routine`)
+/// that has reported it.
 fn has_wrong_values(error: &dyn DatabaseError) -> bool {
     #[cfg(feature = "postgres")]
     if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
@@ -106,9 +108,9 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
     false
 }
 
-/// A busy database gives an error of the kind `Full`, because `Unavailable` would count as an outage. In an outage,
-/// handlers with `on_store_failure = "open"` run without a claim, but this database may have the claim of another
-/// process.
+/// A busy database gives an error of the kind `Full`, because `Unavailable` would count as an
+/// outage. In an outage, handlers with `on_store_failure = "open"` run without a claim, but this
+/// database may have the claim of another process.
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
         let kind = SqlErrorKind::of(&error);

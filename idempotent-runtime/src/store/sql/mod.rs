@@ -1,6 +1,7 @@
 //! Claims and records in the application's own database, through its own pool.
 //!
-//! The SQL statements decide which entry may be written: `put.sql` claims, renews and completes, `remove.sql` releases.
+//! The SQL statements decide which entry may be written: `put.sql` claims, renews and completes,
+//! `remove.sql` releases.
 
 mod entries;
 mod table;
@@ -40,20 +41,22 @@ pub type PostgresStore = SqlStore<sqlx::Postgres>;
 #[cfg(feature = "sqlite")]
 pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 
-/// The newest columns of the table, as a JSON array. If they are missing, an earlier version of this library has
-/// created the table, and `migrate` adds them.
+/// The newest columns of the table, as a JSON array. If they are missing, an earlier version of
+/// this library has created the table, and `migrate` adds them.
 const NEWEST_COLUMNS: &str = r#"["lease", "replaced_token"]"#;
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// If another command has written to the same row, a command is repeated after a pause. The first pause is one
-/// millisecond. Each further pause is twice as long, up to this limit.
+/// If another command has written to the same row, a command is repeated after a pause. The first
+/// pause is one millisecond. Each further pause is twice as long, up to this limit.
 const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 
-/// Claims and records in a table of the application's own database, through its own pool: `PostgresStore` for replicas
-/// that share a server (feature `postgres`), `SqliteStore` for one machine (feature `sqlite`).
+/// Claims and records in a table of the application's own database, through its own pool:
+/// `PostgresStore` for replicas that share a server (feature `postgres`), `SqliteStore` for one
+/// machine (feature `sqlite`).
 ///
-/// A first request sends two statements, and a replay sends one. A duplicate uses no connection while it waits. A
-/// handler uses a connection only if it runs in a [transaction](crate::Tx). Clones share one pool.
+/// A first request sends two statements, and a replay sends one. A duplicate uses no connection
+/// while it waits. A handler uses a connection only if it runs in a [transaction](crate::Tx).
+/// Clones share one pool.
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
@@ -73,33 +76,36 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 ///
 /// # The table
 ///
-/// All services share one table. Its name is `idempotency_records`, unless you choose another [`Table`]. It has a row
-/// for each key. The column `record` has three parts: a line with the token and the fingerprint, a line of JSON with
-/// status and headers, and the unchanged body. If this version cannot read an entry, it never overwrites the entry, and
-/// requests with this key get a 503. The user of the database needs the rights to `SELECT`, `INSERT`, `UPDATE` and
-/// `DELETE`.
+/// All services share one table. Its name is `idempotency_records`, unless you choose another
+/// [`Table`]. It has a row for each key. The column `record` has three parts: a line with the token
+/// and the fingerprint, a line of JSON with status and headers, and the unchanged body. If this
+/// version cannot read an entry, it never overwrites the entry, and requests with this key get
+/// a 503. The user of the database needs the rights to `SELECT`, `INSERT`, `UPDATE` and `DELETE`.
 ///
-/// Create and upgrade the table with [`migrate`](Self::migrate). Each replica can call it at every start. Or paste
-/// [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired rows, and the runtime removes them from
-/// time to time.
+/// Create and upgrade the table with [`migrate`](Self::migrate). Each replica can call it at every
+/// start. Or paste [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired
+/// rows, and the runtime removes them from time to time.
 ///
 /// # PostgreSQL
 ///
-/// PostgreSQL 14 or later. The table may be partitioned by `namespace` or by `key`. The clock of the server measures
-/// the leases. With `synchronous_commit = off`, or after a failover to a replica that lags behind, the database can
-/// lose a claim or a record. Then a retry runs the handler again.
+/// PostgreSQL 14 or later. The table may be partitioned by `namespace` or by `key`. The clock of
+/// the server measures the leases. With `synchronous_commit = off`, or after a failover to a
+/// replica that lags behind, the database can lose a claim or a record. Then a retry runs the
+/// handler again.
 ///
-/// While a process of the server waits for a lock, it does not notice that its client has disconnected. So the number
-/// of such processes grows while the table is locked, for example by `VACUUM FULL`. In the transactions of handlers,
-/// the server checks the client every two seconds, if the database could be reached when the service started. To get
-/// this check for the other commands too, connect with `PgConnectOptions::options([("client_connection_check_interval",
+/// While a process of the server waits for a lock, it does not notice that its client has
+/// disconnected. So the number of such processes grows while the table is locked, for example by
+/// `VACUUM FULL`. In the transactions of handlers, the server checks the client every two seconds,
+/// if the database could be reached when the service started. To get this check for the other
+/// commands too, connect with `PgConnectOptions::options([("client_connection_check_interval",
 /// "2s")])`.
 ///
 /// # SQLite
 ///
-/// SQLite 3.42 or later, which `sqlx` includes. Only one transaction at a time can write to a file. In one process, the
-/// transactions that this library begins wait for each other. They wait for other processes as long as `busy_timeout`
-/// says. Set `journal_mode` to WAL, so that replays do not wait for writers.
+/// SQLite 3.42 or later, which `sqlx` includes. Only one transaction at a time can write to a file.
+/// In one process, the transactions that this library begins wait for each other. They wait for
+/// other processes as long as `busy_timeout` says. Set `journal_mode` to WAL, so that replays do
+/// not wait for writers.
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<SqlPool<DB>>,
@@ -112,8 +118,8 @@ pub struct SqlStore<DB: SqlDatabase> {
 impl<DB: SqlDatabase> SqlStore<DB> {
     /// The statements that create the table, to paste into migrations of your own.
     ///
-    /// In PostgreSQL they also upgrade a table of an earlier version. In SQLite call [`migrate`](Self::migrate) for
-    /// that, or add these statements to your migrations:
+    /// In PostgreSQL they also upgrade a table of an earlier version. In SQLite call
+    /// [`migrate`](Self::migrate) for that, or add these statements to your migrations:
     ///
     /// ```sql
     /// ALTER TABLE idempotency_records ADD COLUMN lease INTEGER;
@@ -121,16 +127,17 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// ```
     pub const SCHEMA: &'static str = DB::SCHEMA;
 
-    /// Creates the table if it is missing, and adds the columns that a table of an earlier version lacks.
+    /// Creates the table if it is missing, and adds the columns that a table of an earlier version
+    /// lacks.
     ///
-    /// Replicas of the earlier version can go on using the table. PostgreSQL adds the columns only while no transaction
-    /// uses the table. This function waits up to 80 seconds for such a moment. Meanwhile requests of other replicas may
-    /// take up to two seconds longer.
+    /// Replicas of the earlier version can go on using the table. PostgreSQL adds the columns only
+    /// while no transaction uses the table. This function waits up to 80 seconds for such a moment.
+    /// Meanwhile requests of other replicas may take up to two seconds longer.
     ///
     /// # Errors
     ///
-    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or refuses the change, or other transactions
-    /// did not end in time.
+    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or refuses the change,
+    /// or other transactions did not end in time.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
         Self::migrate_table(pool, &Table::default()).await
     }
@@ -147,15 +154,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// Keeps claims and records in the table `idempotency_records`.
     ///
-    /// The `namespace` separates services that share a table. It has 1 to 64 characters of printable ASCII, without
-    /// spaces and braces. All replicas of a service use the same namespace.
+    /// The `namespace` separates services that share a table. It has 1 to 64 characters of
+    /// printable ASCII, without spaces and braces. All replicas of a service use the same
+    /// namespace.
     ///
-    /// If the database cannot be reached, this function logs a warning and succeeds, so that the service can start.
+    /// If the database cannot be reached, this function logs a warning and succeeds, so that the
+    /// service can start.
     ///
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
-    /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, or the database refuses access to it.
+    /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, or the database
+    /// refuses access to it.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         Self::with_table(pool, namespace, Table::default()).await
     }
@@ -182,8 +192,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(store)
     }
 
-    /// Removes all expired rows in batches, and returns their number. The runtime does this from time to time. Several
-    /// processes may do it at the same time.
+    /// Removes all expired rows in batches, and returns their number. The runtime does this from
+    /// time to time. Several processes may do it at the same time.
     ///
     /// # Errors
     ///
@@ -196,10 +206,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(all)
     }
 
-    /// Fails if the table lacks columns, or if the database user may not write to it. Writes nothing.
+    /// Fails if the table lacks columns, or if the database user may not write to it. Writes
+    /// nothing.
     async fn check(&self, connection: &mut DB::Connection) -> Result<(), StoreError> {
         let put = self.table.statement(DB::PUT);
-        // `EXPLAIN` takes only one statement, but the text for SQLite has two. The second statement is the insert.
+        // `EXPLAIN` takes only one statement, but the text for SQLite has two. The second statement
+        // is the insert.
         let insert = put.as_str().rsplit(';').next().unwrap_or_default();
         let explain = AssertSqlSafe(format!("EXPLAIN {insert}")).into_sql_str();
         let values = [
@@ -224,7 +236,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ) -> Result<Option<Put>, StoreError> {
         let pool = &self.pool;
         let mut connection = pool.connection(COMMAND_QUEUE_TIMEOUT).await?;
-        // If the key is taken already, this request need not wait for other writers. So this is checked first.
+        // If the key is taken already, this request need not wait for other writers. So this is
+        // checked first.
         if DB::ONE_WRITER
             && let Some(refusal) = self.find_refusal(&mut connection, key, entry).await?
         {
@@ -233,9 +246,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let (connection, _turn) = pool.turn(connection, COMMAND_QUEUE_TIMEOUT).await?;
         let mut connection = Returned(connection);
         match self.write(&mut connection.0, key, entry, lifetime).await {
-            // After a failover, an old connection may lead to a server that is now a read-only replica. A record or a
-            // claim that is stored there still answers this request. Then the connection is closed, so that the next
-            // command gets a new one.
+            // After a failover, an old connection may lead to a server that is now a read-only
+            // replica. A record or a claim that is stored there still answers this request. Then
+            // the connection is closed, so that the next command gets a new one.
             Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::ReadOnly => {
                 let refusal = self.find_refusal(&mut connection.0, key, entry).await?;
                 connection.close();
@@ -245,21 +258,24 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
     }
 
-    /// If the clock of the database was set back after another request had written its claim, this claim would be valid
-    /// for too long. So this function starts its lease again at the current time.
+    /// If the clock of the database was set back after another request had written its claim, this
+    /// claim would be valid for too long. So this function starts its lease again at the current
+    /// time.
     async fn restart_late_lease(&self, key: &StorageKey, lease_left: Duration) {
         let restarted = async {
             let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.execute(&mut connection.0, DB::RESTART_LEASE, &self.place(key)).await
+            self.execute(&mut connection.0, DB::RESTART_LEASE, &self.place(key))
+                .await
         };
         match restarted.await {
             Ok(Some(1..)) => tracing::warn!(
                 "the clock of the database was set back: the claim of {key} would have lasted for another {lease_left:?}, so it now ends after one lease from now"
             ),
-            // The clock was not set back. The other request only has a longer `lease` than this request.
+            // The clock was not set back. The other request only has a longer `lease` than this
+            // request.
             Ok(_) => {}
-            // This error is only logged, because the answer to this request does not depend on the lease. The next
-            // request with this key tries again to shorten the lease.
+            // This error is only logged, because the answer to this request does not depend on the
+            // lease. The next request with this key tries again to shorten the lease.
             Err(error) => tracing::debug!(
                 "the clock of the database may have been set back, so the claim of {key} may last too long, and its lease could not be corrected: {error}"
             ),
@@ -269,8 +285,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
 #[cfg(feature = "postgres")]
 impl PostgresStore {
-    /// The server ends the transaction of a handler after this time without a statement, so that a process that hangs
-    /// does not block its key forever. Default: one minute. Range: one millisecond to 24 days.
+    /// The server ends the transaction of a handler after this time without a statement, so that a
+    /// process that hangs does not block its key forever. Default: one minute. Range: one
+    /// millisecond to 24 days.
     #[must_use]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.idle_timeout = timeout;
@@ -283,7 +300,9 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let put = repeat(|| self.try_put(key, &entry, lifetime)).await?;
         let put = put.unwrap_or(Put::Locked);
-        if let Put::Refused { stored: Entry::Claim(other) } = &put
+        if let Put::Refused {
+            stored: Entry::Claim(other),
+        } = &put
             && let Entry::Claim(claim) = &entry
             && other.lease > claim.lease
         {
@@ -307,7 +326,8 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
         let swap = repeat(|| async {
             let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.replace(&mut connection.0, DB::SWAP, key, &new, lifetime).await
+            self.replace(&mut connection.0, DB::SWAP, key, &new, lifetime)
+                .await
         });
         Ok(swap.await?.unwrap_or_default())
     }
@@ -319,9 +339,13 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
         }
         let checked = async {
             let mut connection = self.pool.connect().await?;
-            // Without this limit, the probe would wait as long as another transaction locks the table.
-            DB::run(&mut connection, "BEGIN; SET LOCAL lock_timeout = '100ms'".into_sql_str())
-                .await?;
+            // Without this limit, the probe would wait as long as another transaction locks the
+            // table.
+            DB::run(
+                &mut connection,
+                "BEGIN; SET LOCAL lock_timeout = '100ms'".into_sql_str(),
+            )
+            .await?;
             self.check(&mut connection).await
         };
         let checked = checked.await;
@@ -341,12 +365,14 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     fn timeout(&self) -> Duration {
-        // With SQLite, a command waits twice: first for writers in this process, then for writers in other processes.
+        // With SQLite, a command waits twice: first for writers in this process, then for writers
+        // in other processes.
         if DB::ONE_WRITER { TIMEOUT * 2 } else { TIMEOUT }
     }
 }
 
-/// Repeats a command while it returns `None`, because other commands write to the same row. The pauses grow.
+/// Repeats a command while it returns `None`, because other commands write to the same row. The
+/// pauses grow.
 async fn repeat<T, F>(command: impl Fn() -> F) -> Result<Option<T>, StoreError>
 where
     F: Future<Output = Result<Option<T>, StoreError>>,

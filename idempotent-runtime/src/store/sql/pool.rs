@@ -25,16 +25,17 @@ use crate::clock::{self, Instant};
 
 /// How long a command may take, including the time until a connection is free.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a command waits for a free connection, or until it may write to the SQLite file. This is shorter than
-/// `TIMEOUT`, so that the error names the reason.
+/// How long a command waits for a free connection, or until it may write to the SQLite file. This
+/// is shorter than `TIMEOUT`, so that the error names the reason.
 pub(crate) const COMMAND_QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a transaction waits for a connection, or until it may write to the SQLite file. The pool of the application
-/// may have a shorter limit.
+/// How long a transaction waits for a connection, or until it may write to the SQLite file. The
+/// pool of the application may have a shorter limit.
 pub(crate) const TRANSACTION_QUEUE_TIMEOUT: Duration = Duration::from_mins(1);
-/// A command that waits longer than this for the pool can also use the spare connection, which is not part of the pool.
+/// A command that waits longer than this for the pool can also use the spare connection, which is
+/// not part of the pool.
 const SPARE_AFTER: Duration = Duration::from_millis(25);
-/// If the pool needs longer than this to open or test a connection, a second connection shows whether the server is
-/// down.
+/// If the pool needs longer than this to open or test a connection, a second connection shows
+/// whether the server is down.
 const PROBE_AFTER: Duration = Duration::from_millis(250);
 /// A server that takes longer to accept a new connection counts as down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,20 +45,21 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct SqlPool<DB: SqlDatabase> {
     pool: Pool<DB>,
-    /// Locked while this process writes to SQLite, which allows one writer at a time. Others wait here without a
-    /// connection, and do not get the error "database is locked".
+    /// Locked while this process writes to SQLite, which allows one writer at a time. Others wait
+    /// here without a connection, and do not get the error "database is locked".
     writer: Arc<Mutex<()>>,
     /// The last time when a connection was taken from the pool.
     last_acquired: parking_lot::Mutex<Option<Instant>>,
-    /// A second pool with one connection, for commands that wait too long for the first pool. It is opened when it is
-    /// first needed.
+    /// A second pool with one connection, for commands that wait too long for the first pool. It is
+    /// opened when it is first needed.
     spare: OnceLock<Pool<DB>>,
-    /// The statement that makes the server end a transaction whose client has disconnected, if the server supports
-    /// this.
+    /// The statement that makes the server end a transaction whose client has disconnected, if the
+    /// server supports this.
     checks_clients: OnceLock<&'static str>,
 }
 
-/// The right to write to SQLite, until this is dropped. `None` with PostgreSQL, which allows many writers at a time.
+/// The right to write to SQLite, until this is dropped. `None` with PostgreSQL, which allows many
+/// writers at a time.
 pub(crate) type WriterTurn = Option<OwnedMutexGuard<()>>;
 
 impl<DB: SqlDatabase> SqlPool<DB> {
@@ -79,8 +81,8 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     pub(crate) async fn connection(&self, limit: Duration) -> sqlx::Result<PoolConnection<DB>> {
         let acquired = async {
             let mut acquired = pin!(self.acquire());
-            // Only short commands may use the spare connection, which is not part of the pool. A longer `limit` is for
-            // transactions, which would keep this connection for too long.
+            // Only short commands may use the spare connection, which is not part of the pool. A
+            // longer `limit` is for transactions, which would keep this connection for too long.
             if DB::ONE_WRITER || limit > COMMAND_QUEUE_TIMEOUT {
                 return acquired.await;
             }
@@ -100,8 +102,9 @@ impl<DB: SqlDatabase> SqlPool<DB> {
                 return connection;
             }
         }
-        // This command got no connection in time. If another one got a connection in the last second, the pool is only
-        // busy. Otherwise the database may be down, which is another error.
+        // This command got no connection in time. If another one got a connection in the last
+        // second, the pool is only busy. Otherwise the database may be down, which is another
+        // error.
         let is_recent = |acquired: Instant| acquired.elapsed() < Duration::from_secs(1);
         if DB::ONE_WRITER || self.last_acquired.lock().is_some_and(is_recent) {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
@@ -109,11 +112,17 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         Err(sqlx::Error::PoolTimedOut)
     }
 
-    /// A connection for commands that wait too long for the pool. Handlers can use the whole pool for a long time, but
-    /// claims must still be renewed. Otherwise a retry would run at the same time.
+    /// A connection for commands that wait too long for the pool. Handlers can use the whole pool
+    /// for a long time, but claims must still be renewed. Otherwise a retry would run at the same
+    /// time.
     fn spare(&self) -> &Pool<DB> {
         self.spare.get_or_init(|| {
-            let options = self.pool.options().clone().min_connections(0).max_connections(1);
+            let options = self
+                .pool
+                .options()
+                .clone()
+                .min_connections(0)
+                .max_connections(1);
             options.connect_lazy_with(self.pool.connect_options().as_ref().clone())
         })
     }
@@ -121,9 +130,10 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     async fn acquire(&self) -> sqlx::Result<PoolConnection<DB>> {
         let pool = &self.pool;
         if DB::ONE_WRITER {
-            // For SQLite. `try_acquire` takes a free connection without a test, which a file does not need. `acquire`
-            // tests the connection. If it were dropped during this test, it would close the connection, and a database
-            // in memory would be lost. So it runs in a task, which always finishes.
+            // For SQLite. `try_acquire` takes a free connection without a test, which a file does
+            // not need. `acquire` tests the connection. If it were dropped during this test, it
+            // would close the connection, and a database in memory would be lost. So it runs in a
+            // task, which always finishes.
             if let Some(connection) = pool.try_acquire() {
                 return Ok(connection);
             }
@@ -132,8 +142,9 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         }
         loop {
             let (idle, size) = (pool.num_idle(), pool.size());
-            // The pool opens new connections, not this function, because the application may have given the pool hooks
-            // that prepare them. `Box::pin`, because this future has 9 KB, and each command would have to copy it.
+            // The pool opens new connections, not this function, because the application may have
+            // given the pool hooks that prepare them. `Box::pin`, because this future has 9 KB, and
+            // each command would have to copy it.
             let mut acquired = Box::pin(pool.acquire());
             if let Some(connection) = acquired.as_mut().now_or_never() {
                 return connection;
@@ -143,8 +154,9 @@ impl<DB: SqlDatabase> SqlPool<DB> {
                 // All connections are in use.
                 return acquired.await;
             }
-            // The pool tests an idle connection or opens a new one. If this takes long, the connection may be dead, or
-            // the server may be down. A second connection shows which of the two is true.
+            // The pool tests an idle connection or opens a new one. If this takes long, the
+            // connection may be dead, or the server may be down. A second connection shows which of
+            // the two is true.
             if let Ok(connection) = timeout(PROBE_AFTER, &mut acquired).await {
                 return connection;
             }
@@ -157,12 +169,13 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             if !is_testing {
                 return acquired.await;
             }
-            // The server accepts new connections, but the one from the pool does not answer. So it is dead. Dropping
-            // `acquired` closes it.
+            // The server accepts new connections, but the one from the pool does not answer. So it
+            // is dead. Dropping `acquired` closes it.
         }
     }
 
-    /// Opens a connection outside of the pool, because the connections of the pool may be dead or in use.
+    /// Opens a connection outside of the pool, because the connections of the pool may be dead or
+    /// in use.
     pub(crate) async fn connect(&self) -> sqlx::Result<DB::Connection> {
         let options = self.pool.connect_options();
         DB::Connection::connect_with(&options).await
@@ -180,8 +193,8 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         Ok((Returned(connection), turn))
     }
 
-    /// With SQLite, waits until no other command of this process writes. If this takes time, `connection` goes back to
-    /// the pool meanwhile, so that other commands can use it.
+    /// With SQLite, waits until no other command of this process writes. If this takes time,
+    /// `connection` goes back to the pool meanwhile, so that other commands can use it.
     pub(crate) async fn turn(
         &self,
         connection: PoolConnection<DB>,
@@ -229,13 +242,14 @@ impl<DB: SqlDatabase> SqlPool<DB> {
 
 /// A connection for a command that may be cancelled.
 ///
-/// The pool takes a connection back after all commands are answered. A dead connection never answers, so it is closed
-/// after `RETURN_TIMEOUT`. Otherwise it would keep its place in the pool until the network reports an error.
+/// The pool takes a connection back after all commands are answered. A dead connection never
+/// answers, so it is closed after `RETURN_TIMEOUT`. Otherwise it would keep its place in the pool
+/// until the network reports an error.
 pub(crate) struct Returned<DB: SqlDatabase>(pub(crate) PoolConnection<DB>);
 
 impl<DB: SqlDatabase> Returned<DB> {
-    /// Closes the connection if the server refuses writes. After a failover, an old connection may lead to a server
-    /// that is now a read-only replica.
+    /// Closes the connection if the server refuses writes. After a failover, an old connection may
+    /// lead to a server that is now a read-only replica.
     pub(crate) fn close_if_read_only<T>(mut self, answer: sqlx::Result<T>) -> sqlx::Result<T> {
         if let Err(error) = &answer
             && SqlErrorKind::of(error) == SqlErrorKind::ReadOnly
@@ -246,16 +260,16 @@ impl<DB: SqlDatabase> Returned<DB> {
     }
 
     pub(crate) fn close(&mut self) {
-        // Dropping this future closes the connection at once. `PoolConnection::close` would first send a message to the
-        // server.
+        // Dropping this future closes the connection at once. `PoolConnection::close` would first
+        // send a message to the server.
         drop(self.0.return_to_pool());
     }
 }
 
 impl<DB: SqlDatabase> Drop for Returned<DB> {
     fn drop(&mut self) {
-        // A connection to SQLite is never closed here, because a database in memory would be lost with its last
-        // connection.
+        // A connection to SQLite is never closed here, because a database in memory would be lost
+        // with its last connection.
         if !DB::ONE_WRITER
             && let Ok(runtime) = Handle::try_current()
         {
@@ -264,7 +278,8 @@ impl<DB: SqlDatabase> Drop for Returned<DB> {
     }
 }
 
-/// Fails if the database does not answer within `limit`. The database may still have carried out the command.
+/// Fails if the database does not answer within `limit`. The database may still have carried out
+/// the command.
 pub(crate) async fn within<T, E: From<sqlx::Error>>(
     limit: Duration,
     command: impl Future<Output = Result<T, E>>,
@@ -274,8 +289,8 @@ pub(crate) async fn within<T, E: From<sqlx::Error>>(
     answer.unwrap_or_else(|| Err(late().into()))
 }
 
-/// Runs a command that owns its connection, for at most `TIMEOUT`. If the command fails or is dropped, the connection
-/// is closed.
+/// Runs a command that owns its connection, for at most `TIMEOUT`. If the command fails or is
+/// dropped, the connection is closed.
 pub(crate) async fn within_or_close<DB: SqlDatabase, T>(
     command: impl Future<Output = sqlx::Result<T>>,
 ) -> sqlx::Result<T> {
@@ -283,20 +298,20 @@ pub(crate) async fn within_or_close<DB: SqlDatabase, T>(
     within(TIMEOUT, &mut *command).await
 }
 
-/// Drops a transaction, or a future that owns one, and closes its connection. A plain `drop` would return the
-/// connection to the pool, which would wait for its answers without a limit.
+/// Drops a transaction, or a future that owns one, and closes its connection. A plain `drop` would
+/// return the connection to the pool, which would wait for its answers without a limit.
 pub(crate) fn close<DB: SqlDatabase>(transaction: impl Sized) {
-    /// A Tokio runtime that has ended. `sqlx` cannot close the connection of a transaction. It only starts a task that
-    /// returns the connection to the pool. In this runtime the task is dropped immediately, which closes the
-    /// connection.
+    /// A Tokio runtime that has ended. `sqlx` cannot close the connection of a transaction. It only
+    /// starts a task that returns the connection to the pool. In this runtime the task is dropped
+    /// immediately, which closes the connection.
     static ENDED_RUNTIME: Lazy<Option<Handle>> = Lazy::new(|| {
         let runtime = Builder::new_current_thread().build().ok()?;
         let handle = runtime.handle().clone();
         runtime.shutdown_background();
         Some(handle)
     });
-    // Dropping the transaction in the ended runtime closes its connection. This is not done for SQLite, because a
-    // database in memory would be lost with its last connection.
+    // Dropping the transaction in the ended runtime closes its connection. This is not done for
+    // SQLite, because a database in memory would be lost with its last connection.
     let ended_runtime = ENDED_RUNTIME.as_ref().filter(|_| !DB::ONE_WRITER);
     let _context = ended_runtime.map(Handle::enter);
     drop(transaction);

@@ -12,21 +12,23 @@ use super::{
 };
 use crate::error::{Error, ErrorKind, StoreError};
 
-/// The default name of the table. The SQL files contain this name, and [`Table::statement`] replaces it if the
-/// application has chosen another name.
+/// The default name of the table. The SQL files contain this name, and [`Table::statement`]
+/// replaces it if the application has chosen another name.
 const DEFAULT_NAME: &str = "idempotency_records";
-/// PostgreSQL cuts off names after 63 bytes, and the name of the index is eleven bytes longer than the name of the
-/// table.
+/// PostgreSQL cuts off names after 63 bytes, and the name of the index is eleven bytes longer than
+/// the name of the table.
 const MAX_NAME_LENGTH: usize = 50;
 
-/// The pause after an attempt to upgrade a table. While an attempt waits for the transactions that use the table, all
-/// new requests wait too. So it waits two seconds at most, and requests can continue during the pause.
+/// The pause after an attempt to upgrade a table. While an attempt waits for the transactions that
+/// use the table, all new requests wait too. So it waits two seconds at most, and requests can
+/// continue during the pause.
 const UPGRADE_PAUSE: Duration = Duration::from_secs(2);
-/// An attempt fails while a transaction uses the table. All attempts together take longer than a minute, because the
-/// server ends the transaction of a handler that hangs after a minute.
+/// An attempt fails while a transaction uses the table. All attempts together take longer than a
+/// minute, because the server ends the transaction of a handler that hangs after a minute.
 const MAX_UPGRADE_ATTEMPTS: usize = 20;
 
-/// The name of the table that a [`SqlStore`](super::SqlStore) uses. The default is `idempotency_records`.
+/// The name of the table that a [`SqlStore`](super::SqlStore) uses. The default is
+/// `idempotency_records`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table(Cow<'static, str>);
 
@@ -37,12 +39,13 @@ impl Default for Table {
 }
 
 impl Table {
-    /// Uses the table with this name, such as `records`, or `billing.records` in the schema `billing` of PostgreSQL.
+    /// Uses the table with this name, such as `records`, or `billing.records` in the schema
+    /// `billing` of PostgreSQL.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): the name, or its schema, does not have 1 to 50 lower-case letters,
-    /// digits and underscores, or begins with a digit.
+    /// [`Configuration`](ErrorKind::Configuration): the name, or its schema, does not have 1 to 50
+    /// lower-case letters, digits and underscores, or begins with a digit.
     pub fn new(name: &str) -> Result<Self, Error> {
         let is_valid = |part: &str| {
             let is_plain = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
@@ -87,9 +90,9 @@ impl fmt::Display for Table {
     }
 }
 
-/// Creates a table with `schema`, or adds the columns that a table of an earlier version lacks. `columns` is a JSON
-/// array with the names of the newest columns. The statements of `upgrade` run only if the table still lacks columns
-/// after `schema`.
+/// Creates a table with `schema`, or adds the columns that a table of an earlier version lacks.
+/// `columns` is a JSON array with the names of the newest columns. The statements of `upgrade` run
+/// only if the table still lacks columns after `schema`.
 pub(crate) async fn migrate<DB: SqlDatabase>(
     pool: &Pool<DB>,
     table: &Table,
@@ -99,12 +102,13 @@ pub(crate) async fn migrate<DB: SqlDatabase>(
     let migrated = async {
         let name = table.to_string();
         let columns = [Value::Text(&name), Value::Text(columns)];
-        // If no column is missing, nothing is done: the statements would wait for all transactions that use the table.
+        // If no column is missing, nothing is done: the statements would wait for all transactions
+        // that use the table.
         if !lacks_columns::<DB>(&mut *pool.acquire().await?, &columns).await? {
             return Ok(());
         }
-        // If several replicas upgrade the table at the same time, the others wait here until this transaction has
-        // ended.
+        // If several replicas upgrade the table at the same time, the others wait here until this
+        // transaction has ended.
         let mut transaction = pool.begin_with(DB::BEGIN_TO_MIGRATE).await?;
         let mut attempts = 1..MAX_UPGRADE_ATTEMPTS;
         while lacks_columns::<DB>(&mut transaction, &columns).await? {
@@ -145,8 +149,8 @@ fn is_busy(error: &sqlx::Error) -> bool {
     SqlErrorKind::of(error) == SqlErrorKind::Busy
 }
 
-/// Checks the table when a service starts. Returns false if the database cannot be reached. This is no error, so that
-/// the service can start.
+/// Checks the table when a service starts. Returns false if the database cannot be reached. This is
+/// no error, so that the service can start.
 ///
 /// # Errors
 ///

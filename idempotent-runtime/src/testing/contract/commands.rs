@@ -15,7 +15,8 @@ use crate::{
     testing::LeasedStore,
 };
 
-/// Checks the answer and the effect of each command for a key that is free, claimed, or has a record.
+/// Checks the answer and the effect of each command for a key that is free, claimed, or has a
+/// record.
 pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTreeSet<String>) {
     let [first, ..] = &requests.all;
     let mut situations = vec![
@@ -39,31 +40,41 @@ pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTre
     }
 }
 
-/// Sends the same commands to the tested store and to a [`LeasedStore`], which keeps all rules. After each command,
-/// both must have given the same answer, and must have stored the same entry.
+/// Sends the same commands to the tested store and to a [`LeasedStore`], which keeps all rules.
+/// After each command, both must have given the same answer, and must have stored the same entry.
 async fn check_in_order(
     requests: &TestRequests,
     commands: impl Iterator<Item = (&TestRequest, Option<Entry>)>,
 ) -> Result<(), String> {
-    let model = TestRequests { store: Arc::new(LeasedStore::new()), all: requests.all.clone() };
+    let model = TestRequests {
+        store: Arc::new(LeasedStore::new()),
+        all: requests.all.clone(),
+    };
     let key = new_key();
     for (request, command) in commands {
         let name = match &command {
             None => format!("remove by {}", request.name),
             Some(entry) => format!("put of {}", requests.describe(Some(entry))),
         };
-        let situation = format!("{name} while {} is stored for this key", model.read(&key).await?);
+        let situation = format!(
+            "{name} while {} is stored for this key",
+            model.read(&key).await?
+        );
         let wanted = model.send(&key, request, command.clone()).await?;
         let answer = requests.send(&key, request, command).await;
         let answer = answer.map_err(|error| format!("{situation}: {error}"))?;
         compare(&situation, &answer, &wanted)?;
         let wanted = model.read(&key).await?;
         if wanted.ends_with("expired claim") {
-            // The tested store may round times up to milliseconds. Then its claim expires a moment later than that of
-            // the model.
+            // The tested store may round times up to milliseconds. Then its claim expires a moment
+            // later than that of the model.
             sleep(PAUSE).await;
         }
-        compare(&format!("stored after a {situation}"), &requests.read(&key).await?, &wanted)?;
+        compare(
+            &format!("stored after a {situation}"),
+            &requests.read(&key).await?,
+            &wanted,
+        )?;
     }
     Ok(())
 }
@@ -72,7 +83,9 @@ type Change = fn(&mut Record);
 
 /// Unusual records, which a store may change by mistake.
 const RECORDS: [(&str, Change); 11] = [
-    ("the status 599", |record| record.status = StatusCode::from_u16(599).unwrap_or_default()),
+    ("the status 599", |record| {
+        record.status = StatusCode::from_u16(599).unwrap_or_default()
+    }),
     ("unsorted headers", |record| {
         record.headers = headers(&[("vary", b"c"), ("age", b"a"), ("location", b"b")]);
     }),
@@ -83,8 +96,12 @@ const RECORDS: [(&str, Change); 11] = [
         record.headers = headers(&[("etag", b"\"\x80\xff\t\""), ("server", "naïve".as_bytes())]);
     }),
     ("an empty body", |record| record.body = Some(Bytes::new())),
-    ("a body with all bytes", |record| record.body = Some((0..=255).collect())),
-    ("a body of 1 MiB", |record| record.body = Some(vec![b'x'; 1 << 20].into())),
+    ("a body with all bytes", |record| {
+        record.body = Some((0..=255).collect())
+    }),
+    ("a body of 1 MiB", |record| {
+        record.body = Some(vec![b'x'; 1 << 20].into())
+    }),
     ("no body", |record| record.body = None),
     ("a time", |record| record.seconds = 1 << 40),
     ("an unknown outcome", |record| record.is_unknown = true),
@@ -113,7 +130,10 @@ async fn check_record(requests: &TestRequests, name: &str, change: Change) -> Re
     let fingerprint = Fingerprint::from_parts(1, [7; 32]);
     let mut record = Record::new(fingerprint, StatusCode::CREATED, [], Some("a body".into()));
     change(&mut record);
-    let entry = Entry::Record { token: Token::unique(), record: Arc::new(record) };
+    let entry = Entry::Record {
+        token: Token::unique(),
+        record: Arc::new(record),
+    };
     let key = new_key();
     in_time(requests.store.put(&key, entry.clone(), LONG)).await?;
     let stored = in_time(requests.store.remove(&key, Token::unique())).await?;
@@ -139,5 +159,9 @@ async fn check_keys(requests: &TestRequests) -> Result<(), String> {
         compare(&situation, &answer, WRITTEN)?;
     }
     let stored = requests.read(&key).await?;
-    compare("a record is read after puts under other keys", &stored, "the first request's record")
+    compare(
+        "a record is read after puts under other keys",
+        &stored,
+        "the first request's record",
+    )
 }

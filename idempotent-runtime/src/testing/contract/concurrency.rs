@@ -16,7 +16,8 @@ use crate::store::{Entry, Put};
 
 const ROUNDS: usize = 10;
 const RACING_REQUESTS: usize = 50;
-/// The future of a command is dropped after 0 to 5 polls, so that each check interrupts the command at another point.
+/// The future of a command is dropped after 0 to 5 polls, so that each check interrupts the command
+/// at another point.
 const MAX_POLLS: usize = 5;
 
 pub(super) async fn check_races(requests: &TestRequests, violations: &mut BTreeSet<String>) {
@@ -30,8 +31,8 @@ pub(super) async fn check_races(requests: &TestRequests, violations: &mut BTreeS
     }
 }
 
-/// Puts many entries under one key at the same time. The store must write exactly one of them, and must return this
-/// entry when it refuses the others.
+/// Puts many entries under one key at the same time. The store must write exactly one of them, and
+/// must return this entry when it refuses the others.
 async fn race(
     requests: &TestRequests,
     name: &str,
@@ -76,15 +77,16 @@ pub(super) async fn check_cancellation(requests: &TestRequests, violations: &mut
         ] {
             if let Err(violation) = check_dropped(requests, command, polls).await {
                 violations.insert(format!("a {name} is cancelled, and then {violation}"));
-                // The dropped command may have left a lock in the store. Then each further check would wait for this
-                // lock.
+                // The dropped command may have left a lock in the store. Then each further check
+                // would wait for this lock.
                 return;
             }
         }
     }
 }
 
-/// Drops a command before it ends. The command may take effect or not, but it must not disturb later commands.
+/// Drops a command before it ends. The command may take effect or not, but it must not disturb
+/// later commands.
 async fn check_dropped(
     requests: &TestRequests,
     command: Option<Entry>,
@@ -106,25 +108,34 @@ async fn check_dropped(
         Ok::<_, String>(key)
     };
 
-    // A request sends a command, does not wait for the answer, and then succeeds. The store must keep its record.
+    // A request sends a command, does not wait for the answer, and then succeeds. The store must
+    // keep its record.
     let key = send_and_drop().await?;
     requests.send(&key, first, Some(first.record())).await?;
     sleep(PAUSE).await;
     let stored = requests.read(&key).await?;
-    compare("a record is put and read", &stored, "the first request's record")?;
+    compare(
+        "a record is put and read",
+        &stored,
+        "the first request's record",
+    )?;
     if matches!(command, Some(Entry::Record { .. })) {
         return Ok(());
     }
 
-    // A request sends a command, does not wait for the answer, and then fails and removes its claim. After that its
-    // retry must be able to claim the key.
+    // A request sends a command, does not wait for the answer, and then fails and removes its
+    // claim. After that its retry must be able to claim the key.
     let key = send_and_drop().await?;
     let start = Instant::now();
     loop {
         requests.send(&key, first, None).await?;
         let answer = requests.send(&key, retry, Some(retry.claim(LONG))).await?;
         if answer == WRITTEN || start.elapsed() > COMMAND_TIMEOUT {
-            return compare("a claim is removed. Then a retry puts its claim", &answer, WRITTEN);
+            return compare(
+                "a claim is removed. Then a retry puts its claim",
+                &answer,
+                WRITTEN,
+            );
         }
         sleep(PAUSE).await;
     }

@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep_until};
 use super::requests::{LONG, TestRequests, WRITTEN, compare, in_time, new_key};
 use crate::store::Entry;
 
-/// The times after which entries expire in this check. The check begins with the shortest time. If the store is too
-/// slow for it, the check is repeated with the next time.
+/// The times after which entries expire in this check. The check begins with the shortest time. If
+/// the store is too slow for it, the check is repeated with the next time.
 const SHORT: [Duration; 4] = [
     Duration::from_millis(250),
     Duration::from_secs(1),
@@ -50,8 +50,8 @@ async fn check_with(
         sleep_until(time).await;
         while in_time(requests.store.purge()).await? > 0 {}
         for (key, (case, _, [at_half, at_end])) in keys.iter().zip(&cases) {
-            // The claims of a store in the memory of the process do not expire, because they disappear together with
-            // the process.
+            // The claims of a store in the memory of the process do not expire, because they
+            // disappear together with the process.
             let is_kept = requests.store.is_in_process() && *at_half == CLAIM;
             let wanted = if is_end && !is_kept { at_end } else { at_half };
             let when = if is_end { "Later" } else { "Soon afterwards" };
@@ -70,8 +70,8 @@ async fn check_with(
     Ok(Some(violations))
 }
 
-/// The name of the case, the entries to put, each with its lifetime, and what must be stored at two moments: after half
-/// of the time `short`, and when `short` has passed.
+/// The name of the case, the entries to put, each with its lifetime, and what must be stored at two
+/// moments: after half of the time `short`, and when `short` has passed.
 type Case = (&'static str, Vec<(Entry, Duration)>, [&'static str; 2]);
 
 fn cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
@@ -80,19 +80,31 @@ fn cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
     let claim = |lease| (first.claim(lease), lease);
     let record = |lifetime| (first.record(), lifetime);
     [
-        ("a request puts a claim with a short lifetime", vec![claim(short)], [CLAIM, "nothing"]),
+        (
+            "a request puts a claim with a short lifetime",
+            vec![claim(short)],
+            [CLAIM, "nothing"],
+        ),
         (
             "a request puts a claim with a short lease and a long lifetime",
             vec![(first.claim(short), LONG)],
             [CLAIM, "the first request's expired claim"],
         ),
-        ("a request renews its claim", vec![claim(brief), claim(short)], [CLAIM, "nothing"]),
+        (
+            "a request renews its claim",
+            vec![claim(brief), claim(short)],
+            [CLAIM, "nothing"],
+        ),
         (
             "a request has a claim, so the store refuses the claim of a retry",
             vec![claim(short), (retry.claim(LONG), LONG)],
             [CLAIM, "nothing"],
         ),
-        ("a request puts a record with a short lifetime", vec![record(short)], [RECORD, "nothing"]),
+        (
+            "a request puts a record with a short lifetime",
+            vec![record(short)],
+            [RECORD, "nothing"],
+        ),
         (
             "a request puts its record twice. The second put must not prolong the lifetime",
             vec![record(short), record(LONG)],
@@ -108,7 +120,15 @@ fn cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
             vec![claim(brief), record(LONG)],
             [RECORD; 2],
         ),
-        ("a record is put with a lifetime of zero", vec![record(Duration::ZERO)], ["nothing"; 2]),
-        ("a request puts a record with a lifetime of a week", vec![record(WEEK)], [RECORD; 2]),
+        (
+            "a record is put with a lifetime of zero",
+            vec![record(Duration::ZERO)],
+            ["nothing"; 2],
+        ),
+        (
+            "a request puts a record with a lifetime of a week",
+            vec![record(WEEK)],
+            [RECORD; 2],
+        ),
     ]
 }

@@ -12,15 +12,17 @@ use crate::store::Store;
 
 /// Checks that the stores made by `make_store` follow every rule of the [`Store`] trait.
 ///
-/// The stores may share a server, because no key is used twice. Some checks wait until entries expire, which takes a
-/// few seconds. If the store uses the clock of Tokio, `#[tokio::test(start_paused = true)]` makes them fast.
+/// The stores may share a server, because no key is used twice. Some checks wait until entries
+/// expire, which takes a few seconds. If the store uses the clock of Tokio,
+/// `#[tokio::test(start_paused = true)]` makes them fast.
 ///
-/// If the store keeps its entries in memory, use `#[tokio::test(flavor = "multi_thread")]` instead, so that the
-/// commands really run at the same time.
+/// If the store keeps its entries in memory, use `#[tokio::test(flavor = "multi_thread")]` instead,
+/// so that the commands really run at the same time.
 ///
 /// # Panics
 ///
-/// If the store breaks a rule. The message lists, for each violation, what the store did and what the rule wants.
+/// If the store breaks a rule. The message lists, for each violation, what the store did and what
+/// the rule wants.
 ///
 /// ```
 /// use idempotent_runtime::{MemoryStore, testing};
@@ -32,7 +34,8 @@ use crate::store::Store;
 /// # }
 /// ```
 pub async fn contract<S: Store>(make_store: impl AsyncFn() -> S) {
-    // Each group of checks has a store of its own. So if the store never releases a lock, only one group fails.
+    // Each group of checks has a store of its own. So if the store never releases a lock, only one
+    // group fails.
     let requests = async || TestRequests::new(Arc::new(make_store().await));
     let mut violations = BTreeSet::new();
     commands::check_answers(&requests().await, &mut violations).await;
@@ -41,5 +44,9 @@ pub async fn contract<S: Store>(make_store: impl AsyncFn() -> S) {
     concurrency::check_races(&requests().await, &mut violations).await;
     concurrency::check_cancellation(&requests().await, &mut violations).await;
     let violations: Vec<_> = violations.into_iter().collect();
-    assert!(violations.is_empty(), "the store breaks rules:\n{}", violations.join("\n"));
+    assert!(
+        violations.is_empty(),
+        "the store breaks rules:\n{}",
+        violations.join("\n")
+    );
 }

@@ -1,5 +1,5 @@
-//! The requests with which `testing::contract` tests a store. They return the answers of the store as text, so that an
-//! error message can show them.
+//! The requests with which `testing::contract` tests a store. They return the answers of the store
+//! as text, so that an error message can show them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,13 +14,14 @@ use crate::{
     store::{Claim, Entry, Put, Store, StoreError},
 };
 
-/// If a command takes longer than this, it has probably waited for another request. A command must not do this.
+/// If a command takes longer than this, it has probably waited for another request. A command must
+/// not do this.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A lifetime that does not end during a check.
 pub(super) const LONG: Duration = Duration::from_hours(1);
 
-/// Long enough for an entry with a lifetime of zero to expire, and for a command whose future was dropped to still take
-/// effect.
+/// Long enough for an entry with a lifetime of zero to expire, and for a command whose future was
+/// dropped to still take effect.
 pub(super) const PAUSE: Duration = Duration::from_millis(10);
 /// The answer to `put`, as text, if nothing was stored under the key before.
 pub(super) const WRITTEN: &str = "Written { replaced: None }";
@@ -45,15 +46,27 @@ impl TestRequest {
         let fingerprint = Fingerprint::from_parts(1, Sha256::digest(body).into());
         let response = Some(format!("{token:?}").into());
         let record = Record::new(fingerprint, StatusCode::CREATED, [], response);
-        Self { name, token, fingerprint, record: Arc::new(record) }
+        Self {
+            name,
+            token,
+            fingerprint,
+            record: Arc::new(record),
+        }
     }
 
     pub(super) fn claim(&self, lease: Duration) -> Entry {
-        Entry::Claim(Claim { token: self.token, fingerprint: self.fingerprint, lease })
+        Entry::Claim(Claim {
+            token: self.token,
+            fingerprint: self.fingerprint,
+            lease,
+        })
     }
 
     pub(super) fn record(&self) -> Entry {
-        Entry::Record { token: self.token, record: Arc::clone(&self.record) }
+        Entry::Record {
+            token: self.token,
+            record: Arc::clone(&self.record),
+        }
     }
 }
 
@@ -64,11 +77,19 @@ pub(super) fn new_key() -> StorageKey {
 
 impl TestRequests {
     pub(super) fn new(store: Arc<dyn Store>) -> Self {
-        let all = [("the first request", "tea"), ("the retry", "tea"), ("another request", "milk")];
-        Self { store, all: all.map(|(name, body)| TestRequest::new(name, body)) }
+        let all = [
+            ("the first request", "tea"),
+            ("the retry", "tea"),
+            ("another request", "milk"),
+        ];
+        Self {
+            store,
+            all: all.map(|(name, body)| TestRequest::new(name, body)),
+        }
     }
 
-    /// Puts `entry`. If `entry` is `None`, removes the claim of `request`. Returns the answer of the store as text.
+    /// Puts `entry`. If `entry` is `None`, removes the claim of `request`. Returns the answer of
+    /// the store as text.
     pub(super) async fn send(
         &self,
         key: &StorageKey,
@@ -112,7 +133,9 @@ impl TestRequests {
     pub(super) fn describe_put(&self, put: &Put) -> String {
         match put {
             Put::Written { replaced: None } => WRITTEN.to_owned(),
-            Put::Written { replaced: Some(token) } => {
+            Put::Written {
+                replaced: Some(token),
+            } => {
                 let request = self.all.iter().find(|request| request.token == *token);
                 let name = request.map_or("an unknown request", |request| request.name);
                 format!("Written {{ replaced: {name}'s token }}")
@@ -142,5 +165,7 @@ pub(super) fn compare(situation: &str, actual: &str, wanted: &str) -> Result<(),
     if actual == wanted {
         return Ok(());
     }
-    Err(format!("{situation}: `{actual}`, but the rule wants `{wanted}`"))
+    Err(format!(
+        "{situation}: `{actual}`, but the rule wants `{wanted}`"
+    ))
 }

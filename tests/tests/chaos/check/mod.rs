@@ -1,8 +1,8 @@
 //! Compares the orders and the responses with the promises of the README.
 //!
-//! A key may have two orders only in the documented cases: a replica was killed, frozen or disconnected for longer than
-//! its lease while it ran the handler, Redis lost its data, or a disconnected replica ran the handler without
-//! protection (`on_store_failure = "open"`).
+//! A key may have two orders only in the documented cases: a replica was killed, frozen or
+//! disconnected for longer than its lease while it ran the handler, Redis lost its data, or a
+//! disconnected replica ran the handler without protection (`on_store_failure = "open"`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -13,7 +13,8 @@ use crate::{
     history::{Effect, Events, Ms, Outcome, Row},
 };
 
-/// The longest time from a claim to the start of the handler, and from a row to the stored response.
+/// The longest time from a claim to the start of the handler, and from a row to the stored
+/// response.
 const DELAY: Ms = 300;
 
 /// The metrics of all replicas at the end.
@@ -41,7 +42,8 @@ pub(crate) struct Findings {
     pub(crate) undisturbed: usize,
     /// How many orders were written without protection against duplicates.
     pub(crate) unguarded: usize,
-    /// The least number of double effects that the replicas must have counted, and the number that they have counted.
+    /// The least number of double effects that the replicas must have counted, and the number that
+    /// they have counted.
     pub(crate) double_effects: (u64, u64),
     /// A description of each broken promise.
     pub(crate) broken: Vec<String>,
@@ -52,7 +54,9 @@ impl Results {
         let mut findings = Findings::default();
         let mut rows: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
         for row in &self.rows {
-            rows.entry(row.key.as_deref().unwrap_or("no key")).or_default().push(row);
+            rows.entry(row.key.as_deref().unwrap_or("no key"))
+                .or_default()
+                .push(row);
         }
         for rows in rows.values_mut() {
             rows.sort_by_key(|row| row.created_ms);
@@ -76,8 +80,16 @@ impl Results {
 
     fn is_undisturbed(&self, key: &str) -> bool {
         let attempts = &self.events.operations[key].attempts;
-        let from = attempts.iter().map(|attempt| attempt.from).min().unwrap_or(0);
-        let until = attempts.iter().map(|attempt| attempt.until).max().unwrap_or(0);
+        let from = attempts
+            .iter()
+            .map(|attempt| attempt.from)
+            .min()
+            .unwrap_or(0);
+        let until = attempts
+            .iter()
+            .map(|attempt| attempt.until)
+            .max()
+            .unwrap_or(0);
         !self.events.faults.iter().any(|fault| {
             fault.effect != Effect::None
                 && fault.overlaps(from.saturating_sub(DELAY), until + DELAY)
@@ -91,14 +103,18 @@ impl Results {
             broken.push("no response");
         }
         let is_wrong = |outcome: &Outcome| matches!(outcome, Outcome::Wrong(_));
-        if operation.attempts.iter().any(|attempt| is_wrong(&attempt.outcome)) {
+        if operation
+            .attempts
+            .iter()
+            .any(|attempt| is_wrong(&attempt.outcome))
+        {
             broken.push("a wrong response");
         }
         if !operation.bodies().all(|body| is_response_of(body, rows)) {
             broken.push("a response without an order");
         }
-        // The responses may differ if one was stored late, or if Redis has lost the first one. Otherwise the second run
-        // finds the first response and returns it.
+        // The responses may differ if one was stored late, or if Redis has lost the first one.
+        // Otherwise the second run finds the first response and returns it.
         let bodies: BTreeSet<_> = operation.bodies().collect();
         let is_late = |row: &&Row| self.had(row, &[Effect::Disturbed, Effect::Disconnected]);
         let is_lost = |pair: &[&Row]| self.is_data_lost_between(pair[0], pair[1].created_ms);
@@ -145,12 +161,16 @@ impl Results {
         }
     }
 
-    /// The time in which a run can lose its claim: from its start until its response is stored. The replica stores the
-    /// response when its faults are over.
+    /// The time in which a run can lose its claim: from its start until its response is stored. The
+    /// replica stores the response when its faults are over.
     fn running_time(&self, row: &Row) -> (Ms, Ms) {
         let replica = self.events.process(row).replica;
         let key = row.key.as_deref().unwrap_or_default();
-        let delay = self.events.operations.get(key).map_or(0, |operation| operation.order.delay_ms);
+        let delay = self
+            .events
+            .operations
+            .get(key)
+            .map_or(0, |operation| operation.order.delay_ms);
         let mut from = row.created_ms.saturating_sub(delay + DELAY);
         let mut until = row.created_ms + DELAY;
         loop {
@@ -193,8 +213,8 @@ impl Results {
         faults.any(|fault| fault.effect == Effect::DataLost && fault.overlaps(from, until))
     }
 
-    /// Whether the second replica must have found the response of the first: both were running to the end, and Redis
-    /// had the first response.
+    /// Whether the second replica must have found the response of the first: both were running to
+    /// the end, and Redis had the first response.
     fn must_be_counted(&self, first: &Row, second: &Row) -> bool {
         let is_running = |row: &Row| self.events.process(row).killed.is_none();
         is_running(first) && is_running(second) && !self.is_data_lost_between(first, Ms::MAX)
@@ -221,7 +241,10 @@ impl Results {
     /// The metrics show each run without protection and each double effect.
     fn check_metrics(&self, findings: &mut Findings) {
         for (address, &failed) in &self.counts.failed_claims {
-            let unguarded = self.rows.iter().filter(|row| !row.guarded && row.address == *address);
+            let unguarded = self
+                .rows
+                .iter()
+                .filter(|row| !row.guarded && row.address == *address);
             let unguarded = u64::try_from(unguarded.count()).unwrap();
             if unguarded > failed {
                 findings.broken.push(format!(

@@ -3,7 +3,8 @@
 use super::*;
 use crate::history::{Attempt, FaultRecord, Operation, Order, ProcessRecord};
 
-/// Two replicas that have run since 0. Both have written an order with the same key, at 10 s and at 12 s.
+/// Two replicas that have run since 0. Both have written an order with the same key, at 10 s and at
+/// 12 s.
 fn two_runs(mode: Mode) -> Results {
     let row = |id, address: &str, created_ms| Row {
         id,
@@ -19,7 +20,11 @@ fn two_runs(mode: Mode) -> Results {
         killed: None,
     };
     let operation = Operation {
-        order: Order { quantity: 1, delay_ms: 100, fail_times: 0 },
+        order: Order {
+            quantity: 1,
+            delay_ms: 100,
+            fail_times: 0,
+        },
         attempts: vec![response(1)],
         replays: vec![response(1), response(1)],
     };
@@ -43,18 +48,29 @@ fn response(id: u64) -> Attempt {
         replica: 0,
         from: 9900,
         until: 10_010,
-        outcome: Outcome::Created { is_replay: false, body: format!(r#"{{"id":{id}}}"#) },
+        outcome: Outcome::Created {
+            is_replay: false,
+            body: format!(r#"{{"id":{id}}}"#),
+        },
     }
 }
 
 fn fault(effect: Effect, replica: usize, from: Ms, until: Ms) -> FaultRecord {
-    FaultRecord { description: "a fault".into(), effect, replica: Some(replica), from, until }
+    FaultRecord {
+        description: "a fault".into(),
+        effect,
+        replica: Some(replica),
+        from,
+        until,
+    }
 }
 
 /// The names of the broken promises.
 fn broken(results: &Results) -> Vec<String> {
     let broken = results.check().broken.into_iter();
-    broken.map(|found| found.split(':').next().unwrap().to_owned()).collect()
+    broken
+        .map(|found| found.split(':').next().unwrap().to_owned())
+        .collect()
 }
 
 #[test]
@@ -81,7 +97,10 @@ fn a_fault_explains_only_runs_of_its_replica_and_its_time() {
         (Effect::Killed, 0, 10_001, 10_001, false),
     ] {
         let mut results = two_runs(Mode::Open);
-        results.events.faults.push(fault(effect, replica, from, until));
+        results
+            .events
+            .faults
+            .push(fault(effect, replica, from, until));
         let case = format!("{effect:?} of {replica} from {from} to {until}");
         assert_eq!(broken(&results).is_empty(), explains, "{case}");
     }
@@ -98,15 +117,24 @@ fn a_kill_explains_a_second_run_only_before_the_response_is_stored() {
 
 #[test]
 fn a_run_without_protection_needs_a_fault_and_the_open_mode() {
-    for (mode, has_fault, is_allowed) in
-        [(Mode::Open, true, true), (Mode::Open, false, false), (Mode::Closed, true, false)]
-    {
+    for (mode, has_fault, is_allowed) in [
+        (Mode::Open, true, true),
+        (Mode::Open, false, false),
+        (Mode::Closed, true, false),
+    ] {
         let mut results = two_runs(mode);
         results.rows[1].guarded = false;
         if has_fault {
-            results.events.faults.push(fault(Effect::Disturbed, 1, 11_800, 11_900));
+            results
+                .events
+                .faults
+                .push(fault(Effect::Disturbed, 1, 11_800, 11_900));
         }
-        assert_eq!(broken(&results).is_empty(), is_allowed, "{mode}, {has_fault}");
+        assert_eq!(
+            broken(&results).is_empty(),
+            is_allowed,
+            "{mode}, {has_fault}"
+        );
     }
 }
 
@@ -114,7 +142,10 @@ fn a_run_without_protection_needs_a_fault_and_the_open_mode() {
 fn missing_counts_and_wrong_responses_are_found() {
     let frozen = || {
         let mut results = two_runs(Mode::Open);
-        results.events.faults.push(fault(Effect::Frozen, 0, 9950, 11_900));
+        results
+            .events
+            .faults
+            .push(fault(Effect::Frozen, 0, 9950, 11_900));
         results
     };
     let operation = |results: &mut Results, change: fn(&mut Operation)| {
@@ -136,20 +167,31 @@ fn missing_counts_and_wrong_responses_are_found() {
         operation.attempts[0].outcome = Outcome::NoResponse("the client gave up");
         operation.replays.clear();
     });
-    assert_eq!(broken(&results), ["no response", "different replays after the faults"]);
+    assert_eq!(
+        broken(&results),
+        ["no response", "different replays after the faults"]
+    );
 
     let mut results = frozen();
-    operation(&mut results, |operation| operation.attempts.push(response(2)));
+    operation(&mut results, |operation| {
+        operation.attempts.push(response(2))
+    });
     assert_eq!(broken(&results), ["two responses"]);
 
     let mut results = frozen();
     operation(&mut results, |operation| operation.replays[1] = response(2));
-    assert_eq!(broken(&results), ["two responses", "different replays after the faults"]);
+    assert_eq!(
+        broken(&results),
+        ["two responses", "different replays after the faults"]
+    );
 
     let mut results = frozen();
     results.rows.remove(0);
     assert_eq!(
         broken(&results),
-        ["a response without an order", "different replays after the faults"]
+        [
+            "a response without an order",
+            "different replays after the faults"
+        ]
     );
 }

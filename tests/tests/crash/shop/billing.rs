@@ -27,5 +27,8 @@ async fn write_invoices_until_the_process_is_killed() {
     let queue = RabbitMq::new(&arguments.broker, "billing").unwrap();
     // Nobody connects to this address.
     is_listening(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
-    queue.run(consumer, std::future::pending::<()>()).await.unwrap();
+    queue
+        .run(consumer, std::future::pending::<()>())
+        .await
+        .unwrap();
 }

@@ -47,7 +47,10 @@ impl Faults {
         mut rabbit: RabbitServer,
         network: Arc<Proxy>,
     ) -> Self {
-        let processes = [start_service(&arguments).await, start_consumer(&arguments).await];
+        let processes = [
+            start_service(&arguments).await,
+            start_consumer(&arguments).await,
+        ];
         let (end, mut ended) = watch::channel(false);
         let killing = kill_processes(arguments, processes, ended.clone(), Arc::clone(&network));
         let processes = tokio::spawn(killing);
@@ -77,7 +80,13 @@ impl Faults {
             }
             (kills, postgres)
         });
-        Self { end, network, processes, rabbit, postgres }
+        Self {
+            end,
+            network,
+            processes,
+            rabbit,
+            postgres,
+        }
     }
 
     /// Stops killing, and returns the running parts.
@@ -87,8 +96,11 @@ impl Faults {
         let (killed_rabbit, rabbit) = self.rabbit.await.unwrap();
         let (killed_postgres, postgres) = self.postgres.await.unwrap();
         self.network.pass();
-        let kills =
-            Kills { processes: killed_processes, rabbit: killed_rabbit, postgres: killed_postgres };
+        let kills = Kills {
+            processes: killed_processes,
+            rabbit: killed_rabbit,
+            postgres: killed_postgres,
+        };
         (kills, (processes, rabbit, postgres))
     }
 }
@@ -134,5 +146,9 @@ async fn start_service(arguments: &Arguments) -> Process {
 }
 
 async fn start_consumer(arguments: &Arguments) -> Process {
-    Process::start("shop::billing::write_invoices_until_the_process_is_killed", arguments).await
+    Process::start(
+        "shop::billing::write_invoices_until_the_process_is_killed",
+        arguments,
+    )
+    .await
 }

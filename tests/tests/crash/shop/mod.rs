@@ -1,5 +1,5 @@
-//! A shop: a service writes orders, and a consumer writes an invoice for each. Meanwhile the service, the consumer,
-//! RabbitMQ and PostgreSQL are killed, and responses are lost.
+//! A shop: a service writes orders, and a consumer writes an invoice for each. Meanwhile the
+//! service, the consumer, RabbitMQ and PostgreSQL are killed, and responses are lost.
 //!
 //! `SHOP_ORDERS=10000` places more orders.
 
@@ -49,18 +49,26 @@ async fn every_order_has_one_invoice_when_all_parts_are_killed() {
     let pool = postgres.pool(2);
     orders::migrate(&pool).await;
     sqlx::raw_sql(TABLES).execute(&pool).await.unwrap();
-    // This proxy only reserves a port. No other program can take the port while the service is down.
+    // This proxy only reserves a port. No other program can take the port while the service is
+    // down.
     let reserved = Proxy::to(([127, 0, 0, 1], 1).into());
     let port = reserved.address().port();
     reserved.cut();
-    let arguments = Arguments { port, database: postgres.url(), broker: rabbit.url() };
+    let arguments = Arguments {
+        port,
+        database: postgres.url(),
+        broker: rabbit.url(),
+    };
     let network = Arc::new(Proxy::to(([127, 0, 0, 1], port).into()));
     let url = format!("http://{}/orders", network.address());
     let faults = Faults::start(arguments, postgres, rabbit, network).await;
 
     let attempts = place_orders(&url, orders).await;
     let (kills, _parts) = faults.end().await;
-    assert!(kills.processes > 1 && kills.rabbit > 0 && kills.postgres > 0, "{kills:?}");
+    assert!(
+        kills.processes > 1 && kills.rabbit > 0 && kills.postgres > 0,
+        "{kills:?}"
+    );
     assert!(attempts > orders, "no client has sent a request again");
 
     eventually("all orders have invoices", async || {

@@ -1,7 +1,7 @@
 -- Puts a record where nothing or anybody's claim stands; never over a record, which it returns
--- unless it is its own. KEYS: the key, the one where it is staged. ARGV: token, retention in ms; and
--- the record where it is not staged.
--- 1 stored, 2 stored in place of another's claim, 0 nothing was staged, -1 a foreign value stands.
+-- unless it is its own. KEYS: the key, the one where it is staged. ARGV: token, retention in ms;
+-- and the record where it is not staged. 1 stored, 2 stored in place of another's claim, 0 nothing
+-- was staged, -1 a foreign value stands.
 local head = redis.pcall('GETRANGE', KEYS[1], 0, 120)
 if type(head) == 'table' then
   if KEYS[2] then redis.call('UNLINK', KEYS[2]) end

@@ -28,13 +28,18 @@ struct Earlier<'a> {
 
 impl Earlier<'_> {
     fn value(&self, kind: &str) -> String {
-        format!("IDP1{kind} {} 01:{} 000000000000\n", self.token, "07".repeat(32))
+        format!(
+            "IDP1{kind} {} 01:{} 000000000000\n",
+            self.token,
+            "07".repeat(32)
+        )
     }
 
     /// Returns what is stored, or nothing if it has claimed the key.
     fn claim(&self) -> String {
         let claim = self.value("P");
-        self.server.cli(&["SET", &self.key, &claim, "NX", "GET", "PX", LEASE])
+        self.server
+            .cli(&["SET", &self.key, &claim, "NX", "GET", "PX", LEASE])
     }
 
     fn run(&self, script: &str, arguments: &[&str]) -> String {
@@ -68,7 +73,11 @@ fn pair<'a>(
     n: u8,
 ) -> (Earlier<'a>, Client<'a>, Token) {
     let key = key(u64::from(n));
-    let earlier = Earlier { server, key: stored(&key), token: format!("{n:02x}").repeat(16) };
+    let earlier = Earlier {
+        server,
+        key: stored(&key),
+        token: format!("{n:02x}").repeat(16),
+    };
     (earlier, Client { store, key }, Token::unique())
 }
 
@@ -107,13 +116,19 @@ async fn a_claim_of_this_release_is_respected_by_the_earlier_one() {
     let found = earlier.claim();
     assert!(found.starts_with("IDP1P"), "{found}");
     assert!(earlier.lease_left(&found) > 20_000);
-    assert_eq!((earlier.renew(), earlier.release()), ("0".into(), "0".into()));
+    assert_eq!(
+        (earlier.renew(), earlier.release()),
+        ("0".into(), "0".into())
+    );
     let renewed = client.renew(claim(token)).await;
     assert_eq!(renewed.unwrap(), RenewOutcome::Renewed);
     let completed = client.complete(token, record(3)).await;
     assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
     assert!(earlier.claim().starts_with("IDP1C"));
-    assert!(earlier.complete().starts_with("IDP1C"), "the first success wins");
+    assert!(
+        earlier.complete().starts_with("IDP1C"),
+        "the first success wins"
+    );
 }
 
 /// Two requests with one key have run, because a lease was lost.

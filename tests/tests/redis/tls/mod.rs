@@ -75,7 +75,10 @@ fn a_trusted_server_is_used() {
 async fn use_a_trusted_server() {
     let url = env::var(URL).unwrap();
     let store = store_at(&url).await;
-    let client = Client { store: &store, key: key(1) };
+    let client = Client {
+        store: &store,
+        key: key(1),
+    };
     let token = Token::unique();
     client.claim(claim(token)).await.unwrap();
     client.complete(token, record(100_000)).await.unwrap();
@@ -86,7 +89,10 @@ async fn use_a_trusted_server() {
     let sentinel = env::var(SENTINEL).unwrap();
     let store = RedisStore::connect_sentinel([sentinel], "orders", NAMESPACE).await;
     let store = store.unwrap();
-    let client = Client { store: &store, ..client };
+    let client = Client {
+        store: &store,
+        ..client
+    };
     let found = client.claim(claim(Token::unique())).await.unwrap();
     assert_eq!(found, ClaimOutcome::Completed(record(100_000)));
 }
@@ -94,7 +100,8 @@ async fn use_a_trusted_server() {
 #[tokio::test]
 async fn an_untrusted_server_is_refused() {
     let (_server, port) = server();
-    let error =
-        RedisStore::connect(&format!("rediss://localhost:{port}"), NAMESPACE).await.unwrap_err();
+    let error = RedisStore::connect(&format!("rediss://localhost:{port}"), NAMESPACE)
+        .await
+        .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
 }

@@ -41,7 +41,10 @@ impl Module {
     /// Where a module has no text.
     pub(super) fn of_texts(texts: &HashMap<&str, &str>) -> Self {
         Self::build("crate", &|path: &[&str]| {
-            (*texts.get(&*path.join("::")).expect("a text for each module")).to_owned()
+            (*texts
+                .get(&*path.join("::"))
+                .expect("a text for each module"))
+            .to_owned()
         })
     }
 
@@ -70,7 +73,8 @@ impl Module {
     }
 
     fn at(&self, path: &[usize]) -> &Self {
-        path.iter().fold(self, |module, &child| &module.children[child])
+        path.iter()
+            .fold(self, |module, &child| &module.children[child])
     }
 }
 
@@ -112,7 +116,10 @@ fn forbidden(user: &[usize], target: &[usize]) -> Option<&'static str> {
     if target.is_empty() {
         return Some("uses something that the crate's root defines");
     }
-    let fork = user.iter().zip(target).position(|(user, target)| user != target);
+    let fork = user
+        .iter()
+        .zip(target)
+        .position(|(user, target)| user != target);
     match fork {
         Some(fork) if target[fork] < user[fork] => Some("uses a module listed before it"),
         _ => None,
@@ -162,11 +169,19 @@ fn resolve(root: &Module, user: &[usize], reference: &Reference, depth: usize) -
     }
     let imports = root.at(&at).paths.iter().filter(|import| {
         import.within.is_empty()
-            && import.imported.as_deref().is_some_and(|imported| name == "*" || imported == name)
+            && import
+                .imported
+                .as_deref()
+                .is_some_and(|imported| name == "*" || imported == name)
     });
-    let targets: Vec<_> =
-        imports.flat_map(|import| resolve(root, &at, import, depth + 1)).collect();
-    if targets.is_empty() { vec![at] } else { targets }
+    let targets: Vec<_> = imports
+        .flat_map(|import| resolve(root, &at, import, depth + 1))
+        .collect();
+    if targets.is_empty() {
+        vec![at]
+    } else {
+        targets
+    }
 }
 
 fn name(root: &Module, path: &[usize]) -> String {

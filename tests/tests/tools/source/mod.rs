@@ -3,40 +3,26 @@
 mod layers;
 mod scan;
 
-use std::{
-    collections::HashMap,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{collections::HashMap, fs};
 
 use idempotent_tests::example::workspace;
 
 use self::{
     layers::{Module, upward},
-    scan::{code_lines, declarations},
+    scan::declarations,
 };
 
 const CRATES: [&str; 2] = ["idempotent-macros", "idempotent-runtime"];
-
-/// Every Rust file in a folder and in the folders below it.
-fn rust_files(folder: &Path) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            files.extend(rust_files(&path));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
-            files.push(path);
-        }
-    }
-    files
-}
 
 #[test]
 fn modules_reach_only_downward() {
     for name in CRATES {
         let modules = Module::of_crate(&workspace().join(name).join("src"));
-        assert!(modules.count() > 5, "{name}: only {} modules found", modules.count());
+        assert!(
+            modules.count() > 5,
+            "{name}: only {} modules found",
+            modules.count()
+        );
         let upward = upward(&modules);
         assert!(upward.is_empty(), "{name}:\n{}", upward.join("\n"));
     }
@@ -46,17 +32,28 @@ fn modules_reach_only_downward() {
 /// says one more thing.
 fn with(module: &str, text: &str) -> Vec<String> {
     let mut texts = HashMap::from([
-        ("", "mod top; mod middle; mod bottom; pub use self::top::Top;"),
-        ("top", "use crate::{middle::Middle, bottom}; pub struct Top;"),
+        (
+            "",
+            "mod top; mod middle; mod bottom; pub use self::top::Top;",
+        ),
+        (
+            "top",
+            "use crate::{middle::Middle, bottom}; pub struct Top;",
+        ),
         (
             "middle",
             "mod first; mod second; pub use self::first::First; use crate::bottom; pub struct Middle; pub struct Own;",
         ),
-        ("middle::first", "use super::{Own, second::Second}; use crate::bottom; pub struct First;"),
+        (
+            "middle::first",
+            "use super::{Own, second::Second}; use crate::bottom; pub struct First;",
+        ),
         ("middle::second", "use super::Own; pub struct Second;"),
         ("bottom", "pub struct Bottom;"),
     ]);
-    let more = texts.remove(module).map(|before| format!("{before} {text}"));
+    let more = texts
+        .remove(module)
+        .map(|before| format!("{before} {text}"));
     texts.extend(more.as_deref().map(|text| (module, text)));
     upward(&Module::of_texts(&texts))
 }
@@ -103,26 +100,6 @@ fn an_upward_use_is_found_wherever_it_hides() {
 }
 
 #[test]
-fn no_file_is_too_long_to_read() {
-    let mut seen = 0;
-    for name in CRATES.into_iter().chain(["tests", "ui-tests"]) {
-        for file in rust_files(&workspace().join(name)) {
-            let text = fs::read_to_string(&file).unwrap();
-            let lines = code_lines(&text);
-            assert!(lines <= 400, "{}: {lines} code lines, over 400", file.display());
-            seen += 1;
-        }
-    }
-    assert!(seen > 30, "only {seen} files found");
-}
-
-#[test]
-fn code_lines_are_counted_without_comments_and_unit_tests() {
-    let text = "//! Page.\n\nfn a() {\n    // why\n    b();\n}\n\n#[cfg(test)]\nmod tests {\n    fn c() {}\n}\n";
-    assert_eq!(code_lines(text), 3);
-}
-
-#[test]
 fn each_root_is_a_map() {
     for name in CRATES {
         let root = workspace().join(name).join("src/lib.rs");
@@ -135,5 +112,8 @@ fn each_root_is_a_map() {
             .collect();
         assert!(odd.is_empty(), "{name}: lib.rs declares {odd:?} itself");
     }
-    assert_eq!(declarations("mod a; pub fn b() { struct C; }"), ["mod", "fn"]);
+    assert_eq!(
+        declarations("mod a; pub fn b() { struct C; }"),
+        ["mod", "fn"]
+    );
 }

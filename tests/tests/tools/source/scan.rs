@@ -180,18 +180,3 @@ pub(super) fn declarations(source: &str) -> Vec<String> {
         .filter(|word| ITEMS.contains(&&**word) || word == "type")
         .collect()
 }
-
-/// How many lines of a file are code: not blank, no comment, no unit test at the end.
-pub(super) fn code_lines(source: &str) -> usize {
-    let mut lines = source.lines().map(str::trim).peekable();
-    let mut count = 0;
-    while let Some(line) = lines.next() {
-        if line == "#[cfg(test)]" && lines.peek().is_some_and(|next| *next == "mod tests {") {
-            break;
-        }
-        if !line.is_empty() && !line.starts_with("//") {
-            count += 1;
-        }
-    }
-    count
-}

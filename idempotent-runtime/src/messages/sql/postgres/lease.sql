@@ -2,13 +2,15 @@ WITH oldest AS MATERIALIZED (
     SELECT id, ordering_key FROM outbox_messages
     WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL AND due_at <= statement_timestamp()
     ORDER BY due_at, id LIMIT $2),
--- Messages with the same ordering key are published one after another, so only the first of them is leased.
+-- Messages with the same ordering key are published one after another, so only the first of them is
+-- leased.
 first_of_key AS MATERIALIZED (
     SELECT id FROM outbox_messages WHERE due_at <= statement_timestamp() AND id = ANY (ARRAY (
         SELECT coalesce((SELECT min(id) FROM outbox_messages AS message WHERE namespace = $1
             AND message.ordering_key = oldest.ordering_key AND coalesce(published_at, dead_at) IS NULL), oldest.id)
         FROM oldest))),
--- Looks at all messages, which is slow. So this is done only if most of the oldest ones cannot be leased.
+-- Looks at all messages, which is slow. So this is done only if most of the oldest ones cannot be
+-- leased.
 others AS MATERIALIZED (
     SELECT id FROM outbox_messages
     WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL AND due_at <= statement_timestamp()

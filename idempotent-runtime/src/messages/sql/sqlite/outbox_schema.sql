@@ -17,7 +17,8 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     dead_at INTEGER,
     -- The start of the current lease or pause. `due_at` is its end.
     paused_at INTEGER,
-    -- How long the message has waited for a replica that has a handler for it: the sum of the pauses.
+    -- How long the message has waited for a replica that has a handler for it: the sum of the
+    -- pauses.
     unhandled_ms INTEGER NOT NULL DEFAULT 0
 );
 CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE published_at IS NULL AND dead_at IS NULL;

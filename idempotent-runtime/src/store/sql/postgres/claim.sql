@@ -1,8 +1,9 @@
--- Claims a new key for a handler with `transaction`. Writes nothing if the key has a row, or if another
--- transaction holds its lock. Then `put.sql` follows, with the same values. `put.sql` alone would be enough, but
--- takes a third longer for a new key.
+-- Claims a new key for a handler with `transaction`. Writes nothing if the key has a row, or if
+-- another transaction holds its lock. Then `put.sql` follows, with the same values. `put.sql` alone
+-- would be enough, but takes a third longer for a new key.
 --
--- An insert would wait for an open transaction that changes the row, so the statement first looks for a row.
+-- An insert would wait for an open transaction that changes the row, so the statement first looks
+-- for a row.
 INSERT INTO "idempotency_records" (namespace, key, token, fingerprint, expires_at, replaced_token)
 SELECT $1, $2, $3, $4, statement_timestamp() + make_interval(secs => $6), $3
 WHERE NOT EXISTS (SELECT FROM "idempotency_records" WHERE namespace = $1 AND key = $2)

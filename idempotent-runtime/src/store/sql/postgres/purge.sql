@@ -1,5 +1,5 @@
--- Rows that another transaction is writing or purging are left for the next time. The arrays make PostgreSQL
--- find each row by the primary key. With a plain join it may read the whole table.
+-- Rows that another transaction is writing or purging are left for the next time. The arrays make
+-- PostgreSQL find each row by the primary key. With a plain join it may read the whole table.
 WITH expired AS MATERIALIZED (
     SELECT namespace, key
     FROM "idempotency_records"

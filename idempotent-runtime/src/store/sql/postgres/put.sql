@@ -1,8 +1,8 @@
--- Claims, renews and completes. `found` is the entry that was stored before. Returns a row if the new entry was
--- written, with the token of the claim of another request if it has replaced one.
+-- Claims, renews and completes. `found` is the entry that was stored before. Returns a row if the
+-- new entry was written, with the token of the claim of another request if it has replaced one.
 --
--- An insert would wait for an open transaction that has claimed the same key. So each insert takes a lock
--- first, and does not wait for it. The transaction holds this lock until it ends.
+-- An insert would wait for an open transaction that has claimed the same key. So each insert takes
+-- a lock first, and does not wait for it. The transaction holds this lock until it ends.
 INSERT INTO "idempotency_records" AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token)
 SELECT

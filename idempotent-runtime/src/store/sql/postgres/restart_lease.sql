@@ -1,5 +1,5 @@
--- A claim that lasts longer than its lease was written before the clock was set back: its lease starts
--- again now. It is left as it is while another transaction writes the row.
+-- A claim that lasts longer than its lease was written before the clock was set back: its lease
+-- starts again now. It is left as it is while another transaction writes the row.
 --
 -- An earlier version of this library does not write `lease` and `replaced_token`. If it replaces an
 -- expired row, the old values stay in both columns. This statement does not change such a claim.

@@ -1,5 +1,5 @@
--- Claims, renews and completes. Returns a row if the new entry was written, with the token of the claim of
--- another request if it has replaced one.
+-- Claims, renews and completes. Returns a row if the new entry was written, with the token of the
+-- claim of another request if it has replaced one.
 INSERT INTO "idempotency_records" AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token)
 VALUES (
