@@ -26,7 +26,7 @@ use crate::{
 const AT_ONCE: Duration = Duration::from_millis(1);
 
 /// What the store knows about a request. A time is `None` if the process has died before it could
-/// store one, or if an older version of this library has written the record.
+/// store one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyState {

@@ -148,16 +148,15 @@ impl<DB: SqlDatabase> Database<DB> {
     }
 }
 
-/// Creates the table if it is missing. If the table exists, but lacks one of the `columns` (a JSON
-/// array of names), the statement `upgrade` adds them.
+/// Creates the table if it is missing. Fails if an existing table lacks one of the `columns`.
 pub(super) async fn migrate<DB: SqlDatabase>(
     pool: &Pool<DB>,
     table: &'static str,
-    columns: &str,
-    [schema, upgrade]: [Statement; 2],
+    columns: &[&str],
+    schema: Statement,
 ) -> Result<(), Error> {
-    let statements = [schema, upgrade].map(|statement| text::<DB>(statement).into_sql_str());
-    migrate_table(pool, &Table::named(table), columns, statements).await
+    let schema = text::<DB>(schema).into_sql_str();
+    migrate_table(pool, &Table::named(table), columns, schema).await
 }
 
 async fn repeat_after_conflict<T, F>(statement: impl Fn() -> F) -> Result<T, Failure>

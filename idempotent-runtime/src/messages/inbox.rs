@@ -23,6 +23,13 @@ const SCHEMA: Statement = [
     include_str!("sql/postgres/inbox_schema.sql"),
     include_str!("sql/sqlite/inbox_schema.sql"),
 ];
+const COLUMNS: &[&str] = &[
+    "consumer",
+    "message_id",
+    "event_type",
+    "fact",
+    "processed_at",
+];
 const CHECK: &str = "INSERT INTO inbox_messages (consumer, message_id, event_type, fact) SELECT '', '', '', NULL WHERE false";
 /// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
 /// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
@@ -103,11 +110,15 @@ impl<DB: SqlDatabase> Inbox<DB> {
 
     /// Creates the table `inbox_messages` if it is missing.
     ///
+    /// Several replicas can call this at the same time. It never changes or locks an existing
+    /// table.
+    ///
     /// # Errors
     ///
-    /// [`Store`](ErrorKind::Store): the database cannot be reached, or does not allow this change.
+    /// [`Store`](ErrorKind::Store): the database cannot be reached, the table cannot be
+    /// created, or the existing table lacks columns.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        migrate(pool, TABLE, r#"["message_id"]"#, [SCHEMA; 2]).await
+        migrate(pool, TABLE, COLUMNS, SCHEMA).await
     }
 
     /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the

@@ -17,12 +17,25 @@ const SCHEMA: Statement = [
     include_str!("sql/postgres/outbox_schema.sql"),
     include_str!("sql/sqlite/outbox_schema.sql"),
 ];
-const CHECK: &str = "UPDATE outbox_messages SET namespace = namespace, message_id = message_id, event_type = event_type, body = body, headers = headers, ordering_key = ordering_key, attempts = attempts, failures = failures, due_at = due_at, leased_by = leased_by, last_error = last_error, published_at = published_at, dead_at = dead_at, paused_at = paused_at, unhandled_ms = unhandled_ms WHERE false";
+const CHECK: &str = "UPDATE outbox_messages SET namespace = namespace, message_id = message_id, event_type = event_type, body = body, headers = headers, ordering_key = ordering_key, attempts = attempts, failures = failures, due_at = due_at, leased_by = leased_by, last_error = last_error, dead_at = dead_at, paused_at = paused_at, unhandled_ms = unhandled_ms WHERE false";
 const INSERT: &str = "INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key) VALUES ($1, $2, $3, $4, $5, $6)";
-const NEWEST_COLUMNS: &str = r#"["paused_at", "unhandled_ms"]"#;
-const ADD_COLUMNS: Statement = [
-    "ALTER TABLE outbox_messages ADD COLUMN IF NOT EXISTS paused_at timestamptz, ADD COLUMN IF NOT EXISTS unhandled_ms bigint NOT NULL DEFAULT 0",
-    "ALTER TABLE outbox_messages ADD COLUMN paused_at INTEGER; ALTER TABLE outbox_messages ADD COLUMN unhandled_ms INTEGER NOT NULL DEFAULT 0",
+const COLUMNS: &[&str] = &[
+    "id",
+    "namespace",
+    "message_id",
+    "event_type",
+    "body",
+    "headers",
+    "ordering_key",
+    "enqueued_at",
+    "attempts",
+    "failures",
+    "due_at",
+    "leased_by",
+    "last_error",
+    "dead_at",
+    "paused_at",
+    "unhandled_ms",
 ];
 
 /// A table of events that wait until they are published. It is in the database that the producer
@@ -69,24 +82,19 @@ pub struct Outbox<DB: SqlDatabase> {
 impl<DB: SqlDatabase> Outbox<DB> {
     /// The SQL that creates the table. Use it in your own migrations, instead of
     /// [`migrate`](Self::migrate).
-    ///
-    /// If an earlier version of this library has created the table, add the new columns too:
-    ///
-    /// ```sql
-    /// ALTER TABLE outbox_messages ADD COLUMN paused_at timestamptz; -- in SQLite: INTEGER
-    /// ALTER TABLE outbox_messages ADD COLUMN unhandled_ms bigint NOT NULL DEFAULT 0;
-    /// ```
     pub const SCHEMA: &'static str = if DB::ONE_WRITER { SCHEMA[1] } else { SCHEMA[0] };
 
-    /// Creates the table `outbox_messages` if it is missing. If an earlier version of this library
-    /// has created the table, this adds the missing columns. Replicas with the earlier version can
-    /// still use the table.
+    /// Creates the table `outbox_messages` if it is missing.
+    ///
+    /// Several replicas can call this at the same time. It never changes or locks an existing
+    /// table.
     ///
     /// # Errors
     ///
-    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or refuses the change.
+    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, the table cannot be
+    /// created, or the existing table lacks columns.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        migrate(pool, TABLE, NEWEST_COLUMNS, [SCHEMA, ADD_COLUMNS]).await
+        migrate(pool, TABLE, COLUMNS, SCHEMA).await
     }
 
     /// Opens the outbox of a service.

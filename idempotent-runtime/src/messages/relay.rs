@@ -56,38 +56,34 @@ const WRITE_FAILURES: Statement = [
 /// sets the clock of the database back, a stored pause seems to begin in the future, and would last
 /// too long. This statement ends such pauses.
 ///
-/// If `due_at` is earlier than `paused_at`, a replica of an earlier version has written `due_at`
-/// after the clock was set back. Such a `due_at` is correct, and stays.
-///
 /// `clock_timestamp()` reads the clock again for each row. With the time at which the statement
 /// began, a pause that another relay writes meanwhile would seem to begin in the future.
 const END_FUTURE_PAUSES: Statement = [
     "UPDATE outbox_messages SET due_at = clock_timestamp() WHERE id = ANY (ARRAY (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL AND due_at > statement_timestamp()
-            AND coalesce(paused_at, enqueued_at) > clock_timestamp() AND coalesce(paused_at, enqueued_at) <= due_at
+        WHERE namespace = $1 AND dead_at IS NULL AND due_at > statement_timestamp()
+            AND coalesce(paused_at, enqueued_at) > clock_timestamp()
         LIMIT 5000 FOR UPDATE SKIP LOCKED))",
     "UPDATE outbox_messages SET due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL AND due_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
-        AND coalesce(paused_at, enqueued_at) > CAST(unixepoch('subsec') * 1000 AS INTEGER) AND coalesce(paused_at, enqueued_at) <= due_at",
+    WHERE namespace = $1 AND dead_at IS NULL AND due_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
+        AND coalesce(paused_at, enqueued_at) > CAST(unixepoch('subsec') * 1000 AS INTEGER)",
 ];
-/// Deletes expired dead letters, and the published messages that replicas of an earlier version
-/// leave in the table.
+/// Deletes expired dead letters.
 const PURGE: Statement = [
     "DELETE FROM outbox_messages WHERE id = ANY (ARRAY (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND (published_at IS NOT NULL OR dead_at <= clock_timestamp() - make_interval(secs => $2))
+        WHERE namespace = $1 AND dead_at <= clock_timestamp() - make_interval(secs => $2)
         LIMIT 5000 FOR UPDATE SKIP LOCKED))",
     "DELETE FROM outbox_messages WHERE id IN (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND (published_at IS NOT NULL OR dead_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) - $2)
+        WHERE namespace = $1 AND dead_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) - $2
         LIMIT 500)",
 ];
-const COUNT: Statement = ["SELECT count(*) FROM outbox_messages WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL";
-    2];
+const COUNT: Statement =
+    ["SELECT count(*) FROM outbox_messages WHERE namespace = $1 AND dead_at IS NULL"; 2];
 const AGE_IN_MS: Statement = [
-    "SELECT coalesce(1000 * extract(epoch FROM clock_timestamp() - min(enqueued_at)), 0)::bigint FROM outbox_messages WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL",
-    "SELECT coalesce(CAST(unixepoch('subsec') * 1000 AS INTEGER) - min(enqueued_at), 0) FROM outbox_messages WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL",
+    "SELECT coalesce(1000 * extract(epoch FROM clock_timestamp() - min(enqueued_at)), 0)::bigint FROM outbox_messages WHERE namespace = $1 AND dead_at IS NULL",
+    "SELECT coalesce(CAST(unixepoch('subsec') * 1000 AS INTEGER) - min(enqueued_at), 0) FROM outbox_messages WHERE namespace = $1 AND dead_at IS NULL",
 ];
 
 /// The relay reads the next batch from the database while the broker confirms the previous one.

@@ -314,9 +314,8 @@ impl<C: Cache> Store for LockedStore<C> {
                     replaced: stored.map(|stored| stored.token()),
                 })
             }
-            // The lock stays busy although the key has no entry. So an earlier version of this
-            // library may be running this request. That version stores no claim, but holds the lock
-            // until the handler has ended.
+            // The key has no entry, but its lock stays busy. Another request is writing its claim,
+            // or has died while it held the lock.
             (None, None) if matches!(entry, Entry::Claim(_)) => Ok(Put::Locked),
             _ => Err(StoreError::full(BUSY)),
         }

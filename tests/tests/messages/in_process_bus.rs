@@ -122,7 +122,7 @@ impl Event for Shipped {
 }
 
 /// A consumer without a handler for placed orders.
-async fn earlier_version<DB: TestDatabase>(shop: &Shop<DB>, timeout: Duration) -> Consumer<DB> {
+async fn outdated_consumer<DB: TestDatabase>(shop: &Shop<DB>, timeout: Duration) -> Consumer<DB> {
     let settings = settings().unhandled_timeout(timeout);
     let consumer = Consumer::new(shop.inbox().await, settings).unwrap();
     consumer.on(async |_: Delivery<Shipped>, _| Ok(()))
@@ -136,7 +136,7 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(shop: Sho
     relay.stop().await;
 
     let hour = Duration::from_hours(1);
-    let bus = InProcessBus::new().subscribe(earlier_version(&shop, hour).await);
+    let bus = InProcessBus::new().subscribe(outdated_consumer(&shop, hour).await);
     let relay = start(Relay::new(&shop.outbox, bus).poll(Duration::from_millis(50)));
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND attempts > 3 AND failures = 0";
     shop.until(waits, 1).await;
@@ -160,7 +160,7 @@ async fn an_event_that_no_replica_handles_is_a_dead_letter<DB: TestDatabase>(sho
         relays += 1;
         // Each relay tries the event once, so the outbox must keep how long the event has waited.
         let timeout = Duration::from_millis(300);
-        let bus = InProcessBus::new().subscribe(earlier_version(&shop, timeout).await);
+        let bus = InProcessBus::new().subscribe(outdated_consumer(&shop, timeout).await);
         let relay = start(Relay::new(&shop.outbox, bus));
         let tried = "SELECT attempts FROM outbox_messages WHERE event_type = $1";
         shop.until(tried, relays).await;

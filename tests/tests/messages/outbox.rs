@@ -25,8 +25,8 @@ on_both! {
     a_message_arrives_as_it_was_sent
     no_event_is_lost_if_it_is_stored_just_before_the_commit
     migrations_of_existing_tables_do_not_wait_for_other_transactions
-    several_replicas_can_upgrade_an_outbox_at_once
-    an_outbox_of_an_earlier_version_is_an_error_that_says_what_to_do
+    several_replicas_can_create_an_outbox_at_once
+    a_table_that_lacks_a_column_is_an_error_that_says_what_to_do
 }
 
 async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(shop: Shop<DB>) {
@@ -220,56 +220,39 @@ async fn migrations_of_existing_tables_do_not_wait_for_other_transactions<DB: Te
     order.rollback().await.unwrap();
 }
 
-/// An earlier version of the table.
-const EARLIER: &str = "ALTER TABLE outbox_messages DROP COLUMN paused_at; ALTER TABLE outbox_messages DROP COLUMN unhandled_ms";
-const WRITE_TO_OUTBOX: &str = "UPDATE outbox_messages SET namespace = namespace";
-
-async fn several_replicas_can_upgrade_an_outbox_at_once<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.run(EARLIER).await;
-    shop.enqueue(numbered(1)).await;
-    let mut order = shop.begin().await;
-    DB::run(&mut order, WRITE_TO_OUTBOX).await.unwrap();
+async fn several_replicas_can_create_an_outbox_at_once<DB: TestDatabase>(shop: Shop<DB>) {
+    shop.run("DROP TABLE outbox_messages").await;
     let migrate = || Outbox::migrate(&shop.pool);
-    let commit = async {
-        sleep(Duration::from_secs(1)).await;
-        order.commit().await.unwrap();
-    };
-    let (one, two, three, ()) = tokio::join!(migrate(), migrate(), migrate(), commit);
+    let (one, two, three) = tokio::join!(migrate(), migrate(), migrate());
     one.and(two).and(three).unwrap();
-    let outbox = Outbox::new(shop.pool.clone(), "tests").await.unwrap();
-    let relay = start(Relay::new(&outbox, Broker::new()));
-    shop.until_left(0).await;
-    relay.stop().await;
+    Outbox::new(shop.pool.clone(), "tests").await.unwrap();
 }
 
-async fn an_outbox_of_an_earlier_version_is_an_error_that_says_what_to_do<DB: TestDatabase>(
+async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDatabase>(
     shop: Shop<DB>,
 ) {
-    shop.run(EARLIER).await;
-    let outbox = Outbox::new(shop.pool.clone(), "tests").await;
-    let why = outbox.unwrap_err().to_string();
-    assert!(
-        why.contains("outbox_messages") && why.contains("`migrate`"),
-        "{why}"
-    );
-}
-
-/// `ALTER TABLE` waits for the open transaction. Later statements must not wait for `ALTER TABLE`.
-#[tokio::test]
-async fn events_can_be_stored_while_an_upgrade_waits_for_a_long_transaction() {
-    let shop = Shop::postgres().await;
-    shop.run(EARLIER).await;
-    let mut long = shop.begin().await;
-    Postgres::run(&mut long, WRITE_TO_OUTBOX).await.unwrap();
-    let stored = async {
-        for _ in 0..5 {
-            sleep(Duration::from_millis(200)).await;
-            timeout(Duration::from_secs(5), shop.enqueue(numbered(1)))
-                .await
-                .unwrap();
+    let pool = &shop.pool;
+    SqlStore::migrate(pool).await.unwrap();
+    shop.run("ALTER TABLE outbox_messages DROP COLUMN paused_at")
+        .await;
+    shop.run("ALTER TABLE idempotency_records DROP COLUMN replaced_token")
+        .await;
+    let outbox = [
+        Outbox::migrate(pool).await.unwrap_err(),
+        Outbox::new(pool.clone(), "tests").await.unwrap_err(),
+    ];
+    let store = [
+        SqlStore::migrate(pool).await.unwrap_err(),
+        SqlStore::new(pool.clone(), "tests").await.unwrap_err(),
+    ];
+    for (errors, table, column) in [
+        (outbox, "outbox_messages", "paused_at"),
+        (store, "idempotency_records", "replaced_token"),
+    ] {
+        for message in errors.map(|error| error.to_string()) {
+            for part in [table, column, "lacks columns", "`SCHEMA`"] {
+                assert!(message.contains(part), "{message}");
+            }
         }
-        long.commit().await.unwrap();
-    };
-    let (migrated, ()) = tokio::join!(Outbox::migrate(&shop.pool), stored);
-    migrated.unwrap();
+    }
 }

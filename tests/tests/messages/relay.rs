@@ -38,7 +38,7 @@ on_both! {
     another_relay_publishes_what_a_dead_one_was_publishing
     a_shutdown_finishes_what_has_begun
     a_shutdown_publishes_the_last_messages
-    old_rows_are_removed
+    dead_letters_are_removed_after_their_retention
 }
 
 async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>) {
@@ -286,19 +286,16 @@ async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(shop: Shop<DB>
     assert_eq!(shop.left().await, 0);
 }
 
-/// Replicas of an earlier version keep published rows. Dead letters have a retention.
-async fn old_rows_are_removed<DB: TestDatabase>(shop: Shop<DB>) {
+async fn dead_letters_are_removed_after_their_retention<DB: TestDatabase>(shop: Shop<DB>) {
     // These are more rows than one purge removes.
     shop.enqueue(numbered(601)).await;
-    shop.run("UPDATE outbox_messages SET published_at = enqueued_at WHERE id > 1")
-        .await;
-    shop.run("UPDATE outbox_messages SET dead_at = enqueued_at WHERE id = 1")
+    shop.run("UPDATE outbox_messages SET dead_at = enqueued_at WHERE id > 1")
         .await;
     let relay = start(Relay::new(&shop.outbox, Broker::new()));
-    shop.until_left(1).await;
+    shop.until_left(600).await;
     sleep(Duration::from_millis(200)).await;
     relay.stop().await;
-    assert_eq!(shop.left().await, 1);
+    assert_eq!(shop.left().await, 600);
     let relay = Relay::new(&shop.outbox, Broker::new()).dead_retention(Duration::ZERO);
     let relay = start(relay);
     shop.until_left(0).await;

@@ -158,24 +158,6 @@ async fn a_lock_is_held_while_it_is_renewed() {
     }
 }
 
-/// In earlier releases the value of a lock was only the token of its owner.
-#[tokio::test]
-async fn a_lock_of_an_earlier_release_is_respected() {
-    let server = RedisServer::start();
-    let lock = connect(&server.url()).await;
-    let owner = "0123456789abcdef0123456789abcdef";
-    server.cli(&["SET", STORED, owner, "PX", "700"]);
-    assert!(acquire(&lock, TTL).await.is_none());
-    sleep(millis(50)).await;
-    assert_eq!(server.cli(&["GET", STORED]), owner);
-    let next = attempt(&lock, TTL, millis(3000)).await;
-    assert!(next.unwrap().is_some());
-    // An earlier release sends this command. If the answer is not empty, the lock has another
-    // owner.
-    let found = server.cli(&["SET", STORED, owner, "NX", "GET", "PX", "700"]);
-    assert!(!found.is_empty() && found != owner, "{found}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_has_one_owner_although_tasks_give_up() {
     let server = RedisServer::start();

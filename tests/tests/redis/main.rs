@@ -16,7 +16,6 @@ mod cluster;
 mod sentinel;
 mod stored;
 mod unreadable;
-mod earlier_release;
 mod scripts;
 mod round_trips;
 mod wake_ups;

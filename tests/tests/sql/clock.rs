@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use idempotent_runtime::{Settings, testing::Fault};
 use idempotent_tests::{http::until, on_both, service::Replica};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::shop::Shop;
 
@@ -13,7 +13,6 @@ on_both! {
     after_the_clock_was_set_back_a_lost_claim_blocks_its_key_for_one_lease
     after_the_clock_was_set_back_a_lost_run_is_still_noticed
     after_the_clock_was_set_back_a_running_request_keeps_its_key
-    a_longer_lease_of_an_earlier_version_is_respected
 }
 
 const LEASE: Duration = Duration::from_secs(1);
@@ -69,19 +68,4 @@ async fn after_the_clock_was_set_back_a_running_request_keeps_its_key(shop: Shop
     assert_eq!(replica(&shop).send("/", "x").await.outcome(), (201, true));
     assert_eq!(first.await.unwrap().outcome(), (201, false));
     assert_eq!(shop.service.runs.count(), 1);
-}
-
-/// An earlier version does not write the column `lease`. So the column is NULL in a new row, and
-/// has its old value in a row that has replaced an expired one.
-async fn a_longer_lease_of_an_earlier_version_is_respected(shop: Shop) {
-    lose_a_run(&shop, "/").await;
-    shop.set("token", "decode(md5('earlier'), 'hex')", "randomblob(16)")
-        .await;
-    let retry = replica(&shop).spawn("/", "x");
-    sleep(LEASE * 3 / 2).await;
-    shop.set("lease", "NULL", "NULL").await;
-    shop.set("replaced_token", "NULL", "NULL").await;
-    sleep(LEASE * 3 / 2).await;
-    assert_eq!(shop.service.runs.count(), 1);
-    retry.abort();
 }

@@ -3,7 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod startup;
-mod upgrade;
 mod stored;
 mod contract;
 mod lease;

@@ -88,23 +88,7 @@ async fn the_lock_is_held_only_while_the_cache_changes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_record_of_an_earlier_release_is_replayed() {
-    let replicas = Replicas::new();
-    let head = format!(
-        "IDP1C {} 01:{} 000000000000",
-        "ab".repeat(16),
-        "07".repeat(32)
-    );
-    let rest = r#"{"status":201,"headers":[],"body":10}"#;
-    let value = format!("{head}\n{rest}\nxxxxxxxxxx");
-    replicas.cache.write(&key(1).to_string(), value, HOUR);
-    let found = claims(&replicas.one, Token::unique()).await.unwrap();
-    assert_eq!(found, ClaimOutcome::Completed(record(10)));
-}
-
-/// In earlier releases a running request held the lock, and wrote no claim.
-#[tokio::test(start_paused = true)]
-async fn a_running_request_of_an_earlier_release_is_respected() {
+async fn a_key_cannot_be_claimed_while_its_lock_is_busy() {
     let replicas = Replicas::new();
     let running = replicas.lock_key().await;
     let token = Token::unique();

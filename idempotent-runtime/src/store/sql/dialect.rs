@@ -19,9 +19,6 @@ pub(crate) trait Dialect: Database {
     const ONE_WRITER: bool;
 
     const SCHEMA: &'static str;
-    /// Adds the columns that are missing in a table of an earlier version. Empty if `SCHEMA`
-    /// already does this.
-    const UPGRADE: &'static str;
     /// Returns the entry under a key.
     const FIND: &'static str;
     /// Writes an entry if it may replace the stored one. Returns the entry that was stored before.
@@ -40,11 +37,10 @@ pub(crate) trait Dialect: Database {
     const RESTART_LEASE: &'static str;
     const PURGE: &'static str;
 
-    /// Begins a transaction that creates or upgrades a table. Only one such transaction runs at a
-    /// time.
+    /// Begins a transaction that creates a table. Only one such transaction runs at a time.
     const BEGIN_TO_MIGRATE: &'static str;
-    /// Counts the columns in the JSON array `$2` that are missing in the table `$1`.
-    const MISSING_COLUMNS: &'static str;
+    /// Counts the columns of the table `$1` that have the name `$2`, or all if `$2` is NULL.
+    const COUNT_COLUMNS: &'static str;
     /// Makes the server end a transaction if its client has disconnected, even while the
     /// transaction waits for a lock. Some servers refuse this statement.
     const CHECK_CLIENT: Option<&'static str>;
@@ -87,7 +83,6 @@ impl SqlDatabase for sqlx::Postgres {}
 impl Dialect for sqlx::Postgres {
     const ONE_WRITER: bool = false;
     const SCHEMA: &'static str = include_str!("postgres/schema.sql");
-    const UPGRADE: &'static str = "";
     const FIND: &'static str = include_str!("postgres/find.sql");
     const PUT: &'static str = after_find!("postgres/put.sql");
     const CLAIM: Option<&'static str> = Some(include_str!("postgres/claim.sql"));
@@ -99,10 +94,9 @@ impl Dialect for sqlx::Postgres {
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
     const PURGE: &'static str = include_str!("postgres/purge.sql");
     const BEGIN_TO_MIGRATE: &'static str = "BEGIN; SET LOCAL client_min_messages = warning; \
-        SELECT pg_advisory_xact_lock(hashtextextended('idempotency_records', 0)); \
-        SET LOCAL lock_timeout = '2s'";
-    const MISSING_COLUMNS: &'static str = "SELECT json_array_length($2::json) - count(*) FROM pg_attribute \
-        WHERE attrelid = to_regclass($1) AND attname IN (SELECT json_array_elements_text($2::json))";
+        SELECT pg_advisory_xact_lock(hashtextextended('idempotency_records', 0))";
+    const COUNT_COLUMNS: &'static str = "SELECT count(*) FROM pg_attribute \
+        WHERE attrelid = to_regclass($1) AND ($2 IS NULL OR attname = $2)";
     const CHECK_CLIENT: Option<&'static str> =
         Some("SET LOCAL client_connection_check_interval = 2000");
     // If the transaction has ended, the setting `idempotent.open` is an empty text, and the cast to
@@ -133,8 +127,6 @@ impl SqlDatabase for sqlx::Sqlite {}
 impl Dialect for sqlx::Sqlite {
     const ONE_WRITER: bool = true;
     const SCHEMA: &'static str = include_str!("sqlite/schema.sql");
-    const UPGRADE: &'static str = "ALTER TABLE \"idempotency_records\" ADD COLUMN lease INTEGER; \
-        ALTER TABLE \"idempotency_records\" ADD COLUMN replaced_token BLOB";
     const FIND: &'static str = include_str!("sqlite/find.sql");
     const PUT: &'static str = concat!(
         include_str!("sqlite/find.sql"),
@@ -155,8 +147,8 @@ impl Dialect for sqlx::Sqlite {
     const RESTART_LEASE: &'static str = include_str!("sqlite/restart_lease.sql");
     const PURGE: &'static str = include_str!("sqlite/purge.sql");
     const BEGIN_TO_MIGRATE: &'static str = "BEGIN IMMEDIATE";
-    const MISSING_COLUMNS: &'static str = "SELECT json_array_length($2) - count(*) \
-        FROM pragma_table_info(trim($1, '\"')) WHERE name IN (SELECT value FROM json_each($2))";
+    const COUNT_COLUMNS: &'static str = "SELECT count(*) \
+        FROM pragma_table_info(trim($1, '\"')) WHERE $2 IS NULL OR name = $2";
     const CHECK_CLIENT: Option<&'static str> = None;
     const COMMIT: &'static str = "RELEASE idempotent; COMMIT";
 

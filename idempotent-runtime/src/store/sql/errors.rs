@@ -88,7 +88,7 @@ impl SqlErrorKind {
                 "the database can only be read: is it a replica, or a file without write permission?"
             }
             Self::Table => {
-                "the table is missing, lacks columns of this version, or does not let this user SELECT, INSERT, UPDATE and DELETE: create or upgrade it with `migrate`, or in your own migrations as the documentation of `SCHEMA` says"
+                "the table is missing, lacks columns, or does not let this user SELECT, INSERT, UPDATE and DELETE: create a missing table with `migrate`, and compare an existing table with `SCHEMA`"
             }
             Self::Other => "the database has refused a command",
         }

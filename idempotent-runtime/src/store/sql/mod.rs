@@ -41,9 +41,17 @@ pub type PostgresStore = SqlStore<sqlx::Postgres>;
 #[cfg(feature = "sqlite")]
 pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 
-/// The newest columns of the table, as a JSON array. If they are missing, an earlier version of
-/// this library has created the table, and `migrate` adds them.
-const NEWEST_COLUMNS: &str = r#"["lease", "replaced_token"]"#;
+const COLUMNS: &[&str] = &[
+    "namespace",
+    "key",
+    "token",
+    "fingerprint",
+    "leased_until",
+    "expires_at",
+    "record",
+    "lease",
+    "replaced_token",
+];
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// If another command has written to the same row, a command is repeated after a pause. The first
@@ -82,7 +90,7 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 /// version cannot read an entry, it never overwrites the entry, and requests with this key get
 /// a 503. The user of the database needs the rights to `SELECT`, `INSERT`, `UPDATE` and `DELETE`.
 ///
-/// Create and upgrade the table with [`migrate`](Self::migrate). Each replica can call it at every
+/// Create the table with [`migrate`](Self::migrate). Each replica can call it at every
 /// start. Or paste [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired
 /// rows, and the runtime removes them from time to time.
 ///
@@ -117,27 +125,17 @@ pub struct SqlStore<DB: SqlDatabase> {
 
 impl<DB: SqlDatabase> SqlStore<DB> {
     /// The statements that create the table, to paste into migrations of your own.
-    ///
-    /// In PostgreSQL they also upgrade a table of an earlier version. In SQLite call
-    /// [`migrate`](Self::migrate) for that, or add these statements to your migrations:
-    ///
-    /// ```sql
-    /// ALTER TABLE idempotency_records ADD COLUMN lease INTEGER;
-    /// ALTER TABLE idempotency_records ADD COLUMN replaced_token BLOB;
-    /// ```
     pub const SCHEMA: &'static str = DB::SCHEMA;
 
-    /// Creates the table if it is missing, and adds the columns that a table of an earlier version
-    /// lacks.
+    /// Creates the table if it is missing.
     ///
-    /// Replicas of the earlier version can go on using the table. PostgreSQL adds the columns only
-    /// while no transaction uses the table. This function waits up to 80 seconds for such a moment.
-    /// Meanwhile requests of other replicas may take up to two seconds longer.
+    /// Several replicas can call this at the same time. It never changes or locks an existing
+    /// table.
     ///
     /// # Errors
     ///
-    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or refuses the change,
-    /// or other transactions did not end in time.
+    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, the table cannot be
+    /// created, or the existing table lacks columns.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
         Self::migrate_table(pool, &Table::default()).await
     }
@@ -148,8 +146,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// As [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        let statements = [DB::SCHEMA, DB::UPGRADE].map(|text| table.statement(text));
-        migrate(pool, table, NEWEST_COLUMNS, statements).await
+        migrate(pool, table, COLUMNS, table.statement(DB::SCHEMA)).await
     }
 
     /// Keeps claims and records in the table `idempotency_records`.

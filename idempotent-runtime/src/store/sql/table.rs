@@ -1,9 +1,8 @@
-//! The table: its name, and how it is created and upgraded.
+//! The table: its name, and how it is created and checked.
 
-use std::{borrow::Cow, error::Error as _, fmt, time::Duration};
+use std::{borrow::Cow, error::Error as _, fmt};
 
-use sqlx::{AssertSqlSafe, Connection, Pool, SqlSafeStr, SqlStr};
-use tokio::time::sleep;
+use sqlx::{AssertSqlSafe, Pool, SqlSafeStr, SqlStr};
 
 use super::{
     dialect::{SqlDatabase, Value},
@@ -18,14 +17,6 @@ const DEFAULT_NAME: &str = "idempotency_records";
 /// PostgreSQL cuts off names after 63 bytes, and the name of the index is eleven bytes longer than
 /// the name of the table.
 const MAX_NAME_LENGTH: usize = 50;
-
-/// The pause after an attempt to upgrade a table. While an attempt waits for the transactions that
-/// use the table, all new requests wait too. So it waits two seconds at most, and requests can
-/// continue during the pause.
-const UPGRADE_PAUSE: Duration = Duration::from_secs(2);
-/// An attempt fails while a transaction uses the table. All attempts together take longer than a
-/// minute, because the server ends the transaction of a handler that hangs after a minute.
-const MAX_UPGRADE_ATTEMPTS: usize = 20;
 
 /// The name of the table that a [`SqlStore`](super::SqlStore) uses. The default is
 /// `idempotency_records`.
@@ -90,63 +81,78 @@ impl fmt::Display for Table {
     }
 }
 
-/// Creates a table with `schema`, or adds the columns that a table of an earlier version lacks.
-/// `columns` is a JSON array with the names of the newest columns. The statements of `upgrade` run
-/// only if the table still lacks columns after `schema`.
+/// Creates the table with `schema` if it is missing. Never changes or locks an existing table.
+///
+/// # Errors
+///
+/// The table cannot be created, or it exists and lacks one of the `columns`.
 pub(crate) async fn migrate<DB: SqlDatabase>(
     pool: &Pool<DB>,
     table: &Table,
-    columns: &str,
-    [schema, upgrade]: [SqlStr; 2],
+    columns: &[&str],
+    schema: SqlStr,
 ) -> Result<(), Error> {
-    let migrated = async {
-        let name = table.to_string();
-        let columns = [Value::Text(&name), Value::Text(columns)];
-        // If no column is missing, nothing is done: the statements would wait for all transactions
-        // that use the table.
-        if !lacks_columns::<DB>(&mut *pool.acquire().await?, &columns).await? {
-            return Ok(());
-        }
-        // If several replicas upgrade the table at the same time, the others wait here until this
-        // transaction has ended.
-        let mut transaction = pool.begin_with(DB::BEGIN_TO_MIGRATE).await?;
-        let mut attempts = 1..MAX_UPGRADE_ATTEMPTS;
-        while lacks_columns::<DB>(&mut transaction, &columns).await? {
-            let mut attempt = transaction.begin().await?;
-            let mut changed = DB::run(&mut attempt, schema.clone()).await;
-            if changed.is_ok() && lacks_columns::<DB>(&mut attempt, &columns).await? {
-                changed = DB::run(&mut attempt, upgrade.clone()).await;
-            }
-            match changed {
-                Ok(()) => {
-                    attempt.commit().await?;
-                    break;
-                }
-                Err(error) if is_busy(&error) && attempts.next().is_some() => {
-                    attempt.rollback().await?;
-                    sleep(UPGRADE_PAUSE).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        transaction.commit().await
-    };
-    migrated.await.map_err(|error: sqlx::Error| {
-        let message = format!("the table {table} cannot be created or upgraded: {error}");
+    let failed = |error: sqlx::Error| {
+        let message = format!("the table {table} cannot be created: {error}");
         Error::new(ErrorKind::Store, message)
-    })
+    };
+    create_if_missing(pool, table, schema)
+        .await
+        .map_err(failed)?;
+    let missing = missing_columns(pool, table, columns)
+        .await
+        .map_err(failed)?;
+    if missing.is_empty() {
+        return Ok(());
+    }
+    let message = format!(
+        "the table {table} exists, but lacks columns ({}): `migrate` does not change an existing table. Change the table to match `SCHEMA`, or drop it if you no longer need its rows",
+        missing.join(", ")
+    );
+    Err(Error::new(ErrorKind::Store, message))
 }
 
-async fn lacks_columns<DB: SqlDatabase>(
+async fn create_if_missing<DB: SqlDatabase>(
+    pool: &Pool<DB>,
+    table: &Table,
+    schema: SqlStr,
+) -> sqlx::Result<()> {
+    // Even with `IF NOT EXISTS`, the schema would wait for all transactions that use the table.
+    if count_columns::<DB>(&mut *pool.acquire().await?, table, None).await? > 0 {
+        return Ok(());
+    }
+    // If several replicas start at the same time, one creates the table and the others wait here.
+    let mut transaction = pool.begin_with(DB::BEGIN_TO_MIGRATE).await?;
+    if count_columns::<DB>(&mut transaction, table, None).await? == 0 {
+        DB::run(&mut transaction, schema).await?;
+    }
+    transaction.commit().await
+}
+
+async fn missing_columns<'a, DB: SqlDatabase>(
+    pool: &Pool<DB>,
+    table: &Table,
+    columns: &[&'a str],
+) -> sqlx::Result<Vec<&'a str>> {
+    let mut connection = pool.acquire().await?;
+    let mut missing = Vec::new();
+    for &column in columns {
+        if count_columns::<DB>(&mut connection, table, Some(column)).await? == 0 {
+            missing.push(column);
+        }
+    }
+    Ok(missing)
+}
+
+/// Counts the columns with this name, or all columns. A missing table has none.
+async fn count_columns<DB: SqlDatabase>(
     connection: &mut DB::Connection,
-    columns: &[Value<'_>],
-) -> sqlx::Result<bool> {
-    let missing = DB::number(connection, &DB::MISSING_COLUMNS.into_sql_str(), columns).await?;
-    Ok(missing > 0)
-}
-
-fn is_busy(error: &sqlx::Error) -> bool {
-    SqlErrorKind::of(error) == SqlErrorKind::Busy
+    table: &Table,
+    name: Option<&str>,
+) -> sqlx::Result<i64> {
+    let table = table.to_string();
+    let values = [Value::Text(&table), Value::OptionalText(name)];
+    DB::number(connection, &DB::COUNT_COLUMNS.into_sql_str(), &values).await
 }
 
 /// Checks the table when a service starts. Returns false if the database cannot be reached. This is

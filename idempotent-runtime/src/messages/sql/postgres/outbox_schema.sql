@@ -13,7 +13,6 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     due_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     leased_by bytea,
     last_error text,
-    published_at timestamptz,
     dead_at timestamptz,
     -- The start of the current lease or pause. `due_at` is its end.
     paused_at timestamptz,
@@ -21,7 +20,8 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     -- pauses.
     unhandled_ms bigint NOT NULL DEFAULT 0
 );
-CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE published_at IS NULL AND dead_at IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND coalesce(published_at, dead_at) IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_messages_published_at ON outbox_messages (published_at) WHERE published_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE dead_at IS NULL;
+-- `num_nulls(dead_at) = 1` means `dead_at IS NULL`. Queries by ordering key use this spelling, so
+-- that the planner cannot choose the index above for them.
+CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND num_nulls(dead_at) = 1;
 CREATE INDEX IF NOT EXISTS outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;

@@ -1,6 +1,6 @@
 WITH oldest AS MATERIALIZED (
     SELECT id, ordering_key FROM outbox_messages
-    WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL
+    WHERE namespace = $1 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     ORDER BY due_at, id LIMIT $2),
 -- Messages with the same ordering key are published one after another, so only the first of them is
@@ -8,16 +8,16 @@ WITH oldest AS MATERIALIZED (
 first_of_key AS MATERIALIZED (
     SELECT id FROM outbox_messages WHERE +due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id IN (
         SELECT coalesce((SELECT min(id) FROM outbox_messages AS message WHERE namespace = $1
-            AND message.ordering_key = oldest.ordering_key AND published_at IS NULL AND dead_at IS NULL), oldest.id)
+            AND message.ordering_key = oldest.ordering_key AND dead_at IS NULL), oldest.id)
         FROM oldest)),
 -- Looks at all messages, which is slow. So this is done only if most of the oldest ones cannot be
 -- leased.
 others AS MATERIALIZED (
     SELECT id FROM outbox_messages
-    WHERE namespace = $1 AND published_at IS NULL AND dead_at IS NULL
+    WHERE namespace = $1 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
         AND (ordering_key IS NULL OR id IN (SELECT min(id) FROM outbox_messages WHERE namespace = $1
-            AND published_at IS NULL AND dead_at IS NULL AND ordering_key IS NOT NULL GROUP BY ordering_key))
+            AND dead_at IS NULL AND ordering_key IS NOT NULL GROUP BY ordering_key))
     ORDER BY due_at, id LIMIT CASE
         WHEN (SELECT count(*) FROM oldest) = $2 AND (SELECT count(*) FROM first_of_key) * 2 < $2 THEN $2 ELSE 0 END),
 due AS MATERIALIZED (

@@ -13,7 +13,6 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     due_at INTEGER NOT NULL DEFAULT (CAST(unixepoch('subsec') * 1000 AS INTEGER)),
     leased_by BLOB,
     last_error TEXT,
-    published_at INTEGER,
     dead_at INTEGER,
     -- The start of the current lease or pause. `due_at` is its end.
     paused_at INTEGER,
@@ -21,7 +20,6 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     -- pauses.
     unhandled_ms INTEGER NOT NULL DEFAULT 0
 );
-CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE published_at IS NULL AND dead_at IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND published_at IS NULL AND dead_at IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_messages_published_at ON outbox_messages (published_at) WHERE published_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE dead_at IS NULL;
+CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND dead_at IS NULL;
 CREATE INDEX IF NOT EXISTS outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;

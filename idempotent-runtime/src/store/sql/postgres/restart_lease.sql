@@ -1,12 +1,9 @@
 -- A claim that lasts longer than its lease was written before the clock was set back: its lease
 -- starts again now. It is left as it is while another transaction writes the row.
---
--- An earlier version of this library does not write `lease` and `replaced_token`. If it replaces an
--- expired row, the old values stay in both columns. This statement does not change such a claim.
 WITH late AS MATERIALIZED (
     SELECT namespace, key
     FROM "idempotency_records"
-    WHERE namespace = $1 AND key = $2 AND record IS NULL AND replaced_token = token
+    WHERE namespace = $1 AND key = $2 AND record IS NULL
         AND leased_until > statement_timestamp() + make_interval(secs => lease)
     FOR UPDATE SKIP LOCKED
 )

@@ -13,8 +13,4 @@ CREATE TABLE IF NOT EXISTS "idempotency_records" (
     replaced_token bytea,
     PRIMARY KEY (namespace, key)
 );
--- Upgrades a table that was created by an earlier version.
-ALTER TABLE "idempotency_records"
-    ADD COLUMN IF NOT EXISTS lease double precision,
-    ADD COLUMN IF NOT EXISTS replaced_token bytea;
 CREATE INDEX IF NOT EXISTS "idempotency_records_expires_at" ON "idempotency_records" (expires_at);
