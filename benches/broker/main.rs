@@ -3,11 +3,11 @@
 //! Starts a PostgreSQL server of its own, and uses RabbitMQ at `AMQP_URL`, by default that of this
 //! machine. Wall time; what is compared takes turns in one run.
 //!
-//! | line | is | bar |
-//! |---|---|---|
-//! | `RATIO inbox_vs_none` | time of a message with an inbox over that without, 20 at a time | at most 1.3 |
-//! | `RATIO relay_msgs_per_s_vs_publish` | messages a second by outbox and relay over those published in one go | at least 0.35 |
-//! | `RATIO outbox_vs_bare_insert` | time of a transaction that publishes an event over one that inserts the same bytes into a plain table | at most 1.3 |
+//! | line | is |
+//! |---|---|
+//! | `RATIO inbox_vs_none` | time of a message with an inbox over that without, 20 at a time |
+//! | `RATIO relay_msgs_per_s_vs_publish` | messages a second by outbox and relay over those published in one go |
+//! | `RATIO outbox_vs_bare_insert` | time of a transaction that publishes an event over one that inserts the same bytes into a plain table |
 //!
 //! `cargo bench --features broker --bench broker -- outbox` runs one part: `inbox`, `relay`,
 //! `outbox`.

@@ -3,18 +3,18 @@
 //! Starts servers of its own, which keep nothing on disk. Wall time, because a server and the
 //! network between take part in it; what is compared takes turns in one run.
 //!
-//! | line | is | bar |
-//! |---|---|---|
-//! | `RTT first`, `RTT replay` | round trips of one request | 2, 1 |
-//! | `RATIO first_vs_ping`, `replay_vs_ping` | median latency over that of a `PING` on a connection of its own | at most 3.5, 2.2 |
-//! | the same with `_4k`, `_256k` | with responses of that size, in place of 200 bytes | |
-//! | `RATIO first_c32`, `replay_c32` | throughput over that of the bare handler, 32 requests at a time | at least 0.12, 0.30 |
-//! | `RATIO redis_c32_vs_commands` | throughput of first requests over that of the same commands sent by hand, 32 at a time | at least 0.8 |
-//! | `MS wake_p50`, `wake_p99` | from a handler's end on one replica to the answer of a duplicate that waits on another | at most 2, 15 |
-//! | `RTT burst8` | round trips of 8 duplicates over two replicas at once, the most in any burst | at most 10 |
-//! | `MS outage_dead_p99` | latency while the server is dead, from the second request on | under 1 |
-//! | `MS outage_hung_max` | the longest latency while the server hangs | at most 110 |
-//! | `MS recovery_dead`, `_hung`, `_blackhole` | from the end of the outage until requests are guarded again, the longest | at most 2000 |
+//! | line | is |
+//! |---|---|
+//! | `RTT first`, `RTT replay` | round trips of one request |
+//! | `RATIO first_vs_ping`, `replay_vs_ping` | median latency over that of a `PING` on a connection of its own |
+//! | the same with `_4k`, `_256k` | with responses of that size, in place of 200 bytes |
+//! | `RATIO first_c32`, `replay_c32` | throughput over that of the bare handler, 32 requests at a time |
+//! | `RATIO redis_c32_vs_commands` | throughput of first requests over that of the same commands sent by hand, 32 at a time |
+//! | `MS wake_p50`, `wake_p99` | from a handler's end on one replica to the answer of a duplicate that waits on another |
+//! | `RTT burst8` | round trips of 8 duplicates over two replicas at once, the most in any burst |
+//! | `MS outage_dead_p99` | latency while the server is dead, from the second request on |
+//! | `MS outage_hung_max` | the longest latency while the server hangs |
+//! | `MS recovery_dead`, `_hung`, `_blackhole` | from the end of the outage until requests are guarded again, the longest |
 //!
 //! `cargo bench --features redis --bench redis -- load` runs one part: `trips`, `latency`, `load`,
 //! `wake`, `outage`.

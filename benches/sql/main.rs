@@ -3,15 +3,15 @@
 //! Starts a PostgreSQL server of its own, which waits for the disk as a real one does. Wall time;
 //! what is compared takes turns in one run.
 //!
-//! | line | is | bar |
-//! |---|---|---|
-//! | `RATIO tx_vs_bare_c1`, `_c8` | time of a transactional handler over that of a bare transaction with the same write, 1 and 8 at a time | at most 1.3, 2.0 |
-//! | `RATIO tx_vs_by_hand` | the same over a plain transaction in which `sqlx` sends the same claim, write and record, 1 at a time | at most 1.15 |
-//! | `RATIO leased_vs_bare_c1`, `_c8` | the same of a handler whose claim and record are writes of their own | |
-//! | `RATIO sqlite_tx_vs_bare` | transactional, on SQLite | at most 2.2 |
-//! | `MS unrelated_request_p99` | a query of somebody else while 50 duplicates wait, with a pool of 10 | at most 30 |
-//! | `ROWS purge_rows_per_s` | how fast expired records are removed | |
-//! | `RATIO claim_5m_vs_10k` | time of a claim beside 5 million stored keys over that beside 10 thousand | at most 1.5 |
+//! | line | is |
+//! |---|---|
+//! | `RATIO tx_vs_bare_c1`, `_c8` | time of a transactional handler over that of a bare transaction with the same write, 1 and 8 at a time |
+//! | `RATIO tx_vs_by_hand` | the same over a plain transaction in which `sqlx` sends the same claim, write and record, 1 at a time |
+//! | `RATIO leased_vs_bare_c1`, `_c8` | the same of a handler whose claim and record are writes of their own |
+//! | `RATIO sqlite_tx_vs_bare` | transactional, on SQLite |
+//! | `MS unrelated_request_p99` | a query of somebody else while 50 duplicates wait, with a pool of 10 |
+//! | `ROWS purge_rows_per_s` | how fast expired records are removed |
+//! | `RATIO claim_5m_vs_10k` | time of a claim beside 5 million stored keys over that beside 10 thousand |
 //!
 //! `cargo bench --features sql --bench sql -- cost` runs one part: `cost`, `sqlite`,
 //! `waiting`, `size`.
