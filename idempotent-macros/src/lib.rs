@@ -143,6 +143,9 @@ use proc_macro::TokenStream;
 /// like [`subject`](#subject). Its value is a text, a number, a `Uuid`, a `&HeaderValue`, or an
 /// `Option` of these. `None` is a request without a key.
 ///
+/// A `serde_json::Value` that is `null` is no key and no subject, also behind a reference, `Box`,
+/// `Rc`, `Arc` or `Cow`. This does not apply to a type parameter, a `dyn Display` or a `RawValue`.
+///
 /// ```
 /// use axum::{Json, http::HeaderMap};
 /// use idempotent_runtime::idempotent;

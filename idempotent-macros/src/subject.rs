@@ -98,13 +98,18 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     let some = quote!(::core::option::Option::Some);
     let subject = options.expression("subject").map(|subject| {
         let (at, subject) = value(subject);
-        quote_spanned!(at=> subject: #some(#runtime::__private::handler_bounds::subject(#subject)),)
+        quote_spanned! {at=> subject: #some({
+            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadSubject as _};
+            __idempotent_bounds::subject(
+                (&&__idempotent_bounds::SubjectValue(#subject)).__idempotent_subject(),
+            )
+        }),}
     });
     let key = options.expression("key").map(|key| {
         let (at, key) = value(key);
         quote_spanned! {at=> key: #some({
             use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadKey as _};
-            (&&&&&__idempotent_bounds::KeyValue(#key)).__idempotent_key()
+            (&&&&&&__idempotent_bounds::KeyValue(#key)).__idempotent_key()
         }),}
     });
     // Clippy reports a `..` after all fields.

@@ -2,7 +2,6 @@
 //! extracts the argument.
 
 use std::{
-    any::type_name,
     fmt,
     future::{Future, ready},
     marker::PhantomData,
@@ -150,7 +149,7 @@ where
                 return extract(request, key).await;
             }
             let (mut parts, mut body) = request.into_parts();
-            let mut keyed = read_head::<L>(&mut parts, &body, K)?;
+            let mut keyed = read_head(&mut parts, &body, K)?;
             if keyed.is_large {
                 return Box::pin(extract_large(parts, body, keyed, state)).await;
             }
@@ -185,9 +184,8 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
     Some(Key::Absent(request.extensions().get().cloned(), context()))
 }
 
-/// Reads everything but the body of a request with a key. `L` is the type of the handler's last
-/// argument.
-fn read_head<L>(
+/// Reads everything but the body of a request with a key.
+fn read_head(
     parts: &mut Parts,
     body: &Body,
     key_is_argument: bool,
@@ -196,11 +194,7 @@ fn read_head<L>(
         return Err(no_runtime(&parts.method, &parts.extensions));
     };
     let max_request_bytes = runtime.settings.max_request_bytes;
-    let context = if may_have_context::<L>() {
-        Some(IdempotencyContext::of(&mut parts.extensions))
-    } else {
-        IdempotencyContext::requested(&parts.extensions)
-    };
+    let context = Some(IdempotencyContext::of(&mut parts.extensions));
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_is_argument)?;
     if key_is_argument {
         // With the option `key`, such as `key = event.id`, the body is not compared. So the
@@ -223,19 +217,6 @@ fn read_head<L>(
         }
     }
     Ok(keyed)
-}
-
-/// True if the last argument may need an [`IdempotencyContext`]. The arguments before it are
-/// already extracted. Common types never need a context, and without one a replay was measured to
-/// take 6 % less time.
-fn may_have_context<L>() -> bool {
-    let others = [
-        "axum::json::Json<",
-        "bytes::bytes::Bytes",
-        "alloc::string::String",
-        "()",
-    ];
-    !others.iter().any(|name| type_name::<L>().starts_with(name))
 }
 
 /// Reads a body for the fingerprint, and replaces it by a copy for the extractor. For a large body,

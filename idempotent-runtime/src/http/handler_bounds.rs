@@ -15,7 +15,14 @@
 //! allowed. `require_replayable` accepts only `()`. For any other type, the compiler shows the
 //! error text of the trait [`Replayable`].
 
-use std::{any::type_name, borrow::Borrow, fmt::Display, future::Future, marker::PhantomData};
+use std::{
+    borrow::{Borrow, Cow},
+    fmt::Display,
+    future::Future,
+    marker::PhantomData,
+    rc::Rc,
+    sync::Arc,
+};
 
 use axum::{
     body::Body,
@@ -23,6 +30,7 @@ use axum::{
     http::{HeaderValue, response::Parts},
     response::{IntoResponse, Redirect, Sse},
 };
+use serde_json::Value;
 
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
@@ -205,38 +213,91 @@ pub trait AsSubject: Display {}
 impl<T: Display + ?Sized> AsSubject for T {}
 
 /// The caller that the option `subject` names.
-pub fn subject<T: AsSubject + ?Sized>(value: &T) -> Subject {
-    Subject::new(text(value).unwrap_or_default())
+pub fn subject<T: AsSubject + ?Sized>(value: Option<&T>) -> Subject {
+    Subject::new(value.map(ToString::to_string).unwrap_or_default())
 }
 
-/// Returns `None` for a `serde_json::Value` that is null, which stands for a missing member.
-fn text<T: Display + ?Sized>(value: &T) -> Option<String> {
-    Some(value.to_string()).filter(|it| it != "null" || !type_name::<T>().contains("serde_json::"))
+/// A JSON [`Value`], also in an `Option` or behind references and smart pointers.
+pub trait JsonValue {
+    /// Returns `None` for JSON `null`, which stands for a missing field.
+    fn non_null(&self) -> Option<&Value>;
+}
+impl JsonValue for Value {
+    fn non_null(&self) -> Option<&Value> {
+        (!self.is_null()).then_some(self)
+    }
+}
+impl<T: JsonValue> JsonValue for Option<T> {
+    fn non_null(&self) -> Option<&Value> {
+        self.as_ref()?.non_null()
+    }
+}
+impl JsonValue for Cow<'_, Value> {
+    fn non_null(&self) -> Option<&Value> {
+        Value::non_null(self)
+    }
+}
+macro_rules! pointers {
+    ($($pointer:ty),*) => {$(
+        impl<T: JsonValue> JsonValue for $pointer {
+            fn non_null(&self) -> Option<&Value> {
+                T::non_null(self)
+            }
+        }
+    )*};
+}
+pointers!(&T, &mut T, Box<T>, Rc<T>, Arc<T>);
+
+/// The value of the option `subject`, before the check for JSON `null`.
+#[derive(Debug)]
+pub struct SubjectValue<'a, T: ?Sized>(pub &'a T);
+
+/// Reads the value of the option `subject`. JSON `null` is no subject.
+pub trait ReadSubject {
+    type Text: ?Sized;
+    fn __idempotent_subject(&self) -> Option<&Self::Text>;
+}
+impl<T: JsonValue> ReadSubject for &SubjectValue<'_, T> {
+    type Text = Value;
+    fn __idempotent_subject(&self) -> Option<&Value> {
+        self.0.non_null()
+    }
+}
+impl<T: ?Sized> ReadSubject for SubjectValue<'_, T> {
+    type Text = T;
+    fn __idempotent_subject(&self) -> Option<&T> {
+        Some(self.0)
+    }
 }
 
 /// The value of the option `key`.
 #[derive(Debug)]
 pub struct KeyValue<'a, T: ?Sized>(pub &'a T);
 
-/// Reads the value of the option `key`, which can be a text, a header or an `Option`. Ordinary
+/// Reads the value of the option `key`, which is JSON, a string, a header or an `Option`. Ordinary
 /// implementations for these types would overlap. So each one is for another number of `&`, and the
 /// compiler takes the first one that fits.
 pub trait ReadKey {
     fn __idempotent_key(&self) -> Option<String>;
 }
+impl<T: JsonValue> ReadKey for &&&&&KeyValue<'_, T> {
+    fn __idempotent_key(&self) -> Option<String> {
+        self.0.non_null().map(ToString::to_string)
+    }
+}
 impl<T: Display + ?Sized> ReadKey for &&&&KeyValue<'_, T> {
     fn __idempotent_key(&self) -> Option<String> {
-        text(self.0)
+        Some(self.0.to_string())
     }
 }
 impl<T: Display> ReadKey for &&&KeyValue<'_, Option<T>> {
     fn __idempotent_key(&self) -> Option<String> {
-        self.0.as_ref().and_then(text)
+        self.0.as_ref().map(ToString::to_string)
     }
 }
 impl<T: Display> ReadKey for &&&KeyValue<'_, &Option<T>> {
     fn __idempotent_key(&self) -> Option<String> {
-        self.0.as_ref().and_then(text)
+        self.0.as_ref().map(ToString::to_string)
     }
 }
 impl<T: Borrow<HeaderValue>> ReadKey for &&KeyValue<'_, T> {

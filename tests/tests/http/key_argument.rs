@@ -1,5 +1,7 @@
 //! The option `key`: the key of a request is a value from the arguments of its handler.
 
+use std::{borrow::Cow, sync::Arc};
+
 use axum::{
     Extension, Json, Router, body::Bytes, extract::Path, http::HeaderMap, routing::post as on_post,
 };
@@ -161,6 +163,54 @@ async fn a_missing_member_is_no_id() {
             json(&app, "/apart", r#"{"id":"evt_1"}"#).await.outcome(),
             outcome
         );
+    }
+}
+
+/// An app that uses `$value` as the key at `/key`, and as the subject at `/subject`.
+macro_rules! app_with {
+    ($body:ident: $type:ty => $value:expr) => {{
+        #[idempotent(key = $value, subject = "stripe", required)]
+        async fn key(Json($body): Json<$type>) {}
+
+        #[idempotent(key = Some(1), subject = $value)]
+        async fn subject(Json($body): Json<$type>) {}
+
+        let routes = Router::new()
+            .route("/key", on_post(key))
+            .route("/subject", on_post(subject));
+        Embedded::with(Caller::shared(), Settings::default()).on(routes)
+    }};
+}
+
+#[tokio::test]
+async fn json_null_is_no_key_and_no_subject_behind_any_pointer() {
+    let apps = [
+        app_with!(id: Value => *id),
+        app_with!(id: Value => id),
+        app_with!(id: Value => &&id),
+        app_with!(id: Value => Some(id)),
+        app_with!(id: Value => &Some(id.clone())),
+        app_with!(id: Box<Value> => id),
+        app_with!(id: Value => Arc::new(id.clone())),
+        app_with!(id: Value => Cow::Borrowed(id)),
+    ];
+    for (case, app) in apps.iter().enumerate() {
+        for (path, status) in [("/key", 400), ("/subject", 500)] {
+            assert_eq!(json(app, path, "null").await.status, status, "{case}");
+            assert_eq!(json(app, path, "7").await.status, 200, "{case}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_string_null_is_a_key_and_a_subject() {
+    for app in [app_with!(id: String => id), app_with!(id: Value => id)] {
+        for path in ["/key", "/subject"] {
+            for is_replay in [false, true] {
+                let reply = json(&app, path, r#""null""#).await;
+                assert_eq!(reply.outcome(), (200, is_replay), "{path}");
+            }
+        }
     }
 }
 
