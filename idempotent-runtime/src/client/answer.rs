@@ -60,9 +60,9 @@ pub(super) struct Attempt {
 pub(super) enum Decision {
     /// The response is final. It can be a success or an error.
     Settled,
-    /// A retry cannot help until somebody changes the credentials, the URL or the service. The
-    /// request may still have taken effect, for example if the server has answered with a redirect
-    /// that cannot be followed.
+    /// A retry cannot help until somebody changes the credentials, the URL or the service, or
+    /// resolves an unfinished request. The request may still have taken effect, so the caller keeps
+    /// its intent.
     Blocked,
     /// The same request may succeed later.
     Retry,
@@ -224,8 +224,8 @@ pub trait ResponseExt {
     /// True if the response is final. It can be a success or an error.
     ///
     /// False if a later retry with the same key can still succeed. Either the client gave up before
-    /// it got a final response, or somebody must first change the credentials, the URL or the
-    /// service: see the [table](crate::client#what-is-retried).
+    /// it got a final response, or somebody must first resolve an unfinished request or change the
+    /// credentials, the URL or the service: see the [table](crate::client#what-is-retried).
     fn settled(&self) -> bool;
 
     /// How many times the request was sent.
@@ -266,9 +266,13 @@ fn decide(
         problem.map(|problem| &*problem.name),
         response.status().as_u16(),
     ) {
+        // After an operator has decided the outcome, a retry with the same key gets the result.
+        (Some("outcome-unknown"), _) => Decision::Blocked,
+        // An unfinished request with a different payload holds the key.
+        (Some("key-reused"), _) if retry == Some("same-key") => Decision::Blocked,
         // The server asks for a new key, but the client never changes a key by itself.
         _ if matches!(retry, Some("never" | "new-key")) => Decision::Settled,
-        (Some("response-unavailable" | "outcome-unknown"), _) => Decision::Settled,
+        (Some("response-unavailable"), _) => Decision::Settled,
         (Some("caller-unidentified" | "runtime-missing"), _)
         | (_, 301 | 302 | 307 | 308 | 401 | 407) => Decision::Blocked,
         (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => Decision::Retry,

@@ -95,7 +95,6 @@ async fn only_answers_that_may_change_are_retried() {
         (status(403), false),
         (status(409), false),
         (problem(409, "urn:idempotency:response-unavailable"), false),
-        (problem(409, &format!("{elsewhere}outcome-unknown")), false),
         (problem(422, "urn:idempotency:key-reused"), false),
         (status(404), false),
         (status(204), false),
@@ -128,6 +127,27 @@ async fn a_request_that_was_not_handled_is_not_settled() {
         let response = client(quick()).post(server.url()).send().await.unwrap();
         assert_eq!(response.attempts(), 1, "{what}");
         assert!(!response.settled(), "{what}");
+    }
+}
+
+#[tokio::test]
+async fn an_unfinished_request_is_neither_retried_nor_settled() {
+    for (code, name, retry, is_settled) in [
+        (409, "outcome-unknown", Some("same-key"), false),
+        (409, "outcome-unknown", Some("new-key"), false),
+        (409, "outcome-unknown", Some("never"), false),
+        (409, "outcome-unknown", None, false),
+        (422, "key-reused", Some("same-key"), false),
+        (409, "key-reused", Some("same-key"), false),
+        (422, "key-reused", Some("never"), true),
+        (409, "key-reused", Some("never"), true),
+    ] {
+        let body = serde_json::json!({ "type": format!("urn:idempotency:{name}"), "retry": retry });
+        let headers = "content-type: application/problem+json".to_owned();
+        let server = Server::new([Act::Answer(code, headers, body.to_string()), status(201)]).await;
+        let response = client(quick()).post(server.url()).send().await.unwrap();
+        assert_eq!(response.attempts(), 1, "{code} {body}");
+        assert_eq!(response.settled(), is_settled, "{code} {body}");
     }
 }
 
