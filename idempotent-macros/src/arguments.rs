@@ -157,6 +157,24 @@ pub(crate) fn mark_tx(
     }
 }
 
+/// Returns an error if a handler with the option `transaction` has an argument of a type named
+/// `Steps`.
+pub(crate) fn find_steps_in_transaction(
+    options: &AttributeOptions,
+    arguments: &[Argument],
+) -> Option<Error> {
+    options.transaction?;
+    let steps = arguments
+        .iter()
+        .map(|argument| &argument.declared.ty)
+        .find(|ty| types::name(ty).is_some_and(|name| name == "Steps"))?;
+    Some(Error::new_spanned(
+        steps,
+        "`Steps` can't be used with the option `transaction`, because no transaction may stay open during a call to another service: \
+         remove the option and any `Tx` argument, and write to the database in `steps.transaction(..)`",
+    ))
+}
+
 fn is_lowercase(name: &Ident) -> bool {
     name.unraw()
         .to_string()

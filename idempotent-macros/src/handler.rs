@@ -53,6 +53,7 @@ impl Handler {
         let mistakes = broken_rules(&function)
             .into_iter()
             .chain(borrows)
+            .chain(arguments::find_steps_in_transaction(&options, &arguments))
             .chain(types::never_replayable(&returned));
         all_of(mistakes)?;
         arguments::mark_tx(&options, &mut arguments, errors);
