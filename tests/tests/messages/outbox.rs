@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     broker::Broker,
     on_both,
-    shop::{Shop, TestDatabase, message, numbered, order, start},
+    shop::{Shop, TestDatabase, message, order, start},
 };
 
 on_both! {

@@ -84,7 +84,7 @@ type Change = fn(&mut Record);
 /// Unusual records, which a store may change by mistake.
 const RECORDS: [(&str, Change); 11] = [
     ("the status 599", |record| {
-        record.status = StatusCode::from_u16(599).unwrap_or_default()
+        record.status = StatusCode::from_u16(599).unwrap_or_default();
     }),
     ("unsorted headers", |record| {
         record.headers = headers(&[("vary", b"c"), ("age", b"a"), ("location", b"b")]);
@@ -97,10 +97,10 @@ const RECORDS: [(&str, Change); 11] = [
     }),
     ("an empty body", |record| record.body = Some(Bytes::new())),
     ("a body with all bytes", |record| {
-        record.body = Some((0..=255).collect())
+        record.body = Some((0..=255).collect());
     }),
     ("a body of 1 MiB", |record| {
-        record.body = Some(vec![b'x'; 1 << 20].into())
+        record.body = Some(vec![b'x'; 1 << 20].into());
     }),
     ("no body", |record| record.body = None),
     ("a time", |record| record.seconds = 1 << 40),

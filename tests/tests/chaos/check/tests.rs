@@ -174,7 +174,7 @@ fn missing_counts_and_wrong_responses_are_found() {
 
     let mut results = frozen();
     operation(&mut results, |operation| {
-        operation.attempts.push(response(2))
+        operation.attempts.push(response(2));
     });
     assert_eq!(broken(&results), ["two responses"]);
 
