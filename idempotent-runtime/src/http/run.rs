@@ -10,7 +10,7 @@ use std::{
 };
 
 use axum::response::{IntoResponse, Response};
-use futures_util::{FutureExt as _, future::BoxFuture};
+use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 use tokio::sync::OnceCell;
 
@@ -217,44 +217,7 @@ where
             };
             let response: BoxFuture<'static, Response> = match start {
                 Start::Keyed(request, keyed, options) => {
-                    let returned_key = keyed.returned_key();
-                    // This is no `async fn`, because the future of an `async fn` contains its
-                    // arguments twice.
-                    let response = async move {
-                        let (runtime, metrics) = (&keyed.runtime, keyed.metrics);
-                        let mut lease = match admit(&request).await {
-                            Admission::Run(lease) => lease,
-                            Admission::Replay(record) => return replay(&record, runtime, metrics),
-                            Admission::Refuse(refusal) => return refuse(refusal, runtime, metrics),
-                        };
-                        let binding = match Binding::find(runtime, &request, options).await {
-                            Ok(binding) => binding,
-                            Err(refusal) => {
-                                lease.release().await;
-                                return refuse(refusal, runtime, metrics);
-                            }
-                        };
-                        if let Some(context) = &keyed.context {
-                            context.begin(keyed.key().map(|key| KeyedRun {
-                                key,
-                                request: Arc::clone(&request),
-                                runtime: Arc::clone(runtime),
-                                binding: OnceCell::new_with(binding),
-                                is_guarded: lease.is_guarded(),
-                                claim: lease.running_claim(),
-                            }));
-                        }
-                        let response = handler.map(IntoResponse::into_response);
-                        let finish = move |response| finish(lease, keyed, options, response);
-                        Detached::new(response.then(finish)).await
-                    };
-                    match returned_key {
-                        None => Box::pin(response),
-                        Some((name, key)) => Box::pin(response.map(|mut response| {
-                            response.headers_mut().insert(name, key);
-                            response
-                        })),
-                    }
+                    Box::pin(run_with_key(request, keyed, options, handler))
                 }
                 Start::Transaction(runtime, transaction, options) => {
                     Box::pin(run_without_key(runtime, transaction, options, handler))
@@ -266,59 +229,99 @@ where
     }
 }
 
+/// The lifecycle of a request with a key: admit it, run its handler, and store the outcome.
+async fn run_with_key<F>(
+    request: Arc<engine::Request>,
+    keyed: Box<KeyedRequest>,
+    options: &'static Options,
+    handler: F,
+) -> Response
+where
+    F: Future<Output: IntoResponse> + Send + 'static,
+{
+    let returned_key = keyed.returned_key();
+    let mut response = match admit(&request).await {
+        Admission::Replay(record) => replay(&record, &keyed.runtime, keyed.metrics),
+        Admission::Refuse(refusal) => refuse(refusal, &keyed.runtime, keyed.metrics),
+        Admission::Run(mut lease) => {
+            let run = async move {
+                let binding = match Binding::find(&keyed.runtime, &request, options).await {
+                    Ok(binding) => binding,
+                    Err(refusal) => {
+                        lease.release().await;
+                        return refuse(refusal, &keyed.runtime, keyed.metrics);
+                    }
+                };
+                if let Some(context) = &keyed.context {
+                    context.begin(keyed.key().map(|key| KeyedRun {
+                        key,
+                        request,
+                        runtime: Arc::clone(&keyed.runtime),
+                        binding: OnceCell::new_with(binding),
+                        is_guarded: lease.is_guarded(),
+                        claim: lease.running_claim(),
+                    }));
+                }
+                let response = handler.await.into_response();
+                finish(lease, keyed, options, response).await
+            };
+            // From here on, the request finishes even if its client disconnects.
+            Detached::new(run).await
+        }
+    };
+    if let Some((name, key)) = returned_key {
+        response.headers_mut().insert(name, key);
+    }
+    response
+}
+
 /// Records the response of the handler after a success, and frees the key after a failure. If the
 /// outcome is unknown, the record says so, and retries are refused.
-#[expect(
-    clippy::manual_async_fn,
-    reason = "an `async fn` would store its arguments twice"
-)]
-fn finish(
+async fn finish(
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
     options: &'static Options,
     mut response: Response,
-) -> impl Future<Output = Response> + Send {
-    async move {
-        let (runtime, metrics) = (&*keyed.runtime, keyed.metrics);
-        // The handler may return a response of another service that contains the replay header.
-        // Here the response is not a replay, so the header is removed.
-        response
-            .headers_mut()
-            .remove(&runtime.settings.replay_header);
-        let verdict = {
-            let (parts, body) = mem::take(&mut response).into_parts();
-            let verdict = catch_unwind(AssertUnwindSafe(|| options.judge(runtime, &parts)));
-            if !matches!(verdict, Ok(Verdict::Release | Verdict::Withhold)) {
-                // A panic in the user's function `verdict` also counts as a success: the handler
-                // may have done its work, and a retry must not repeat it.
-                lease.record_success(parts.status, recorded_headers(&parts.headers));
-            }
-            response = Response::from_parts(parts, body);
-            verdict.unwrap_or_else(|panic| resume_unwind(panic))
-        };
-        let problem = response.extensions().get::<Problem<'static>>().copied();
-        if let Some(problem) = problem.filter(|problem| problem.is_unchanged(&response)) {
-            // The handler has returned a `StepError`, which does not know the settings of the
-            // runtime. So its response is written again with these settings.
-            response = problem.response(Some(runtime));
+) -> Response {
+    let (runtime, metrics) = (&*keyed.runtime, keyed.metrics);
+    // The handler may return a response of another service that contains the replay header.
+    // Here the response is not a replay, so the header is removed.
+    response
+        .headers_mut()
+        .remove(&runtime.settings.replay_header);
+    let verdict = {
+        let (parts, body) = mem::take(&mut response).into_parts();
+        let verdict = catch_unwind(AssertUnwindSafe(|| options.judge(runtime, &parts)));
+        if !matches!(verdict, Ok(Verdict::Release | Verdict::Withhold)) {
+            // A panic in the user's function `verdict` also counts as a success: the handler
+            // may have done its work, and a retry must not repeat it.
+            lease.record_success(parts.status, recorded_headers(&parts.headers));
         }
-        let completed = match verdict {
-            Verdict::Release => Ok(lease.release().await),
-            Verdict::Withhold => {
-                lease.record_unknown();
-                lease.complete(None).await.map(|_| None)
-            }
-            Verdict::Store => {
-                let limit = runtime.settings.max_response_bytes;
-                let body = read_body(&mut response, limit, metrics).await;
-                lease.complete(body).await
-            }
-        };
-        match completed {
-            Ok(None) => response,
-            Ok(Some(record)) => replay(&record, runtime, metrics),
-            Err(refusal) => refuse(refusal, runtime, metrics),
+        response = Response::from_parts(parts, body);
+        verdict.unwrap_or_else(|panic| resume_unwind(panic))
+    };
+    let problem = response.extensions().get::<Problem<'static>>().copied();
+    if let Some(problem) = problem.filter(|problem| problem.is_unchanged(&response)) {
+        // The handler has returned a `StepError`, which does not know the settings of the
+        // runtime. So its response is written again with these settings.
+        response = problem.response(Some(runtime));
+    }
+    let completed = match verdict {
+        Verdict::Release => Ok(lease.release().await),
+        Verdict::Withhold => {
+            lease.record_unknown();
+            lease.complete(None).await.map(|_| None)
         }
+        Verdict::Store => {
+            let limit = runtime.settings.max_response_bytes;
+            let body = read_body(&mut response, limit, metrics).await;
+            lease.complete(body).await
+        }
+    };
+    match completed {
+        Ok(None) => response,
+        Ok(Some(record)) => replay(&record, runtime, metrics),
+        Err(refusal) => refuse(refusal, runtime, metrics),
     }
 }
 
