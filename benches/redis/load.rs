@@ -81,8 +81,9 @@ impl ByHand {
         let connection = client.get_multiplexed_async_connection().await;
         let mut connection = connection.expect("the server answers");
         let mut load = redis::cmd("SCRIPT");
-        load.arg("LOAD").arg(include_str!(
-            "../../idempotent-runtime/src/store/redis/put.lua"
+        load.arg("LOAD").arg(concat!(
+            include_str!("../../idempotent-runtime/src/store/redis/find.lua"),
+            include_str!("../../idempotent-runtime/src/store/redis/put.lua")
         ));
         let script = load.query_async(&mut connection).await.expect("a script");
         Self { connection, script }

@@ -84,10 +84,17 @@ pub struct StoreError {
 pub enum StoreErrorKind {
     /// The store could not be reached, refused the command or answered too late.
     Unavailable,
-    /// The store works, but cannot carry out this command now: it is full, too busy or locked. The
-    /// request is refused, even with `on_store_failure = "open"`, because the store may have the
-    /// claim of another request with the same key.
+    /// The store has no room for the entry. The request is rejected, even with
+    /// `on_store_failure = "open"`, because the store may have the claim of another request with
+    /// the same key.
     Full,
+    /// The store works, but is too slow or too busy for this command, or the entry is locked. The
+    /// request is rejected, as with `Full`.
+    Busy,
+    /// The store does not implement this optional method.
+    Unsupported,
+    /// A transaction was rolled back instead of committed.
+    RolledBack,
     /// The entry under this key cannot be read: another program or another version of this library
     /// has written it. The request is refused, even with `on_store_failure = "open"`, because the
     /// entry may be a record.
@@ -100,7 +107,22 @@ impl StoreError {
         Self::of(StoreErrorKind::Unavailable, message)
     }
 
-    /// The store works, but cannot carry out this command now.
+    /// The store works, but is too slow or too busy for this command, or the entry is locked.
+    pub fn busy(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::of(StoreErrorKind::Busy, message)
+    }
+
+    /// The store does not implement this optional method.
+    pub fn unsupported(message: impl Into<Cow<'static, str>>) -> Self {
+        Self::of(StoreErrorKind::Unsupported, message)
+    }
+
+    #[cfg(feature = "_sql")]
+    pub(crate) fn rolled_back(message: &'static str) -> Self {
+        Self::of(StoreErrorKind::RolledBack, message)
+    }
+
+    /// The store has no room for the entry.
     pub fn full(message: impl Into<Cow<'static, str>>) -> Self {
         Self::of(StoreErrorKind::Full, message)
     }

@@ -1,8 +1,6 @@
 //! The runtime of a service. It is built once, and then installed for the process or added to a
 //! router.
 
-#[cfg(feature = "_sql")]
-use std::any::Any;
 use std::{
     borrow::Cow,
     collections::HashSet,
@@ -229,13 +227,8 @@ impl Runtime {
     pub(crate) fn transactions<DB: SqlDatabase>(&self) -> Option<&SqlStore<DB>> {
         // Searches from the end, because the stores from [`Builder::transactions`] come after the
         // main store and take precedence.
-        let mut stores = self
-            .engine
-            .stores
-            .iter()
-            .rev()
-            .map(|store| &**store as &dyn Any);
-        stores.find_map(<dyn Any>::downcast_ref)
+        let mut stores = self.engine.stores.iter().rev();
+        stores.find_map(|store| store.sql_store()?.downcast_ref())
     }
 }
 

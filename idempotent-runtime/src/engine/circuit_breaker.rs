@@ -161,7 +161,7 @@ impl CircuitBreaker {
             }
             if is_probed {
                 let message = "the store answers probes, but not this command";
-                return Err(StoreError::full(message).because(error));
+                return Err(StoreError::busy(message).because(error));
             }
             (is_retry, is_probed) = (true, true);
             if let Err(down) = self.check().await {
@@ -179,12 +179,12 @@ impl CircuitBreaker {
             };
             *circuit = Circuit::Probing;
             if is_timeout && answers == self.answers.load(Ordering::Relaxed) {
-                // The store answers probes, but no commands. The error `Full` refuses new requests.
+                // The store answers probes, but no commands. The error `Busy` refuses new requests.
                 // With `Unavailable`, their handlers could run without a claim.
                 pause = MAX_PROBE_PAUSE;
                 *circuit = Circuit::Open {
                     since: clock::now(),
-                    error: StoreErrorKind::Full,
+                    error: StoreErrorKind::Busy,
                 };
             }
             true
@@ -255,6 +255,10 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, mut pause: Duration) {
 
 #[async_trait]
 impl Store for CircuitBreaker {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        self.send(self.timeout, false, || self.store.get(key)).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let (operation, limit) = match &entry {
             Entry::Claim(_) => ("claim", self.timeout),

@@ -80,7 +80,7 @@ impl Lease {
             // meanwhile. So the key is claimed again.
             self.claimed_at = None;
         }
-        Err(StoreError::full(
+        Err(StoreError::busy(
             "the store needs longer than `lease` for a claim: raise `lease`",
         ))
     }

@@ -54,7 +54,7 @@ impl Binding {
         match runtime
             .engine
             .store()
-            .find(&Self::storage_key(&request.key))
+            .get(&Self::storage_key(&request.key))
             .await
         {
             Ok(Some(entry)) => Self::read(&entry, request).map(Some),

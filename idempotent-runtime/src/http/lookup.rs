@@ -187,15 +187,15 @@ impl IdempotencyRuntime {
     ) -> Result<Option<(&dyn Store, StorageKey, Entry)>, Error> {
         let store = self.inner.engine.store();
         for request in self.storage_keys(caller, route, key)? {
-            let binding = store.find(&Binding::storage_key(&request)).await?;
+            let binding = store.get(&Binding::storage_key(&request)).await?;
             if let Some(step) = step {
                 let Some(binding) = binding else { continue };
                 let key = Binding::of(&binding).step(step);
-                return Ok(store.find(&key).await?.map(|entry| (store, key, entry)));
+                return Ok(store.get(&key).await?.map(|entry| (store, key, entry)));
             }
             // The records of transactional handlers can be in another store.
             for other in &*self.inner.engine.stores {
-                if let Some(entry) = other.find(&request).await? {
+                if let Some(entry) = other.get(&request).await? {
                     return Ok(Some((&**other, request, entry)));
                 }
             }

@@ -292,6 +292,10 @@ async fn counted<T>(
 
 #[async_trait]
 impl<C: Cache> Store for LockedStore<C> {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        self.read(&key.to_string()).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let key = key.to_string();
         let may_write = |stored: &Entry| entry.may_replace(stored);
@@ -317,7 +321,7 @@ impl<C: Cache> Store for LockedStore<C> {
             // The key has no entry, but its lock stays busy. Another request is writing its claim,
             // or has died while it held the lock.
             (None, None) if matches!(entry, Entry::Claim(_)) => Ok(Put::Locked),
-            _ => Err(StoreError::full(BUSY)),
+            _ => Err(StoreError::busy(BUSY)),
         }
     }
 
@@ -326,7 +330,7 @@ impl<C: Cache> Store for LockedStore<C> {
         let is_own = |stored: &Entry| matches!(stored, Entry::Claim(_)) && stored.token() == token;
         let (stored, guard) = self.read_locked(&key, is_own).await?;
         if stored.as_ref().is_none_or(is_own) {
-            let guard = guard.ok_or_else(|| StoreError::full(BUSY))?;
+            let guard = guard.ok_or_else(|| StoreError::busy(BUSY))?;
             if stored.is_some() {
                 let cache = Arc::clone(&self.cache);
                 finish(guard, async move { cache.remove(&key).await }).await?;

@@ -223,6 +223,10 @@ impl fmt::Debug for MemoryStore {
 
 #[async_trait]
 impl Store for MemoryStore {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        Ok(self.shard(key).read(key, clock::now()))
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let now = clock::now();
         self.make_room(now);

@@ -9,10 +9,10 @@
 //!      lease has expired
 //! ```
 //!
-//! A store must have two methods. [`put`](Store::put) writes an entry if this entry may replace the
-//! stored one. [`remove`](Store::remove) removes a claim. The functions of the module
-//! [`claim_rules`] use these two methods for the steps in the picture: claim, renew, complete and
-//! release.
+//! A store must have three methods. [`get`](Store::get) reads an entry. [`put`](Store::put) writes
+//! an entry if this entry may replace the stored one. [`remove`](Store::remove) removes a claim.
+//! The functions of the module [`claim_rules`] use `put` and `remove` for the steps in the picture:
+//! claim, renew, complete and release.
 //!
 //! # Your cache and your lock
 //!
@@ -20,8 +20,8 @@
 //!
 //! # A store of your own
 //!
-//! Implement both methods, and test your store with `testing::contract` (feature `testing`). This
-//! store keeps its entries in a map:
+//! Implement the three methods, and test your store with `testing::contract` (feature `testing`).
+//! This store keeps its entries in a map:
 //!
 //! ```
 //! use std::{collections::HashMap, sync::{Mutex, PoisonError}, time::{Duration, Instant}};
@@ -46,6 +46,11 @@
 //!
 //! #[async_trait]
 //! impl Store for MapStore {
+//!     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
+//!         let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+//!         Ok(entries.get(key).and_then(Stored::read))
+//!     }
+//!
 //!     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put, StoreError> {
 //!         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
 //!         let stored = entries.get(key).and_then(Stored::read);
@@ -125,6 +130,9 @@ pub type Result<T> = std::result::Result<T, StoreError>;
 /// Otherwise a claim could come back after its release.
 #[async_trait]
 pub trait Store: Any + Send + Sync {
+    /// Returns the entry under `key`, unless it has expired.
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>>;
+
     /// Writes `entry` if nothing is stored under `key`, or if `entry` [may
     /// replace](Entry::may_replace) the stored one. The comparison and the write are one atomic
     /// step.
@@ -142,7 +150,7 @@ pub trait Store: Any + Send + Sync {
     /// [forget](crate::IdempotencyRuntime::forget) requests.
     async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> Result<bool> {
         drop((key, new, lifetime));
-        Err(StoreError::full(
+        Err(StoreError::unsupported(
             "this store cannot change records: implement `Store::swap`",
         ))
     }
@@ -179,13 +187,55 @@ pub trait Store: Any + Send + Sync {
     fn timeout(&self) -> Duration {
         Duration::ZERO
     }
+
+    /// The SQL store in which the transactions of handlers and steps run. A store that wraps
+    /// another store forwards this method. Other stores keep the default.
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
+    }
 }
 
-impl dyn Store {
-    pub(crate) async fn find(&self, key: &StorageKey) -> Result<Option<Entry>> {
-        // `remove` returns the stored entry. It removes nothing here, because no entry has this new
-        // token.
-        self.remove(key, Token::unique()).await
+/// Lets a service choose its store at run time, as an `Arc<dyn Store>`.
+#[async_trait]
+impl<S: Store + ?Sized> Store for Arc<S> {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        (**self).get(key).await
+    }
+
+    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
+        (**self).put(key, entry, lifetime).await
+    }
+
+    async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
+        (**self).remove(key, token).await
+    }
+
+    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> Result<bool> {
+        (**self).swap(key, new, lifetime).await
+    }
+
+    async fn changed(&self, key: &StorageKey) {
+        (**self).changed(key).await;
+    }
+
+    async fn probe(&self) -> Result<()> {
+        (**self).probe().await
+    }
+
+    async fn purge(&self) -> Result<u64> {
+        (**self).purge().await
+    }
+
+    fn is_in_process(&self) -> bool {
+        (**self).is_in_process()
+    }
+
+    fn timeout(&self) -> Duration {
+        (**self).timeout()
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        (**self).sql_store()
     }
 }
 

@@ -1,6 +1,7 @@
 //! A store that fails when a test says so.
 
 use std::{
+    any::Any,
     collections::{HashMap, HashSet, VecDeque},
     fmt,
     future::pending,
@@ -32,17 +33,20 @@ pub enum Operation {
     Complete,
     /// The request removes its claim.
     Release,
+    /// An operator reads an entry or lists journals.
+    Read,
     /// A check whether the store can be reached: [`Store::probe`].
     Probe,
 }
 
 impl Operation {
     /// All operations.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Claim,
         Self::Renew,
         Self::Complete,
         Self::Release,
+        Self::Read,
         Self::Probe,
     ];
 }
@@ -229,6 +233,12 @@ impl<S: ?Sized> Faulty<S> {
 
 #[async_trait]
 impl<S: Store + ?Sized> Store for Faulty<S> {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        let (store, key) = (Arc::clone(&self.store), *key);
+        self.send(Operation::Read, async move { store.get(&key).await })
+            .await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let token = entry.token();
         let operation = match entry {
@@ -267,6 +277,10 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
 
     async fn purge(&self) -> Result<u64, StoreError> {
         self.store.purge().await
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        self.store.sql_store()
     }
 
     fn timeout(&self) -> Duration {

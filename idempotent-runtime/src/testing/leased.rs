@@ -64,6 +64,10 @@ impl LeasedStore {
 
 #[async_trait]
 impl Store for LeasedStore {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        Ok(self.entries.lock().get(key).and_then(read))
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let mut entries = self.entries.lock();
         let replaced = match entries.get(key).and_then(read) {

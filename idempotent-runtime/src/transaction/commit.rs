@@ -45,7 +45,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
 
     fn take_back(&mut self) -> Result<(Transaction<'static, DB>, WriterTurn), StoreError> {
         let transaction = self.lent.take_back();
-        let transaction = transaction.ok_or_else(|| StoreError::full(STILL_IN_USE))?;
+        let transaction = transaction.ok_or_else(|| StoreError::rolled_back(STILL_IN_USE))?;
         Ok((transaction, self.turn.take()))
     }
 
@@ -130,7 +130,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         // transaction to `lent`.
         drop(self.tx.lock().take());
         let lent = self.lent.lock().take();
-        lent.ok_or_else(|| StoreError::full("the transaction has not begun"))
+        lent.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
     }
 
     async fn begin_with_claim(
@@ -174,6 +174,10 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
 
 #[async_trait]
 impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        within(TIMEOUT, self.store.get(key)).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let Entry::Record { token, record } = &entry else {
             return self.begin_with_claim(key, &entry, lifetime).await;
@@ -201,7 +205,7 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
                     Some(true) => Ok(()),
                     // The handler has ended the transaction that has written the claim, for example
                     // with the statement `COMMIT`.
-                    _ => Err(StoreError::full(NOT_COMMITTED)),
+                    _ => Err(StoreError::rolled_back(NOT_COMMITTED)),
                 }
             };
             if let Err(error) = recorded.await {
@@ -280,7 +284,7 @@ async fn check_savepoints<DB: SqlDatabase>(
     if depth::<DB>(connection) == 1 {
         return Ok(());
     }
-    Err(StoreError::full(
+    Err(StoreError::rolled_back(
         "the transaction of a handler cannot be committed, because one of its savepoints is still open or has failed to begin: commit or drop each savepoint, and return an error if `savepoint` fails",
     ))
 }
@@ -293,7 +297,7 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
         Outage | NoFreeConnection | Busy | Conflict => {
             StoreError::unavailable("the commit of a transaction has failed or has got no answer")
         }
-        _ => StoreError::full(NOT_COMMITTED),
+        _ => StoreError::rolled_back(NOT_COMMITTED),
     }
     .because(error)
 }

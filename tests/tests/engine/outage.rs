@@ -111,6 +111,10 @@ async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
 
     #[async_trait]
     impl Store for OneBadKey {
+        async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
+            self.store.get(key).await
+        }
+
         async fn put(
             &self,
             key: &StorageKey,

@@ -31,6 +31,10 @@ struct WakesAlways {
 
 #[async_trait]
 impl Store for WakesAlways {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
+        self.store.get(key).await
+    }
+
     async fn put(
         &self,
         key: &StorageKey,

@@ -128,6 +128,10 @@ struct ExpiredBatches {
 
 #[async_trait]
 impl Store for ExpiredBatches {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
+        self.store.get(key).await
+    }
+
     async fn put(
         &self,
         key: &StorageKey,

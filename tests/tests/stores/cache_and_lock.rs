@@ -115,7 +115,7 @@ async fn no_claim_is_lost_while_the_lock_is_busy() {
     ] {
         // This must not be reported as an outage, because during an outage requests may run without
         // a claim.
-        assert_eq!(error.kind(), StoreErrorKind::Full, "{error}");
+        assert_eq!(error.kind(), StoreErrorKind::Busy, "{error}");
     }
     drop(guard);
     assert_eq!(

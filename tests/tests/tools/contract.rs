@@ -184,6 +184,10 @@ struct Flawed {
 
 #[async_trait]
 impl Store for Flawed {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
+        self.remove(key, Token::unique()).await
+    }
+
     async fn put(
         &self,
         key: &StorageKey,

@@ -28,8 +28,16 @@ use crate::{
     store,
 };
 
-static PUT: Lazy<Script> = Lazy::new(|| Script::new(include_str!("put.lua")));
-static REMOVE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("remove.lua")));
+static GET: Lazy<Script> =
+    Lazy::new(|| Script::new(concat!(include_str!("find.lua"), "return found")));
+static PUT: Lazy<Script> =
+    Lazy::new(|| Script::new(concat!(include_str!("find.lua"), include_str!("put.lua"))));
+static REMOVE: Lazy<Script> = Lazy::new(|| {
+    Script::new(concat!(
+        include_str!("find.lua"),
+        include_str!("remove.lua")
+    ))
+});
 static SWAP: Lazy<Script> = Lazy::new(|| Script::new(include_str!("swap.lua")));
 
 /// A record up to this size is sent as an argument of the script `put.lua`. A larger record is
@@ -300,6 +308,11 @@ impl RedisStore {
 
 #[async_trait]
 impl Store for RedisStore {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        let key = self.key(key);
+        read(&key, self.connection.run(&GET, &[&key], &[], None).await)
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let key = self.key(key);
         let value = format::write(&entry, lifetime)?;

@@ -2,9 +2,7 @@
 -- a record replaces every claim, a claim replaces only a claim with the same token.
 -- KEYS: the key. For a large record also the temporary key under which `SET` has stored it.
 -- ARGV: the entry (of a large record only the first line), and its lifetime in milliseconds.
--- Returns the value that was stored before, and the milliseconds until it expires.
-local stored = redis.call('GET', KEYS[1])
-local found = {stored, redis.call('PTTL', KEYS[1])}
+-- Follows `find.lua`, and returns what was stored before.
 -- A claim is a line of 120 characters. It begins with its kind (5), a space and its token (32).
 local is_claim = stored and #stored == 120 and string.sub(stored, 1, 5) == 'IDP1P'
 local is_replaced = is_claim and

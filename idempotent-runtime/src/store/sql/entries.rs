@@ -31,6 +31,18 @@ struct Reply {
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
+    pub(super) async fn find(
+        &self,
+        connection: &mut DB::Connection,
+        key: &StorageKey,
+    ) -> Result<Option<Entry>, StoreError> {
+        let statement = self.table.statement(DB::FIND);
+        let row = DB::entries(connection, &statement, &self.place(key))
+            .await?
+            .pop();
+        row.map(|row| self.read(key, row)).transpose()
+    }
+
     /// Returns `Put::Refused` if `entry` may not replace the stored entry. Writes nothing.
     pub(crate) async fn find_refusal(
         &self,

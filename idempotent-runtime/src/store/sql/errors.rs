@@ -108,14 +108,14 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
     false
 }
 
-/// A busy database gives an error of the kind `Full`, because `Unavailable` would count as an
+/// A busy database gives an error of the kind `Busy`, because `Unavailable` would count as an
 /// outage. In an outage, handlers with `on_store_failure = "open"` run without a claim, but this
 /// database may have the claim of another process.
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
         let kind = SqlErrorKind::of(&error);
         let store_error = match kind {
-            SqlErrorKind::Busy => Self::full(kind.advice()),
+            SqlErrorKind::Busy => Self::busy(kind.advice()),
             SqlErrorKind::ReadOnly => Self::unavailable(kind.advice()).read_only(),
             _ => Self::unavailable(kind.advice()),
         };

@@ -9,7 +9,7 @@ mod pool;
 mod errors;
 mod dialect;
 
-use std::{sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
@@ -294,6 +294,11 @@ impl PostgresStore {
 
 #[async_trait]
 impl<DB: SqlDatabase> Store for SqlStore<DB> {
+    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+        self.find(&mut connection.0, key).await
+    }
+
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let put = repeat(|| self.try_put(key, &entry, lifetime)).await?;
         let put = put.unwrap_or(Put::Locked);
@@ -359,6 +364,10 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
             self.execute(&mut connection.0, DB::PURGE, &[]).await
         });
         Ok(purged.await?.unwrap_or_default())
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        Some(self)
     }
 
     fn timeout(&self) -> Duration {

@@ -107,8 +107,7 @@ impl TestRequests {
 
     /// Returns what is stored, as text.
     pub(super) async fn read(&self, key: &StorageKey) -> Result<String, String> {
-        // Only reads the entry: no claim has this new token, so `remove` removes nothing.
-        let stored = in_time(self.store.remove(key, Token::unique())).await?;
+        let stored = in_time(self.store.get(key)).await?;
         Ok(self.describe(stored.as_ref()))
     }
 
