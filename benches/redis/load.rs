@@ -101,7 +101,8 @@ impl ByHand {
     async fn drive(self: Arc<Self>) {
         let mut connection = self.connection.clone();
         for _ in 0..REQUESTS {
-            let key = format!("bench:{{{:064x}}}", fresh_key());
+            let number = fresh_key();
+            let key = format!("bench:{{{}}}:{number:064x}", number % 64);
             let claim = format!("IDP1P {:0114}", 1);
             let record = format!("IDP1C {:0114}{}", 1, "x".repeat(280));
             let mut set = redis::cmd("SET");

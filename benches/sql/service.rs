@@ -102,6 +102,12 @@ async fn by_hand(
         .bind(None::<f64>)
         .bind(86_400_f64);
     let claim = claim.bind(None::<&[u8]>).bind(0_i64);
+    // The library also sends the columns of a journal, which a claim leaves empty.
+    let claim = claim
+        .bind(None::<&[u8]>)
+        .bind(None::<&str>)
+        .bind(None::<&[u8]>)
+        .bind(None::<i64>);
     let claimed = claim.execute(&mut *tx).await.expect("a claim");
     assert_eq!(claimed.rows_affected(), 1);
     let insert = sqlx::query(INSERT).bind(&order.item);
@@ -113,7 +119,7 @@ async fn by_hand(
         .bind("by hand")
         .bind(&key[..])
         .bind(&key[..16]);
-    let recorded = record.bind(&response).bind(0_f64).execute(&mut *tx).await;
+    let recorded = record.bind(&response).execute(&mut *tx).await;
     assert_eq!(recorded.expect("a record").rows_affected(), 1);
     tx.commit().await.expect("a commit");
     (StatusCode::CREATED, Json(order))

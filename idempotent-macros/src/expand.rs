@@ -244,16 +244,12 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     }
 
     let (fields, given, name) = (&options.fields, &options.given, ident.unraw().to_string());
-    // If the code of a handler mentions steps, each request first looks for the steps of earlier
-    // attempts. Other handlers save this round trip to the store. If only a helper function has
-    // steps, the first step looks for them.
-    let has_steps = function.body.to_string().contains("step");
+
     let run_options = quote! {
         const {
             &#runtime::__private::Options {
                 #(#fields,)*
                 given: &[#(#given),*],
-                has_steps: #has_steps,
                 ..#runtime::__private::Options::new(::core::concat!(::core::module_path!(), "::", #name))
             }
         }

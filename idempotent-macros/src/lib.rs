@@ -34,6 +34,9 @@ use proc_macro::TokenStream;
 /// Routes and documentation of the handler need no change. The handler may be generic and take any
 /// state. A request without a key runs the handler as if there were no attribute.
 ///
+/// A handler that calls other services, such as a payment provider, takes the extractor `Steps`. It
+/// then needs a key, and a retry continues after the last finished step: see `guide::steps`.
+///
 /// # Options
 ///
 /// Options are separated by commas, in any order. Without an option, the settings of the runtime
@@ -51,7 +54,7 @@ use proc_macro::TokenStream;
 /// | `wait = "5s"` | A duplicate waits up to this time until the first request has finished. After that, it gets a 409. From `0s` to `60s`. |
 /// | `lease = "30s"` | If the process dies, the key is free again after this time, from `1s` to `1h`. The handler may run longer, because the lease is renewed. `MemoryStore` needs no lease. |
 /// | `on_store_failure = "closed"` | While the store cannot be reached, a request with a key gets a 503. With `"open"`, the handler runs without protection against duplicates. |
-/// | [`on_lost_run = "unknown"`](#on_lost_run) | If the first run was lost in a crash, a retry gets a 409. With `"retry"`, the default, the handler runs again. |
+/// | [`on_lost_run = "unknown"`](#on_lost_run) | If the first run was lost in a crash or a panic, retries get a 409 until an operator decides. With `"retry"`, the default, the handler runs again. |
 /// | [`verdict = path`](#verdict) | A function that decides which responses are stored. Without it, these are the responses with a 2xx status. |
 /// | [`ignore("/sentAt", ..)`](#ignore) | JSON members that a retry may change. |
 /// | `crate = path` | The path of the runtime, if another crate re-exports it. A renamed dependency is found without this option. |
@@ -95,6 +98,8 @@ use proc_macro::TokenStream;
 ///   other response rolls it back. A [`verdict`](#verdict) can change that.
 /// - **Only what goes through the `Tx` is covered.** If the handler writes through a pool in its
 ///   state, this write stays after a rollback, and a retry repeats it.
+/// - **Do not call other services in the handler**, because a rollback does not undo the call. Use
+///   `Steps` and `steps.transaction` instead of this option.
 /// - If a function takes a `&mut Transaction<'_, Postgres>`, pass `tx.transaction()`.
 ///   `tx.savepoint()` begins a part that can be rolled back without the rest.
 /// - A request without a key has a transaction too, but its response is not stored.
@@ -169,20 +174,21 @@ use proc_macro::TokenStream;
 ///
 /// ## `on_lost_run`
 ///
-/// A run is lost if its process dies, or cannot reach the store for longer than the lease. Nobody
-/// knows then whether the handler has succeeded. Use `"unknown"` for a handler whose effect must
-/// not happen twice and can be looked up. A retry then gets a 409 with the problem type
-/// `outcome-unknown`, until the retention of the first request is over.
+/// A run is lost if it panics, if its process dies, or if it cannot reach the store for longer than
+/// the lease. Its outcome is then unknown. Use `"unknown"` for a handler whose effect must not
+/// happen twice and can be looked up. Retries then get a 409 with the problem type
+/// `outcome-unknown`, until an operator calls `IdempotencyRuntime::decide`. On a store without
+/// journals, the unknown outcome also expires.
 ///
-/// This needs `RedisStore`, `PostgresStore`, `SqliteStore` or another store with leases. Other
-/// stores forget the lost run, and the handler runs again.
+/// `MemoryStore` does not survive a crash, so there the option only covers panics. Beside `Steps`
+/// it does nothing, because the journal shows which step is in doubt.
 ///
 /// ## `verdict`
 ///
 /// The function gets the status and the headers of each response. `Verdict::Store` keeps the
 /// response for retries, and commits the transaction if there is one. After `Verdict::Release`, a
-/// retry runs the handler, and the transaction is rolled back. In this example, a declined card is
-/// a final result, and a retry gets it again:
+/// retry runs the handler, and the transaction is rolled back. In this example, too low a balance
+/// is a final result, and a retry gets it again:
 ///
 /// ```
 /// use axum::http::{StatusCode, response::Parts};

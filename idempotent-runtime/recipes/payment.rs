@@ -1,38 +1,56 @@
-//! A payment in three steps. If the process dies between two of them, a retry goes on where it was.
+//! A payment in three steps. If the process dies, a retry continues where it stopped.
 
 use std::{io, time::Duration};
 
-use axum::Json;
-use idempotent_runtime::{IdempotencyContext, StepError, idempotent};
+use axum::{Json, http::StatusCode};
+use idempotent_runtime::{StepError, Steps, idempotent};
+use serde::{Deserialize, Serialize};
 
-/// Each step sends its `key` to the other service. Only this key keeps the service from doing the
-/// work twice, if the process dies while the step runs.
+/// A declined card is an answer of the provider, not an error.
+#[derive(Serialize, Deserialize)]
+enum Charge {
+    Paid(String),
+    Declined,
+}
+
+/// Each step sends its `key` to the other service. After a timeout or a crash the step runs again,
+/// and only this key prevents a second effect.
 ///
 /// # Errors
 ///
-/// A step has failed. The same request can be sent again, except after a timeout of the provider.
-#[idempotent(required)]
+/// A step has failed. The client retries with the same idempotency key.
+#[idempotent]
 pub(crate) async fn pay(
-    context: IdempotencyContext,
+    mut steps: Steps,
     Json(amount): Json<u64>,
-) -> Result<String, StepError<io::Error>> {
-    let charge = context.step("charge", |key| call("provider", key, amount));
-    // After a timeout nobody knows whether the provider has charged.
-    let charge = charge
-        .unknown_if(|error| error.kind() == io::ErrorKind::TimedOut)
+) -> Result<StatusCode, StepError> {
+    let charged = steps
+        .call("charge", &amount, |key| charge(key, amount))
         .await?;
-    let receipt = context
-        .step("receipt", |key| call("mail", key, amount))
+    let Charge::Paid(id) = charged else {
+        return Ok(StatusCode::PAYMENT_REQUIRED);
+    };
+    steps
+        .call("books", &id, |key| post("accounting", key, &id))
         .await?;
-    context
-        .step("books", |key| call("accounting", key, amount))
+    steps
+        .call("receipt", &id, |key| post("mail", key, &id))
         .await?;
-    Ok(format!("{charge}, {receipt}\n"))
+    Ok(StatusCode::OK)
+}
+
+/// Stands for a provider that declines large amounts.
+async fn charge(key: String, amount: u64) -> io::Result<Charge> {
+    post("provider", key, &amount.to_string()).await?;
+    if amount > 1000 {
+        return Ok(Charge::Declined);
+    }
+    Ok(Charge::Paid("ch_1".to_owned()))
 }
 
 /// Stands for a request to another service with the header `Idempotency-Key: key`.
-async fn call(service: &str, key: String, amount: u64) -> io::Result<String> {
-    println!("{service}: {amount} with the key {key}");
+async fn post(service: &str, key: String, body: &str) -> io::Result<()> {
+    println!("{service}: {body} with the key {key}");
     tokio::time::sleep(Duration::from_millis(500)).await;
-    Ok(format!("{service} has done {amount}"))
+    Ok(())
 }

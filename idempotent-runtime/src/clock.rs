@@ -3,7 +3,7 @@
 #[cfg(any(feature = "redis", feature = "_sql"))]
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::time;
 pub(crate) use tokio::time::Instant;
@@ -32,6 +32,45 @@ pub(crate) fn after(limit: Duration) -> Instant {
 )]
 pub(crate) fn system_time() -> SystemTime {
     SystemTime::now()
+}
+
+/// A time on the clock of a store, in milliseconds since 1970.
+pub type UnixMillis = i64;
+
+/// Rounds down, and saturates.
+pub(crate) fn to_millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// A negative number gives zero.
+pub(crate) fn from_millis(millis: i64) -> Duration {
+    Duration::from_millis(millis.try_into().unwrap_or_default())
+}
+
+pub(crate) fn unix_millis() -> UnixMillis {
+    to_millis(system_time().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+/// The clock of a store in this process. It also advances with the paused time of a test.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoreClock {
+    started: Instant,
+    started_at: UnixMillis,
+}
+
+impl Default for StoreClock {
+    fn default() -> Self {
+        Self {
+            started: now(),
+            started_at: unix_millis(),
+        }
+    }
+}
+
+impl StoreClock {
+    pub(crate) fn now(&self) -> UnixMillis {
+        self.started_at + to_millis(self.started.elapsed())
+    }
 }
 
 /// Waits for `future`, for at most `limit`. Returns `None` after this time.

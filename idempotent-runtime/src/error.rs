@@ -2,8 +2,8 @@
 
 use std::{borrow::Cow, error::Error as StdError, fmt};
 
-/// A failed set-up, a request that the module `client` cannot send, or a
-/// [`drain`](crate::IdempotencyRuntime::drain) that took too long.
+/// A failed set-up, a failed call of the [operator API](crate::operator), a request that the module
+/// `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain) that took too long.
 ///
 /// The message is for people and names all causes. Code can use the [`kind`](Self::kind).
 #[derive(thiserror::Error)]
@@ -30,6 +30,11 @@ pub enum ErrorKind {
     /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
     /// is a stream that can be sent only once.
     Request,
+    /// An id, a version or a cursor is malformed, or a decision does not fit its journal.
+    InvalidArgument,
+    /// The entry has changed since the operator read it, or a request is using it. Nothing was
+    /// changed: read the entry again.
+    Conflict,
 }
 
 impl Error {

@@ -72,9 +72,14 @@ impl Fingerprint {
         let mut hasher = Sha256::new();
         update_with_length(&mut hasher, target);
         let with_target = hasher.clone();
-        match content_type.and_then(delimiter) {
-            Some(delimiter) => update_with_form(&mut hasher, body, delimiter.as_bytes()),
-            None => hasher.update(body),
+        if let Some(delimiter) = content_type.and_then(|it| delimiter(it, body)) {
+            update_with_form(&mut hasher, body, delimiter.as_bytes());
+        } else {
+            // With another boundary, the same bytes can be another form.
+            if let Some(content_type) = content_type {
+                update_with_length(&mut hasher, content_type);
+            }
+            hasher.update(body);
         }
         let mut digest: [u8; 32] = hasher.finalize().into();
         if ignored.is_empty() && !compares_values {
@@ -98,7 +103,7 @@ impl Fingerprint {
 
     /// The part of the digest that does not depend on the JSON members in the option `ignore(..)`
     /// of the handler. A retry may change these members.
-    pub(crate) fn lasting(&self) -> &[u8] {
+    fn lasting(&self) -> &[u8] {
         if self.scheme == RAW {
             &self.digest
         } else {
@@ -123,6 +128,12 @@ impl Fingerprint {
     }
 }
 
+/// A digest of JSON that does not depend on the order of the keys in its objects.
+pub(crate) fn json_digest(json: &[u8]) -> [u8; 32] {
+    let canonical = CanonicalJson::of(json, &[], false);
+    Sha256::digest(canonical.as_deref().unwrap_or(json)).into()
+}
+
 impl fmt::Debug for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -142,7 +153,8 @@ fn update_with_length(hasher: &mut Sha256, bytes: &[u8]) {
 }
 
 /// The text that separates the parts of a `multipart/form-data` body: two dashes and the boundary.
-fn delimiter(content_type: &[u8]) -> Option<String> {
+/// Returns `None` if a parser might split the form in another way.
+fn delimiter(content_type: &[u8], body: &[u8]) -> Option<String> {
     let content_type = str::from_utf8(content_type).ok()?;
     let (media_type, parameters) = content_type.split_once(';')?;
     if !media_type
@@ -151,13 +163,25 @@ fn delimiter(content_type: &[u8]) -> Option<String> {
     {
         return None;
     }
-    let mut parameters = parameters
-        .split(';')
-        .filter_map(|parameter| parameter.split_once('='));
-    let (_, boundary) =
-        parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("boundary"))?;
-    let boundary = boundary.trim().trim_matches('"');
-    (!boundary.is_empty()).then(|| format!("--{boundary}"))
+    let mut boundaries = Vec::new();
+    for parameter in parameters.split(';').filter(|it| !it.trim().is_empty()) {
+        let (name, value) = parameter.trim().split_once('=')?;
+        let unquoted = value.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+        let value = unquoted.unwrap_or(value);
+        // A quoted string can hide a semicolon, and after it a false boundary.
+        if value.contains(['"', '\\']) {
+            return None;
+        }
+        if name.eq_ignore_ascii_case("boundary") {
+            boundaries.push(value);
+        }
+    }
+    let [boundary] = *boundaries else { return None };
+    let delimiter = format!("--{boundary}");
+    // Some parsers accept a first delimiter in the middle of a line.
+    let preamble = body.get(..memmem::find(body, delimiter.as_bytes())?)?;
+    let begins_line = preamble.is_empty() || preamble.ends_with(b"\r\n");
+    (begins_line && !boundary.is_empty()).then_some(delimiter)
 }
 
 /// Adds a form to the digest, without its delimiters. A delimiter is always at the start of a line

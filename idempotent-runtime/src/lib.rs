@@ -59,8 +59,10 @@
 //!   so that the request recognizes its own entries.
 //! - **Fingerprint**: a digest of path, query and body. It tells a retry from another request that
 //!   uses the same key by mistake. That request is refused.
-//! - **Step**: a part of a handler, such as a call to a payment provider. Its result has a record
-//!   of its own. A retry gets this result, and the step does not run again.
+//! - **Step**: a part of a handler, such as a call to a payment provider. A retry gets its stored
+//!   result, and the step does not run again. A step without a result is **in doubt**.
+//! - **Journal**: the entry that records the steps of a request. It is open until the request has a
+//!   final response, and does not expire before.
 //! - **Unknown outcome**: a request or a step may have taken effect, but nobody knows, for example
 //!   after a timeout of a payment provider. Retries are refused until somebody has decided.
 //! - **Engine**: the part of the runtime that all requests with a key pass through. It claims the
@@ -75,11 +77,12 @@
 //! |---|---|
 //! | protect a handler | [`#[idempotent]`](macro@idempotent) and its options, [`IdempotencyRuntime`], [`Settings`] |
 //! | tell callers apart | [`Caller`], [`Subject`] |
-//! | read the key in a handler, or make a key for a call to another service | [`IdempotencyContext`] |
-//! | handle webhooks, jobs or single calls once | [`guide::recipes`], [`IdempotencyRuntime::once`], [`IdempotencyContext::step`] |
+//! | read the key in a handler | [`IdempotencyContext`] |
+//! | charge a card, or call another service | [`Steps`], [`guide::steps`] |
+//! | handle webhooks or jobs once | [`guide::recipes`], [`IdempotencyRuntime::once`] |
 //! | protect a route without a handler of your own | [`IdempotencyLayer`] |
 //! | keep the promises of an API about keys | [`Protocol`] |
-//! | find out or decide what happened to a key | [`IdempotencyRuntime::find`], [`resolve`](IdempotencyRuntime::resolve) |
+//! | list unfinished requests, and decide them | the module [`operator`] |
 //! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
 //! | write to a database exactly once, even if the process crashes | [`guide::transactions`], `Tx` |
 //! | publish events, and handle messages once | [`guide::messages`], the module `messages` |
@@ -102,7 +105,7 @@
 //! | `sqlite` | `SqliteStore`, transactional handlers, and the module `messages`. SQLite itself is compiled into the program |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
-//! | `testing` | the module `testing`: the rules that every store must keep, and a store that fails on demand |
+//! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
 //! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 
 #[expect(
@@ -118,17 +121,21 @@ extern crate self as idempotent_runtime;
 compile_error!("`_sql` is internal: turn on the feature `postgres` or `sqlite` instead");
 
 pub mod guide;
+#[cfg(feature = "testing")]
+pub mod testing;
+pub mod operator;
 mod http;
+pub mod steps;
 mod runtime;
 mod once;
-mod protocol;
+
 #[cfg(feature = "_sql")]
 pub mod messages;
 #[cfg(feature = "client")]
 pub mod client;
+mod protocol;
 mod engine;
-#[cfg(feature = "testing")]
-pub mod testing;
+
 mod transaction;
 
 pub mod store;
@@ -164,15 +171,13 @@ pub use self::{
     caller::{Caller, Subject},
     engine::{Health, StoreHealth},
     error::{Error, ErrorKind},
-    http::{
-        IdempotencyContext, IdempotencyLayer, IdempotencyService, Idempotent, KeyState, Resolution,
-        Run, Step, StepError,
-    },
+    http::{IdempotencyContext, IdempotencyLayer, IdempotencyService, Idempotent, Run},
     idempotency_key::IdempotencyKey,
     once::{OnceError, RunOnce},
     protocol::{ProblemDetails, Protocol},
     runtime::{Builder, IdempotencyRuntime, Verdict},
     settings::{OnLostRun, OnStoreFailure, Settings},
+    steps::{StepError, Steps},
     storage_key::StorageKey,
     store::MemoryStore,
 };

@@ -71,6 +71,19 @@ pub(crate) fn describe() {
         Unit::Seconds,
         "Age of the records that the memory store drops before the end of their retention"
     );
+    describe_gauge!(
+        "idempotency.journals_open",
+        "Open journals of all replicas, including those of running requests"
+    );
+    describe_gauge!(
+        "idempotency.journals_in_doubt",
+        "Open journals with a step that has no result"
+    );
+    describe_gauge!(
+        "idempotency.oldest_journal_age",
+        Unit::Seconds,
+        "Age of the oldest open journal"
+    );
     RouteMetrics::unknown().begin();
 }
 
@@ -125,13 +138,17 @@ impl RouteMetrics {
         Self::of("")
     }
 
+    pub(crate) fn route(&self) -> &'static str {
+        self.route
+    }
+
     /// Registers the error counters with the value 0, so that an alert also notices the first
     /// error.
     fn begin(&self) {
         drop(counter!("idempotency.double_effect", "route" => self.route));
         drop(counter!("idempotency.lease_lost", "route" => self.route));
         drop(counter!("idempotency.outcome_unknown", "route" => self.route));
-        self.begin_failures(&["claim", "complete", "renew", "release"]);
+        self.begin_failures(&["claim", "complete", "renew", "release", "step"]);
     }
 
     /// Registers the counters of failed store commands with the value 0.
@@ -231,6 +248,16 @@ pub(crate) fn evicted(records: u64) {
 )]
 pub(crate) fn stored_bytes(bytes: usize) {
     gauge!("idempotency.stored_bytes").set(bytes as f64);
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    reason = "a gauge is an f64, which is exact up to 2^53"
+)]
+pub(crate) fn journals(open: usize, in_doubt: usize, oldest_age: Duration) {
+    gauge!("idempotency.journals_open").set(open as f64);
+    gauge!("idempotency.journals_in_doubt").set(in_doubt as f64);
+    gauge!("idempotency.oldest_journal_age").set(oldest_age);
 }
 
 pub(crate) fn effective_retention(age: Duration) {

@@ -4,14 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use futures_util::{TryFutureExt as _, future::BoxFuture};
+use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     engine::{Admission, Detached, Engine, Lease, Policy, Refusal, Request, admit},
     fingerprint::Fingerprint,
-    settings::{MAX_RETENTION, OnLostRun, Settings},
-    storage_key::{Part, Scope},
+    settings::OnLostRun,
+    storage_key::{Part, Scope, StorageKey},
 };
 
 /// Without [`RunOnce::wait`], other calls wait until the work ends, however long it takes. One year
@@ -30,29 +30,26 @@ pub struct RunOnce<F> {
     engine: Arc<Engine>,
     key: Scope,
     policy: Policy,
-    max_result_bytes: usize,
     work: F,
 }
 
 impl<F> RunOnce<F> {
-    pub(crate) fn new(engine: &Arc<Engine>, settings: &Settings, name: &str, work: F) -> Self {
-        let mut key = Scope::new();
-        key.push(Part::Work, name.as_bytes());
-        let policy = Policy::new(settings, "IdempotencyRuntime::once", NO_LIMIT);
-        let max_result_bytes = settings.max_response_bytes;
+    pub(crate) fn new(engine: &Arc<Engine>, name: &str, work: F) -> Self {
+        let key = scope(name);
+        let policy = Policy::new(&engine.settings, "IdempotencyRuntime::once", NO_LIMIT);
         Self {
             engine: Arc::clone(engine),
             key,
             policy,
-            max_result_bytes,
             work,
         }
     }
 
-    /// How long the key stays taken after a success, at most 7 days. Default: the setting
-    /// [`retention`](Settings::retention) of the runtime.
+    /// How long the key stays taken after a success. Any duration is allowed, and one of more than
+    /// 100 years means 100 years. Default: the setting [`retention`](crate::Settings::retention) of
+    /// the runtime.
     pub fn retention(mut self, retention: Duration) -> Self {
-        self.policy.retention = retention.min(MAX_RETENTION);
+        self.policy.retention = retention.min(100 * NO_LIMIT);
         self
     }
 
@@ -63,9 +60,10 @@ impl<F> RunOnce<F> {
         self
     }
 
-    /// What happens if the process died while the work ran. By default the work runs again. With
-    /// [`OnLostRun::Unknown`], the result is [`OnceError::ResultUnavailable`] until the retention
-    /// ends, because the work may have succeeded.
+    /// What happens if the work panics, or if its process dies. By default the work runs again.
+    /// With [`OnLostRun::Unknown`], the result is [`OnceError::OutcomeUnknown`] until an
+    /// [operator](crate::operator) decides, because the work may have succeeded. A store without
+    /// journals keeps a decided result only for a week.
     pub fn on_lost_run(mut self, on_lost_run: OnLostRun) -> Self {
         self.policy.on_lost_run = on_lost_run;
         self
@@ -82,89 +80,67 @@ where
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let key = self.key.digest(None, None);
+        let key = self.key.digest(None);
         let fingerprint = Fingerprint::of(&[], None, &[], &[], false);
-        let request = Request::new(self.engine, key, fingerprint, self.policy, None);
-        let (limit, work) = (self.max_result_bytes, self.work);
-        // `Detached` lets the work finish even if this future is dropped.
-        let run = move |lease| Detached::new(run(lease, limit, work, None::<fn(&E) -> bool>));
-        Box::pin(run_or_replay(request, run).map_err(|why| match why {
-            NoResult::Failed(error) => OnceError::Failed(error),
-            NoResult::Refused(Refusal::InFlight) => OnceError::StillRunning,
-            NoResult::Unavailable | NoResult::Refused(Refusal::OutcomeUnknown) => {
-                OnceError::ResultUnavailable
+        let request = Request::new(self.engine, key, self.key, fingerprint, self.policy, None);
+        Box::pin(async move {
+            match admit(&request).await {
+                // `Detached` lets the work finish even if this future is dropped.
+                Admission::Run(lease) => Detached::new(run(request, lease, self.work)).await,
+                Admission::Replay(record) => read(key, record.body.as_deref()),
+                Admission::Refuse(Refusal::InFlight) => Err(OnceError::StillRunning),
+                Admission::Refuse(Refusal::OutcomeUnknown) => Err(OnceError::OutcomeUnknown),
+                Admission::Refuse(_) => Err(OnceError::StoreUnavailable),
             }
-            NoResult::Refused(_) => OnceError::StoreUnavailable,
-        }))
+        })
     }
 }
 
-/// Why a step, or the work of `IdempotencyRuntime::once`, has no result.
-pub(crate) enum NoResult<E> {
-    Failed(E),
-    /// The work has succeeded, but its result was not stored, or cannot be read.
-    Unavailable,
-    Refused(Refusal),
+fn scope(name: &str) -> Scope {
+    let mut scope = Scope::new();
+    scope.push_key(Part::Work, name.as_bytes());
+    scope
 }
 
-pub(crate) async fn run_or_replay<T: DeserializeOwned, E, F>(
+pub(crate) fn storage_key(name: &str) -> StorageKey {
+    scope(name).digest(None)
+}
+
+/// Runs the work and stores its result as JSON. The first caller also gets the value as read back
+/// from this JSON, so a type that does not survive storing fails in its first test.
+async fn run<T: Serialize + DeserializeOwned, E>(
     request: Arc<Request>,
-    run: impl FnOnce(Lease) -> F,
-) -> Result<T, NoResult<E>>
-where
-    F: Future<Output = Result<T, NoResult<E>>>,
-{
-    match admit(&request).await {
-        Admission::Run(lease) => run(lease).await,
-        Admission::Replay(record) => read(record.body.as_deref()),
-        Admission::Refuse(refusal) => Err(NoResult::Refused(refusal)),
-    }
-}
-
-/// Runs the work and stores its result as JSON.
-///
-/// `is_unknown` says after which errors the work may have taken effect. The work does not run again
-/// after such an error, and also not if its run was cut off, because this future was dropped.
-/// Without `is_unknown`, it runs again in both cases.
-pub(crate) async fn run<T: Serialize + DeserializeOwned, E>(
     mut lease: Lease,
-    max_result_bytes: usize,
     work: impl Future<Output = Result<T, E>>,
-    is_unknown: Option<impl Fn(&E) -> bool>,
-) -> Result<T, NoResult<E>> {
-    lease.is_unknown_if_dropped = is_unknown.is_some();
-    let result = work.await;
-    let is_unknown = matches!((&result, is_unknown), (Err(error), Some(judge)) if judge(error));
-    lease.is_unknown_if_dropped = false;
-    let value = match result {
+) -> Result<T, OnceError<E>> {
+    let value = match work.await {
         Ok(value) => value,
-        Err(_) if is_unknown => {
-            lease.record_unknown();
-            drop(lease.complete(None).await);
-            return Err(NoResult::Refused(Refusal::OutcomeUnknown));
-        }
         Err(error) => {
             lease.release().await;
-            return Err(NoResult::Failed(error));
+            return Err(OnceError::Failed(error));
         }
     };
     lease.record_success(StatusCode::OK, Box::default());
+    let limit = request.engine.settings.max_response_bytes;
     let json = serde_json::to_vec(&value)
         .ok()
-        .filter(|json| json.len() <= max_result_bytes);
-    let is_stored = json.is_some();
-    match lease.complete(json.map(Bytes::from)).await {
+        .filter(|json| json.len() <= limit)
+        .map(Bytes::from);
+    match lease.complete(json.clone()).await {
         // This run had lost its claim, and another one has succeeded first.
-        Ok(Some(first)) => read(first.body.as_deref()),
-        _ if is_stored => Ok(value),
-        _ => read(None),
+        Ok(Some(first)) => read(request.key, first.body.as_deref()),
+        _ => read(request.key, json.as_deref()),
     }
 }
 
-fn read<T: DeserializeOwned, E>(json: Option<&[u8]>) -> Result<T, NoResult<E>> {
-    serde_json::from_slice(json.unwrap_or_default()).map_err(|error| {
-        tracing::error!(%error, "the result of a step or of `once` is not available: it was too large, could not be written as JSON, or was written by another release of the service");
-        NoResult::Unavailable
+fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&[u8]>) -> Result<T, OnceError<E>> {
+    let Some(json) = json else {
+        tracing::error!(%key, "the result of `once` was not stored: it is larger than `max_response_bytes`, or cannot be written as JSON");
+        return Err(OnceError::ResultUnavailable);
+    };
+    serde_json::from_slice(json).map_err(|error| {
+        tracing::error!(%key, %error, "the result of `once` cannot be read back from its JSON: change its type so that it can");
+        OnceError::ResultUnavailable
     })
 }
 
@@ -183,10 +159,12 @@ pub enum OnceError<E> {
     /// are running. Try again later.
     #[error("the work did not run: the store cannot be used, or too many handlers are running")]
     StoreUnavailable,
-    /// The work has succeeded, but its result is too large, cannot be written as JSON, or was
-    /// written by another release of your service. With [`OnLostRun::Unknown`] it may also mean
-    /// that a process has died during the work, so nobody knows whether it has succeeded. The work
-    /// does not run again before the end of its retention.
-    #[error("the work may have succeeded, but its result is not available")]
+    /// The work has succeeded, but its result is too large, or cannot be written as JSON and read
+    /// back. The work does not run again before the end of its retention.
+    #[error("the work has succeeded, but its result is not available")]
     ResultUnavailable,
+    /// An earlier run with [`OnLostRun::Unknown`] has panicked, or its process has died. The work
+    /// does not run again until an [operator](crate::operator) decides.
+    #[error("an earlier run of the work was interrupted, and its outcome is unknown")]
+    OutcomeUnknown,
 }

@@ -8,6 +8,10 @@ use serde::Serialize;
 
 const DAY: Duration = Duration::from_hours(24);
 
+/// Marks a response that is not final, whatever its status. The client must keep the
+/// key.
+pub(crate) const UNFINISHED_HEADER: HeaderName = HeaderName::from_static("x-idempotent-unfinished");
+
 /// The rules of an API standard for idempotency keys. The default is the IETF draft
 /// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the [Universal Commerce
 /// Protocol](Self::ucp), but has error responses of its own:

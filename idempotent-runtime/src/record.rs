@@ -13,10 +13,6 @@ use once_cell::sync::Lazy;
 
 use crate::{clock, fingerprint::Fingerprint};
 
-/// The speed of the slowest network to a store that is supported: 80 Mbit/s. It says how much more
-/// time a large record gets to reach the store.
-const BYTES_PER_MILLISECOND: usize = 10_000;
-
 /// The stored response of a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -30,10 +26,14 @@ pub struct Record {
     /// The body. `None` if it was not recorded, because it was too large or its length was unknown.
     /// Then a retry is refused, and the handler does not run again.
     pub body: Option<Bytes>,
-    /// When the request has ended, in seconds since 1970. 0 if this is not known.
+    /// When the request has ended, in seconds since 1970.
     pub seconds: u64,
-    /// True if nobody knows whether the request has taken effect. Then its retries are refused.
+    /// True if nobody knows whether the request has taken effect. Then its retries are rejected.
+    /// Only a store without journals gets such a record.
     pub is_unknown: bool,
+    /// True if this record has closed a journal. A store must not evict it, because a new request
+    /// could then reuse the provider keys of that journal.
+    pub closes_journal: bool,
 }
 
 impl Record {
@@ -53,6 +53,7 @@ impl Record {
             body,
             seconds: 0,
             is_unknown: false,
+            closes_journal: false,
         }
     }
 
@@ -63,16 +64,9 @@ impl Record {
         self
     }
 
-    /// When the request has ended. `None` if version 0.1 has written the record.
-    pub(crate) fn time(&self) -> Option<SystemTime> {
-        (self.seconds > 0).then(|| UNIX_EPOCH + Duration::from_secs(self.seconds))
-    }
-
-    /// The extra time that the store gets for this record, because a large body takes longer to
-    /// send.
-    pub(crate) fn transfer(&self) -> Duration {
-        let millis = self.body.as_ref().map_or(0, Bytes::len) / BYTES_PER_MILLISECOND;
-        Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+    /// When the request has ended.
+    pub(crate) fn time(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(self.seconds)
     }
 
     /// The length of the headers and the body.

@@ -36,9 +36,10 @@ pub enum Verdict {
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
     Release,
     /// Nobody knows whether the handler has taken effect, for example because a payment provider
-    /// has not answered. A retry gets a 409 until somebody [resolves](IdempotencyRuntime::resolve)
-    /// the key. If nobody does, a retry runs the handler after a week. If the handler has a
-    /// transaction, the transaction is committed, so that the database shows what was tried.
+    /// has not answered. A retry gets a 409 until an operator
+    /// [decides](IdempotencyRuntime::decide). On a store without journals, this also ends after a
+    /// week. If the handler has a transaction, the transaction is committed, so that the database
+    /// shows what was tried.
     Withhold,
 }
 
@@ -138,7 +139,7 @@ impl IdempotencyRuntime {
     ///
     /// See [`OnceError`](crate::OnceError).
     pub fn once<F>(&self, key: &str, work: F) -> RunOnce<F> {
-        RunOnce::new(&self.inner.engine, &self.inner.settings, key, work)
+        RunOnce::new(&self.inner.engine, key, work)
     }
 
     /// The number of handlers that run now for requests with a key, including those whose client

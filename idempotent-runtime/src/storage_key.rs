@@ -1,10 +1,9 @@
 //! The key under which a store keeps the claim and the record of a request.
 
-use std::{borrow::Cow, fmt, hash, ops::Range};
+use std::{borrow::Cow, fmt, hash, ops::Range, str::FromStr};
 
 use sha2::{Digest, Sha256};
 
-#[cfg(any(feature = "redis", feature = "_sql"))]
 use crate::error::{Error, ErrorKind};
 
 /// The key under which a store keeps the entry of a request. It is a digest of the method, the
@@ -47,11 +46,26 @@ impl fmt::Display for StorageKey {
     }
 }
 
+impl FromStr for StorageKey {
+    type Err = Error;
+
+    /// Reads the 64 hexadecimal digits that a log line shows.
+    fn from_str(text: &str) -> Result<Self, Error> {
+        const_hex::decode_to_array(text).map(Self).map_err(|_| {
+            let message = "an id has 64 hexadecimal digits: copy the field `key` of a log line";
+            Error::new(ErrorKind::InvalidArgument, message)
+        })
+    }
+}
+
 impl fmt::Debug for StorageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "StorageKey({self})")
     }
 }
+
+/// A digest of a caller, by which a store counts the open journals of this caller.
+pub type CallerId = [u8; 16];
 
 /// Says what a text in a [`Scope`] is, such as `R` for a route or `N` for the option `name`. This
 /// letter is part of the digest. So a route and a name with the same text give different storage
@@ -79,6 +93,7 @@ pub(crate) enum Part {
 }
 
 /// The data from which the storage key of a request is computed, in this order.
+#[derive(Default)]
 pub(crate) struct Scope {
     /// The method, the client's key, and the headers that the runtime lists in `scope_headers`.
     request: Vec<u8>,
@@ -86,7 +101,6 @@ pub(crate) struct Scope {
     key: Range<usize>,
     /// The route, or the path if there is no route. Not used if the handler has the option `name`.
     place: Vec<u8>,
-    /// The caller that the runtime has found. Not used if the handler has the option `subject`.
     caller: Vec<u8>,
 }
 
@@ -129,19 +143,43 @@ impl Scope {
         push(&mut self.caller, part, bytes);
     }
 
-    /// Makes the storage key. `name` replaces the route, and `subject` replaces the caller.
-    pub(crate) fn digest(&self, name: Option<&str>, subject: Option<&str>) -> StorageKey {
-        let encode = |part, text: &str| {
+    /// Replaces the caller that the runtime has found.
+    pub(crate) fn set_subject(&mut self, subject: &str) {
+        self.caller.clear();
+        self.caller(Part::Subject, subject.as_bytes());
+    }
+
+    /// `None` for the work of `once`.
+    pub(crate) fn method(&self) -> Option<&str> {
+        first_text(self.request.strip_prefix(&[LAYOUT_VERSION])?, Part::Method)
+    }
+
+    pub(crate) fn subject(&self) -> Option<&str> {
+        first_text(&self.caller, Part::Subject)
+    }
+
+    /// `None` in a shared scope, and for the work of `once`.
+    pub(crate) fn caller_id(&self) -> Option<CallerId> {
+        let part = *self.caller.first()?;
+        let mut id: CallerId = *Sha256::digest(&self.caller).first_chunk()?;
+        if part == Part::Basic as u8 {
+            // With a longer digest, whoever reads the store could confirm a guessed password.
+            id[2..].fill(0);
+        }
+        (part != Part::Shared as u8).then_some(id)
+    }
+
+    /// Makes the storage key. `name` replaces the route.
+    pub(crate) fn digest(&self, name: Option<&str>) -> StorageKey {
+        let name = name.map(|name| {
             let mut encoded = Vec::new();
-            push(&mut encoded, part, text.as_bytes());
+            push(&mut encoded, Part::Name, name.as_bytes());
             encoded
-        };
-        let name = name.map(|name| encode(Part::Name, name));
-        let subject = subject.map(|subject| encode(Part::Subject, subject));
+        });
         let digest = Sha256::new()
             .chain_update(&self.request)
             .chain_update(name.as_ref().unwrap_or(&self.place))
-            .chain_update(subject.as_ref().unwrap_or(&self.caller));
+            .chain_update(&self.caller);
         StorageKey(digest.finalize().into())
     }
 }
@@ -176,13 +214,17 @@ fn push(encoded: &mut Vec<u8>, part: Part, bytes: &[u8]) {
     encoded.extend_from_slice(bytes);
 }
 
+/// Returns the first value that [`push`] has written, if it is a `part`.
+fn first_text(encoded: &[u8], part: Part) -> Option<&str> {
+    let (length, rest) = encoded.strip_prefix(&[part as u8])?.split_first_chunk()?;
+    str::from_utf8(rest.get(..u32::from_be_bytes(*length) as usize)?).ok()
+}
+
 /// The name of a service. It separates the entries of this service from those of other services in
 /// the same database or on the same Redis server.
-#[cfg(any(feature = "redis", feature = "_sql"))]
 #[derive(Debug, Clone)]
 pub(crate) struct Namespace(std::sync::Arc<str>);
 
-#[cfg(any(feature = "redis", feature = "_sql"))]
 impl Namespace {
     pub(crate) fn new(name: &str) -> Result<Self, Error> {
         // Every key in the store contains the namespace, so it must be short.
@@ -223,24 +265,30 @@ mod tests {
             scope(b"POST", b"k/", b"a", b"u"),
             scope(b"POST", b"k", b"/au", b""),
         ] {
-            assert_ne!(base.digest(None, None), other.digest(None, None));
+            assert_ne!(base.digest(None), other.digest(None));
         }
-        assert_eq!(base.digest(None, Some("u")), base.digest(None, None));
-        assert_ne!(base.digest(Some("/a"), None), base.digest(None, None));
-        assert_ne!(base.digest(None, Some("v")), base.digest(None, None));
+        let with_subject = |subject| {
+            let mut scope = scope(b"POST", b"k", b"/a", b"other");
+            scope.set_subject(subject);
+            scope.digest(None)
+        };
+        assert_eq!(with_subject("u"), base.digest(None));
+        assert_ne!(base.digest(Some("/a")), base.digest(None));
+        assert_ne!(with_subject("v"), base.digest(None));
     }
 
     /// If storage keys changed, a new version of this library would not find the records of the old
     /// version. Then retries would run their handlers again.
     #[test]
     fn storage_keys_never_change() {
-        let scope = scope(b"POST", b"k", b"/a", b"u");
+        let mut scope = scope(b"POST", b"k", b"/a", b"u");
         assert_eq!(
-            scope.digest(None, None).to_string(),
+            scope.digest(None).to_string(),
             "6d94dd3c96c75d7da6f619157c3320531b06a39a6429aae46cf9a22fb3f2edb9"
         );
+        scope.set_subject("v");
         assert_eq!(
-            scope.digest(Some("pay"), Some("v")).to_string(),
+            scope.digest(Some("pay")).to_string(),
             "0c877215e45fff33b9f84f7fc0f45f4dfa059b58e97cca77f0ed290cd70900bd"
         );
     }

@@ -1,4 +1,4 @@
-//! The example programs `orders` and `shop`.
+//! The example programs `orders`, `payments` and `shop`.
 
 use std::{
     collections::HashMap,
@@ -34,7 +34,7 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["build", "--quiet", "--message-format", "json"])
         // The options of `cargo test --workspace --all-features`, so that no crate is built twice.
         .args(["--profile", "test", "--workspace", "--all-features"])
-        .args(["--example", "orders", "--bin", "shop"])
+        .args(["--example", "orders", "--bin", "payments", "--bin", "shop"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())
         .output()

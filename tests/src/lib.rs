@@ -8,6 +8,7 @@
 )]
 
 mod both;
+pub mod each_store;
 pub mod example;
 pub mod service;
 pub mod work;

@@ -131,6 +131,13 @@ impl Service {
         }
     }
 
+    /// The store for a new replica.
+    #[must_use]
+    pub fn next_store(&self) -> Arc<dyn Store> {
+        let number = self.replicas.add() - 1;
+        Arc::clone(&self.stores[number % self.stores.len()])
+    }
+
     /// A new replica with the settings of the service.
     #[must_use]
     pub fn replica(&self) -> Replica {
@@ -144,8 +151,7 @@ impl Service {
     /// The settings are out of bounds.
     #[must_use]
     pub fn replica_with(&self, settings: Settings) -> Replica {
-        let number = self.replicas.add() - 1;
-        let store = Arc::clone(&self.stores[number % self.stores.len()]);
+        let store = self.next_store();
         let builder = IdempotencyRuntime::builder()
             .caller(Caller::shared())
             .settings(settings);

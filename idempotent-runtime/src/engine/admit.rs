@@ -54,11 +54,10 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
                 return request.answer(record);
             }
             Ok(ClaimOutcome::LeaseExpired { fingerprint }) => {
-                let refusal = request.compare(&fingerprint).err();
-                return Admission::Refuse(refusal.unwrap_or_else(|| {
-                    events::outcome_unknown(request, None);
-                    Refusal::OutcomeUnknown
-                }));
+                return request.reject_unfinished(&fingerprint);
+            }
+            Ok(ClaimOutcome::Journal(journal)) => {
+                return request.reject_unfinished(&journal.fingerprint);
             }
             Ok(ClaimOutcome::InProgress {
                 fingerprint,
@@ -75,7 +74,7 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
                 return Admission::Refuse(refusal);
             }
         };
-        if let Err(refusal) = request.compare(&fingerprint) {
+        if let Err(refusal) = request.compare_running(&fingerprint) {
             return Admission::Refuse(refusal);
         }
         saw_other_claim = true;
@@ -104,15 +103,10 @@ fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
         events::retry_queue_full(request);
         return Admission::Refuse(Refusal::StoreUnavailable);
     }
-    // This request is counted before the number of running handlers is compared with `max_runs`.
-    // Otherwise two requests could both become the last one that is allowed.
-    let is_step = request.policy.is_step;
-    let run = if is_step {
-        engine.uncounted_runs.token()
-    } else {
-        engine.runs.token()
-    };
-    if engine.runs.len() > engine.max_runs && !is_step {
+    // This request is counted before the number of running handlers is compared with
+    // `max_in_flight`. Otherwise two requests could both become the last one that is allowed.
+    let run = engine.runs.token();
+    if engine.runs.len() > engine.settings.max_in_flight {
         return Admission::Refuse(Refusal::Overloaded);
     }
     lease.start(leader, run);

@@ -1,6 +1,7 @@
 //! A circuit breaker: once the store is known to be down, requests do not wait for it any more.
 
 use std::{
+    any::Any,
     error::Error,
     sync::{
         Arc, Weak,
@@ -22,7 +23,7 @@ use crate::{
     error::{StoreError, StoreErrorKind},
     record::Token,
     storage_key::StorageKey,
-    store::{self, Entry, Put, Store},
+    store::{self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, Swap},
 };
 
 /// The time limit of the first probe. Requests wait for this probe. The limit is enough to open a
@@ -38,6 +39,8 @@ const MAX_PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// The minimum time limit if a command is sent a second time. The first limit may have been too
 /// short for an answer that contains a large response.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The minimum timeout for listing or counting journals.
+const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A store with a time limit for each command.
 ///
@@ -170,6 +173,21 @@ impl CircuitBreaker {
         }
     }
 
+    /// Lists or counts journals. This can be slow on a healthy store, so a timeout does not open
+    /// the circuit.
+    async fn query_index<T>(
+        &self,
+        query: impl Future<Output = store::Result<T>> + Unpin,
+    ) -> store::Result<T> {
+        self.check().await?;
+        let answer = clock::within(self.timeout.max(INDEX_TIMEOUT), query).await;
+        answer.unwrap_or_else(|| {
+            Err(StoreError::busy(
+                "the list of journals was not read in time",
+            ))
+        })
+    }
+
     /// Starts a task that probes the store until it works.
     fn start_probing(&self, is_timeout: bool) {
         let mut pause = Duration::ZERO;
@@ -260,19 +278,15 @@ impl Store for CircuitBreaker {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let (operation, limit) = match &entry {
-            Entry::Claim(_) => ("claim", self.timeout),
-            Entry::Record { record, .. } => {
-                ("complete", self.timeout.saturating_add(record.transfer()))
-            }
-        };
-        tracing::trace!("{operation}: sent to the store");
-        let is_claim = matches!(entry, Entry::Claim(_));
+        let is_claim = !matches!(entry, Entry::Record { .. });
+        let operation = if is_claim { "claim" } else { "complete" };
+        let limit = self.timeout.saturating_add(entry.transfer_time());
+        tracing::trace!(%key, "{operation}: sent to the store");
         let put = self.send(limit, is_claim, || {
             self.store.put(key, entry.clone(), lifetime)
         });
         let put = put.await;
-        tracing::trace!("{operation}: answered by the store");
+        tracing::trace!(%key, "{operation}: answered by the store");
         put
     }
 
@@ -281,11 +295,48 @@ impl Store for CircuitBreaker {
             .await
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
-        self.send(self.timeout, false, || {
-            self.store.swap(key, new.clone(), lifetime)
-        })
-        .await
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        let transfer_time = new.as_ref().map_or(Duration::ZERO, Entry::transfer_time);
+        // A takeover that arrives late holds the key, like a late claim.
+        let is_claim = matches!(new, Some(Entry::Journal(_)));
+        let swap = || self.store.swap(key, expected, new.clone(), lifetime);
+        self.send(self.timeout.saturating_add(transfer_time), is_claim, swap)
+            .await
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        self.query_index(self.store.list_journals(after, limit))
+            .await
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+        self.query_index(self.store.count_journals(set)).await
+    }
+
+    fn has_journals(&self) -> bool {
+        self.store.has_journals()
+    }
+
+    fn namespace(&self) -> &str {
+        self.store.namespace()
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        self.store.sql_store()
+    }
+
+    async fn purge(&self) -> store::Result<u64> {
+        self.store.purge().await
     }
 
     async fn changed(&self, key: &StorageKey) {

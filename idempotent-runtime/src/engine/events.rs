@@ -5,7 +5,7 @@ use std::error::Error;
 
 use super::{Refusal, Request};
 use crate::{
-    error::StoreError, fingerprint::Fingerprint, record::Record, settings::MAX_RETENTION,
+    error::StoreError, fingerprint::Fingerprint, storage_key::StorageKey,
     store::claim_rules::CompleteOutcome,
 };
 
@@ -37,10 +37,14 @@ pub(super) fn store_failed(
 pub(super) fn completed(request: &Request, outcome: &CompleteOutcome) {
     let message = match outcome {
         CompleteOutcome::Stored => return,
+        // A retry has taken over the journal, so no step has run twice.
+        CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_) if request.has_steps() => {
+            return;
+        }
         CompleteOutcome::ReplacedOther => {
             "two requests with the same idempotency key were running at the same time: look for a duplicate write"
         }
-        CompleteOutcome::Completed(_) => {
+        CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_) => {
             "two requests with the same idempotency key have run, and both may have taken effect: look for a duplicate write"
         }
     };
@@ -90,23 +94,22 @@ pub(super) fn incomparable(request: &Request, stored: &Fingerprint) {
     );
 }
 
-/// Reports a request that may have taken effect, and each of its retries. `record` says when the
-/// outcome became unknown. It is `None` if the process of the request has died, so that only an
-/// expired claim is left.
-pub(crate) fn outcome_unknown(request: &Request, record: Option<&Record>) {
-    let end = record
-        .and_then(Record::time)
-        .map(|time| humantime::format_rfc3339_seconds(time + MAX_RETENTION));
+/// Reports a request that may have taken effect, and each of its retries.
+pub(super) fn outcome_unknown(request: &Request) {
     log!(
         warn,
         request,
-        end = end.map(display),
-        "nobody knows whether a request has taken effect, so its retries get a 409: find out what has happened, and call `IdempotencyRuntime::resolve` (not possible for `once`). Without this call, a retry runs again after the time in the field `end`, or after the `retention` if this line has no `end`"
+        "the outcome of a request is unknown, so its retries get a 409: read it with `IdempotencyRuntime::journal`, find out what has happened, and call `IdempotencyRuntime::decide`"
     );
 }
 
 /// Reports a transaction that was not committed, or that could not begin.
-pub(crate) fn transaction_failed(handler: &'static str, error: &StoreError, refusal: Refusal) {
+pub(crate) fn transaction_failed(
+    key: Option<StorageKey>,
+    handler: &'static str,
+    error: &StoreError,
+    refusal: Refusal,
+) {
     let error = error as &(dyn Error + 'static);
     let message = match refusal {
         Refusal::StoreUnavailable => {
@@ -114,5 +117,5 @@ pub(crate) fn transaction_failed(handler: &'static str, error: &StoreError, refu
         }
         _ => "the commit of a transaction has failed or got no answer, so the request gets a 500",
     };
-    tracing::error!(handler, error, "{message}");
+    tracing::error!(key = key.map(display), handler, error, "{message}");
 }

@@ -19,7 +19,7 @@ use crate::{
     clock::{self, Instant},
     error::{StoreError, StoreErrorKind},
     record::Record,
-    store::claim_rules::{self, ClaimOutcome},
+    store::claim_rules::ClaimOutcome,
 };
 
 /// The last write of a request stores its record or releases its claim. The client waits at most
@@ -50,9 +50,9 @@ pub(crate) struct Lease {
     renewal: Option<LeaseRenewal>,
     /// While this value exists, [`Engine::drain`](super::Engine::drain) waits for this request.
     run: Option<TaskTrackerToken>,
-    /// True while a [step](crate::Step) runs whose `unknown_if` says that it must not be repeated
-    /// after an error like a timeout. If such a step is dropped now, its outcome is unknown.
-    pub(crate) is_unknown_if_dropped: bool,
+    /// True from the start of the handler until its outcome is known. A drop in between means a
+    /// panic or a shutdown.
+    is_handler_running: bool,
 }
 
 impl Lease {
@@ -65,7 +65,7 @@ impl Lease {
             leader: None,
             renewal: None,
             run: None,
-            is_unknown_if_dropped: false,
+            is_handler_running: false,
         }
     }
 
@@ -94,8 +94,7 @@ impl Lease {
         // `None` means that a claim may still reach the store. If this future is dropped now, the
         // field keeps this value.
         let unanswered_claims = self.unanswered_claims.take();
-        let (claim, lifetime) = (request.claim(), request.claim_lifetime());
-        let outcome = claim_rules::claim(request.store(), &request.key, claim, lifetime).await;
+        let outcome = request.claim_key().await;
         self.unanswered_claims = unanswered_claims;
         match &outcome {
             Err(error) if error.was_never_sent() => self.last_write = earlier_write,
@@ -115,6 +114,7 @@ impl Lease {
         self.request.policy.metrics.run_begins();
         self.leader = Some(leader);
         self.run = Some(run);
+        self.is_handler_running = true;
     }
 
     /// True if the key was claimed before the handler began. Always true for a store in this
@@ -138,7 +138,9 @@ impl Lease {
         status: StatusCode,
         headers: Box<[(HeaderName, HeaderValue)]>,
     ) {
-        let record = Record::new(self.request.fingerprint, status, headers, None).ending_now();
+        self.is_handler_running = false;
+        let mut record = Record::new(self.request.fingerprint, status, headers, None).ending_now();
+        record.closes_journal = self.request.closes_journal();
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
     }
 
@@ -146,12 +148,13 @@ impl Lease {
     /// handler has succeeded. Dropping the lease then stores the record, even if the transaction of
     /// the request was not committed.
     pub(crate) fn record_unknown(&mut self) {
+        self.is_handler_running = false;
         let record = Record::new(self.request.fingerprint, StatusCode::CONFLICT, [], None);
         let record = Record {
             is_unknown: true,
             ..record.ending_now()
         };
-        events::outcome_unknown(&self.request, Some(&record));
+        events::outcome_unknown(&self.request);
         self.request.policy.metrics.outcome_unknown();
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
     }
@@ -163,9 +166,9 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// Only a request in a transaction can fail here: the transaction was not committed, or the
-    /// answer to the commit was lost. Without a transaction, and for an unknown outcome, the record
-    /// is sent again until the store accepts it.
+    /// A transaction was not committed, or the answer to its commit was lost. Or the store has not
+    /// confirmed that the record has closed a journal with steps, so the response is not final yet.
+    /// Without a transaction, the record is sent again until the store accepts it.
     pub(crate) async fn complete(
         &mut self,
         body: Option<Bytes>,
@@ -173,14 +176,21 @@ impl Lease {
         // A renewal may still be on its way to the store. It does no harm, because a renewal never
         // replaces a record.
         self.renewal = None;
-        let mut is_unknown = false;
-        if let Some(LastWrite::Complete(record)) = &mut self.last_write {
-            Arc::make_mut(record).body = body;
-            is_unknown = record.is_unknown;
-        }
+        let Some(LastWrite::Complete(record)) = &mut self.last_write else {
+            return Ok(None);
+        };
+        Arc::make_mut(record).body = body;
+        let own = Arc::clone(record);
+        let has_steps = self.request.has_steps();
         match self.send_last_write().await {
-            Ok(record) => Ok(record),
-            Err(_) if is_unknown || self.request.transaction.is_none() => Ok(None),
+            Ok(Some(stored)) if Arc::ptr_eq(&own, &stored) => Ok(None),
+            Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
+            Ok(_) if has_steps => Err(Refusal::InFlight),
+            Ok(_) => Ok(None),
+            Err(_) if own.is_unknown => Ok(None),
+            // While the journal is open, an operator may still close it and refund the payment.
+            Err(_) if self.request.recorded_steps() > 0 => Err(Refusal::StoreUnavailable),
+            Err(_) if self.request.transaction.is_none() => Ok(None),
             Err(error) => {
                 let refusal = match error.kind() {
                     // The answer to the commit was lost, so the transaction may have been
@@ -189,7 +199,12 @@ impl Lease {
                     StoreErrorKind::Unavailable => Refusal::StoreUnavailable,
                     _ => Refusal::TransactionFailed,
                 };
-                events::transaction_failed(self.request.policy.handler, &error, refusal);
+                events::transaction_failed(
+                    Some(self.request.key),
+                    self.request.policy.handler,
+                    &error,
+                    refusal,
+                );
                 Err(refusal)
             }
         }
@@ -200,6 +215,7 @@ impl Lease {
     /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded.
     /// This client then gets the response of the duplicate.
     pub(crate) async fn release(&mut self) -> Option<Arc<Record>> {
+        self.is_handler_running = false;
         let mut is_stopped = true;
         if let Some(renewal) = &self.renewal {
             is_stopped = timeout(LAST_WRITE_TIMEOUT, renewal.stop()).await.is_ok();
@@ -222,9 +238,15 @@ impl Lease {
         if released.is_none() && was_renewed {
             self.unanswered_claims = None;
         }
-        released.flatten()
+        released.flatten().filter(|record| self.is_answer(record))
     }
 
+    /// True if the record of another request can be replayed to the client of this one.
+    fn is_answer(&self, record: &Record) -> bool {
+        record.body.is_some() && self.request.compare(&record.fingerprint).is_ok()
+    }
+
+    /// Returns the record that the store has after the write, if there is one.
     async fn send_last_write(&mut self) -> Result<Option<Arc<Record>>, StoreError> {
         let Some(last_write) = &self.last_write else {
             return Ok(None);
@@ -233,34 +255,37 @@ impl Lease {
         let sent = last_write.send(request, Duration::ZERO);
         let stored = if request.leased_store().is_some() {
             let no_answer = |_| Err(StoreError::unavailable("no answer yet"));
-            let stored = timeout(LAST_WRITE_TIMEOUT, sent)
-                .await
-                .unwrap_or_else(no_answer);
+            let stored = if last_write.needs_confirmation(request) {
+                sent.await
+            } else {
+                timeout(LAST_WRITE_TIMEOUT, sent)
+                    .await
+                    .unwrap_or_else(no_answer)
+            };
             stored.inspect_err(|error| last_write.report_failure(request, error))?
         } else {
             sent.await?
         };
         let Some(record) = stored else {
-            // The claim is removed. But if a late claim of this request may still reach the store,
-            // `last_write` is kept, and the retry queue sends the release again.
-            if !request.may_have_late_claim(self.unanswered_claims) {
-                self.last_write = None;
-            }
+            // This request no longer holds the key. But if a late claim of this request may still
+            // reach the store, the retry queue sends another release.
+            self.last_write = request
+                .may_have_late_claim(self.unanswered_claims)
+                .then_some(LastWrite::Release);
             return Ok(None);
         };
-        let is_own = matches!(last_write, LastWrite::Complete(own) if Arc::ptr_eq(own, &record));
-        let is_answer = record.body.is_some() && request.compare(&record.fingerprint).is_ok();
+
         self.last_write = None;
         if let Some(leader) = &self.leader {
             leader.publish(Arc::clone(&record));
         }
-        Ok((!is_own && is_answer).then_some(record))
+        Ok(Some(record))
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        if self.is_unknown_if_dropped {
+        if self.is_handler_running && self.request.is_unknown_if_lost() {
             self.record_unknown();
         }
         let request = &self.request;

@@ -219,7 +219,7 @@ async fn renew(renewal: Arc<RunningClaim>) {
             }
             // The renewals continue. If the other request releases its claim, this request gets the
             // claim back.
-            Ok(RenewOutcome::Lost) => {
+            Ok(RenewOutcome::Lost | RenewOutcome::Journal(_)) => {
                 renewal.lose("another request with the same idempotency key has the claim now");
             }
             Ok(RenewOutcome::Completed(_)) => {

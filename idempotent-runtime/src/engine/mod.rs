@@ -7,6 +7,7 @@
 //!              ▼
 //!            claim ──busy──► wait ──► claim again, or refuse (409)
 //!              │ ├──record──► replay
+//!              │ ├──journal──► take it over and run, or refuse (409)
 //!              │ └──store is down──► run without a claim, or refuse (503)
 //!              ▼
 //!             run ──success──► complete
@@ -24,6 +25,9 @@ mod lease;
 mod retry_queue;
 mod lease_renewal;
 mod single_flight;
+mod journal;
+mod journal_limit;
+mod journal_gauges;
 mod health;
 mod purge;
 mod circuit_breaker;
@@ -31,7 +35,10 @@ mod events;
 mod detached;
 
 use std::{
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -47,22 +54,20 @@ pub(crate) use self::{
 };
 use self::{
     circuit_breaker::CircuitBreaker,
+    journal_gauges::update_gauges,
+    journal_limit::JournalLimit,
     lease_renewal::{RenewalQueue, start_renewals},
     purge::purge,
     retry_queue::RetryQueue,
     single_flight::SingleFlight,
 };
 use crate::{
-    error::StoreError,
     fingerprint::Fingerprint,
     metrics::RouteMetrics,
     record::{Record, Token},
     settings::{OnLostRun, OnStoreFailure, Settings},
-    storage_key::StorageKey,
-    store::{
-        Claim, Store,
-        claim_rules::{self, RenewOutcome},
-    },
+    storage_key::{Scope, StorageKey},
+    store::{Claim, Store, journal::Journal},
     transaction::TransactionStore,
 };
 
@@ -73,12 +78,12 @@ pub(crate) struct Engine {
     store: Arc<dyn Store>,
     circuit_breaker: Option<Arc<CircuitBreaker>>,
     flights: SingleFlight,
-    max_waiters_per_key: usize,
+    pub(crate) settings: Settings,
+    pub(crate) journal_limit: JournalLimit,
     /// Counts the running handlers.
     runs: TaskTracker,
-    max_runs: usize,
-    /// The running steps, and the transactions of requests without a key. They do not count towards
-    /// `max_runs`, but [`drain`](Self::drain) waits for them.
+    /// The transactions of requests without a key. They do not count towards
+    /// `max_in_flight`, but [`drain`](Self::drain) waits for them.
     pub(crate) uncounted_runs: TaskTracker,
     retry_queue: RetryQueue,
     renewal_queue: RenewalQueue,
@@ -88,18 +93,26 @@ pub(crate) struct Engine {
     /// task, in the Tokio runtime that serves requests. If that runtime ends, the next request
     /// starts the task again.
     background_task: Mutex<Option<JoinHandle<((), ())>>>,
+    /// Starts when the runtime is built, so that a replica without requests also reports the
+    /// journals that a crash has left.
+    gauge_task: Mutex<Option<JoinHandle<()>>>,
 }
 
 /// One request with an idempotency key.
 pub(crate) struct Request {
-    engine: Arc<Engine>,
+    pub(crate) engine: Arc<Engine>,
     pub(crate) key: StorageKey,
+    /// What the storage key was made from.
+    pub(crate) scope: Scope,
     pub(crate) fingerprint: Fingerprint,
     /// Marks the claim and the record of this request in the store.
     token: Token,
     pub(crate) policy: Policy,
     /// Used instead of the engine's store if the request runs in a transaction.
     transaction: Option<Arc<dyn TransactionStore>>,
+    /// The journal of this request, as the store last confirmed it.
+    journal: Mutex<Option<Box<Journal>>>,
+    has_steps: AtomicBool,
 }
 
 /// The options of one handler. If its attribute does not set an option, the setting of the runtime
@@ -113,13 +126,13 @@ pub(crate) struct Policy {
     pub(crate) on_lost_run: OnLostRun,
     /// The name of the handler in log lines.
     pub(crate) handler: &'static str,
-    /// True for a step of a handler. Only the handler itself counts towards `max_in_flight`.
-    pub(crate) is_step: bool,
+    /// True if the handler has extracted `Steps`, or is below the layer and may still do so.
+    pub(crate) may_have_steps: bool,
     pub(crate) metrics: &'static RouteMetrics,
 }
 
 impl Policy {
-    /// The options of [`once`](crate::IdempotencyRuntime::once). Handlers and steps begin with the
+    /// The options of [`once`](crate::IdempotencyRuntime::once). Handlers begin with the
     /// same options, and then change some of them.
     pub(crate) fn new(settings: &Settings, name: &'static str, wait: Duration) -> Self {
         Self {
@@ -129,7 +142,7 @@ impl Policy {
             on_store_failure: OnStoreFailure::Closed,
             on_lost_run: OnLostRun::Retry,
             handler: name,
-            is_step: false,
+            may_have_steps: false,
             metrics: RouteMetrics::unknown(),
         }
     }
@@ -147,9 +160,11 @@ pub(crate) enum Admission {
 pub(crate) enum Refusal {
     /// An earlier request with another path, query or body has used this key.
     KeyReused,
+    /// Like `KeyReused`, but the earlier request is unfinished, so its client must not give it up.
+    KeyInUse,
     /// An earlier request with the same key is still running.
     InFlight,
-    /// An earlier request with the same key was interrupted by a crash. It may have succeeded.
+    /// An earlier request with the same key may have taken effect, and waits for a decision.
     OutcomeUnknown,
     StoreUnavailable,
     /// The entry that is stored under the key cannot be read, or its fingerprint was written by
@@ -170,28 +185,45 @@ impl Engine {
         other_stores: Vec<Arc<dyn Store>>,
         settings: &Settings,
     ) -> Arc<Self> {
+        let circuit_breaker = (!store.is_in_process())
+            .then(|| CircuitBreaker::new(Arc::clone(&store), settings.store_timeout));
+        let store = match &circuit_breaker {
+            Some(circuit_breaker) => Arc::clone(circuit_breaker) as _,
+            None => store,
+        };
+        let other_stores = other_stores
+            .into_iter()
+            .map(|store| CircuitBreaker::new(store, settings.store_timeout) as _);
         let stores = [Arc::clone(&store)]
             .into_iter()
             .chain(other_stores)
             .collect();
-        let circuit_breaker = (!store.is_in_process())
-            .then(|| CircuitBreaker::new(Arc::clone(&store), settings.store_timeout));
-        Arc::new(Self {
-            store: match &circuit_breaker {
-                Some(circuit_breaker) => Arc::clone(circuit_breaker) as _,
-                None => store,
-            },
+        let engine = Arc::new(Self {
+            store,
             circuit_breaker,
             flights: SingleFlight::default(),
-            max_waiters_per_key: settings.max_waiters_per_key,
+            settings: settings.clone(),
+            journal_limit: JournalLimit::default(),
             runs: TaskTracker::new(),
-            max_runs: settings.max_in_flight,
             uncounted_runs: TaskTracker::new(),
             retry_queue: RetryQueue::default(),
             renewal_queue: RenewalQueue::default(),
             stores,
             background_task: Mutex::default(),
-        })
+            gauge_task: Mutex::default(),
+        });
+        engine.restart_gauge_task();
+        engine
+    }
+
+    fn restart_gauge_task(&self) {
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+        let task = runtime.spawn(update_gauges(Arc::downgrade(&self.stores)));
+        if let Some(earlier) = self.gauge_task.lock().replace(task) {
+            earlier.abort();
+        }
     }
 
     fn start_background_task(self: &Arc<Self>) {
@@ -200,11 +232,8 @@ impl Engine {
             let engine = Arc::downgrade(self);
             let work = join(purge(Weak::clone(&engine)), start_renewals(engine));
             *task = Some(Handle::current().spawn(work));
+            self.restart_gauge_task();
         }
-    }
-
-    pub(crate) fn store(&self) -> &dyn Store {
-        &*self.store
     }
 
     /// How many handlers run now, whether or not their clients still wait.
@@ -237,6 +266,7 @@ impl Request {
     pub(crate) fn new(
         engine: Arc<Engine>,
         key: StorageKey,
+        scope: Scope,
         fingerprint: Fingerprint,
         mut policy: Policy,
         transaction: Option<Arc<dyn TransactionStore>>,
@@ -257,10 +287,13 @@ impl Request {
             token: Token::unique(),
             policy,
             transaction,
+            scope,
+            journal: Mutex::default(),
+            has_steps: AtomicBool::new(false),
         })
     }
 
-    fn store(&self) -> &dyn Store {
+    pub(crate) fn store(&self) -> &dyn Store {
         self.transaction
             .as_ref()
             .map_or(&*self.engine.store, |transaction| &**transaction as _)
@@ -279,18 +312,17 @@ impl Request {
     /// Replays `record` if it has the fingerprint of this request. Otherwise the request is
     /// refused.
     fn answer(&self, record: Arc<Record>) -> Admission {
+        if record.is_unknown {
+            return self.reject_unfinished(&record.fingerprint);
+        }
         match self.compare(&record.fingerprint) {
-            Ok(()) if record.is_unknown => {
-                events::outcome_unknown(self, Some(&record));
-                Admission::Refuse(Refusal::OutcomeUnknown)
-            }
             Ok(()) => Admission::Replay(record),
             Err(refusal) => Admission::Refuse(refusal),
         }
     }
 
     /// Fails if `stored` is the fingerprint of a different request.
-    pub(crate) fn compare(&self, stored: &Fingerprint) -> Result<(), Refusal> {
+    fn compare(&self, stored: &Fingerprint) -> Result<(), Refusal> {
         match stored.same_request(&self.fingerprint) {
             Some(true) => Ok(()),
             Some(false) => Err(Refusal::KeyReused),
@@ -301,12 +333,31 @@ impl Request {
         }
     }
 
-    /// False if the results of steps could not be stored while the handler runs. This is the case
-    /// if they and the transaction of the handler are both in SQLite, where only one transaction
-    /// can write at a time.
-    pub(crate) fn can_have_steps(&self) -> bool {
-        let both = self.transaction.iter().zip(&*self.engine.stores).next();
-        both.is_none_or(|(transaction, store)| !transaction.locks(&**store))
+    /// Like [`compare`](Self::compare), for an earlier request that has not finished.
+    fn compare_unfinished(&self, stored: &Fingerprint) -> Result<(), Refusal> {
+        self.compare(stored).map_err(|refusal| match refusal {
+            Refusal::KeyReused => Refusal::KeyInUse,
+            refusal => refusal,
+        })
+    }
+
+    /// Like [`compare`](Self::compare), for a running request, which may have opened a journal.
+    fn compare_running(&self, running: &Fingerprint) -> Result<(), Refusal> {
+        if self.policy.may_have_steps || self.is_unknown_if_lost() {
+            self.compare_unfinished(running)
+        } else {
+            self.compare(running)
+        }
+    }
+
+    /// Rejects this request, because an earlier one with the fingerprint `stored` is unfinished and
+    /// cannot be continued.
+    fn reject_unfinished(&self, stored: &Fingerprint) -> Admission {
+        if let Err(refusal) = self.compare_unfinished(stored) {
+            return Admission::Refuse(refusal);
+        }
+        events::outcome_unknown(self);
+        Admission::Refuse(Refusal::OutcomeUnknown)
     }
 
     /// The total number of claims and renewals without an answer, from all requests. Such a claim
@@ -323,9 +374,8 @@ impl Request {
         self.unanswered_claims() != earlier
     }
 
-    async fn renew(&self) -> Result<RenewOutcome, StoreError> {
-        let (claim, lifetime) = (self.claim(), self.claim_lifetime());
-        claim_rules::renew(self.store(), &self.key, claim, lifetime).await
+    pub(crate) fn is_transactional(&self) -> bool {
+        self.transaction.is_some()
     }
 
     fn claim(&self) -> Claim {

@@ -19,8 +19,8 @@ use crate::{
     clock,
     error::StoreError,
     record::Record,
-    settings::{MAX_RETENTION, OnLostRun},
-    store::claim_rules::{self, CompleteOutcome},
+    settings::OnLostRun,
+    store::{claim_rules::CompleteOutcome, journal::WEEK},
 };
 
 /// If the pending writes take more bytes than this, new records in this queue are stored without
@@ -41,8 +41,8 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The last write of a request to the store.
 pub(super) enum LastWrite {
-    /// The handler has succeeded: store its response. Or its outcome is unknown: store a record
-    /// that says so.
+    /// The handler has succeeded: store its response. Or its outcome is unknown: store a journal
+    /// that says so, or this record if the store has no journals.
     Complete(Arc<Record>),
     /// The handler has failed or has not begun: remove the claim.
     Release,
@@ -54,7 +54,9 @@ impl LastWrite {
     fn lifetime(&self, request: &Request) -> Duration {
         match self {
             Self::Release => request.claim_lifetime(),
-            Self::Complete(record) if record.is_unknown => MAX_RETENTION,
+            Self::Complete(record) if record.is_unknown || record.closes_journal => {
+                request.policy.retention.max(WEEK)
+            }
             Self::Complete(_) => request.policy.retention,
         }
     }
@@ -66,21 +68,28 @@ impl LastWrite {
         request: &Request,
         age: Duration,
     ) -> Result<Option<Arc<Record>>, StoreError> {
-        let Request { key, token, .. } = request;
-        let store = request.store();
         let Self::Complete(record) = self else {
-            return claim_rules::release(store, key, *token).await;
+            return Box::pin(request.release()).await;
         };
-        let (sent, lifetime) = (
-            Arc::clone(record),
-            self.lifetime(request).saturating_sub(age),
-        );
-        let outcome = claim_rules::complete(store, key, *token, sent, lifetime).await?;
+        let outcome = if record.is_unknown && request.store().has_journals() {
+            let first = Box::pin(request.withhold()).await?;
+            first.map_or(CompleteOutcome::Stored, CompleteOutcome::Completed)
+        } else {
+            let lifetime = self.lifetime(request).saturating_sub(age);
+            request.complete(record, lifetime).await?
+        };
         events::completed(request, &outcome);
-        Ok(Some(match outcome {
-            CompleteOutcome::Completed(first) => first,
-            _ => Arc::clone(record),
-        }))
+        Ok(match outcome {
+            CompleteOutcome::Completed(first) => Some(first),
+            CompleteOutcome::Journal(_) => None,
+            _ => Some(Arc::clone(record)),
+        })
+    }
+
+    /// True for a response that closes a journal with steps. No client may get it before the store
+    /// has accepted it.
+    pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
+        matches!(self, Self::Complete(record) if !record.is_unknown) && request.recorded_steps() > 0
     }
 
     pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
@@ -145,6 +154,7 @@ impl RetryQueue {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if let Some(leader) = &write.leader {
             match &write.last_write {
+                last_write if last_write.needs_confirmation(&write.request) => {}
                 LastWrite::Complete(record) => leader.publish(Arc::clone(record)),
                 LastWrite::Release => leader.report_run(None),
             }

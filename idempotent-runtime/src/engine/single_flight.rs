@@ -166,13 +166,14 @@ impl Flight {
                     return ControlFlow::Continue(saw_other_claim);
                 }
             };
-            if let Some(Err(refusal)) = fingerprint.map(|running| request.compare(&running)) {
+            if let Some(Err(refusal)) = fingerprint.map(|running| request.compare_running(&running))
+            {
                 return ControlFlow::Break(Admission::Refuse(refusal));
             }
             // The map and the leader have one reference each. All other references belong to
             // followers.
             let followers = Arc::strong_count(&self).saturating_sub(2);
-            let is_full = !is_waiting && followers > request.engine.max_waiters_per_key;
+            let is_full = !is_waiting && followers > request.engine.settings.max_waiters_per_key;
             is_waiting = true;
             let deadline = timer.deadline();
             if is_full || clock::now() >= deadline || timeout_at(deadline, change).await.is_err() {

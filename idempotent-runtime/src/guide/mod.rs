@@ -6,8 +6,8 @@
 //! | [`stores`] | Which store do I need, and how do I set it up? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
 //! | [`transactions`] | How does a handler write exactly once? |
-//! | [`recipes`] | How do I handle webhooks and nightly jobs once? What if nobody knows the outcome? |
-//! | [`steps`] | How does a handler go on where an earlier attempt stopped? |
+//! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
+//! | [`steps`] | How do I charge a card, refund it, and find unfinished payments? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
 //! | [`client`] | How does my program retry calls to other services? |
 //! | [`errors`] | Why was a request refused, and what must the client do? |
@@ -32,6 +32,7 @@
 /// [recipes]: recipes
 /// [stores]: stores
 /// [transactions]: transactions
+/// [steps]: steps
 #[doc = include_str!("settings.md")]
 pub mod settings {}
 
@@ -42,6 +43,7 @@ pub mod settings {}
 /// [guarantees]: guarantees
 /// [testing]: testing
 /// [transactions]: transactions
+/// [steps]: steps
 #[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
 pub mod stores {}
 
@@ -49,6 +51,7 @@ pub mod stores {}
 ///
 /// [metrics]: metrics
 /// [settings]: settings
+/// [steps]: steps
 #[doc = include_str!("guarantees.md")]
 pub mod guarantees {}
 
@@ -58,10 +61,11 @@ pub mod guarantees {}
 ///
 /// [guarantees]: guarantees
 /// [limits]: limits
+/// [steps]: steps
 #[cfg_attr(any(not(doctest), feature = "sqlite"), doc = include_str!("transactions.md"))]
 pub mod transactions {}
 
-/// Webhooks, nightly jobs, payments in steps, and what to do if nobody knows what has happened.
+/// Webhooks, nightly jobs, payments in steps, and unknown outcomes.
 ///
 /// [Stripe]: #a-webhook-of-stripe
 /// [GitHub]: #a-webhook-of-github
@@ -98,12 +102,15 @@ pub mod transactions {}
 /// ```
 pub mod recipes {}
 
-/// Calls inside a handler that a retry does not repeat.
+/// Handlers that call other services: charges, refunds, and unfinished payments.
 ///
-/// Reference: [`IdempotencyContext::step`](crate::IdempotencyContext::step).
+/// Reference: [`Steps`](crate::Steps), the module [`operator`](crate::operator).
 ///
-/// [decide]: recipes#when-nobody-knows-what-has-happened
-#[doc = include_str!("steps.md")]
+/// [callers]: settings#callers
+/// [messages]: messages
+/// [metrics]: metrics#alerts
+/// [transactions]: transactions
+#[cfg_attr(any(not(doctest), all(feature = "client", feature = "sqlite", feature = "testing")), doc = include_str!("steps.md"))]
 pub mod steps {}
 
 /// Events that are published after their commit, and messages that take effect once.
@@ -129,12 +136,14 @@ pub mod client {}
 /// What a client gets when its request is refused.
 ///
 /// [settings]: settings#protocols
+/// [steps]: steps
 #[doc = include_str!("errors.md")]
 pub mod errors {}
 
 /// The metrics, and which of them need an alert.
 ///
-/// [decide]: recipes#when-nobody-knows-what-has-happened
+/// [decide]: recipes#unknown-outcomes
+/// [steps]: steps
 #[doc = include_str!("metrics.md")]
 pub mod metrics {}
 
@@ -145,6 +154,7 @@ pub mod metrics {}
     doc = "Reference: the module [`testing`](crate::testing)."
 )]
 ///
+/// [steps]: steps
 #[cfg_attr(any(not(doctest), feature = "testing"), doc = include_str!("testing.md"))]
 pub mod testing {}
 

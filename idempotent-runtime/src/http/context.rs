@@ -1,7 +1,6 @@
 //! Tells a handler its idempotency key, and whether a duplicate may be running.
 
 use std::{
-    collections::HashSet,
     convert::Infallible,
     fmt,
     sync::{Arc, OnceLock},
@@ -11,36 +10,26 @@ use axum::{
     extract::FromRequestParts,
     http::{Extensions, request::Parts},
 };
-use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
-use tokio::sync::OnceCell;
-use uuid::Builder;
 
-use super::binding::Binding;
 use crate::{
     engine::{Request, RunningClaim},
     idempotency_key::IdempotencyKey,
-    record::Token,
-    runtime::Runtime,
+    steps::Attempt,
 };
 
 /// The idempotency key of the request, as an extractor for handlers.
 ///
 /// Make the context an argument of the handler. If the handler extracts the context from a
-/// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None` and
-/// [child keys](Self::child_key) are random, as for a request without a key or a handler without
-/// `#[idempotent]`.
+/// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
+/// a request without a key or a handler without `#[idempotent]`. To get a key for a call to another
+/// service, use [`Steps`](crate::Steps).
 ///
 /// ```
-/// use axum::Json;
 /// use idempotent_runtime::{IdempotencyContext, idempotent};
 ///
-/// # async fn charge(_: String) {}
 /// #[idempotent]
-/// async fn pay(context: IdempotencyContext, amount: Json<u32>) -> String {
-///     // The payment provider sees one key for all retries of this request.
-///     charge(context.child_key("payment-provider")).await;
-///     format!("paid {}", amount.0)
+/// async fn create_order(context: IdempotencyContext) -> &'static str {
+///     if context.guarded() { "a retry is safe" } else { "a retry may run again" }
 /// }
 /// ```
 #[derive(Clone, Default)]
@@ -52,36 +41,26 @@ pub struct IdempotencyContext(Arc<RunContext>);
 #[derive(Clone)]
 pub(super) struct BelowLayer;
 
+tokio::task_local! {
+    /// True while the last argument of a request without a key is extracted, which may be `Steps`.
+    /// A mark in the extensions would cost each such request an allocation.
+    pub(super) static IS_KEY_ABSENT: bool;
+}
+
 /// The data that all clones of a context share.
+#[derive(Default)]
 struct RunContext {
-    /// A random value. For a request without a key, [`child_key`](IdempotencyContext::child_key) is
-    /// made from it.
-    token: Token,
-    /// The names of the steps that this run has begun.
-    steps: Mutex<HashSet<String>>,
+    /// Set when `Steps` is extracted.
+    attempt: OnceLock<Arc<Attempt>>,
     /// Set when the handler begins, which is after all extractors. `None` if the request has no
     /// key.
     run: OnceLock<Option<KeyedRun>>,
-}
-
-impl Default for RunContext {
-    fn default() -> Self {
-        Self {
-            token: Token::unique(),
-            steps: Mutex::default(),
-            run: OnceLock::new(),
-        }
-    }
 }
 
 /// The key and the claim of a running request.
 pub(super) struct KeyedRun {
     pub(super) key: IdempotencyKey,
     pub(super) request: Arc<Request>,
-    pub(super) runtime: Arc<Runtime>,
-    /// Says which request the steps of this key belong to, so that another request with the same
-    /// key cannot get their results. Set when the first step begins.
-    pub(super) binding: OnceCell<Binding>,
     pub(super) is_guarded: bool,
     pub(super) claim: Option<Arc<RunningClaim>>,
 }
@@ -91,29 +70,6 @@ impl IdempotencyContext {
     #[must_use]
     pub fn key(&self) -> Option<&IdempotencyKey> {
         self.keyed_run().map(|run| &run.key)
-    }
-
-    /// Returns a key for a call to another service, in the form of a UUID. If the client retries
-    /// its request, the handler gets the same key again. Each `purpose` has a different key.
-    ///
-    /// If the client has sent no key, this key is random: it stays the same while the handler runs,
-    /// but a retry gets a different key. An extractor that calls this method also gets a random
-    /// key, because the key of the request is known only after all extractors have run.
-    ///
-    /// If several of your services call the same provider, begin `purpose` with the name of the
-    /// service, so that their keys differ. This key also changes if a release changes the route,
-    /// the options `name`, `subject`, `key`, `compare` or `ignore` of the handler, or how the
-    /// runtime tells callers apart.
-    #[must_use]
-    pub fn child_key(&self, purpose: &str) -> String {
-        let request = match self.keyed_run() {
-            Some(run) => Sha256::new()
-                .chain_update(b"idempotent child 1\n")
-                .chain_update(run.request.key.as_bytes())
-                .chain_update(run.request.fingerprint.lasting()),
-            None => Sha256::new().chain_update(self.0.token.as_bytes()),
-        };
-        uuid(&request.chain_update(purpose).finalize().into())
     }
 
     /// True if the key was claimed when the handler began, so that no duplicate runs. False if the
@@ -134,16 +90,13 @@ impl IdempotencyContext {
         claim.is_some_and(|claim| claim.is_lost())
     }
 
-    /// False if this run has begun a step with this name before.
-    pub(super) fn begin_step(&self, name: &str) -> bool {
-        self.0.steps.lock().insert(name.to_owned())
+    pub(super) fn attempt(&self) -> &OnceLock<Arc<Attempt>> {
+        &self.0.attempt
     }
 
-    /// The handler may try a step again, unless it has succeeded.
-    pub(super) fn end_step(&self, name: &str, has_succeeded: bool) {
-        if !has_succeeded {
-            self.0.steps.lock().remove(name);
-        }
+    /// True if the request has extracted `Steps`.
+    pub(super) fn has_extracted_steps(&self) -> bool {
+        self.0.attempt.get().is_some()
     }
 
     pub(super) fn keyed_run(&self) -> Option<&KeyedRun> {
@@ -170,15 +123,12 @@ impl IdempotencyContext {
 
     /// Called when the handler begins. `run` is `None` if the request has no key.
     pub(super) fn begin(&self, run: Option<KeyedRun>) {
+        if let (Some(attempt), Some(run)) = (self.0.attempt.get(), &run) {
+            attempt.begin(Arc::clone(&run.request));
+        }
         // This cannot fail, because a request runs only once.
         drop(self.0.run.set(run));
     }
-}
-
-/// Writes the first half of a digest as a UUID of version 8 (RFC 9562, section 5.8).
-fn uuid(digest: &[u8; 32]) -> String {
-    let half = digest.first_chunk().copied().unwrap_or_default();
-    Builder::from_custom_bytes(half).into_uuid().to_string()
 }
 
 impl fmt::Debug for IdempotencyContext {

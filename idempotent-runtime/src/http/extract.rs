@@ -25,7 +25,7 @@ use http_body_util::{BodyExt, Full};
 use super::{
     IdempotencyContext,
     body::{BodySender, Buffer, End, Limits, is_over_limit},
-    context::BelowLayer,
+    context::{BelowLayer, IS_KEY_ABSENT},
     problem::{Problem, no_runtime, warn_of_missing_runtime},
     request::KeyedRequest,
 };
@@ -140,7 +140,8 @@ where
         state: &S,
     ) -> impl Future<Output = Result<Self, Response>> + Send {
         let extract = move |request, key| {
-            let extraction = L::from_request(request, state);
+            let is_key_absent = matches!(key, Key::Absent(..));
+            let extraction = IS_KEY_ABSENT.scope(is_key_absent, L::from_request(request, state));
             let extraction = extraction.map_ok(|inner| Self { inner, key });
             Box::pin(extraction.map_err(IntoResponse::into_response))
         };
@@ -194,7 +195,7 @@ fn read_head(
         return Err(no_runtime(&parts.method, &parts.extensions));
     };
     let max_request_bytes = runtime.settings.max_request_bytes;
-    let context = Some(IdempotencyContext::of(&mut parts.extensions));
+    let context = IdempotencyContext::of(&mut parts.extensions);
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_is_argument)?;
     if key_is_argument {
         // With the option `key`, such as `key = event.id`, the body is not compared. So the

@@ -73,7 +73,14 @@ macro_rules! options {
 impl IdempotencyLayer {
     /// A layer without options. The settings of the runtime apply.
     pub const fn new() -> Self {
-        Self(const { &Options::new("IdempotencyLayer") })
+        Self(
+            const {
+                &Options {
+                    is_layer: true,
+                    ..Options::new("IdempotencyLayer")
+                }
+            },
+        )
     }
 
     /// A request needs options that live for ever, so their memory is never freed. Layers are only

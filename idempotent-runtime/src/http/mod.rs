@@ -8,14 +8,13 @@ mod layer;
 #[cfg(feature = "_sql")]
 mod transaction;
 mod run;
-mod step;
+mod steps;
 mod extract;
 mod request;
 mod response;
 mod body;
 mod context;
-mod lookup;
-mod binding;
+
 mod options;
 mod problem;
 #[doc(hidden)]
@@ -27,8 +26,6 @@ pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
     layer::{IdempotencyLayer, IdempotencyService},
-    lookup::{KeyState, Resolution},
     options::Options,
     run::{FromArguments, Run, RunIn},
-    step::{Step, StepError},
 };

@@ -22,10 +22,8 @@ pub struct Options {
     /// [`IdempotencyLayer`](crate::IdempotencyLayer) is around the handler, they are an error,
     /// because the layer ignores them.
     pub given: &'static [&'static str],
-    /// True if the code of the handler contains the word `step`. Then the runtime checks before the
-    /// handler runs whether another request has begun steps with the same key. Otherwise the first
-    /// step checks this.
-    pub has_steps: bool,
+    /// True for the layer, where the extractors of the handler run after the claim.
+    pub is_layer: bool,
     /// True if a request without a key is refused.
     pub required: bool,
     /// A part of the storage key, so that handlers do not share keys. If it is `None`, the route is
@@ -54,7 +52,7 @@ impl Options {
         Self {
             handler,
             given: &[],
-            has_steps: false,
+            is_layer: false,
             required: false,
             name: None,
             ignore: &[],
@@ -69,18 +67,12 @@ impl Options {
 
     /// Decides whether a response is stored.
     pub(super) fn judge(&self, runtime: &Runtime, response: &Parts) -> Verdict {
-        let verdict = || {
-            self.verdict
-                .map_or_else(|| runtime.judge(response), |it| it(response))
-        };
-        // The response of a `StepError` is not stored, so that a retry runs the handler again. Only
-        // if the work of the step has failed (`StepError::Failed`), `verdict` can say that the
-        // outcome is unknown.
-        match response.extensions.get::<Problem<'static>>() {
-            None => verdict(),
-            Some(Problem::StepFailed) if verdict() == Verdict::Withhold => Verdict::Withhold,
-            Some(_) => Verdict::Release,
+        if response.extensions.get::<Problem<'static>>().is_some() {
+            // The response of a `StepError` is never stored.
+            return Verdict::Release;
         }
+        self.verdict
+            .map_or_else(|| runtime.judge(response), |verdict| verdict(response))
     }
 
     /// Returns the first option that contradicts the [`Protocol`] of the runtime.
@@ -112,6 +104,7 @@ impl Options {
             lease: self.lease.unwrap_or(settings.lease),
             on_store_failure: self.on_store_failure.unwrap_or(by_default),
             on_lost_run: self.on_lost_run,
+            may_have_steps: self.is_layer,
             metrics,
             ..Policy::new(settings, self.handler, wait)
         }

@@ -10,7 +10,11 @@ use axum::{
 };
 
 use crate::{
-    engine::Refusal, error::Error, metrics::RouteMetrics, protocol::ProblemDetails, record::Record,
+    engine::Refusal,
+    error::Error,
+    metrics::RouteMetrics,
+    protocol::{ProblemDetails, UNFINISHED_HEADER},
+    record::Record,
     runtime::Runtime,
 };
 
@@ -37,8 +41,10 @@ pub(super) enum Problem<'a> {
     ResponseUnavailable(&'a Record),
     /// A step of the handler has failed.
     StepFailed,
-    /// A step of the handler has succeeded, but its result was not stored.
-    StepWithoutResult,
+    /// A retry has not met the steps of an earlier attempt.
+    StepsDiverged,
+    /// The caller has too many open journals.
+    TooManyUnfinished,
     /// The body has more than this many bytes.
     BodyTooLarge(usize),
     /// A layer around the handler, such as `RequestBodyLimitLayer`, does not accept a body of this
@@ -101,10 +107,23 @@ impl Problem<'_> {
                 )
             }
             Self::StepFailed => {
-                let detail = "A part of this request has failed. Send it again with the same key. If it has no key, first find out whether it has taken effect.";
-                (502, BLANK, "Bad Gateway", detail)
+                let detail = "A part of this request has failed, and other parts may have taken effect. Send it again with the same key.";
+                (502, "step-failed", "Step failed", detail)
             }
-            Self::ResponseUnavailable(_) | Self::StepWithoutResult => {
+            Self::StepsDiverged => {
+                let detail = "An earlier attempt has taken effect in part, and cannot be continued now, because its data has changed. Do not use a new key: retry later with the same key, or contact the service.";
+                (409, "steps-diverged", "Steps diverged", detail)
+            }
+            Self::TooManyUnfinished => {
+                let detail = "You have too many unfinished requests, so this one was not processed. Retry the others until they finish, and then send this one again.";
+                (
+                    429,
+                    "too-many-unfinished",
+                    "Too many unfinished requests",
+                    detail,
+                )
+            }
+            Self::ResponseUnavailable(_) => {
                 let detail = "This request has taken effect, at least in part, but its result is not available: look up what has happened, and do not send the request again.";
                 (409, "response-unavailable", "Response unavailable", detail)
             }
@@ -140,7 +159,8 @@ impl Problem<'_> {
             retry: match kind {
                 BLANK => None,
                 "key-missing" | "key-malformed" => Some("new-key"),
-                "key-reused" | "response-unavailable" | "outcome-unknown" => Some("never"),
+                _ if matches!(self, Self::Refused(Refusal::KeyInUse)) => Some("same-key"),
+                "key-reused" | "response-unavailable" => Some("never"),
                 _ => Some("same-key"),
             },
             original_status: record.map(|record| record.status.as_u16()),
@@ -159,6 +179,10 @@ impl Problem<'_> {
         if matches!(kind, "in-flight" | "store-unavailable" | "overloaded") {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
+        // A protocol can replace the body, so the field `retry` is not enough.
+        if let Self::Refused(Refusal::OutcomeUnknown | Refusal::KeyInUse) = self {
+            headers.insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
+        }
         if let Some(location) = record.and_then(|record| record.location()) {
             headers.insert(header::LOCATION, location.clone());
         }
@@ -167,6 +191,14 @@ impl Problem<'_> {
 }
 
 impl Problem<'static> {
+    /// A response that comes back through the handler. The problem stays in its extensions, so that
+    /// the response is never stored, and can be written again with the settings of the runtime.
+    pub(super) fn response_of_handler(self, runtime: Option<&Runtime>) -> Response {
+        let mut response = self.response(runtime);
+        response.extensions_mut().insert(self);
+        response
+    }
+
     /// True if the response still has the status and the headers of this problem. False if the
     /// handler has made its own response from a `StepError`. The body is not compared.
     pub(super) fn is_unchanged(self, response: &Response) -> bool {
@@ -178,7 +210,7 @@ impl Problem<'static> {
 /// The status, the type, the title and the detail of a refusal by the engine.
 fn describe_refusal(refusal: Refusal) -> (u16, &'static str, &'static str, &'static str) {
     match refusal {
-        Refusal::KeyReused => {
+        Refusal::KeyReused | Refusal::KeyInUse => {
             let detail = "This key was used for a different request, which may have taken effect. A retry must have the same path, query and body as before.";
             (422, "key-reused", "Idempotency key reused", detail)
         }
@@ -187,7 +219,7 @@ fn describe_refusal(refusal: Refusal) -> (u16, &'static str, &'static str, &'sta
             (409, "in-flight", "Request in flight", detail)
         }
         Refusal::OutcomeUnknown => {
-            let detail = "This request may have taken effect: look up the result, and do not send the request again, not with any key.";
+            let detail = "This request may have taken effect, and the service has to find out first. Do not use a new key: retry later with the same key.";
             (409, "outcome-unknown", "Outcome unknown", detail)
         }
         Refusal::StoreUnavailable | Refusal::RecordUnreadable => {
@@ -213,7 +245,7 @@ fn describe_refusal(refusal: Refusal) -> (u16, &'static str, &'static str, &'sta
 /// The response to a request that the engine has refused.
 pub(super) fn refuse(refusal: Refusal, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
     match refusal {
-        Refusal::KeyReused => metrics.conflict("body_mismatch"),
+        Refusal::KeyReused | Refusal::KeyInUse => metrics.conflict("body_mismatch"),
         Refusal::InFlight => metrics.conflict("in_flight"),
         Refusal::OutcomeUnknown => metrics.conflict("outcome_unknown"),
         _ => {}

@@ -17,6 +17,7 @@ use crate::{
     idempotency_key::{self, IdempotencyKey},
     metrics::RouteMetrics,
     runtime::Runtime,
+    settings::{OnLostRun, OnStoreFailure},
     storage_key::{Part, Scope, without_names},
     transaction::TransactionStore,
 };
@@ -27,8 +28,7 @@ const MULTIPART: &[u8] = b"multipart/form-data";
 pub(super) struct KeyedRequest {
     pub(super) runtime: Arc<Runtime>,
     pub(super) metrics: &'static RouteMetrics,
-    /// `None` if no argument of the handler uses the context.
-    pub(super) context: Option<IdempotencyContext>,
+    pub(super) context: IdempotencyContext,
     pub(super) body: Bytes,
     pub(super) body_limit: usize,
     /// True if the body may be too large for the extractor of the handler. Then the extractor reads
@@ -51,7 +51,7 @@ impl KeyedRequest {
     pub(super) fn read(
         runtime: Arc<Runtime>,
         parts: &Parts,
-        context: Option<IdempotencyContext>,
+        context: IdempotencyContext,
         key_is_argument: bool,
     ) -> Result<Box<Self>, Response> {
         let mut scope = Scope::new();
@@ -143,8 +143,10 @@ impl KeyedRequest {
             );
             return Err(Problem::CallerUnidentified.response(Some(&self.runtime)));
         }
-        let subject = subject.and_then(Subject::name);
-        let key = self.scope.digest(options.name, subject);
+        if let Some(subject) = subject {
+            self.scope.set_subject(subject.as_str());
+        }
+        let key = self.scope.digest(options.name);
         let multipart = self.multipart.as_ref().map(HeaderValue::as_bytes);
         let body = mem::take(&mut self.body);
         let protocol = &self.runtime.protocol;
@@ -162,23 +164,32 @@ impl KeyedRequest {
             options.ignore,
             protocol.compares_json && !self.key_is_argument,
         );
-        let policy = options.policy(&self.runtime.settings, self.metrics);
+        let mut policy = options.policy(&self.runtime.settings, self.metrics);
+        if self.context.has_extracted_steps() {
+            // Steps need a claim, and their journal decides what happens after a crash.
+            policy.may_have_steps = true;
+            policy.on_store_failure = OnStoreFailure::Closed;
+            policy.on_lost_run = OnLostRun::Retry;
+        }
+        let scope = mem::take(&mut self.scope);
         let engine = Arc::clone(&self.runtime.engine);
-        Ok(Request::new(engine, key, fingerprint, policy, transaction))
+        Ok(Request::new(
+            engine,
+            key,
+            scope,
+            fingerprint,
+            policy,
+            transaction,
+        ))
     }
 
     /// The header with the key, if the protocol promises it in each response.
-    pub(super) fn returned_key(&self) -> Option<(HeaderName, HeaderValue)> {
+    pub(super) fn returned_key(&self, request: &Request) -> Option<(HeaderName, HeaderValue)> {
         if !self.runtime.protocol.returns_key {
             return None;
         }
-        let key = HeaderValue::from_bytes(self.scope.key()).ok()?;
+        let key = HeaderValue::from_bytes(request.scope.key()).ok()?;
         Some((self.runtime.settings.header.clone(), key))
-    }
-
-    /// The key as the client has sent it.
-    pub(super) fn key(&self) -> Option<IdempotencyKey> {
-        IdempotencyKey::from_ascii(self.scope.key())
     }
 }
 

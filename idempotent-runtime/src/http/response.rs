@@ -16,7 +16,7 @@ use super::{
     body::{Buffer, End},
     problem::Problem,
 };
-use crate::{clock, metrics::RouteMetrics, record::Record, runtime::Runtime};
+use crate::{clock, engine::Request, metrics::RouteMetrics, record::Record, runtime::Runtime};
 
 /// The time limit for reading a response body before it is sent to the client. If the body takes
 /// longer, the response is sent, but its body is not recorded.
@@ -24,11 +24,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the body of a response, to record it. The response stays the same for the client. Returns
 /// `None` if the body cannot be recorded.
-pub(super) async fn read_body(
-    response: &mut Response,
-    limit: usize,
-    metrics: &RouteMetrics,
-) -> Option<Bytes> {
+pub(super) async fn read_body(response: &mut Response, request: &Request) -> Option<Bytes> {
+    let limit = request.engine.settings.max_response_bytes;
     let mut body = mem::take(response.body_mut());
     if matches!(
         response.status(),
@@ -46,7 +43,7 @@ pub(super) async fn read_body(
         } else {
             "too_large"
         };
-        return unreplayable(reason, metrics);
+        return unreplayable(reason, request);
     }
     let mut buffer = Buffer::new(limit, &body);
     // Nearly every body is in memory already, so it is first read without a timer.
@@ -68,7 +65,7 @@ pub(super) async fn read_body(
         _ => "unknown_length",
     };
     *response.body_mut() = continue_body(bytes, end, body);
-    unreplayable(reason, metrics)
+    unreplayable(reason, request)
 }
 
 /// Joins the part of a body that was read, `bytes`, with the rest.
@@ -86,11 +83,12 @@ fn continue_body(bytes: Bytes, end: Option<End>, body: Body) -> Body {
     ))
 }
 
-fn unreplayable(reason: &'static str, metrics: &RouteMetrics) -> Option<Bytes> {
+fn unreplayable(reason: &'static str, request: &Request) -> Option<Bytes> {
     static LOGGED: Once = Once::new();
-    metrics.unreplayable(reason);
+    request.policy.metrics.unreplayable(reason);
     LOGGED.call_once(|| {
         tracing::warn!(
+            key = %request.key,
             reason,
             "the body of a response is not recorded, so a retry of its request gets a 409: the response is larger than `max_response_bytes`, has no known length, or was not complete in time. Further cases are not logged, but counted by the metric `idempotency.unreplayable`"
         );

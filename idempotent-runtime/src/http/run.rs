@@ -2,32 +2,36 @@
 
 use std::{
     future::Future,
-    mem,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
 };
 
-use axum::response::{IntoResponse, Response};
+use axum::{
+    http::HeaderValue,
+    response::{IntoResponse, Response},
+};
 use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
-use tokio::sync::OnceCell;
 
 use super::{
-    Idempotent, Options,
-    binding::Binding,
+    IdempotencyContext, Idempotent, Options,
     context::KeyedRun,
     extract::Key,
     problem::{Problem, refuse},
     request::KeyedRequest,
     response::{read_body, recorded_headers, replay},
+    steps,
 };
 use crate::{
     caller::Subject,
     engine::{self, Admission, Detached, Lease, Refusal, admit},
+    idempotency_key::IdempotencyKey,
     metrics::RouteMetrics,
+    protocol::UNFINISHED_HEADER,
     runtime::{self, Runtime, Verdict},
+    steps::Ending,
     transaction::TransactionStore,
 };
 
@@ -165,10 +169,12 @@ impl Start {
                 let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
                 return Err(Problem::SetupMistake.response(runtime));
             }
-            (Key::Present(keyed), Some(None)) if is_required(Some(&keyed.runtime)) => {
+            (Key::Present(keyed), Some(None))
+                if is_required(Some(&keyed.runtime)) || keyed.context.has_extracted_steps() =>
+            {
                 return Err(Problem::KeyInRequest(None).response(Some(&keyed.runtime)));
             }
-            (Key::Present(keyed), Some(None)) => Key::NotNeeded(keyed.context),
+            (Key::Present(keyed), Some(None)) => Key::NotNeeded(Some(keyed.context)),
             (Key::Present(mut keyed), Some(Some(key))) => {
                 keyed.set_key(&key, values.compared)?;
                 Key::Present(keyed)
@@ -178,9 +184,13 @@ impl Start {
         if let Key::NotNeeded(Some(context)) | Key::Absent(_, Some(context)) = &key {
             context.begin(None);
         }
-        if let Key::Absent(runtime, _) = &key {
+        if let Key::Absent(runtime, context) = &key {
             let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
-            if is_required(runtime) {
+            if is_required(runtime)
+                || context
+                    .as_ref()
+                    .is_some_and(IdempotencyContext::has_extracted_steps)
+            {
                 return Err(Problem::KeyMissing.response(runtime));
             }
         }
@@ -190,6 +200,10 @@ impl Start {
         };
         let transaction = transaction.map(|(_, transaction)| transaction);
         let request = keyed.identify(options, values.subject.as_ref(), transaction)?;
+        if keyed.context.has_extracted_steps() {
+            steps::check_setup(&request)
+                .map_err(|problem| problem.response(Some(&keyed.runtime)))?;
+        }
         Ok(Some(Self::Keyed(request, keyed, options)))
     }
 }
@@ -239,31 +253,21 @@ async fn run_with_key<F>(
 where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
-    let returned_key = keyed.returned_key();
+    let returned_key = keyed.returned_key(&request);
     let mut response = match admit(&request).await {
         Admission::Replay(record) => replay(&record, &keyed.runtime, keyed.metrics),
         Admission::Refuse(refusal) => refuse(refusal, &keyed.runtime, keyed.metrics),
-        Admission::Run(mut lease) => {
+        Admission::Run(lease) => {
+            let key = IdempotencyKey::from_ascii(request.scope.key());
+            keyed.context.begin(key.map(|key| KeyedRun {
+                key,
+                request: Arc::clone(&request),
+                is_guarded: lease.is_guarded(),
+                claim: lease.running_claim(),
+            }));
             let run = async move {
-                let binding = match Binding::find(&keyed.runtime, &request, options).await {
-                    Ok(binding) => binding,
-                    Err(refusal) => {
-                        lease.release().await;
-                        return refuse(refusal, &keyed.runtime, keyed.metrics);
-                    }
-                };
-                if let Some(context) = &keyed.context {
-                    context.begin(keyed.key().map(|key| KeyedRun {
-                        key,
-                        request,
-                        runtime: Arc::clone(&keyed.runtime),
-                        binding: OnceCell::new_with(binding),
-                        is_guarded: lease.is_guarded(),
-                        claim: lease.running_claim(),
-                    }));
-                }
                 let response = handler.await.into_response();
-                finish(lease, keyed, options, response).await
+                finish(&request, lease, keyed, options, response).await
             };
             // From here on, the request finishes even if its client disconnects.
             Detached::new(run).await
@@ -278,33 +282,52 @@ where
 /// Records the response of the handler after a success, and frees the key after a failure. If the
 /// outcome is unknown, the record says so, and retries are refused.
 async fn finish(
+    request: &engine::Request,
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
     options: &'static Options,
     mut response: Response,
 ) -> Response {
     let (runtime, metrics) = (&*keyed.runtime, keyed.metrics);
-    // The handler may return a response of another service that contains the replay header.
-    // Here the response is not a replay, so the header is removed.
+    // The handler may return a response of another service with the headers of this library. They
+    // say nothing about this request, so they are removed.
     response
         .headers_mut()
         .remove(&runtime.settings.replay_header);
-    let verdict = {
-        let (parts, body) = mem::take(&mut response).into_parts();
-        let verdict = catch_unwind(AssertUnwindSafe(|| options.judge(runtime, &parts)));
-        if !matches!(verdict, Ok(Verdict::Release | Verdict::Withhold)) {
-            // A panic in the user's function `verdict` also counts as a success: the handler
-            // may have done its work, and a retry must not repeat it.
-            lease.record_success(parts.status, recorded_headers(&parts.headers));
+    response.headers_mut().remove(UNFINISHED_HEADER);
+    let attempt = keyed.context.attempt().get();
+    let ending = attempt.map(|attempt| attempt.end());
+    let (parts, body) = response.into_parts();
+    let verdict = match catch_unwind(AssertUnwindSafe(|| options.judge(runtime, &parts))) {
+        Ok(verdict) => steps::final_verdict(request, ending, parts.status, verdict),
+        Err(panic) => {
+            // The user's function `verdict` has panicked. The handler may have done its work, and
+            // without a journal a retry would repeat it.
+            if ending.is_none() && request.recorded_steps() == 0 {
+                lease.record_success(parts.status, recorded_headers(&parts.headers));
+            }
+            resume_unwind(panic)
         }
-        response = Response::from_parts(parts, body);
-        verdict.unwrap_or_else(|panic| resume_unwind(panic))
     };
+    let mut response = Response::from_parts(parts, body);
     let problem = response.extensions().get::<Problem<'static>>().copied();
     if let Some(problem) = problem.filter(|problem| problem.is_unchanged(&response)) {
         // The handler has returned a `StepError`, which does not know the settings of the
         // runtime. So its response is written again with these settings.
         response = problem.response(Some(runtime));
+    }
+    if let (Some(attempt), Some(Ending::Complete), Verdict::Release) = (attempt, ending, verdict) {
+        attempt.report_left_open(request);
+    }
+    let is_unfinished = match verdict {
+        Verdict::Store => false,
+        Verdict::Withhold => true,
+        Verdict::Release => ending == Some(Ending::Incomplete) || request.recorded_steps() > 0,
+    };
+    if is_unfinished {
+        response
+            .headers_mut()
+            .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
     }
     let completed = match verdict {
         Verdict::Release => Ok(lease.release().await),
@@ -313,8 +336,8 @@ async fn finish(
             lease.complete(None).await.map(|_| None)
         }
         Verdict::Store => {
-            let limit = runtime.settings.max_response_bytes;
-            let body = read_body(&mut response, limit, metrics).await;
+            lease.record_success(response.status(), recorded_headers(response.headers()));
+            let body = read_body(&mut response, request).await;
             lease.complete(body).await
         }
     };
@@ -337,7 +360,7 @@ where
 {
     let token = runtime.engine.uncounted_runs.token();
     if let Err(error) = transaction.begin().await {
-        engine::transaction_failed(options.handler, &error, Refusal::StoreUnavailable);
+        engine::transaction_failed(None, options.handler, &error, Refusal::StoreUnavailable);
         return refuse(Refusal::StoreUnavailable, &runtime, RouteMetrics::unknown());
     }
     let run = async move {
@@ -348,7 +371,7 @@ where
         } else if let Err(error) = transaction.commit().await {
             // The transaction may have been committed. The request has no key, so a retry would
             // write everything again. So the client never gets a 503, after which it would retry.
-            engine::transaction_failed(options.handler, &error, Refusal::TransactionFailed);
+            engine::transaction_failed(None, options.handler, &error, Refusal::TransactionFailed);
             return refuse(
                 Refusal::TransactionFailed,
                 &runtime,

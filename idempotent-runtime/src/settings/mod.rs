@@ -97,17 +97,18 @@ pub enum OnStoreFailure {
 /// What happens to a retry if nobody knows how the earlier attempt ended. This is the case if the
 /// process of the earlier attempt died, or could not reach the store for longer than the lease.
 ///
-/// Set this option on a handler: `#[idempotent(on_lost_run = "unknown")]`. It has no effect with a
-/// [`MemoryStore`](crate::MemoryStore), because a crash also deletes what this store knows about
-/// the earlier attempt.
+/// Set this option on a handler: `#[idempotent(on_lost_run = "unknown")]`. A panic then counts as a
+/// lost run too. A [`MemoryStore`](crate::MemoryStore) does not survive a crash, so there it only
+/// covers panics. It has no effect beside [`Steps`](crate::Steps).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnLostRun {
     /// The retry runs the handler again.
     Retry,
     /// The retry gets a 409, because the earlier attempt may have taken effect. This ends when the
-    /// process of the earlier attempt has stored its response after all, or when the retention of
-    /// the key is over.
+    /// process of the earlier attempt has stored its response after all, or when an
+    /// [operator](crate::operator) decides. On a store without journals, it also ends with the
+    /// retention.
     Unknown,
 }
 
@@ -131,6 +132,9 @@ settings! {
     /// | `max_response_bytes` | 1 MiB | 1 B to 1 GiB |
     /// | `max_in_flight` | 4096 | 1 or more |
     /// | `max_waiters_per_key` | 1000 | 1 or more |
+    /// | `call_timeout` | 30 s | 1 ms to 1 h |
+    /// | `call_grace_period` | 60 s | 1 ms to 24 h |
+    /// | `max_open_journals_per_caller` | 10,000 | 1 or more |
     /// | `on_store_failure` | `open` | `open`, `closed` |
     /// | `header` | `Idempotency-Key` | a header name |
     /// | `replay_header` | `X-Idempotent-Replay` | a header name |
@@ -160,6 +164,9 @@ settings! {
         max_response_bytes: usize = MIB, 1..=1024 * MIB;
         max_in_flight: usize = 4096, 1..=usize::MAX;
         max_waiters_per_key: usize = 1000, 1..=usize::MAX;
+        call_timeout: Duration = 30 * SECOND, Duration::from_millis(1)..=HOUR;
+        call_grace_period: Duration = 60 * SECOND, Duration::from_millis(1)..=24 * HOUR;
+        max_open_journals_per_caller: usize = 10_000, 1..=usize::MAX;
         on_store_failure: OnStoreFailure = OnStoreFailure::Open;
         header: HeaderName = HeaderName::from_static("idempotency-key");
         replay_header: HeaderName = HeaderName::from_static("x-idempotent-replay");
@@ -201,6 +208,19 @@ impl Settings {
         /// How many duplicates wait for the same key at the same time. Default 1000. Further
         /// duplicates get a 409 at once.
         max_waiters_per_key: usize,
+        /// How long one try of [`Steps::call`](crate::Steps::call) may take. After this time the
+        /// call is cancelled, and its step is in doubt. Default 30 s, from 1 ms to 1 h.
+        call_timeout: Duration,
+        /// How long a call can still take effect at its provider after `call_timeout`. An operator
+        /// can decide a step in doubt only after both times have passed, and retries stop that much
+        /// before the provider forgets the key. Default 60 s, from 1 ms to 24 h.
+        call_grace_period: Duration,
+        /// How many open journals one caller may have. Then the first step of a new request fails
+        /// with a 429. Retries are never stopped, and a shared scope has no limit. The limit is
+        /// approximate: concurrent requests can exceed it. Callers that are identified by `Basic`
+        /// credentials share 65,536 counters, because the store must not get a full digest of a
+        /// password. Default 10,000, because the sender of a webhook is a single caller.
+        max_open_journals_per_caller: usize,
         /// What happens to a request if the store fails before the handler has run. Default
         /// [`OnStoreFailure::Open`]. Handlers with the option `required` ignore this setting, and
         /// their requests get a 503.
@@ -209,6 +229,11 @@ impl Settings {
         header: HeaderName,
         /// The header that marks a replay. Default `X-Idempotent-Replay`.
         replay_header: HeaderName,
+    }
+
+    /// How long a call can take effect after it began.
+    pub(crate) fn call_margin(&self) -> Duration {
+        self.call_timeout + self.call_grace_period
     }
 
     fn other_problems(&self) -> Option<String> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use once_cell::sync::Lazy;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{Entry, Put, StorageKey, Store, StoreError, Token, format};
+use super::{Entry, EntryVersion, Put, StorageKey, Store, StoreError, Swap, Token, format};
 use crate::{
     clock,
     lock::{DistributedLock, Guard, StripedLock},
@@ -100,6 +100,8 @@ pub trait Cache: Send + Sync + 'static {
 /// A lock can expire before its owner has written, for example if a server or this process hangs
 /// for ten seconds. Then two requests with the same key can run. Use another store if that must not
 /// happen.
+///
+/// This store has no journals, so handlers with [`Steps`](crate::Steps) get a 500.
 ///
 /// The metric `idempotency.degraded` counts failures of the cache as `read` and `write`, and
 /// failures of the lock as `lock`.
@@ -226,6 +228,31 @@ impl<C: Cache> LockedStore<C> {
         }
     }
 
+    /// Writes an entry, or removes the stored one if `entry` is `None`. Then releases the lock.
+    async fn write(
+        &self,
+        guard: Box<dyn Guard>,
+        key: String,
+        entry: Option<Entry>,
+        lifetime: Duration,
+    ) -> Result<(), StoreError> {
+        let cache = Arc::clone(&self.cache);
+        let Some(entry) = entry else {
+            return finish(guard, async move { cache.remove(&key).await }).await;
+        };
+        let value = format::write(&entry, lifetime)?;
+        let change = async move {
+            if let Entry::Claim(claim) = entry
+                && claim.lease < lifetime
+            {
+                let lease = claim.lease.max(MIN_EXPIRY);
+                cache.set(&lease_key(&key), Bytes::new(), lease).await?;
+            }
+            cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await
+        };
+        finish(guard, change).await
+    }
+
     async fn read(&self, key: &str) -> Result<Option<Entry>, StoreError> {
         let get = async |key: &str| {
             let value = self.cache.get(key);
@@ -302,18 +329,7 @@ impl<C: Cache> Store for LockedStore<C> {
         match self.read_locked(&key, may_write).await? {
             (Some(stored), _) if !may_write(&stored) => Ok(Put::Refused { stored }),
             (stored, Some(guard)) => {
-                let value = format::write(&entry, lifetime)?;
-                let cache = Arc::clone(&self.cache);
-                let change = async move {
-                    if let Entry::Claim(claim) = entry
-                        && claim.lease < lifetime
-                    {
-                        let lease = claim.lease.max(MIN_EXPIRY);
-                        cache.set(&lease_key(&key), Bytes::new(), lease).await?;
-                    }
-                    cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await
-                };
-                finish(guard, change).await?;
+                self.write(guard, key, Some(entry), lifetime).await?;
                 Ok(Put::Written {
                     replaced: stored.map(|stored| stored.token()),
                 })
@@ -332,23 +348,30 @@ impl<C: Cache> Store for LockedStore<C> {
         if stored.as_ref().is_none_or(is_own) {
             let guard = guard.ok_or_else(|| StoreError::busy(BUSY))?;
             if stored.is_some() {
-                let cache = Arc::clone(&self.cache);
-                finish(guard, async move { cache.remove(&key).await }).await?;
+                self.write(guard, key, None, Duration::ZERO).await?;
             }
         }
         Ok(stored)
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
         let key = key.to_string();
-        let is_own = |stored: &Entry| stored.token() == new.token();
-        let (stored, guard) = self.read_locked(&key, is_own).await?;
-        let Some(guard) = guard.filter(|_| stored.as_ref().is_some_and(is_own)) else {
-            return Ok(false);
-        };
-        let (value, cache) = (format::write(&new, lifetime)?, Arc::clone(&self.cache));
-        let swap = async move { cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await };
-        finish(guard, swap).await.map(|()| true)
+        let is_expected = |stored: &Entry| stored.version() == expected;
+        let (stored, guard) = self.read_locked(&key, is_expected).await?;
+        if !stored.as_ref().is_some_and(is_expected) {
+            return Ok(Swap::Refused { stored });
+        }
+        let guard = guard.ok_or_else(|| StoreError::busy(BUSY))?;
+        self.write(guard, key, new, lifetime).await?;
+        Ok(Swap::Written {
+            at: clock::unix_millis(),
+        })
     }
 
     async fn probe(&self) -> Result<(), StoreError> {

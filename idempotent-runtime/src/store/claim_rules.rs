@@ -1,9 +1,11 @@
 //! The steps of a request in a store: claim the key, renew the claim, then replace the claim by a
-//! record or release it. All stores share this code.
+//! record or release it. All stores share this code. These functions never change a journal.
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Claim, Entry, Fingerprint, Put, Record, StorageKey, Store, StoreError, Token};
+use super::{
+    Claim, Entry, Fingerprint, JournalEntry, Put, Record, StorageKey, Store, StoreError, Token,
+};
 
 /// The answer to [`claim`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +14,8 @@ pub enum ClaimOutcome {
     Claimed,
     /// A request with this key has succeeded. This is its record.
     Completed(Arc<Record>),
+    /// The key has a journal. A request may take it over with [`Store::swap`].
+    Journal(Box<JournalEntry>),
     /// Another request with this key is running.
     InProgress {
         /// The fingerprint of the other request. If that request is in a transaction that is still
@@ -37,6 +41,8 @@ pub enum RenewOutcome {
     Renewed,
     /// The store had no entry for this key any more, so the claim was written again.
     Restored,
+    /// The key has a journal, which only [`Store::swap`] can renew.
+    Journal(Box<JournalEntry>),
     /// Another request has the claim.
     Lost,
     /// Another request has succeeded. This is its record.
@@ -51,6 +57,8 @@ pub enum CompleteOutcome {
     /// The record is stored. It has replaced the claim of another request, so the handler has run
     /// for both requests.
     ReplacedOther,
+    /// The record is not stored. The key has a journal, which only [`Store::swap`] can replace.
+    Journal(Box<JournalEntry>),
     /// Another request has succeeded first. This is its record, which stays in the store.
     Completed(Arc<Record>),
 }
@@ -70,8 +78,16 @@ pub async fn claim(
     claim: Claim,
     lifetime: Duration,
 ) -> Result<ClaimOutcome, StoreError> {
-    Ok(match store.put(key, Entry::Claim(claim), lifetime).await? {
+    let put = store.put(key, Entry::Claim(claim), lifetime).await?;
+    Ok(claim_outcome(put, claim.fingerprint))
+}
+
+pub(crate) fn claim_outcome(put: Put, fingerprint: Fingerprint) -> ClaimOutcome {
+    match put {
         Put::Written { .. } => ClaimOutcome::Claimed,
+        Put::Refused {
+            stored: Entry::Journal(journal),
+        } => ClaimOutcome::Journal(journal),
         Put::Refused {
             stored: Entry::Record { record, .. },
         } => ClaimOutcome::Completed(record),
@@ -87,10 +103,10 @@ pub async fn claim(
             lease_left: Some(other.lease),
         },
         Put::Locked => ClaimOutcome::InProgress {
-            fingerprint: claim.fingerprint,
+            fingerprint,
             lease_left: None,
         },
-    })
+    }
 }
 
 /// Starts the lease of a claim again. If the claim has expired and the store has removed it, writes
@@ -105,9 +121,17 @@ pub async fn renew(
     claim: Claim,
     lifetime: Duration,
 ) -> Result<RenewOutcome, StoreError> {
-    Ok(match store.put(key, Entry::Claim(claim), lifetime).await? {
+    let put = store.put(key, Entry::Claim(claim), lifetime).await?;
+    Ok(renew_outcome(put))
+}
+
+pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {
+    match put {
         Put::Written { replaced: Some(_) } => RenewOutcome::Renewed,
         Put::Written { replaced: None } => RenewOutcome::Restored,
+        Put::Refused {
+            stored: Entry::Journal(journal),
+        } => RenewOutcome::Journal(journal),
         Put::Refused {
             stored: Entry::Record { record, .. },
         } => RenewOutcome::Completed(record),
@@ -115,7 +139,7 @@ pub async fn renew(
             stored: Entry::Claim(_),
         }
         | Put::Locked => RenewOutcome::Lost,
-    })
+    }
 }
 
 /// Stores the response of a successful request for `retention`. If another request has stored its
@@ -147,6 +171,9 @@ pub async fn complete(
             Put::Written {
                 replaced: Some(other),
             } if other != token => CompleteOutcome::ReplacedOther,
+            Put::Refused {
+                stored: Entry::Journal(journal),
+            } => CompleteOutcome::Journal(journal),
             Put::Written { .. }
             | Put::Refused {
                 stored: Entry::Record { .. },
@@ -181,6 +208,6 @@ pub async fn release(
 ) -> Result<Option<Arc<Record>>, StoreError> {
     Ok(match store.remove(key, token).await? {
         Some(Entry::Record { record, .. }) => Some(record),
-        Some(Entry::Claim(_)) | None => None,
+        _ => None,
     })
 }

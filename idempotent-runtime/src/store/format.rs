@@ -1,5 +1,5 @@
-//! Writes entries as bytes and reads them, for Redis, caches and databases. `redis-cli GET` shows
-//! such an entry as text:
+//! Writes claims and records as bytes and reads them, for Redis, caches and databases.
+//! `redis-cli GET` shows such an entry as text:
 //!
 //! ```text
 //! IDP1P <token> <scheme>:<digest> <kept>                            a claim
@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::{Claim, Entry, Fingerprint, Record, StoreError, Token};
 
 pub(crate) const CLAIM: &str = "IDP1P";
-const RECORD: &str = "IDP1C";
+pub(crate) const RECORD: &str = "IDP1C";
 pub(crate) const FIRST_LINE: usize = 120;
 /// With `on_lost_run = "unknown"`, a store keeps a claim after its lease has expired. An entry has
 /// six bytes for this time.
@@ -54,13 +54,15 @@ struct Response<'a> {
     /// True if nobody knows whether the request has taken effect.
     #[serde(default, skip_serializing_if = "is_default")]
     is_unknown: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
+    closes_journal: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Writes an entry as bytes. `lifetime` says how long the store keeps the entry. With
+/// Writes a claim or a record as bytes. `lifetime` says how long the store keeps the entry. With
 /// `on_lost_run = "unknown"`, a claim is kept longer than its lease.
 pub(crate) fn write(entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreError> {
     match entry {
@@ -69,6 +71,7 @@ pub(crate) fn write(entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreErr
             Ok(first_line(CLAIM, claim.token, claim.fingerprint, kept).into())
         }
         Entry::Record { token, record } => write_record(*token, record),
+        Entry::Journal(_) => Err(StoreError::unsupported("this store has no journals")),
     }
 }
 
@@ -81,6 +84,7 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
         body: record.body.as_ref().map(Bytes::len),
         seconds: record.seconds,
         is_unknown: record.is_unknown,
+        closes_journal: record.closes_journal,
     };
     for (position, (name, value)) in record.headers.iter().enumerate() {
         if value.is_sensitive() {
@@ -184,6 +188,7 @@ fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option
         body: response.body.map(|_| body),
         seconds: response.seconds,
         is_unknown: response.is_unknown,
+        closes_journal: response.closes_journal,
     };
     Some(Entry::Record {
         token,
@@ -211,8 +216,8 @@ mod tests {
     const TOKEN: Token = Token::from_bytes([0xab; 16]);
     const HOUR: Duration = Duration::from_hours(1);
 
-    /// Values that version 0.1.0 has written, and the entries that they contain.
-    fn stored_by_version_0_1() -> [(String, Entry); 4] {
+    /// Stored values, and the entries that they contain.
+    fn samples() -> [(String, Entry); 4] {
         let first_line = |kind, kept| format!("IDP1{kind} {0} fe:{0}{0} {kept}\n", "ab".repeat(16));
         let fingerprint = Fingerprint::from_parts(0xfe, [0xab; 32]);
         let claim = Entry::Claim(Claim {
@@ -259,8 +264,8 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_version_0_1_are_read_and_written_as_before() {
-        for ((text, entry), kept) in stored_by_version_0_1().into_iter().zip([0, 168, 0, 0]) {
+    fn entries_are_read_and_written_in_format_1() {
+        for ((text, entry), kept) in samples().into_iter().zip([0, 168, 0, 0]) {
             let lifetime = HOUR * (1 + kept);
             assert_eq!(
                 read("here", &text.clone().into(), |kept| lifetime
@@ -289,7 +294,7 @@ mod tests {
 
     #[test]
     fn members_that_a_later_version_adds_are_ignored() {
-        let [.., (text, entry)] = stored_by_version_0_1();
+        let [.., (text, entry)] = samples();
         let later = text.replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
         assert_ne!(later, text);
         assert_eq!(read("here", &later.into(), |_| HOUR).unwrap(), entry);
@@ -308,7 +313,7 @@ mod tests {
 
     #[test]
     fn a_damaged_or_foreign_value_is_an_error_and_never_an_entry() {
-        for (text, _) in stored_by_version_0_1() {
+        for (text, _) in samples() {
             for end in 0..text.len() {
                 // A value that was cut off is an error, even if the cut is between two lines.
                 assert_unreadable(text.as_bytes().get(..end).unwrap().to_vec(), "");
@@ -320,7 +325,7 @@ mod tests {
                 assert_unreadable(changed, "");
             }
         }
-        let [.., (text, _), _] = stored_by_version_0_1();
+        let [.., (text, _), _] = samples();
         for (from, to) in [
             ("\"status\":201", "\"status\":20"),
             ("\"headers\"", "\"x\""),

@@ -1,7 +1,9 @@
 //! A store in the memory of this process.
 
 use std::{
+    collections::BTreeSet,
     fmt,
+    ops::Bound,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
@@ -15,10 +17,15 @@ use hashlink::LinkedHashMap;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task;
 
-use super::{Claim, Entry, Put, Record, StorageKey, Store, StoreError, Token};
+use super::{
+    Claim, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Record, StorageKey,
+    Store, StoreError, Swap, Token, journal::Journal,
+};
 use crate::{
-    clock::{self, Instant},
+    clock::{self, Instant, StoreClock, UnixMillis},
+    error::Error,
     metrics::{self, RouteMetrics},
+    storage_key::Namespace,
     store,
 };
 
@@ -41,6 +48,9 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 /// with new keys: see [`when_full`](Self::when_full). The store never removes the claim of a
 /// running handler.
 ///
+/// Journals, and the records that close them, are never evicted either. Once they use half of
+/// [`max_bytes`](Self::max_bytes), the first [step](crate::Steps) of a new request fails.
+///
 /// ```
 /// use idempotent_runtime::{MemoryStore, store::WhenFull};
 ///
@@ -54,6 +64,10 @@ pub struct MemoryStore {
     shards: Arc<[Mutex<Shard>; SHARDS]>,
     /// The memory that all records need.
     stored_bytes: Arc<AtomicUsize>,
+    /// The part of `stored_bytes` that cannot be evicted.
+    pinned_bytes: Arc<AtomicUsize>,
+    clock: StoreClock,
+    namespace: Option<Namespace>,
     max_bytes: usize,
     when_full: WhenFull,
 }
@@ -87,9 +101,26 @@ impl MemoryStore {
         Self {
             shards: Arc::default(),
             stored_bytes: Arc::default(),
+            pinned_bytes: Arc::default(),
+            clock: StoreClock::default(),
+            namespace: None,
             max_bytes: DEFAULT_MAX_BYTES,
             when_full: WhenFull::Evict,
         }
+    }
+
+    /// Like [`new`](Self::new), for a service that shares an account at a provider with other
+    /// services. The provider keys of its [steps](crate::Steps) depend on the `namespace`.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration): the namespace does not have 1 to 64
+    /// characters of printable ASCII without spaces and braces.
+    pub fn with_namespace(namespace: &str) -> Result<Self, Error> {
+        Ok(Self {
+            namespace: Some(Namespace::new(namespace)?),
+            ..Self::new()
+        })
     }
 
     /// The memory for all records, in bytes. Default 256 MiB. The real use of memory may be 10 %
@@ -115,17 +146,17 @@ impl MemoryStore {
         self
     }
 
-    /// The number of claims and records. An expired record is counted until it is removed, which
+    /// The number of entries. An expired record is counted until it is removed, which
     /// can take a minute.
     #[must_use]
     pub fn len(&self) -> usize {
         let shards = self.shards.iter().map(Mutex::lock);
         shards
-            .map(|shard| shard.claims.len() + shard.records.len())
+            .map(|shard| shard.claims.len() + shard.records.len() + shard.pinned.len())
             .sum()
     }
 
-    /// True if there are neither claims nor records.
+    /// True if there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -162,16 +193,16 @@ impl MemoryStore {
     /// and the handler does not run.
     fn fit(&self, record: Arc<Record>) -> Arc<Record> {
         let room = match self.when_full {
-            WhenFull::Evict => self.max_bytes / 2,
+            WhenFull::Evict => {
+                self.max_bytes
+                    .saturating_sub(self.pinned_bytes.load(Relaxed))
+                    / 2
+            }
             WhenFull::Refuse => {
                 (self.max_bytes + self.max_bytes / 8).saturating_sub(self.stored_bytes())
             }
         };
-        if size(&record) <= room {
-            return record;
-        }
-        RouteMetrics::unknown().unreplayable("too_large");
-        Arc::new(record.without_response())
+        fit_into(room, record)
     }
 
     /// Removes the oldest records while the store is full. With [`WhenFull::Refuse`], removes only
@@ -199,6 +230,143 @@ impl MemoryStore {
         }
     }
 
+    /// The entry under a key, unless it has expired.
+    fn read(&self, shard: &Shard, key: &StorageKey, now: Instant) -> Option<Entry> {
+        if let Some(stored) = shard.records.get(key)
+            && !stored.is_expired(now)
+        {
+            return Some(Entry::Record {
+                token: stored.token,
+                record: Arc::clone(&stored.record),
+            });
+        }
+        if let Some(pinned) = shard.pinned.get(key)
+            && !pinned.is_expired(now)
+        {
+            let mut entry = pinned.entry.clone();
+            if let Entry::Journal(journal) = &mut entry {
+                journal.read_at = self.time();
+            }
+            return Some(entry);
+        }
+        shard.claims.get(key).copied().map(Entry::Claim)
+    }
+
+    /// The monotonic clock stops while the machine is suspended, but provider keys still expire.
+    fn time(&self) -> UnixMillis {
+        self.clock.now().max(clock::unix_millis())
+    }
+
+    /// Fails if `new` begins work for which there is no room. The outcome of work that has already
+    /// begun is always accepted.
+    fn check_room(&self, new: &Entry, stored: Option<&Entry>) -> Result<(), StoreError> {
+        let rejects_new_keys = self.when_full == WhenFull::Refuse && self.is_full();
+        let has_no_room_for_journals =
+            rejects_new_keys || self.pinned_bytes.load(Relaxed) > self.max_bytes / 2;
+        match (new, stored) {
+            (_, Some(Entry::Journal(stored))) if stored.state.is_open() => Ok(()),
+            (Entry::Claim(_), None) if rejects_new_keys => Err(StoreError::full(
+                "the memory store is full: raise `max_bytes`, shorten the retention, or choose `WhenFull::Evict`",
+            )),
+            (Entry::Journal(new), _)
+                if has_no_room_for_journals && Journal::read(new)?.content.owner.is_some() =>
+            {
+                Err(StoreError::full(
+                    "the memory store has no room for another journal: raise `max_bytes`, or use a store on a server",
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes an entry under a key that [`delete`](Self::delete) has freed.
+    fn insert(
+        &self,
+        shard: &mut Shard,
+        key: StorageKey,
+        entry: Entry,
+        now: Instant,
+        lifetime: Duration,
+    ) {
+        match entry {
+            Entry::Claim(claim) => {
+                // A claim in memory disappears when the process dies. So its lease never needs to
+                // expire.
+                let lease = Duration::MAX;
+                shard.claims.insert(key, Claim { lease, ..claim });
+            }
+            Entry::Journal(_) => self.pin(shard, key, entry, lifetime),
+            Entry::Record { token, record } => {
+                for _ in 0..MAX_EXPIRED_PER_WRITE {
+                    let oldest = shard.records.front();
+                    if oldest.is_some_and(|(_, oldest)| oldest.is_expired(now)) {
+                        self.remove_oldest(shard);
+                    }
+                }
+                let record = self.fit(record);
+                self.stored_bytes.fetch_add(size(&record), Relaxed);
+                shard.records.insert(
+                    key,
+                    StoredRecord {
+                        token,
+                        record,
+                        written: now,
+                        lifetime,
+                    },
+                );
+            }
+        }
+    }
+
+    /// Like [`insert`](Self::insert), for an entry that must not be evicted.
+    fn pin(&self, shard: &mut Shard, key: StorageKey, mut entry: Entry, lifetime: Duration) {
+        let bytes = match &mut entry {
+            Entry::Claim(_) => 0,
+            Entry::Journal(journal) => {
+                shard.open_journals.extend(journal.position(key));
+                RECORD_OVERHEAD + journal.content.len()
+            }
+            Entry::Record { record, .. } => {
+                // A quarter of the store is kept for the records of requests without steps.
+                let room = (self.max_bytes / 4 * 3).saturating_sub(self.pinned_bytes.load(Relaxed));
+                *record = fit_into(room, Arc::clone(record));
+                size(record)
+            }
+        };
+        self.stored_bytes.fetch_add(bytes, Relaxed);
+        self.pinned_bytes.fetch_add(bytes, Relaxed);
+        let expires = clock::now().checked_add(lifetime);
+        shard.pinned.insert(
+            key,
+            PinnedEntry {
+                entry,
+                bytes,
+                expires,
+            },
+        );
+    }
+
+    fn delete(&self, shard: &mut Shard, key: &StorageKey) {
+        if shard.claims.remove(key).is_some() {
+            return;
+        }
+        if let Some(stored) = shard.records.remove(key) {
+            self.stored_bytes.fetch_sub(size(&stored.record), Relaxed);
+        } else if let Some(pinned) = shard.pinned.remove(key) {
+            self.uncount(&pinned);
+            if let Entry::Journal(journal) = pinned.entry
+                && let Some(position) = journal.position(*key)
+            {
+                shard.open_journals.remove(&position);
+            }
+        }
+    }
+
+    fn uncount(&self, pinned: &PinnedEntry) {
+        self.stored_bytes.fetch_sub(pinned.bytes, Relaxed);
+        self.pinned_bytes.fetch_sub(pinned.bytes, Relaxed);
+    }
+
     fn remove_oldest(&self, shard: &mut Shard) {
         if let Some((_, oldest)) = shard.records.pop_front() {
             self.stored_bytes.fetch_sub(size(&oldest.record), Relaxed);
@@ -224,80 +392,112 @@ impl fmt::Debug for MemoryStore {
 #[async_trait]
 impl Store for MemoryStore {
     async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        Ok(self.shard(key).read(key, clock::now()))
+        Ok(self.read(&self.shard(key), key, clock::now()))
     }
 
-    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
+    async fn put(
+        &self,
+        key: &StorageKey,
+        mut entry: Entry,
+        lifetime: Duration,
+    ) -> store::Result<Put> {
         let now = clock::now();
         self.make_room(now);
         let mut shard = self.shard(key);
-        let replaced = match shard.read(key, now) {
+        let stored = match self.read(&shard, key, now) {
             Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Refused { stored }),
-            stored => stored.map(|claim| claim.token()),
+            stored => stored,
         };
-        match entry {
-            Entry::Claim(claim) => {
-                if replaced.is_none() && self.when_full == WhenFull::Refuse && self.is_full() {
-                    return Err(StoreError::full(
-                        "the memory store is full: raise `max_bytes`, shorten the retention, or choose `WhenFull::Evict`",
-                    ));
-                }
-                // A claim in memory disappears when the process dies. So its lease never needs to
-                // expire.
-                let lease = Duration::MAX;
-                shard.claims.insert(*key, Claim { lease, ..claim });
-            }
-            Entry::Record { token, record } => {
-                shard.claims.remove(key);
-                for _ in 0..MAX_EXPIRED_PER_WRITE {
-                    let oldest = shard.records.front();
-                    if oldest.is_some_and(|(_, oldest)| oldest.is_expired(now)) {
-                        self.remove_oldest(&mut shard);
-                    }
-                }
-                let record = self.fit(record);
-                self.stored_bytes.fetch_add(size(&record), Relaxed);
-                let stored = StoredRecord {
-                    token,
-                    record,
-                    written: now,
-                    lifetime,
-                };
-                if let Some(expired) = shard.records.insert(*key, stored) {
-                    self.stored_bytes.fetch_sub(size(&expired.record), Relaxed);
-                }
-                drop(shard);
-                self.make_room(now);
-            }
+        self.check_room(&entry, stored.as_ref())?;
+        if let Entry::Journal(journal) = &mut entry {
+            journal.stamp(self.time());
         }
-        Ok(Put::Written { replaced })
+        self.delete(&mut shard, key);
+        self.insert(&mut shard, *key, entry, now, lifetime);
+        drop(shard);
+        self.make_room(now);
+        Ok(Put::Written {
+            replaced: stored.map(|claim| claim.token()),
+        })
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
         let mut shard = self.shard(key);
-        let stored = shard.read(key, clock::now());
+        let stored = self.read(&shard, key, clock::now());
         if matches!(&stored, Some(Entry::Claim(claim)) if claim.token == token) {
             shard.claims.remove(key);
         }
         Ok(stored)
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
-        let (now, mut shard) = (clock::now(), self.shard(key));
-        let stored = shard
-            .read(key, now)
-            .filter(|stored| stored.token() == new.token());
-        let (Some(Entry::Record { record: old, .. }), Entry::Record { record, .. }) = (stored, new)
-        else {
-            return Ok(false);
-        };
-        self.stored_bytes.fetch_add(size(&record), Relaxed);
-        self.stored_bytes.fetch_sub(size(&old), Relaxed);
-        if let Some(stored) = shard.records.get_mut(key) {
-            let age = now.saturating_duration_since(stored.written);
-            (stored.record, stored.lifetime) = (record, age + lifetime);
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        let now = clock::now();
+        let mut shard = self.shard(key);
+        let stored = self.read(&shard, key, now);
+        if stored.as_ref().map(Entry::version) != Some(expected) {
+            return Ok(Swap::Refused { stored });
         }
-        Ok(true)
+        let at = self.time();
+        let Some(mut new) = new else {
+            self.delete(&mut shard, key);
+            return Ok(Swap::Written { at });
+        };
+        self.check_room(&new, stored.as_ref())?;
+        if let Entry::Journal(journal) = &mut new {
+            journal.stamp(at);
+        }
+        self.delete(&mut shard, key);
+        if matches!(&new, Entry::Record { record, .. } if record.closes_journal) {
+            self.pin(&mut shard, *key, new, lifetime);
+        } else {
+            self.insert(&mut shard, *key, new, now, lifetime);
+        }
+        drop(shard);
+        self.make_room(now);
+        Ok(Swap::Written { at })
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        // All shards are locked, so that no journal closes between the two passes.
+        let shards: Vec<_> = self.shards.iter().map(Mutex::lock).collect();
+        let mut positions = Vec::new();
+        for shard in &shards {
+            let later = shard
+                .open_journals
+                .range((Bound::Excluded(after), Bound::Unbounded));
+            positions.extend(later.take(limit).map(|position| (position, shard)));
+        }
+        positions.sort_by_key(|(position, _)| *position);
+        let mut journals = Vec::new();
+        for (position, shard) in positions.into_iter().take(limit) {
+            if let Some(Entry::Journal(journal)) = self.read(shard, &position.key, clock::now()) {
+                journals.push((position.key, *journal));
+            }
+        }
+        Ok(journals)
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+        let shards = self.shards.iter().map(Mutex::lock);
+        Ok(shards.map(|shard| shard.count_journals(set)).sum())
+    }
+
+    fn has_journals(&self) -> bool {
+        true
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace.as_ref().map_or("", Namespace::as_str)
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {
@@ -312,6 +512,15 @@ impl Store for MemoryStore {
                 }
                 !is_expired
             });
+            for (_, expired) in shard
+                .lock()
+                .pinned
+                .extract_if(|_, pinned| pinned.is_expired(now))
+            {
+                purged += 1;
+                self.uncount(&expired);
+            }
+            shard.lock().pinned.shrink_to_fit();
             shard.lock().claims.shrink_to_fit();
             shard.lock().records.shrink_to_fit();
             task::yield_now().await;
@@ -331,13 +540,27 @@ struct Shard {
     claims: HashMap<StorageKey, Claim>,
     /// The oldest record comes first.
     records: LinkedHashMap<StorageKey, StoredRecord>,
+    /// Journals, and the records that have closed them. They are never evicted.
+    pinned: HashMap<StorageKey, PinnedEntry>,
+    open_journals: BTreeSet<ListPosition>,
+}
+
+struct PinnedEntry {
+    entry: Entry,
+    bytes: usize,
+    /// `None` for an open journal.
+    expires: Option<Instant>,
+}
+
+impl PinnedEntry {
+    fn is_expired(&self, now: Instant) -> bool {
+        self.expires.is_some_and(|expires| expires <= now)
+    }
 }
 
 struct StoredRecord {
     token: Token,
     record: Arc<Record>,
-    /// When the key got its first record. The records are sorted by this time, so it stays the same
-    /// if [`Store::swap`] replaces the record.
     written: Instant,
     /// Counts from `written`.
     lifetime: Duration,
@@ -350,21 +573,25 @@ impl StoredRecord {
 }
 
 impl Shard {
-    /// The entry under a key, unless it has expired.
-    fn read(&self, key: &StorageKey, now: Instant) -> Option<Entry> {
-        if let Some(stored) = self.records.get(key)
-            && !stored.is_expired(now)
-        {
-            return Some(Entry::Record {
-                token: stored.token,
-                record: Arc::clone(&stored.record),
-            });
-        }
-        self.claims.get(key).copied().map(Entry::Claim)
+    fn count_journals(&self, set: JournalSet) -> usize {
+        let open = self
+            .open_journals
+            .iter()
+            .filter_map(|position| self.pinned.get(&position.key));
+        open.filter(|open| matches!(&open.entry, Entry::Journal(journal) if set.contains(journal)))
+            .count()
     }
 }
 
 /// The memory that a record needs, in bytes.
 fn size(record: &Record) -> usize {
     RECORD_OVERHEAD + record.headers.len() * HEADER_OVERHEAD + record.response_bytes()
+}
+
+fn fit_into(room: usize, record: Arc<Record>) -> Arc<Record> {
+    if size(&record) <= room {
+        return record;
+    }
+    RouteMetrics::unknown().unreplayable("too_large");
+    Arc::new(record.without_response())
 }

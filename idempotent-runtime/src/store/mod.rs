@@ -14,6 +14,11 @@
 //! The functions of the module [`claim_rules`] use `put` and `remove` for the steps in the picture:
 //! claim, renew, complete and release.
 //!
+//! The other methods are optional. [`swap`](Store::swap) lets
+//! operators decide and forget keys. [Steps](crate::Steps) need a store that also [keeps
+//! journals](Store::has_journals). The first step replaces the claim with a journal, and the final
+//! response replaces the journal with a record.
+//!
 //! # Your cache and your lock
 //!
 //! A service can use the cache that it already has as a store. See [`Cache`] and [`LockedStore`].
@@ -96,6 +101,8 @@ pub(crate) mod sql;
 mod memory;
 mod format;
 pub mod claim_rules;
+pub(crate) mod journal;
+mod journal_entry;
 
 use std::{any::Any, future::pending, sync::Arc, time::Duration};
 
@@ -111,13 +118,15 @@ pub use self::sql::SqliteStore;
 pub use self::sql::{SqlDatabase, SqlStore, Table};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
+    journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition},
     memory::{MemoryStore, WhenFull},
 };
 pub use crate::{
+    clock::UnixMillis,
     error::{StoreError, StoreErrorKind},
     fingerprint::Fingerprint,
     record::{Record, Token},
-    storage_key::StorageKey,
+    storage_key::{CallerId, StorageKey},
 };
 
 /// The result of a store's method.
@@ -137,22 +146,68 @@ pub trait Store: Any + Send + Sync {
     /// replace](Entry::may_replace) the stored one. The comparison and the write are one atomic
     /// step.
     ///
-    /// The entry is removed after `lifetime`. The store measures this time with its own clock.
+    /// The entry is removed after `lifetime`. The store measures this time with its own clock. An
+    /// open journal never expires, and comes with the lifetime `Duration::MAX`.
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put>;
 
     /// Removes the entry under `key` if it is a claim with this token. Returns the entry that was
     /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
-    /// Replaces the entry under `key` by `new` if both have the same token. Otherwise changes
-    /// nothing and returns false. This method is optional, and only needed to
-    /// [resolve](crate::IdempotencyRuntime::resolve) and
-    /// [forget](crate::IdempotencyRuntime::forget) requests.
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> Result<bool> {
-        drop((key, new, lifetime));
+    /// Compare-and-set: if the entry under `key` has the `expected` [version](Entry::version),
+    /// replaces it with `new`, or deletes it if `new` is `None`. The comparison, the write and the
+    /// change to the list of journals are one atomic step. `lifetime` is as in [`put`](Self::put).
+    ///
+    /// Optional. Journals and the [operator API](crate::operator) need this method.
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> Result<Swap> {
+        drop((key, expected, new, lifetime));
         Err(StoreError::unsupported(
-            "this store cannot change records: implement `Store::swap`",
+            "this store cannot change entries: implement `Store::swap`",
         ))
+    }
+
+    /// Returns the first `limit` open journals that come `after` a position, in the order of their
+    /// positions. Returns fewer only at the end of the list. The cost must not depend on the number
+    /// of records.
+    ///
+    /// Optional: see [`has_journals`](Self::has_journals).
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>> {
+        let _ = (after, limit);
+        Err(StoreError::unsupported("this store has no journals"))
+    }
+
+    /// Counts journals. Optional: see [`has_journals`](Self::has_journals).
+    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
+        let _ = set;
+        Err(StoreError::unsupported("this store has no journals"))
+    }
+
+    /// True if the store keeps an [`Entry::Journal`], and implements [`swap`](Self::swap),
+    /// [`list_journals`](Self::list_journals), [`count_journals`](Self::count_journals) and
+    /// [`namespace`](Self::namespace). Other stores never get a journal, and only serve requests
+    /// without steps.
+    fn has_journals(&self) -> bool {
+        false
+    }
+
+    /// The name of the service. Provider keys depend on it, so that two services with one account
+    /// at a provider never send the same key.
+    #[expect(
+        clippy::unnecessary_literal_bound,
+        reason = "stores return a borrowed name"
+    )]
+    fn namespace(&self) -> &str {
+        ""
     }
 
     /// Waits until the entry under `key` has changed. This method is optional. Without it, a
@@ -210,8 +265,34 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).remove(key, token).await
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> Result<bool> {
-        (**self).swap(key, new, lifetime).await
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> Result<Swap> {
+        (**self).swap(key, expected, new, lifetime).await
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>> {
+        (**self).list_journals(after, limit).await
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
+        (**self).count_journals(set).await
+    }
+
+    fn has_journals(&self) -> bool {
+        (**self).has_journals()
+    }
+
+    fn namespace(&self) -> &str {
+        (**self).namespace()
     }
 
     async fn changed(&self, key: &StorageKey) {
@@ -244,6 +325,8 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 pub enum Entry {
     /// A request with this key is running.
     Claim(Claim),
+    /// A request with this key has begun steps, or its outcome is unknown.
+    Journal(Box<JournalEntry>),
     /// A request with this key has succeeded.
     Record {
         /// The token of the request that has written the record.
@@ -256,31 +339,55 @@ pub enum Entry {
 impl Entry {
     /// True if `put` may replace the `stored` entry by this one. Nothing replaces a record, so the
     /// first success wins. A record replaces every claim. A claim replaces only a claim with the
-    /// same token.
+    /// same token. `put` writes a journal only under a free key, and never replaces one.
     //
     // Three scripts repeat this rule: `put.lua`, and the `put.sql` of each database. Change all of
     // them together.
     #[must_use]
     pub fn may_replace(&self, stored: &Self) -> bool {
         match (self, stored) {
-            (_, Self::Record { .. }) => false,
+            (_, Self::Record { .. } | Self::Journal(_)) | (Self::Journal(_), _) => false,
             (Self::Record { .. }, Self::Claim(_)) => true,
             (Self::Claim(new), Self::Claim(stored)) => new.token == stored.token,
         }
     }
 
-    /// The token of the request that has written this entry.
+    /// The token of the request that has written this entry, or the version of a journal.
     #[must_use]
     pub fn token(&self) -> Token {
         match self {
             Self::Claim(claim) => claim.token,
+            Self::Journal(journal) => journal.version,
             Self::Record { token, .. } => *token,
         }
+    }
+
+    /// The value that [`Store::swap`] compares.
+    #[must_use]
+    pub fn version(&self) -> EntryVersion {
+        match self {
+            Self::Claim(claim) => EntryVersion::Claim(claim.token),
+            Self::Journal(journal) => EntryVersion::Journal(journal.version),
+            Self::Record { token, .. } => EntryVersion::Record(*token),
+        }
+    }
+
+    /// The extra time that the store gets for this entry, because a large one takes longer to send.
+    pub(crate) fn transfer_time(&self) -> Duration {
+        /// The slowest supported network to a store: 80 Mbit/s.
+        const BYTES_PER_MILLISECOND: u64 = 10_000;
+        let bytes = match self {
+            Self::Claim(_) => 0,
+            Self::Journal(journal) => journal.content.len(),
+            Self::Record { record, .. } => record.response_bytes(),
+        };
+        Duration::from_millis(bytes as u64 / BYTES_PER_MILLISECOND)
     }
 
     pub(crate) fn fingerprint(&self) -> &Fingerprint {
         match self {
             Self::Claim(claim) => &claim.fingerprint,
+            Self::Journal(journal) => &journal.fingerprint,
             Self::Record { record, .. } => &record.fingerprint,
         }
     }
@@ -315,4 +422,32 @@ pub enum Put {
     /// Nothing was written, and the stored entry cannot be read. Another request is writing this
     /// key at the moment, or has claimed the key in a transaction that is still open.
     Locked,
+}
+
+/// The kind and the token of an entry. The token alone is not enough for [`Store::swap`], because
+/// the claim and the record of a request have the same token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EntryVersion {
+    /// A claim with this token.
+    Claim(Token),
+    /// A journal with this version.
+    Journal(Token),
+    /// A record with this token.
+    Record(Token),
+}
+
+/// The answer to [`Store::swap`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Swap {
+    /// The entry was replaced or deleted.
+    Written {
+        /// The time of the write, with which the store has [stamped](JournalEntry::stamp) a
+        /// journal.
+        at: UnixMillis,
+    },
+    /// Nothing was changed, because the key is free or its entry has another version.
+    Refused {
+        /// The stored entry.
+        stored: Option<Entry>,
+    },
 }

@@ -16,7 +16,11 @@ use tokio::{runtime::Handle, task, time::sleep};
 use crate::{
     record::Token,
     storage_key::StorageKey,
-    store::{self, Entry, Put, Store, StoreError},
+    store::{
+        self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, StoreError,
+        Swap,
+        journal::{Journal, Owner},
+    },
 };
 
 /// Why the engine sends a command to the store. For example, [`Store::put`] can claim a key, renew
@@ -29,11 +33,13 @@ pub enum Operation {
     /// The request puts its claim again, to renew the lease. The store has confirmed the claim
     /// before.
     Renew,
-    /// The request puts its record.
+    /// A journal is changed: by a step, a takeover, a decision, or at the end of an attempt.
+    Journal,
+    /// The request stores its record.
     Complete,
     /// The request removes its claim.
     Release,
-    /// An operator reads an entry or lists journals.
+    /// An entry is read, or journals are listed or counted.
     Read,
     /// A check whether the store can be reached: [`Store::probe`].
     Probe,
@@ -41,9 +47,10 @@ pub enum Operation {
 
 impl Operation {
     /// All operations.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Claim,
         Self::Renew,
+        Self::Journal,
         Self::Complete,
         Self::Release,
         Self::Read,
@@ -240,17 +247,24 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let token = entry.token();
-        let operation = match entry {
-            Entry::Record { .. } => Operation::Complete,
-            Entry::Claim(_) if self.faults.lock().claimed.contains(&token) => Operation::Renew,
-            Entry::Claim(_) => Operation::Claim,
+        let claimant = match &entry {
+            Entry::Claim(claim) => Some(claim.token),
+            Entry::Journal(journal) => Journal::read(journal)
+                .ok()
+                .and_then(|journal| journal.content.owner)
+                .map(Owner::token),
+            Entry::Record { .. } => None,
+        };
+        let operation = match claimant {
+            None => Operation::Complete,
+            Some(token) if self.faults.lock().claimed.contains(&token) => Operation::Renew,
+            Some(_) => Operation::Claim,
         };
         let (store, key) = (Arc::clone(&self.store), *key);
         let put = async move { store.put(&key, entry, lifetime).await };
         let put = self.send(operation, put).await?;
         if matches!(put, Put::Written { .. }) {
-            self.faults.lock().claimed.insert(token);
+            self.faults.lock().claimed.extend(claimant);
         }
         Ok(put)
     }
@@ -261,8 +275,46 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
         self.send(Operation::Release, remove).await
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
-        self.store.swap(key, new, lifetime).await
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        let operation = match &new {
+            None => Operation::Release,
+            Some(Entry::Record { .. }) => Operation::Complete,
+            Some(new) if new.version() == expected => Operation::Renew,
+            Some(_) => Operation::Journal,
+        };
+        let (store, key) = (Arc::clone(&self.store), *key);
+        let swap = async move { store.swap(&key, expected, new, lifetime).await };
+        self.send(operation, swap).await
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        let store = Arc::clone(&self.store);
+        let list = async move { store.list_journals(after, limit).await };
+        self.send(Operation::Read, list).await
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+        let store = Arc::clone(&self.store);
+        let count = async move { store.count_journals(set).await };
+        self.send(Operation::Read, count).await
+    }
+
+    fn has_journals(&self) -> bool {
+        self.store.has_journals()
+    }
+
+    fn namespace(&self) -> &str {
+        self.store.namespace()
     }
 
     async fn changed(&self, key: &StorageKey) {

@@ -7,10 +7,13 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 
 use crate::{
-    clock::{self, Instant},
+    clock::{self, Instant, StoreClock},
     record::Token,
     storage_key::StorageKey,
-    store::{self, Entry, Put, Store, StoreError},
+    store::{
+        self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, StoreError,
+        Swap,
+    },
 };
 
 /// A store in memory that behaves like a store on a server: its claims have a lease. To test
@@ -34,20 +37,11 @@ use crate::{
 #[derive(Debug, Clone, Default)]
 pub struct LeasedStore {
     entries: Arc<Mutex<HashMap<StorageKey, StoredEntry>>>,
+    clock: StoreClock,
 }
 
 /// An entry, when it was written, and its lifetime.
 type StoredEntry = (Entry, Instant, Duration);
-
-/// Returns the entry with the rest of its lease, or `None` if it has expired.
-fn read((entry, written, lifetime): &StoredEntry) -> Option<Entry> {
-    let age = written.elapsed();
-    let mut entry = entry.clone();
-    if let Entry::Claim(claim) = &mut entry {
-        claim.lease = claim.lease.saturating_sub(age);
-    }
-    (age < *lifetime).then_some(entry)
-}
 
 impl LeasedStore {
     /// An empty store.
@@ -60,40 +54,112 @@ impl LeasedStore {
     pub fn clear(&self) {
         self.entries.lock().clear();
     }
+
+    /// Returns the entry with the rest of its lease, or `None` if it has expired.
+    fn read(&self, (entry, written, lifetime): &StoredEntry) -> Option<Entry> {
+        let age = written.elapsed();
+        let mut entry = entry.clone();
+        match &mut entry {
+            Entry::Claim(claim) => claim.lease = claim.lease.saturating_sub(age),
+            Entry::Journal(journal) => journal.read_at = self.clock.now(),
+            Entry::Record { .. } => {}
+        }
+        (age < *lifetime).then_some(entry)
+    }
+
+    fn journals(&self) -> Vec<(StorageKey, JournalEntry)> {
+        let entries = self.entries.lock();
+        let journals = entries
+            .iter()
+            .filter_map(|(key, stored)| match self.read(stored)? {
+                Entry::Journal(journal) => Some((*key, *journal)),
+                _ => None,
+            });
+        journals.collect()
+    }
 }
 
 #[async_trait]
 impl Store for LeasedStore {
     async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        Ok(self.entries.lock().get(key).and_then(read))
+        Ok(self
+            .entries
+            .lock()
+            .get(key)
+            .and_then(|stored| self.read(stored)))
     }
 
-    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
+    async fn put(
+        &self,
+        key: &StorageKey,
+        mut entry: Entry,
+        lifetime: Duration,
+    ) -> store::Result<Put> {
         let mut entries = self.entries.lock();
-        let replaced = match entries.get(key).and_then(read) {
+        let replaced = match entries.get(key).and_then(|stored| self.read(stored)) {
             Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Refused { stored }),
             stored => stored.map(|claim| claim.token()),
         };
+        if let Entry::Journal(journal) = &mut entry {
+            journal.stamp(self.clock.now());
+        }
         entries.insert(*key, (entry, clock::now(), lifetime));
         Ok(Put::Written { replaced })
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
         let mut entries = self.entries.lock();
-        let stored = entries.get(key).and_then(read);
+        let stored = entries.get(key).and_then(|stored| self.read(stored));
         if matches!(&stored, Some(Entry::Claim(claim)) if claim.token == token) {
             entries.remove(key);
         }
         Ok(stored)
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
         let mut entries = self.entries.lock();
-        let stored = entries.get(key).and_then(read);
-        let is_own = stored.is_some_and(|stored| stored.token() == new.token());
-        if is_own {
+        let stored = entries.get(key).and_then(|stored| self.read(stored));
+        if stored.as_ref().map(Entry::version) != Some(expected) {
+            return Ok(Swap::Refused { stored });
+        }
+        let at = self.clock.now();
+        entries.remove(key);
+        if let Some(mut new) = new {
+            if let Entry::Journal(journal) = &mut new {
+                journal.stamp(at);
+            }
             entries.insert(*key, (new, clock::now(), lifetime));
         }
-        Ok(is_own)
+        Ok(Swap::Written { at })
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        let mut journals = self.journals();
+        journals.retain(|(key, journal)| journal.position(*key) > Some(after));
+        journals.sort_by_key(|(key, journal)| journal.position(*key));
+        journals.truncate(limit);
+        Ok(journals)
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+        let journals = self.journals();
+        Ok(journals
+            .iter()
+            .filter(|(_, journal)| set.contains(journal))
+            .count())
+    }
+
+    fn has_journals(&self) -> bool {
+        true
     }
 }

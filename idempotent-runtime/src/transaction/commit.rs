@@ -1,12 +1,13 @@
 //! Begins and ends the transaction of a handler.
 
-use std::{any::Any, time::Duration};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, SqlSafeStr as _, Transaction};
 use sqlx_core::transaction::TransactionManager as _;
+use tokio::time::sleep;
 
 use super::{Lent, TransactionStore, Tx, tx::depth};
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, Entry, Put, SqlDatabase, SqlStore, Store,
+        self, Entry, EntryVersion, Put, SqlDatabase, SqlStore, Store, Swap,
         sql::{
             SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WriterTurn, close, within,
             within_or_close,
@@ -25,6 +26,7 @@ use crate::{
 /// How long a request without a key waits for the answer to its commit. Its client cannot find out
 /// later whether the transaction was committed, so this is long.
 const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
+const LOCKED_ROW_INTERVAL: Duration = Duration::from_millis(5);
 
 const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still has the `Tx`: drop the `Tx` before the handler returns";
 const NOT_COMMITTED: &str = "the transaction of a handler cannot be committed: if a statement in it has failed, the handler must return an error; if the handler sends COMMIT or ROLLBACK itself, remove that, and check which of its writes the database has kept";
@@ -41,6 +43,12 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     pub(crate) fn new(transaction: Transaction<'static, DB>, turn: WriterTurn) -> (Tx<DB>, Self) {
         let (tx, lent) = Tx::lend(transaction);
         (tx, Self { lent, turn })
+    }
+
+    pub(crate) async fn begin(store: &SqlStore<DB>) -> Result<(Tx<DB>, Self), StoreError> {
+        let connection = store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
+        let (transaction, turn) = store.pool.begin(connection, store.idle_timeout).await?;
+        Ok(Self::new(transaction, turn))
     }
 
     fn take_back(&mut self) -> Result<(Transaction<'static, DB>, WriterTurn), StoreError> {
@@ -67,6 +75,53 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
             roll_back(transaction).await;
         }
         committed
+    }
+
+    /// Replaces the `expected` entry with an open journal inside this transaction, and commits
+    /// both. If another entry is stored, the transaction is rolled back.
+    ///
+    /// # Errors
+    ///
+    /// As [`commit`](Self::commit).
+    pub(crate) async fn commit_with_journal(
+        mut self,
+        store: &SqlStore<DB>,
+        key: &StorageKey,
+        expected: EntryVersion,
+        journal: &Entry,
+    ) -> Result<Swap, StoreError> {
+        let (transaction, _turn) = self.take_back()?;
+        let mut transaction = guard(transaction, close::<DB>);
+        let swap = async {
+            check_savepoints::<DB>(&mut transaction).await?;
+            DB::run(&mut transaction, DB::CHECK_OPEN.into_sql_str())
+                .await
+                .map_err(not_committed)?;
+            loop {
+                let swap = store.compare_and_set(
+                    &mut transaction,
+                    key,
+                    expected,
+                    Some(journal),
+                    Duration::MAX,
+                );
+                match swap.await? {
+                    Some(swap) => return Ok(swap),
+                    // A renewal of the lease is writing the row.
+                    None => sleep(LOCKED_ROW_INTERVAL).await,
+                }
+            }
+        };
+        let swap = within(TIMEOUT + journal.transfer_time(), swap).await;
+        let transaction = ScopeGuard::into_inner(transaction);
+        if let Ok(Swap::Written { .. }) = swap {
+            within_or_close::<DB, _>(transaction.commit())
+                .await
+                .map_err(not_committed)?;
+        } else {
+            roll_back(transaction).await;
+        }
+        swap
     }
 
     pub(crate) async fn roll_back(mut self) {
@@ -119,8 +174,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         tx.expect("the transaction has not begun, or the handler has its `Tx` already")
     }
 
-    fn lend(&self, transaction: Transaction<'static, DB>, turn: WriterTurn) {
-        let (tx, lent) = HandlerTransaction::new(transaction, turn);
+    fn lend(&self, (tx, lent): (Tx<DB>, HandlerTransaction<DB>)) {
         *self.tx.lock() = Some(tx);
         *self.lent.lock() = Some(lent);
     }
@@ -131,6 +185,34 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         drop(self.tx.lock().take());
         let lent = self.lent.lock().take();
         lent.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
+    }
+
+    async fn commit_with_record(&self, key: &StorageKey, record: &Entry) -> store::Result<Put> {
+        let (mut transaction, _turn) = self.take_back()?.take_back()?;
+        let recorded = async {
+            check_savepoints::<DB>(&mut transaction).await?;
+            tracing::trace!(%key, "recording in the transaction");
+            let completed = self.store.complete(&mut transaction, key, record);
+            let completed = within(TIMEOUT + record.transfer_time(), completed).await;
+            if completed.map_err(not_committed)? {
+                return Ok(());
+            }
+            // The handler has ended the transaction that has written the claim, for example with
+            // the statement `COMMIT`.
+            Err(StoreError::rolled_back(NOT_COMMITTED))
+        };
+        if let Err(error) = recorded.await {
+            roll_back(transaction).await;
+            return Err(error);
+        }
+        tracing::trace!(%key, "committing the transaction");
+        within_or_close::<DB, _>(transaction.commit())
+            .await
+            .map_err(not_committed)?;
+        tracing::trace!(%key, "committed the transaction");
+        Ok(Put::Written {
+            replaced: Some(record.token()),
+        })
     }
 
     async fn begin_with_claim(
@@ -164,7 +246,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         let transaction = ScopeGuard::into_inner(transaction);
         if let Put::Written { .. } = put {
             tracing::trace!(%key, "claimed in the transaction");
-            self.lend(transaction, turn);
+            self.lend(HandlerTransaction::new(transaction, turn));
         } else {
             abandon(transaction).await;
         }
@@ -179,58 +261,40 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let Entry::Record { token, record } = &entry else {
-            return self.begin_with_claim(key, &entry, lifetime).await;
-        };
-        // False if the retry queue sends an unknown outcome again, after the transaction has ended.
-        let is_open = self.lent.lock().is_some();
-        let committed = async {
-            let (mut transaction, _turn) = self.take_back()?.take_back()?;
-            let recorded = async {
-                check_savepoints::<DB>(&mut transaction).await?;
-                tracing::trace!("recording in the transaction");
-                // In a transaction, the row of the claim already has the lifetime of a record, and
-                // the statement `COMPLETE` never shortens it. Only an unknown outcome is kept
-                // longer.
-                let lifetime = if record.is_unknown {
-                    lifetime
-                } else {
-                    Duration::ZERO
-                };
-                let store = &self.store;
-                let completed =
-                    store.replace(&mut transaction, DB::COMPLETE, key, &entry, lifetime);
-                let completed = within(TIMEOUT + record.transfer(), completed).await;
-                match completed.map_err(not_committed)? {
-                    Some(true) => Ok(()),
-                    // The handler has ended the transaction that has written the claim, for example
-                    // with the statement `COMMIT`.
-                    _ => Err(StoreError::rolled_back(NOT_COMMITTED)),
-                }
-            };
-            if let Err(error) = recorded.await {
-                roll_back(transaction).await;
-                return Err(error);
-            }
-            tracing::trace!("committing the transaction");
-            within_or_close::<DB, _>(transaction.commit())
-                .await
-                .map_err(not_committed)?;
-            tracing::trace!("committed the transaction");
-            Ok(Put::Written {
-                replaced: Some(*token),
-            })
-        };
-        match committed.await {
-            // The handler may have had an effect outside the database, so retries must be refused.
-            Err(error) if record.is_unknown => {
-                if is_open {
-                    tracing::error!(%error, "a request may have had an effect on another service, but its database transaction was probably not committed, so its retries are refused");
-                }
-                within(TIMEOUT, self.store.put(key, entry, lifetime)).await
-            }
-            committed => committed,
+        match entry {
+            Entry::Claim(_) => self.begin_with_claim(key, &entry, lifetime).await,
+            Entry::Record { .. } => self.commit_with_record(key, &entry).await,
+            // An unknown outcome whose transaction was not committed.
+            Entry::Journal(_) => within(TIMEOUT, self.store.put(key, entry, lifetime)).await,
         }
+    }
+
+    /// While the transaction is open, `new` is the journal of an unknown outcome, and commits it.
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        if let Some(journal) = &new
+            && let Ok(transaction) = self.take_back()
+        {
+            match transaction
+                .commit_with_journal(&self.store, key, expected, journal)
+                .await
+            {
+                Ok(swap) => return Ok(swap),
+                Err(error) => {
+                    tracing::error!(%key, %error, "a request may have had an effect on another service, but its database transaction was probably not committed, so its retries are rejected");
+                }
+            }
+        }
+        within(TIMEOUT, self.store.swap(key, expected, new, lifetime)).await
+    }
+
+    fn has_journals(&self) -> bool {
+        true
     }
 
     async fn remove(&self, _: &StorageKey, _: Token) -> Result<Option<Entry>, StoreError> {
@@ -242,17 +306,7 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
 #[async_trait]
 impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
     async fn begin(&self) -> Result<(), StoreError> {
-        let connection = self
-            .store
-            .pool
-            .connection(TRANSACTION_QUEUE_TIMEOUT)
-            .await?;
-        let (transaction, turn) = self
-            .store
-            .pool
-            .begin(connection, self.store.idle_timeout)
-            .await?;
-        self.lend(transaction, turn);
+        self.lend(HandlerTransaction::begin(&self.store).await?);
         Ok(())
     }
 
@@ -264,10 +318,6 @@ impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
         if let Ok(transaction) = self.take_back() {
             transaction.roll_back().await;
         }
-    }
-
-    fn locks(&self, store: &dyn Any) -> bool {
-        DB::ONE_WRITER && store.is::<SqlStore<DB>>()
     }
 }
 

@@ -12,8 +12,6 @@ mod commit;
 #[cfg(feature = "_sql")]
 mod tx;
 
-use std::any::Any;
-
 use async_trait::async_trait;
 
 #[cfg(feature = "_sql")]
@@ -40,8 +38,4 @@ pub(crate) trait TransactionStore: Store {
     async fn commit(&self) -> Result<(), StoreError>;
 
     async fn roll_back(&self);
-
-    /// True if this transaction and `store` are both in SQLite. They may be in the same file, and
-    /// then `store` cannot write before this transaction ends.
-    fn locks(&self, store: &dyn Any) -> bool;
 }

@@ -137,6 +137,7 @@ async fn an_unfinished_request_is_neither_retried_nor_settled() {
         (409, "outcome-unknown", Some("new-key"), false),
         (409, "outcome-unknown", Some("never"), false),
         (409, "outcome-unknown", None, false),
+        (409, "steps-diverged", Some("same-key"), false),
         (422, "key-reused", Some("same-key"), false),
         (409, "key-reused", Some("same-key"), false),
         (422, "key-reused", Some("never"), true),
@@ -149,6 +150,34 @@ async fn an_unfinished_request_is_neither_retried_nor_settled() {
         assert_eq!(response.attempts(), 1, "{code} {body}");
         assert_eq!(response.settled(), is_settled, "{code} {body}");
     }
+}
+
+#[tokio::test]
+async fn a_response_that_is_marked_as_unfinished_is_not_settled() {
+    for code in [200, 400, 402, 404, 422] {
+        let marked = with(code, "x-idempotent-unfinished: true");
+        let server = Server::new([marked, status(code)]).await;
+        for is_settled in [false, true] {
+            let response = client(quick()).post(server.url()).send().await.unwrap();
+            assert_eq!(
+                (response.attempts(), response.settled()),
+                (1, is_settled),
+                "{code}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_unfinished_request_is_retried_after_a_temporary_failure() {
+    let server = Server::new([
+        with(503, "x-idempotent-unfinished: true"),
+        problem(502, "urn:idempotency:step-failed"),
+        status(201),
+    ])
+    .await;
+    let response = client(quick()).post(server.url()).send().await.unwrap();
+    assert_eq!((response.attempts(), response.settled()), (3, true));
 }
 
 /// Some servers record errors too, and send the same one for each attempt.

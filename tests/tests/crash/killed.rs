@@ -3,18 +3,22 @@
 //! `CRASH_ROUNDS=100` runs more rounds. `CRASH_SEED=n` repeats the random times of an earlier run.
 
 use std::{
+    collections::BTreeMap,
     env,
     hash::{BuildHasher, RandomState},
     time::Duration,
 };
 
 use futures_util::stream::{self, StreamExt as _};
-use idempotent_tests::{postgres::PostgresDatabase, random::Random, redis::RedisServer};
+use idempotent_tests::{
+    postgres::PostgresDatabase, process::Kill, random::Random, redis::RedisServer,
+};
 
 use crate::{
     database::Storage,
+    payment::{self, Client},
     points::Mode,
-    retry::{kill_and_retry, kill_during_steps},
+    retry::kill_and_retry,
 };
 
 /// The first round kills each service exactly at its point, the others a little later.
@@ -30,10 +34,14 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[expect(clippy::print_stdout, reason = "the seed repeats a failure")]
-async fn kill_at_every_point(storage: Storage, mode: Mode) {
+fn seeded_random() -> Random {
     let seed = number("CRASH_SEED").unwrap_or_else(|| RandomState::new().hash_one(()));
     println!("CRASH_SEED={seed}");
-    let mut random = Random::new(seed);
+    Random::new(seed)
+}
+
+async fn kill_at_every_point(storage: Storage, mode: Mode) {
+    let mut random = seeded_random();
     let points = mode.points();
     assert!(points.len() >= 20, "{} points", points.len());
     let rounds = number("CRASH_ROUNDS").unwrap_or(ROUNDS);
@@ -65,31 +73,57 @@ async fn kill_at_every_point(storage: Storage, mode: Mode) {
 }
 
 /// Kills services at random moments of a payment in three steps.
+#[expect(clippy::print_stdout, reason = "shows where the kills have landed")]
 async fn kill_during_payments(storage: Storage) {
-    let rounds = 5 * number("CRASH_ROUNDS").unwrap_or(ROUNDS);
-    let mut random =
-        Random::new(number("CRASH_SEED").unwrap_or_else(|| RandomState::new().hash_one(())));
-    let times: Vec<_> = (0..rounds)
-        .map(|round| (round, random.between(0, 10 * LATEST)))
-        .collect();
-    let killed = stream::iter(times).map(async |(round, after)| {
-        let database = storage.database(&format!("steps-{round}")).await;
-        kill_during_steps(&database, Duration::from_micros(after)).await;
+    let mut random = seeded_random();
+    let mut cases = Vec::new();
+    for round in 0..number("CRASH_ROUNDS").unwrap_or(ROUNDS) {
+        for point in payment::POINTS {
+            let most = LATEST >> random.between(0, 4);
+            let after = if round < 2 {
+                0
+            } else {
+                random.between(0, most)
+            };
+            let kill = Kill {
+                at: point.to_owned(),
+                after: Duration::from_micros(after),
+            };
+            // The first two rounds kill exactly at each point, once for each kind of client.
+            let client = if round % 3 == 1 {
+                Client::GivesUp
+            } else {
+                Client::Retries
+            };
+            cases.push((format!("payment-{}", cases.len()), kill, client));
+        }
+    }
+    let killed = stream::iter(cases).map(async |(name, kill, client)| {
+        let database = storage.database(&name).await;
+        (
+            payment::kill_and_check(&database, kill, client).await,
+            client,
+        )
     });
-    assert_eq!(
-        killed.buffer_unordered(SERVICES).count().await,
-        usize::try_from(rounds).unwrap()
-    );
+    let mut counts = BTreeMap::<_, usize>::new();
+    for outcome in killed.buffer_unordered(SERVICES).collect::<Vec<_>>().await {
+        *counts.entry(outcome).or_default() += 1;
+    }
+    for ((state, client), count) in &counts {
+        println!("{count:>4} {state}; client: {client:?}");
+    }
+    let is_charge_in_doubt = |(state, _): &(String, _)| state == "effects: 2, charge in doubt";
+    assert!(counts.keys().any(is_charge_in_doubt));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_payment_in_steps_on_postgres_is_charged_once_after_a_crash() {
+async fn a_payment_in_steps_on_postgres_is_charged_once_and_finished_or_listed() {
     let database = PostgresDatabase::new().await;
     kill_during_payments(Storage::postgres(database.url(), database.pool(10)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_payment_in_steps_on_redis_is_charged_once_after_a_crash() {
+async fn a_payment_in_steps_on_redis_is_charged_once_and_finished_or_listed() {
     kill_during_payments(Storage::Redis(RedisServer::start())).await;
 }
 

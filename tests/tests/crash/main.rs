@@ -8,6 +8,7 @@
 
 mod killed;
 mod server;
+mod payment;
 mod retry;
 mod points;
 mod database;

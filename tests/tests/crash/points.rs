@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Mode {
     Transactional,
     Leased,
-    /// Like `Leased`, with a handler that pays in three steps.
-    Steps,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -55,7 +53,7 @@ impl Mode {
                 &["recording in the transaction", "committing the transaction"],
                 "committed the transaction",
             ),
-            Self::Leased | Self::Steps => (
+            Self::Leased => (
                 &["claim: sent to the store", "claim: answered by the store"],
                 &["complete: sent to the store"],
                 "complete: answered by the store",
@@ -79,7 +77,7 @@ impl Mode {
     pub(crate) fn lease(self) -> Duration {
         match self {
             Self::Transactional => Duration::from_hours(1),
-            Self::Leased | Self::Steps => Duration::from_secs(1),
+            Self::Leased => Duration::from_secs(1),
         }
     }
 }

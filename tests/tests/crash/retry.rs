@@ -8,6 +8,7 @@ use idempotent_tests::{
     process::{Kill, Process},
 };
 use reqwest::Client;
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -30,13 +31,17 @@ pub(crate) struct Response {
 
 /// A running service, and its client.
 pub(crate) struct Service {
-    process: Process,
+    pub(crate) process: Process,
     client: Client,
 }
 
 impl Service {
     pub(crate) async fn start(arguments: &Arguments) -> Self {
-        let test = "service::serve_until_the_process_is_killed";
+        Self::start_test("service::serve_until_the_process_is_killed", arguments).await
+    }
+
+    /// Starts the service in the ignored test with this name.
+    pub(crate) async fn start_test(test: &str, arguments: &impl Serialize) -> Self {
         let client = Client::builder().no_proxy().timeout(TIMEOUT);
         Self {
             process: Process::start(test, arguments).await,
@@ -99,7 +104,7 @@ pub(crate) async fn kill_and_retry(
         // A transaction gives its guarantee even if the server has not noticed the end of the first
         // service.
         Mode::Transactional => None,
-        Mode::Leased | Mode::Steps => {
+        Mode::Leased => {
             database.until_disconnected().await;
             Some((database.answers().await.len(), database.records().await))
         }
@@ -130,55 +135,6 @@ pub(crate) async fn kill_and_retry(
         assert_eq!(early.body, response.body, "{case}");
     }
     check_service(&second, database, &response).await;
-}
-
-/// Kills a service during a payment in three steps. The next service gets the same key with another
-/// body, and then the same request.
-pub(crate) async fn kill_during_steps(database: &ServiceDatabase, after: Duration) {
-    let arguments = database.arguments(Mode::Steps);
-    let mut killed = arguments.clone();
-    killed.kill = Some(Kill {
-        at: "the handler begins".to_owned(),
-        after,
-    });
-    let first = Service::start(&killed).await;
-    drop(first.order("k", &database.name).await);
-    first.process.wait_for_kill().await;
-
-    database.until_disconnected().await;
-    let has_begun = !database.answers().await.is_empty();
-    let second = Service::start(&arguments).await;
-    if has_begun {
-        let changed = format!("{} changed", database.name);
-        let start = Instant::now();
-        let refused = loop {
-            let response = second.order("k", &changed).await.unwrap();
-            if response.status != 409 || start.elapsed() > TIMEOUT {
-                break response;
-            }
-            sleep(Duration::from_millis(20)).await;
-        };
-        assert_eq!(refused.status, 422, "{} after {after:?}", database.name);
-    }
-    assert_eq!(second.retry("k", &database.name).await.body, database.name);
-    let notes = database.answers().await;
-    for step in ["charge", "receipt", "mail"] {
-        let call = format!("call {step} ");
-        let done = notes
-            .iter()
-            .position(|note| *note == format!("done {step}"));
-        let calls: Vec<_> = notes
-            .iter()
-            .filter(|note| note.starts_with(&call))
-            .collect();
-        let last = notes.iter().rposition(|note| note.starts_with(&call));
-        let is_charged_once = calls.windows(2).all(|pair| pair.first() == pair.last());
-        assert!(
-            is_charged_once && last < done,
-            "{} after {after:?}: {notes:#?}",
-            database.name
-        );
-    }
 }
 
 /// The service handles old and new requests as usual.

@@ -37,7 +37,7 @@ async fn check(database: &ServiceDatabase, mode: Mode, fault: impl Future<Output
         Mode::Transactional => (503, false),
         // The handler has committed its order. The response is stored when the server answers
         // again.
-        Mode::Leased | Mode::Steps => (201, true),
+        Mode::Leased => (201, true),
     };
     assert_eq!((first.status, again.is_replay), expected, "{first:?}");
     assert_eq!(database.answers().await, [again.body]);

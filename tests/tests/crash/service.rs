@@ -14,8 +14,8 @@ use axum::{
 use futures_util::stream::{self, StreamExt};
 use http_body_util::{BodyExt as _, Full};
 use idempotent_runtime::{
-    Caller, IdempotencyContext, IdempotencyRuntime, OnStoreFailure, PostgresStore, RedisStore,
-    Settings, SqliteStore, StepError, Tx, Verdict, idempotent,
+    Caller, IdempotencyRuntime, OnStoreFailure, PostgresStore, RedisStore, Settings, SqliteStore,
+    Tx, Verdict, idempotent,
 };
 use idempotent_tests::process::{Kill, arguments, is_listening};
 use serde::{Deserialize, Serialize};
@@ -164,7 +164,6 @@ macro_rules! shop {
                 let handler = match arguments.mode {
                     Mode::Transactional => post(transactional),
                     Mode::Leased => post(leased),
-                    Mode::Steps => post(in_steps),
                 };
                 let orders = Router::new().route("/orders", handler);
                 orders.with_state((pool, arguments.pause))
@@ -191,36 +190,6 @@ macro_rules! shop {
                 sleep(pause).await;
                 trace!("the handler returns");
                 answer
-            }
-
-            /// Notes each call to the payment provider, and each step that has ended.
-            #[idempotent]
-            async fn in_steps(
-                _: Head,
-                context: IdempotencyContext,
-                State((pool, _)): Shop,
-                Item(item): Item,
-            ) -> Result<Answer, StepError<sqlx::Error>> {
-                trace!("the handler begins");
-                let note = async |text: String| {
-                    let insert = sqlx::query("INSERT INTO orders (item, answer) VALUES ($1, $2)");
-                    let service = item.split(' ').next().unwrap_or_default().to_owned();
-                    insert
-                        .bind(service)
-                        .bind(text)
-                        .execute(&pool)
-                        .await
-                        .map(drop)
-                };
-                for step in ["charge", "receipt", "mail"] {
-                    context
-                        .step(step, |key| note(format!("call {step} {key}")))
-                        .await?;
-                    note(format!("done {step}"))
-                        .await
-                        .map_err(StepError::Failed)?;
-                }
-                Ok(Answer(item))
             }
 
             /// Writes an order in two steps.

@@ -10,3 +10,4 @@ mod orders;
 mod databases;
 mod storm;
 mod shop;
+mod payments;

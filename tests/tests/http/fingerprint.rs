@@ -255,6 +255,67 @@ async fn a_form_is_the_same_with_another_boundary() {
     assert_eq!(runs.count(), 1);
 }
 
+#[tokio::test]
+async fn an_ambiguous_boundary_is_part_of_the_payload() {
+    let form = |boundary: &str, value: &str| {
+        format!(
+            "--{boundary}\r\ncontent-disposition: form-data; name=\"a\"\r\n\r\n{value}\r\n--{boundary}--\r\n"
+        )
+    };
+    let two_forms = form("aaa", "cheap") + &form("bbb", "dear");
+    let with_decoy = form("zzz", "decoy") + &two_forms;
+    // Only the last delimiter begins a line, so it does not show which field comes first.
+    let mid_line = |boundary: &str| {
+        let field = "content-disposition: form-data; name=\"a\"\r\n\r\n";
+        format!("x--aaa\r\n{field}cheap x--bbb\r\n{field}dear\r\n--{boundary}--\r\n")
+    };
+    let quoted_semicolon = r#"x=";boundary=zzz;"; boundary=?"#;
+    for (parameters, first, second) in [
+        (quoted_semicolon, &two_forms, &two_forms),
+        (quoted_semicolon, &with_decoy, &with_decoy),
+        ("boundary=zzz; boundary=?", &with_decoy, &with_decoy),
+        ("boundary=?; boundary=zzz", &with_decoy, &with_decoy),
+        ("boundary=?", &mid_line("aaa"), &mid_line("bbb")),
+    ] {
+        let (app, _) = app();
+        for (boundary, body, expected) in [
+            ("aaa", first, (200, false)),
+            ("aaa", first, (200, true)),
+            ("bbb", second, (422, false)),
+        ] {
+            let content_type = format!("multipart/form-data; {parameters}").replace('?', boundary);
+            let mut request = keyed("/form", "k", body.clone());
+            request
+                .headers_mut()
+                .insert("content-type", content_type.parse().unwrap());
+            assert_eq!(
+                send(&app, request).await.outcome(),
+                expected,
+                "{content_type}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_value_that_looks_like_the_delimiter_is_part_of_the_payload() {
+    let (app, _) = app();
+    let form = |boundary: &str| {
+        let body = format!(
+            "--{boundary}\r\ncontent-disposition: form-data; name=\"a\"\r\n\r\n--{boundary}\r\n--{boundary}--\r\n"
+        );
+        let content_type = format!("multipart/form-data; boundary={boundary}");
+        let mut request = keyed("/form", "k", body);
+        request
+            .headers_mut()
+            .insert("content-type", content_type.parse().unwrap());
+        request
+    };
+    assert_eq!(send(&app, form("cheap")).await.text(), "1--cheap");
+    assert!(send(&app, form("cheap")).await.is_replay());
+    assert_eq!(send(&app, form("dear")).await.status, 422);
+}
+
 #[idempotent]
 async fn raw(State(runs): State<Runs>, request: Request) -> String {
     let encoding = request.headers()["content-encoding"]

@@ -67,13 +67,9 @@ async fn upload(Path(id): Path<u32>, Extension(runs): Extension<Runs>) -> String
 }
 
 #[idempotent(key = event.id, subject = "stripe")]
-async fn child_key(context: IdempotencyContext, Json(event): Json<Event>) -> String {
+async fn show_key(context: IdempotencyContext, Json(event): Json<Event>) -> String {
     drop(event);
-    format!(
-        "{:?} {}",
-        context.key().map(IdempotencyKey::as_str),
-        context.child_key("payment")
-    )
+    format!("{:?}", context.key().map(IdempotencyKey::as_str),)
 }
 
 fn app(caller: Caller) -> Router {
@@ -84,7 +80,7 @@ fn app(caller: Caller) -> Router {
         .route("/payment", on_post(payment))
         .route("/push", on_post(push))
         .route("/uploads/{id}", on_post(upload))
-        .route("/child", on_post(child_key))
+        .route("/key", on_post(show_key))
         .route("/untyped", on_post(untyped))
         .route("/apart", on_post(taken_apart));
     let settings = Settings::default().max_request_bytes(1024);
@@ -281,6 +277,6 @@ async fn the_sender_must_be_known() {
 #[tokio::test]
 async fn the_context_has_the_key() {
     let app = app(Caller::shared());
-    let first = json(&app, "/child", r#"{"id":"evt_1"}"#).await.text();
+    let first = json(&app, "/key", r#"{"id":"evt_1"}"#).await.text();
     assert!(first.starts_with(r#"Some("evt_1")"#), "{first}");
 }

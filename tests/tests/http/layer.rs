@@ -98,10 +98,9 @@ async fn the_options_of_the_layer_are_those_of_the_attribute() {
 #[idempotent]
 async fn plain(context: IdempotencyContext, Extension(runs): Extension<Runs>) -> String {
     format!(
-        "run {} of {:?}, {}",
+        "run {} of {:?}",
         runs.add(),
         context.key().map(|key| key.as_str().to_owned()),
-        context.child_key("a")
     )
 }
 
@@ -120,11 +119,7 @@ async fn an_attribute_below_the_layer_does_nothing_without_options() {
         .on(routes)
         .layer(Extension(Runs::default()));
     let first = send(&app, keyed("/plain", "k", "")).await;
-    assert!(
-        first.text().starts_with(r#"run 1 of Some("k"), "#),
-        "{}",
-        first.text()
-    );
+    assert_eq!(first.text(), r#"run 1 of Some("k")"#);
     let again = send(&app, keyed("/plain", "k", "")).await;
     assert_eq!((again.outcome(), again.text()), ((200, true), first.text()));
 

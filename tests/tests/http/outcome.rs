@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime, StepError, Verdict, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict, idempotent};
 use idempotent_tests::http::{Embedded, Runs, keyed, send};
 use serde::Deserialize;
 use tower_http::catch_panic::CatchPanicLayer;
@@ -190,33 +190,4 @@ async fn the_verdict_decides_what_is_stored() {
     ] {
         assert_eq!(kept(&app, path, status).await, stored, "{path} {status}");
     }
-}
-
-fn bad_gateway_is_unknown(response: &Parts) -> Verdict {
-    if response.status == 502 {
-        Verdict::Withhold
-    } else {
-        Verdict::Release
-    }
-}
-
-#[idempotent(verdict = bad_gateway_is_unknown)]
-async fn transfer(State(runs): State<Runs>) -> Result<(), StepError<&'static str>> {
-    let _ = runs.add();
-    Err(StepError::Failed("no answer in time"))
-}
-
-#[tokio::test]
-async fn a_failed_step_can_have_an_unknown_outcome() {
-    let runs = Runs::default();
-    let routes = Router::new()
-        .route("/", post(transfer))
-        .with_state(runs.clone());
-    let app = Embedded::shared().on(routes);
-    assert_eq!(send(&app, keyed("/", "k", "")).await.status, 502);
-    let again = send(&app, keyed("/", "k", "")).await;
-    assert_eq!(
-        (&*again.problem(), runs.count()),
-        ("urn:idempotency:outcome-unknown", 1)
-    );
 }

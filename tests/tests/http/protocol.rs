@@ -7,8 +7,8 @@ use axum::{
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyContext, IdempotencyRuntime, KeyState, OnStoreFailure, Protocol, Settings,
-    StepError, idempotent,
+    Caller, IdempotencyRuntime, OnStoreFailure, Protocol, Settings, Steps, idempotent,
+    operator::KeyState,
     testing::{Fault, Faulty, LeasedStore, Operation},
 };
 use idempotent_tests::{
@@ -44,9 +44,9 @@ async fn event(headers: HeaderMap) {}
 
 /// A body of `402` asks for a status of the handler's own.
 #[idempotent]
-async fn declined(context: IdempotencyContext, body: String) -> Result<(), Response> {
-    let charged = context.step("charge", async |_| Err("declined")).await;
-    charged.map_err(|error: StepError<&str>| match &*body {
+async fn declined(mut steps: Steps, body: String) -> Result<(), Response> {
+    let charged = steps.call("charge", &(), async |_| Err("declined")).await;
+    charged.map_err(|error| match &*body {
         "402" => (StatusCode::PAYMENT_REQUIRED, error).into_response(),
         _ => error.into_response(),
     })
@@ -209,7 +209,7 @@ async fn all_errors_are_written_as_the_protocol_promises() {
     );
     assert_eq!(
         code(keyed("/declined", "a", "")).await,
-        (502, "request_failed".to_owned())
+        (502, "idempotency_step_failed".to_owned())
     );
     assert_eq!(
         code(keyed("/declined", "b", "402")).await,
@@ -225,7 +225,7 @@ async fn all_errors_are_written_as_the_protocol_promises() {
     let find = async |route| api.runtime.find(None, route, "k").await.unwrap();
     assert!(matches!(
         find("POST /sales/1").await,
-        Some(KeyState::Succeeded(..))
+        Some(KeyState::Finished { .. })
     ));
     assert_eq!(find("POST /sales/2").await, None);
 }

@@ -34,7 +34,8 @@ async fn give_up_at_random(store: &RedisStore, rounds: u64, factor: u32) {
 fn every_key_expires(server: &RedisServer) {
     for (key, left) in keys(server) {
         assert!(left >= 0, "{key} never expires");
-        if key.contains("}:") {
+        // A temporary key has the token as a fourth part.
+        if key.split(':').count() == 4 {
             assert!(
                 left <= 10_000,
                 "the record in {key} is not renamed for {left} ms"

@@ -36,7 +36,8 @@ pub(crate) fn proxied(server: &RedisServer) -> (Proxy, String) {
 
 /// The name of the key on the server.
 pub(crate) fn stored(key: &StorageKey) -> String {
-    format!("{NAMESPACE}:{{{key}}}")
+    let tag = key.as_bytes()[0] % 64;
+    format!("{NAMESPACE}:{{{tag}}}:{key}")
 }
 
 /// Sends commands for one key.

@@ -15,6 +15,7 @@ mod tls;
 mod cluster;
 mod sentinel;
 mod stored;
+mod journals;
 mod unreadable;
 mod scripts;
 mod round_trips;

@@ -6,10 +6,13 @@ use idempotent_tests::{
     store::{claim, key, record},
 };
 
-use super::client::{Client, store_at, stored};
+use super::{
+    client::{Client, store_at, stored},
+    journals::Payments,
+};
 
 /// The store needs these permissions.
-const NEEDED: &str = "user app on >secret resetkeys ~tests:* resetchannels -@all +set +get +pttl +pexpire +rename +del +unlink +evalsha +eval";
+const NEEDED: &str = "user app on >secret resetkeys ~tests:* resetchannels -@all +set +get +pttl +pexpire +rename +del +unlink +evalsha +eval +time +zadd +zrem +zrange +zlexcount";
 /// With these permissions, too, the server denies nothing.
 const WANTED: &str = "+info +getrange +client|info +client|kill +client|tracking +client|caching";
 
@@ -17,6 +20,13 @@ async fn works_with(rules: &str) {
     let server = RedisServer::with(&[rules]);
     let url = format!("redis://app:secret@{}", server.address());
     idempotent_runtime::testing::contract(async || store_at(&url).await).await;
+
+    let payments = Payments::on(store_at(&url).await);
+    let open = payments.leave_open("open").await;
+    let deleted = payments.leave_open("deleted").await;
+    server.cli(&["DEL", &stored(&deleted)]);
+    assert_eq!(payments.listed().await, [open]);
+    assert_eq!(payments.pay("open").await.outcome(), (200, false));
 
     let store = store_at(&url).await;
     let client = Client {

@@ -4,6 +4,7 @@
 
 mod startup;
 mod stored;
+mod journals;
 mod contract;
 mod lease;
 mod clock;

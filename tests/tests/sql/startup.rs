@@ -54,6 +54,19 @@ async fn a_table_of_another_version_is_an_error() {
 }
 
 #[tokio::test]
+async fn a_table_without_the_columns_of_journals_is_an_error() {
+    let change = "ALTER TABLE idempotency_records DROP COLUMN journal";
+    let database = PostgresDatabase::new().await;
+    let pool = stores::migrated(database.pool(1)).await;
+    pool.execute(change).await.unwrap();
+    must_advise(PostgresStore::new(pool, "tests").await, "`migrate`");
+    let file = SqliteFile::new();
+    SqliteStore::migrate(&file.pool()).await.unwrap();
+    file.pool().execute(change).await.unwrap();
+    must_advise(SqliteStore::new(file.pool(), "tests").await, "`migrate`");
+}
+
+#[tokio::test]
 async fn a_missing_permission_is_an_error_that_names_it() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
@@ -177,4 +190,18 @@ async fn a_malformed_namespace_is_an_error() {
         let error = error.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Configuration);
     }
+}
+
+/// With a cached statement, SQLite would check the old schema, whose memory it has freed.
+#[tokio::test]
+async fn a_second_store_on_a_connection_checks_the_current_schema() {
+    let file = SqliteFile::new();
+    let options = sqlx::sqlite::SqlitePoolOptions::new().max_connections(1);
+    let pool = options.connect_lazy_with(file.options());
+    SqliteStore::migrate(&pool).await.unwrap();
+    SqliteStore::new(pool.clone(), "one").await.unwrap();
+    pool.execute("DROP TABLE idempotency_records")
+        .await
+        .unwrap();
+    must_advise(SqliteStore::new(pool, "two").await, "`migrate`");
 }

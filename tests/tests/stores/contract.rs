@@ -1,9 +1,11 @@
 //! Every store keeps the rules of its trait.
 
+use std::sync::Arc;
+
 use idempotent_runtime::{
     MemoryStore, PostgresStore, RedisStore, SqliteStore,
     lock::{InProcessLock, StripedLock},
-    store::{LockedStore, RedisCache, WhenFull},
+    store::{LockedStore, RedisCache, Store, WhenFull},
     testing::{self, Faulty, LeasedStore},
 };
 use idempotent_tests::{postgres::PostgresDatabase, redis::RedisServer, sqlite::SqliteFile};
@@ -14,6 +16,13 @@ use crate::faulty_cache::MapCache;
 async fn memory() {
     testing::contract(async || MemoryStore::new()).await;
     testing::contract(async || MemoryStore::new().when_full(WhenFull::Refuse)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_store_that_is_chosen_at_run_time() {
+    let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
+    assert!(Store::has_journals(&store));
+    testing::contract(async || Arc::clone(&store)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

@@ -16,7 +16,6 @@ mod duplicates;
 mod failures;
 mod leases;
 mod once;
-mod steps;
 mod unknown_outcome;
 mod contract;
 mod memory;
@@ -26,24 +25,7 @@ mod faulty_cache;
 mod locks;
 mod tokens;
 
-/// Makes a test of each promise for each store. Its name is `promise::store`.
-macro_rules! stores {
-    ($($stores:tt => { $($file:ident::$promise:ident,)+ })+) => {
-        $( $( stores!(@ $stores $file $promise); )+ )+
-    };
-    (@ [$($store:ident),+] $file:ident $promise:ident) => {
-        mod $promise {
-            $(
-                #[test]
-                fn $store() {
-                    crate::each_store::$store(crate::$file::$promise);
-                }
-            )+
-        }
-    };
-}
-
-stores! {
+idempotent_tests::stores! {
     [memory, leased, cache_and_lock, redis, postgres, sqlite] => {
         duplicates::a_retry_gets_the_first_response,
         duplicates::duplicates_on_two_replicas_run_once,
@@ -64,19 +46,8 @@ stores! {
         once::work_without_a_readable_result_does_not_run_again,
         once::work_finishes_when_its_caller_leaves,
         once::a_limited_wait_ends,
-        unknown_outcome::an_unknown_outcome_is_refused_until_it_is_resolved,
+        unknown_outcome::an_unknown_outcome_is_refused_until_it_is_decided,
         unknown_outcome::a_request_that_had_no_effect_can_run_again,
-        steps::a_retry_goes_on_after_the_last_step_that_succeeded,
-        steps::a_step_with_an_unknown_outcome_is_not_repeated,
-        steps::a_step_that_was_dropped_has_an_unknown_outcome,
-        steps::somebody_decides_a_step_with_an_unknown_outcome,
-        steps::steps_in_another_function_refuse_another_request,
-        steps::a_handler_may_repeat_a_failed_step,
-        steps::a_wrong_result_of_a_step_can_be_corrected,
-        steps::the_key_of_a_step_stays_if_the_store_loses_its_data,
-        steps::the_error_of_a_step_is_never_stored,
-        steps::a_step_needs_a_name_of_its_own,
-        steps::without_a_key_each_request_runs_its_steps,
     }
 
     // The store in memory is left out: its commands cannot fail, and its replicas cannot die
@@ -86,6 +57,6 @@ stores! {
         failures::a_response_that_could_not_be_stored_is_stored_later,
         leases::a_dead_replica_frees_its_key_after_the_lease,
         leases::a_late_failure_does_not_free_the_key_of_another_run,
-        unknown_outcome::the_outcome_of_a_dead_replica_can_be_resolved,
+        unknown_outcome::the_outcome_of_a_dead_replica_can_be_decided,
     }
 }

@@ -32,9 +32,9 @@ async fn put_record(store: &MemoryStore, n: u64, bytes: usize, retention: Durati
 }
 
 async fn read(store: &MemoryStore, n: u64) -> Option<Arc<Record>> {
-    match store.remove(&key(n), Token::unique()).await.unwrap()? {
+    match store.get(&key(n)).await.unwrap()? {
         Entry::Record { record, .. } => Some(record),
-        Entry::Claim(_) => None,
+        _ => None,
     }
 }
 

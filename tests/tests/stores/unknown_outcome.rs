@@ -1,16 +1,21 @@
 //! A request that may have taken effect is refused until somebody has found out.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use axum::{
     Extension, Router,
     http::{StatusCode, response::Parts},
     routing::post,
 };
-use idempotent_runtime::{KeyState, Resolution, Verdict, idempotent, testing::Fault};
+use idempotent_runtime::{
+    ErrorKind, Verdict, idempotent,
+    operator::{Decision, KeyState, OpenJournal},
+    testing::Fault,
+};
 use idempotent_tests::{
     http::{Runs, keyed, send, until},
     service::{Replica, Service},
+    wait::eventually,
 };
 use serde_json::json;
 
@@ -42,8 +47,34 @@ fn app(replica: &Replica, runs: &Runs) -> Router {
     routes.layer(Extension(replica.runtime.clone()))
 }
 
-pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_resolved(service: Service) {
-    let (one, two, runs) = (service.replica(), service.replica(), Runs::default());
+/// A replica whose unknown outcomes can be decided soon.
+fn replica(service: &Service) -> Replica {
+    let settings = service
+        .settings
+        .clone()
+        .call_timeout(Duration::from_millis(100));
+    service.replica_with(settings.call_grace_period(Duration::from_millis(100)))
+}
+
+/// Waits until the key `k` can be decided, and decides it. Returns the journal as it was before.
+async fn decide(replica: &Replica, route: &str, decision: Decision) -> OpenJournal {
+    let runtime = &replica.runtime;
+    let id = runtime.id_of(None, route, "k").await.unwrap().unwrap();
+    let read = async || runtime.journal(id).await.unwrap().unwrap();
+    eventually("the journal has a version", async || {
+        read().await.version.is_some()
+    })
+    .await;
+    let journal = read().await;
+    runtime
+        .decide(id, journal.version.unwrap(), decision)
+        .await
+        .unwrap();
+    journal
+}
+
+pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_decided(service: Service) {
+    let (one, two, runs) = (replica(&service), replica(&service), Runs::default());
     let pay = async |replica| send(&app(replica, &runs), keyed("/payments/7", "k", "")).await;
     let find = async || two.runtime.find(None, ROUTE, "k").await.unwrap();
     assert_eq!(find().await, None);
@@ -52,31 +83,37 @@ pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_resolved(service: 
         assert_eq!(pay(&two).await.problem(), "urn:idempotency:outcome-unknown");
     }
     let withheld = find().await;
-    let is_recent = |ended: SystemTime| ended.elapsed().unwrap() < Duration::from_mins(1);
-    assert!(matches!(withheld, Some(KeyState::OutcomeUnknown(Some(ended))) if is_recent(ended)));
+    assert_eq!(withheld, Some(KeyState::OutcomeUnknown));
     let kept = two.runtime.forget(None, ROUTE, "k").await.unwrap();
     assert_eq!(kept, withheld);
 
-    let paid = Resolution::Succeeded(StatusCode::CREATED, json!({ "payment": 7 }));
-    assert!(
-        two.runtime
-            .resolve(None, ROUTE, "k", paid.clone())
-            .await
-            .unwrap()
-    );
+    let paid = Decision::Close {
+        status: StatusCode::CREATED,
+        json: json!({ "payment": 7 }),
+    };
+    let journal = decide(&two, ROUTE, paid.clone()).await;
+    let age = journal
+        .opened_at
+        .elapsed()
+        .unwrap_or_else(|ahead| ahead.duration());
+    assert!(age < Duration::from_mins(1), "{age:?}");
     let reply = pay(&one).await;
     assert_eq!(
         (reply.outcome(), &*reply.text()),
         ((201, true), r#"{"payment":7}"#)
     );
     assert_eq!(reply.headers["content-type"], "application/json");
-    assert!(
-        !two.runtime.resolve(None, ROUTE, "k", paid).await.unwrap(),
-        "it is known now"
-    );
+    let again = two
+        .runtime
+        .decide(journal.id, journal.version.unwrap(), paid)
+        .await;
+    assert_eq!(again.unwrap_err().kind(), ErrorKind::Conflict);
     assert!(matches!(
         find().await,
-        Some(KeyState::Succeeded(StatusCode::CREATED, Some(_)))
+        Some(KeyState::Finished {
+            status: StatusCode::CREATED,
+            ..
+        })
     ));
 
     two.runtime.forget(None, ROUTE, "k").await.unwrap();
@@ -85,8 +122,8 @@ pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_resolved(service: 
 }
 
 /// The replica dies while it runs a handler with `on_lost_run = "unknown"`.
-pub(crate) async fn the_outcome_of_a_dead_replica_can_be_resolved(service: Service) {
-    let (dying, living) = (service.replica().plan(60_000, 201), service.replica());
+pub(crate) async fn the_outcome_of_a_dead_replica_can_be_decided(service: Service) {
+    let (dying, living) = (replica(&service).plan(60_000, 201), replica(&service));
     let lost = dying.spawn("/unknown", "tea");
     until(|| service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
@@ -95,27 +132,19 @@ pub(crate) async fn the_outcome_of_a_dead_replica_can_be_resolved(service: Servi
         living.send("/unknown", "tea").await.problem(),
         "urn:idempotency:outcome-unknown"
     );
-    let resolution = Resolution::Succeeded(StatusCode::CREATED, json!(7));
-    assert!(
-        living
-            .runtime
-            .resolve(None, "POST /unknown", "k", resolution)
-            .await
-            .unwrap()
-    );
+    let paid = Decision::Close {
+        status: StatusCode::CREATED,
+        json: json!(7),
+    };
+    decide(&living, "POST /unknown", paid).await;
     let reply = living.send("/unknown", "tea").await;
     assert_eq!((reply.outcome(), &*reply.text()), ((201, true), "7"));
 }
 
 pub(crate) async fn a_request_that_had_no_effect_can_run_again(service: Service) {
-    let (one, runs) = (service.replica(), Runs::default());
+    let (one, runs) = (replica(&service), Runs::default());
     let pay = async || send(&app(&one, &runs), keyed("/payments/7", "k", "")).await;
     assert_eq!(pay().await.outcome(), (504, false));
-    assert!(
-        one.runtime
-            .resolve(None, ROUTE, "k", Resolution::Failed)
-            .await
-            .unwrap()
-    );
+    decide(&one, ROUTE, Decision::NoEffect).await;
     assert_eq!(pay().await.text(), "run 2");
 }

@@ -51,10 +51,12 @@ enum Flaw {
     BodyIsCut,
     EmptyBodyIsNone,
     SchemeIsLost,
+    FlagIsLost,
+    GetHidesClaim,
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 28] = [
+const FOUND: [(Flaw, &str); 30] = [
     (
         Flaw::ClaimReplacesAnyClaim,
         "another request's claim while the first request's claim",
@@ -158,6 +160,14 @@ const FOUND: [(Flaw, &str); 28] = [
         Flaw::SchemeIsLost,
         "a record with an unknown fingerprint scheme came back with changes",
     ),
+    (
+        Flaw::FlagIsLost,
+        "a record with `closes_journal` came back with changes",
+    ),
+    (
+        Flaw::GetHidesClaim,
+        "stored after a put of the first request's claim while nothing",
+    ),
 ];
 
 #[tokio::test(start_paused = true)]
@@ -185,7 +195,10 @@ struct Flawed {
 #[async_trait]
 impl Store for Flawed {
     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
-        self.remove(key, Token::unique()).await
+        let stored = self.store.get(&self.cut(key)).await?;
+        Ok(stored.filter(|stored| {
+            self.flaw != Flaw::GetHidesClaim || !matches!(stored, Entry::Claim(_))
+        }))
     }
 
     async fn put(
@@ -195,7 +208,7 @@ impl Store for Flawed {
         mut lifetime: Duration,
     ) -> Result<Put, StoreError> {
         let key = &self.cut(key);
-        let stored = self.store.remove(key, Token::unique()).await?;
+        let stored = self.store.get(key).await?;
         let is_own = stored.as_ref().map(Entry::token) == Some(entry.token());
         match (self.flaw, &mut entry, &stored) {
             // An entry that is removed first is always replaced.
@@ -251,7 +264,7 @@ impl Store for Flawed {
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
         let key = &self.cut(key);
-        let stored = self.store.remove(key, Token::unique()).await?;
+        let stored = self.store.get(key).await?;
         match (self.flaw, &stored) {
             (Flaw::RemoveIgnoresToken, Some(Entry::Claim(_))) => self.store.clear(),
             (Flaw::RemoveDeletesRecord, Some(Entry::Record { token: own, .. }))
@@ -329,6 +342,7 @@ impl Flawed {
 
 fn change_record(flaw: Flaw, record: &mut Record) {
     match flaw {
+        Flaw::FlagIsLost => record.closes_journal = false,
         Flaw::StatusIsLost => record.status = StatusCode::OK,
         Flaw::HeadersAreSorted => record.headers.sort_by_key(|(name, _)| name.to_string()),
         Flaw::HeadersAreText => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     StorageKey,
-    store::{Claim, Entry, Put, Store, StoreError, Token},
+    store::{Claim, Entry, JournalEntry, JournalState, Put, Store, StoreError, Token},
     testing::{Fault, Faulty, LeasedStore, Operation},
 };
 use idempotent_tests::store::{HOUR, fingerprint, key, record};
@@ -30,13 +30,30 @@ async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError
     match operation {
         Operation::Complete => store.put(&key(1), record, HOUR).await.map(drop),
         Operation::Release => store.remove(&key(1), TOKEN).await.map(drop),
+        Operation::Journal => {
+            let journal = Entry::Journal(Box::new(JournalEntry {
+                version: Token::unique(),
+                fingerprint: fingerprint(),
+                state: JournalState::Empty,
+                caller: None,
+                content: "".into(),
+                opened_at: None,
+                written_at: 0,
+                read_at: 0,
+            }));
+            store
+                .swap(&key(1), claim(TOKEN).version(), Some(journal), HOUR)
+                .await
+                .map(drop)
+        }
+        Operation::Read => store.get(&key(1)).await.map(drop),
         Operation::Probe => store.probe().await,
         _ => store.put(&key(1), claim(TOKEN), HOUR).await.map(drop),
     }
 }
 
 async fn is_claimed(store: &Faulty<LeasedStore>, key: &StorageKey) -> bool {
-    let stored = store.store().remove(key, Token::unique()).await;
+    let stored = store.store().get(key).await;
     matches!(stored, Ok(Some(Entry::Claim(_))))
 }
 

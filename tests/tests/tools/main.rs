@@ -8,6 +8,7 @@
 )]
 
 mod contract;
+mod contract_journals;
 mod faulty;
 mod proxy;
 mod source;

@@ -1,21 +1,21 @@
-//! The option `key`, steps and unknown outcomes in a handler with a transaction.
+//! The option `key` and unknown outcomes in a handler with a transaction.
 
 use std::{sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json, Router,
     http::{StatusCode, response::Parts},
-    response::IntoResponse,
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyContext, IdempotencyRuntime, KeyState, PostgresStore, Resolution,
-    SqliteStore, StepError, Tx, Verdict, idempotent,
+    Tx, Verdict, idempotent,
+    operator::{Decision, KeyState},
 };
 use idempotent_tests::{
-    http::{Reply, Runs, keyed, post, send},
+    http::{Reply, keyed, post, send},
     postgres::{PostgresDatabase, proxied},
     proxy::Proxy,
+    wait::eventually,
 };
 use sqlx::{Postgres, Sqlite};
 
@@ -60,32 +60,10 @@ macro_rules! handlers {
                 StatusCode::GATEWAY_TIMEOUT
             }
 
-            /// Fails at its first run, after the step.
-            #[idempotent(transaction)]
-            async fn in_steps(
-                context: IdempotencyContext,
-                Extension(runs): Extension<Runs>,
-                mut tx: Tx<$db>,
-                _body: String,
-            ) -> Result<impl IntoResponse, StepError<&'static str>> {
-                let insert = sqlx::query("INSERT INTO orders (item) VALUES ('step')");
-                insert.execute(&mut *tx).await.unwrap();
-                let run = context
-                    .step("charge", async |_| Ok::<_, &str>(runs.add()))
-                    .await?;
-                if runs.add() == 2 {
-                    Err(StepError::Failed("later"))
-                } else {
-                    Ok(run.to_string())
-                }
-            }
-
-            pub(super) fn app(runs: &Runs) -> Router {
+            pub(super) fn app() -> Router {
                 Router::new()
                     .route("/webhook", on_post(webhook))
                     .route("/pay", on_post(pay))
-                    .route("/steps", on_post(in_steps))
-                    .layer(Extension(runs.clone()))
             }
         }
     };
@@ -95,8 +73,8 @@ handlers!(in_sqlite, Sqlite);
 
 fn app(shop: &Shop) -> Router {
     let app = match shop.database {
-        Database::Postgres(_) => in_postgres::app(&shop.runs).route("/killed", on_post(killed)),
-        Database::Sqlite(_) => in_sqlite::app(&shop.runs),
+        Database::Postgres(_) => in_postgres::app().route("/killed", on_post(killed)),
+        Database::Sqlite(_) => in_sqlite::app(),
     };
     app.layer(Extension(shop.runtime.clone()))
 }
@@ -133,14 +111,23 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
         ("urn:idempotency:outcome-unknown".into(), 1)
     );
     let find = async || shop.runtime.find(None, "POST /pay", "k").await.unwrap();
-    assert!(matches!(find().await, Some(KeyState::OutcomeUnknown(_))));
-    let paid = Resolution::Succeeded(StatusCode::OK, "{}".into());
-    assert!(
-        shop.runtime
-            .resolve(None, "POST /pay", "k", paid)
-            .await
-            .unwrap()
-    );
+    assert_eq!(find().await, Some(KeyState::OutcomeUnknown));
+    let id = shop
+        .runtime
+        .id_of(None, "POST /pay", "k")
+        .await
+        .unwrap()
+        .unwrap();
+    let version = async || shop.runtime.journal(id).await.unwrap().unwrap().version;
+    eventually("the journal has a version", async || {
+        version().await.is_some()
+    })
+    .await;
+    let paid = Decision::StepResult("{}".into());
+    shop.runtime
+        .decide(id, version().await.unwrap(), paid)
+        .await
+        .unwrap();
     assert_eq!(
         send(&app, keyed("/pay", "k", "")).await.outcome(),
         (200, true)
@@ -204,52 +191,4 @@ async fn an_unknown_outcome_is_stored_after_an_outage() {
 async fn pay_and_cut(_tx: Tx<Postgres>, Extension(proxy): Extension<Arc<Proxy>>) -> StatusCode {
     proxy.cut();
     StatusCode::GATEWAY_TIMEOUT
-}
-
-/// The transaction is rolled back, but the result of the step stays.
-#[tokio::test]
-async fn steps_survive_a_rollback_in_postgres() {
-    let shop = Shop::postgres().await;
-    let app = app(&shop);
-    let failed = send(&app, keyed("/steps", "k", "tea")).await;
-    assert_eq!((failed.status.as_u16(), shop.rows("step").await), (502, 0));
-    assert_eq!(send(&app, keyed("/steps", "k", "milk")).await.status, 422);
-    let done = send(&app, keyed("/steps", "k", "tea")).await;
-    assert_eq!((done.outcome(), &*done.text()), ((200, false), "1"));
-    assert_eq!(shop.rows("step").await, 1);
-}
-
-#[tokio::test]
-async fn steps_and_transactions_may_use_different_databases() {
-    let (shop, records) = (Shop::postgres().await, Shop::sqlite().await);
-    let (Database::Postgres(orders), Database::Sqlite(records)) =
-        (&shop.database, &records.database)
-    else {
-        unreachable!()
-    };
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(SqliteStore::new(records.clone(), "records").await.unwrap())
-        .transactions(PostgresStore::new(orders.clone(), "orders").await.unwrap());
-    let app = in_postgres::app(&shop.runs).layer(Extension(runtime.build().unwrap()));
-    for outcome in [502, 200] {
-        assert_eq!(
-            send(&app, keyed("/steps", "k", "tea")).await.status,
-            outcome
-        );
-    }
-}
-
-#[tokio::test]
-async fn a_step_beside_a_transaction_of_sqlite_is_an_error() {
-    let shop = Shop::sqlite().await;
-    let refused = send(&app(&shop), keyed("/steps", "k", "tea")).await;
-    assert_eq!(
-        (
-            refused.status.as_u16(),
-            shop.rows("step").await,
-            shop.runs.count()
-        ),
-        (500, 0, 0)
-    );
 }

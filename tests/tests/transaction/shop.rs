@@ -274,7 +274,12 @@ async fn runtime(database: &Database) -> IdempotencyRuntime {
             builder.store(SqliteStore::new(pool.clone(), "orders").await.unwrap())
         }
     };
-    builder.settings(Settings::default()).build().unwrap()
+    // An unknown outcome can be decided after both times have passed.
+    let moment = Duration::from_millis(100);
+    let settings = Settings::default()
+        .call_timeout(moment)
+        .call_grace_period(moment);
+    builder.settings(settings).build().unwrap()
 }
 
 fn app(database: &Database, runtime: &IdempotencyRuntime, runs: &Runs) -> Router {

@@ -74,17 +74,18 @@ impl Connection {
         &self,
         script: &Script,
         keys: &[&str],
-        value: &[u8],
+        values: &[&[u8]],
         lifetime: Option<u64>,
     ) -> RedisResult<T> {
         let call = |command, script: &str| {
             // Room for all arguments, so that a large value is copied only once.
-            let mut call = Cmd::with_capacity(8, value.len() + 512);
+            let bytes: usize = values.iter().map(|value| value.len()).sum();
+            let mut call = Cmd::with_capacity(8, bytes + 512);
             call.arg(command)
                 .arg(script)
                 .arg(keys.len())
                 .arg(keys)
-                .arg(value)
+                .arg(values)
                 .arg(lifetime);
             call
         };

@@ -180,7 +180,7 @@ impl Guard for RedisGuard {
     async fn renew(&self, ttl: Duration) -> Result<bool, StoreError> {
         // If this lock has expired, it is not taken again, because another owner may have had it
         // meanwhile.
-        self.send(|| self.store.swap_entry(&self.key, &self.claim, ttl))
+        self.send(|| self.store.renew_lock(&self.key, &self.claim, ttl))
             .await
     }
 

@@ -2,6 +2,7 @@
 
 mod cache;
 mod lock;
+mod journals;
 mod connection;
 mod server;
 mod startup_check;
@@ -11,6 +12,7 @@ mod errors;
 use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::future::join;
 use once_cell::sync::Lazy;
 use redis::{Cmd, RedisResult, aio::ConnectionLike};
@@ -19,9 +21,13 @@ pub use self::{cache::RedisCache, lock::RedisLock};
 use self::{
     connection::{Connection, Script},
     errors::{explain, is_read_only, is_refusal},
+    journals::{JOURNAL, hash_tag, read_journal, write_journal},
     server::{Link, Server, parse, parse_all},
 };
-use super::{Entry, Put, StorageKey, Store, StoreError, Token, format};
+use super::{
+    Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, StorageKey, Store,
+    StoreError, Swap, Token, format,
+};
 use crate::{
     error::{Error, ErrorKind},
     storage_key::Namespace,
@@ -38,7 +44,7 @@ static REMOVE: Lazy<Script> = Lazy::new(|| {
         include_str!("remove.lua")
     ))
 });
-static SWAP: Lazy<Script> = Lazy::new(|| Script::new(include_str!("swap.lua")));
+static RENEW_LOCK: Lazy<Script> = Lazy::new(|| Script::new(include_str!("renew_lock.lua")));
 
 /// A record up to this size is sent as an argument of the script `put.lua`. A larger record is
 /// first stored with `SET`, because Lua copies its arguments several times.
@@ -53,7 +59,7 @@ const MAX_VALUE_BYTES: usize = 512 << 20;
 const MAX_LIFETIME: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The value that was stored under a key, and the milliseconds until it expires. A negative number
-/// means that the value never expires.
+/// means that the value never expires. For a journal, the number is the time of the server.
 type Stored = (Option<Vec<u8>>, i64);
 
 /// Keeps claims and records in Redis 7.0 or later, or in Valkey: on one server, on a master that
@@ -107,11 +113,12 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// # What is stored
 ///
-/// Each request has one key, `<namespace>:{<64 hexadecimal digits>}`. The digits are the storage
-/// key that log lines show. A large record is first stored under a temporary key, `<key>:<token>`,
-/// and then renamed. Every key expires: a claim at the end of its lease, and a record at the end of
-/// its retention. With `on_lost_run = "unknown"`, a claim is kept for one retention after its
-/// lease. `redis-cli GET` shows a record as text.
+/// Each request has one key, `<namespace>:{<tag>}:<64 hexadecimal
+/// digits>`. The digits are the storage key that log lines show, and the tag is its first byte
+/// modulo 64. A large record of a request without a journal is first stored under a temporary key,
+/// `<key>:<token>`, and then renamed. A claim expires at the end of its lease, and a record at the
+/// end of its retention. An open journal does not expire, and is listed in the sorted set
+/// `<namespace>:{<tag>}:journals`. `redis-cli GET` shows each entry as text.
 ///
 /// The store never overwrites a value that it cannot read. Requests with such a key get a 503.
 ///
@@ -123,6 +130,7 @@ type Stored = (Option<Vec<u8>>, i64);
 /// ```text
 /// ACL SETUSER orders on >secret resetkeys ~orders-api:* resetchannels -@all
 ///   +set +get +pttl +pexpire +rename +del +unlink +evalsha +eval
+///   +time +zadd +zrem +zrange +zlexcount
 /// ```
 ///
 /// A database in the URL also needs `+select`, and a cluster needs `+cluster|slots +ping`.
@@ -221,13 +229,7 @@ impl RedisStore {
     /// The key in Redis. A cluster chooses the node by the text in braces, so all keys of a request
     /// are on one node.
     fn key(&self, key: &StorageKey) -> String {
-        [
-            self.namespace.as_str(),
-            ":{",
-            &const_hex::encode(key.as_bytes()),
-            "}",
-        ]
-        .concat()
+        format!("{}:{{{}}}:{key}", self.namespace.as_str(), hash_tag(key))
     }
 
     /// Writes a claim if nothing is stored under `key`, or if the same request has written the
@@ -244,13 +246,15 @@ impl RedisStore {
                 // The key has a claim. The script compares the tokens, and reads how long this
                 // claim is valid.
                 Ok(Some(stored)) if stored.starts_with(format::CLAIM.as_bytes()) => {}
+                // The script also returns the time of the server, which a journal needs.
+                Ok(Some(stored)) if stored.starts_with(JOURNAL.as_bytes()) => {}
                 // The server accepts no writes at the moment. If there is a record, the script
                 // below writes nothing, and can still return this record.
                 Err(error) if is_read_only(&error) => {}
                 answer => return Ok((answer?, 0)),
             }
         }
-        Box::pin(self.connection.run(&PUT, &[key], claim, Some(lifetime))).await
+        Box::pin(self.connection.run(&PUT, &[key], &[claim], Some(lifetime))).await
     }
 
     /// Writes a record, unless `key` has one already. The record also replaces the claim of another
@@ -267,13 +271,15 @@ impl RedisStore {
             let mut set = Cmd::with_capacity(5, record.len() + staged.len() + 32);
             set.arg("SET").arg(&staged).arg(record);
             set.arg("PX").arg(milliseconds(STAGING_TIME));
-            let first_line = record.get(..format::FIRST_LINE).unwrap_or(record);
+            let first_line = [record.get(..format::FIRST_LINE).unwrap_or(record)];
             let keys = [key, &staged];
             // Scripts are slow with large arguments. So `SET` stores the record under a temporary
             // key, and the script renames this key. Both commands are sent at once, to save a round
             // trip.
             let set = self.connection.send::<()>(&set);
-            let put = self.connection.run(&PUT, &keys, first_line, Some(lifetime));
+            let put = self
+                .connection
+                .run(&PUT, &keys, &first_line, Some(lifetime));
             if let (_, Ok(stored)) = Box::pin(join(set, put)).await {
                 return Ok(stored);
             }
@@ -282,26 +288,25 @@ impl RedisStore {
             // which then needs only one key.
         }
         self.connection
-            .run(&PUT, &[key], record, Some(lifetime))
+            .run(&PUT, &[key], &[record], Some(lifetime))
             .await
     }
 
-    /// Replaces what is stored under `key` if it has the same token as `entry`. Returns false if
-    /// nothing was replaced.
-    async fn swap_entry(&self, key: &str, entry: &[u8], lifetime: Duration) -> RedisResult<bool> {
+    /// Returns false if the lock under `key` has expired or has another owner.
+    async fn renew_lock(&self, key: &str, lock: &[u8], lifetime: Duration) -> RedisResult<bool> {
         let lifetime = Some(milliseconds(lifetime));
-        let swapped = self
+        let renewed: Option<()> = self
             .connection
-            .run::<Option<()>>(&SWAP, &[key], entry, lifetime)
-            .await;
-        Ok(swapped?.is_some())
+            .run(&RENEW_LOCK, &[key], &[lock], lifetime)
+            .await?;
+        Ok(renewed.is_some())
     }
 
     /// Removes the entry under `key` if it is a claim with this token.
     async fn remove_claim(&self, key: &str, token: Token) -> RedisResult<Stored> {
         let token = const_hex::encode(token.as_bytes());
         self.connection
-            .run(&REMOVE, &[key], token.as_bytes(), None)
+            .run(&REMOVE, &[key], &[token.as_bytes()], None)
             .await
     }
 }
@@ -314,18 +319,21 @@ impl Store for RedisStore {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let key = self.key(key);
-        let value = format::write(&entry, lifetime)?;
-        if value.len() > MAX_VALUE_BYTES {
-            return Err(StoreError::full(format!(
-                "the record for {key} has {} bytes, which is more than Redis can store: lower `max_response_bytes`",
-                value.len()
-            )));
+        if let Entry::Journal(_) = entry {
+            let swap = Box::pin(self.compare_and_set(key, None, Some(entry), lifetime));
+            return Ok(match swap.await? {
+                Swap::Written { .. } => Put::Written { replaced: None },
+                Swap::Refused { stored } => {
+                    stored.map_or(Put::Locked, |stored| Put::Refused { stored })
+                }
+            });
         }
+        let key = self.key(key);
+        let value = write(&key, &entry, lifetime)?;
         let lifetime = milliseconds(lifetime);
         let stored = match &entry {
-            Entry::Claim(_) => self.put_claim(&key, &value, lifetime).await,
             Entry::Record { token, .. } => self.put_record(&key, *token, &value, lifetime).await,
+            _ => self.put_claim(&key, &value, lifetime).await,
         };
         Ok(match read(&key, stored)? {
             Some(stored) if !entry.may_replace(&stored) => Put::Refused { stored },
@@ -341,10 +349,35 @@ impl Store for RedisStore {
         read(&key, stored)
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
-        let (key, value) = (self.key(key), format::write(&new, lifetime)?);
-        let swapped = self.swap_entry(&key, &value, lifetime).await;
-        swapped.map_err(|error| explain(&key, error))
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        self.compare_and_set(key, Some(expected), new, lifetime)
+            .await
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        self.list(after, limit).await
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+        self.count(set).await
+    }
+
+    fn has_journals(&self) -> bool {
+        true
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace.as_str()
     }
 
     async fn changed(&self, key: &StorageKey) {
@@ -366,19 +399,39 @@ impl fmt::Debug for RedisStore {
     }
 }
 
+fn write(key: &str, entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreError> {
+    let value = match entry {
+        Entry::Journal(journal) => write_journal(journal),
+        entry => format::write(entry, lifetime)?,
+    };
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(StoreError::full(format!(
+            "the entry for {key} has {} bytes, which is more than Redis can store: lower `max_response_bytes`",
+            value.len()
+        )));
+    }
+    Ok(value)
+}
+
 /// Reads the entry that Redis has returned for a key.
 fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreError> {
-    let (value, expires_in) = stored.map_err(|error| explain(key, error))?;
-    let expires_in = u64::try_from(expires_in).map_or(Duration::MAX, Duration::from_millis);
+    let (value, time) = stored.map_err(|error| explain(key, error))?;
+    let Some(value) = value.map(Bytes::from) else {
+        return Ok(None);
+    };
+    if value.starts_with(JOURNAL.as_bytes())
+        && let Some(journal) = read_journal(&value, time)
+    {
+        return Ok(Some(Entry::Journal(Box::new(journal))));
+    }
+    let expires_in = u64::try_from(time).map_or(Duration::MAX, Duration::from_millis);
     let lease_left = |kept: Duration| match kept {
         // Redis removes this claim at the end of its lease. So the lease is still valid, even if
         // Redis has rounded the remaining time down to zero.
         Duration::ZERO => expires_in.max(Duration::from_millis(1)),
         kept => expires_in.saturating_sub(kept),
     };
-    value
-        .map(|value| format::read(format_args!("{key} in Redis"), &value.into(), lease_left))
-        .transpose()
+    format::read(format_args!("{key} in Redis"), &value, lease_left).map(Some)
 }
 
 /// Rounds up, because Redis refuses an expiry of zero.

@@ -1,10 +1,37 @@
--- Replaces the entry under the key by another one with the same token. Returns nil if there is no
--- such entry.
--- KEYS: the key. ARGV: the new entry, and its lifetime in milliseconds.
-local stored = redis.call('GET', KEYS[1])
--- The same claim is stored, so only its lifetime changes. A server that is full allows this, but
--- refuses `SET`.
-if stored == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end
--- The token begins after the kind (5) and a space, and has 32 characters.
-local is_own = stored and string.sub(stored, 7, 38) == string.sub(ARGV[1], 7, 38)
-return is_own and redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
+-- Replaces or deletes the entry under a key, and updates the index of open journals. Follows
+-- `find.lua`. `journals.rs` describes the formats.
+-- KEYS: the key, and its index.
+-- ARGV: the expected kind and token (empty: no entry), the new value (empty: delete), and its
+-- lifetime in milliseconds. Returns the time of the write, or nil and what is stored.
+local expected, new, lifetime = ARGV[1], ARGV[2], ARGV[3]
+if stored == '' or string.sub(stored or '', 1, 38) ~= expected then return {false, found} end
+
+local function index_members(value)
+  local opened, state, caller = string.match(value, '^IDP1J %x+ (%d+) %d+ (%S+) (%S+)')
+  if not opened or state == 'empty' then return {} end
+  local id = string.sub(KEYS[1], -64)
+  local members = {'open ' .. opened .. ' ' .. id .. ' ' .. caller, 'caller ' .. caller .. ' ' .. id}
+  if state == 'in_doubt' then members[3] = 'in_doubt ' .. id end
+  return members
+end
+
+local time = now()
+local head, opened, rest = string.match(new, '^(IDP1J %x+) (%S+) %S+ ()')
+if head then
+  local written = string.format('%015d', time)
+  new = table.concat({head, opened == 'now' and written or opened, written, string.sub(new, rest)}, ' ')
+end
+
+-- A full server rejects a script only at its first write, and never rejects `ZREM`. So it accepts
+-- no new journal, but an open journal can always be finished.
+for _, member in ipairs(index_members(stored or '')) do redis.call('ZREM', KEYS[2], member) end
+local members = index_members(new)
+for _, member in ipairs(members) do redis.call('ZADD', KEYS[2], 0, member) end
+if new == '' then
+  redis.call('DEL', KEYS[1])
+elseif #members > 0 then
+  redis.call('SET', KEYS[1], new)
+else
+  redis.call('SET', KEYS[1], new, 'PX', lifetime)
+end
+return {time, {false, 0}}

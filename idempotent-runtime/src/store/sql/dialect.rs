@@ -3,7 +3,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use sqlx::{Database, Encode, Executor, FromRow, IntoArguments, Pool, SqlStr, Type, query::Query};
+use sqlx::{
+    AssertSqlSafe, ColumnIndex, Database, Decode, Encode, Executor, FromRow, IntoArguments, Pool,
+    Row as _, SqlSafeStr as _, SqlStr, Type, database::HasStatementCache, query::Query,
+};
 
 /// A database that can keep claims, records and messages: `Postgres` or `Sqlite`.
 #[diagnostic::on_unimplemented(
@@ -30,9 +33,13 @@ pub(crate) trait Dialect: Database {
     /// Removes a claim by its token. Returns the entry that was stored before. If the claim was
     /// removed, a second row says so: see [`EntryRow`].
     const REMOVE: &'static str;
-    /// Stores another record in an entry, if the entry still has the given token.
-    /// `IdempotencyRuntime::resolve` and `IdempotencyRuntime::forget` use this.
+    /// Replaces an entry that has the expected version.
     const SWAP: &'static str;
+    /// Deletes an entry that has the expected version.
+    const DELETE: &'static str;
+    const LIST_JOURNALS: &'static str;
+    /// Fails if the application has ended a transaction that was begun with [`begin`](Self::begin).
+    const CHECK_OPEN: &'static str;
     const COMPLETE: &'static str;
     const RESTART_LEASE: &'static str;
     const PURGE: &'static str;
@@ -71,7 +78,8 @@ macro_rules! after_find {
             include_str!("postgres/find.sql"),
             "), written AS (",
             include_str!($statement),
-            ") SELECT * FROM found UNION ALL SELECT true, other_token, NULL, NULL, NULL FROM written"
+            ") SELECT * FROM found UNION ALL SELECT true, other_token, ",
+            "NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM written"
         )
     };
 }
@@ -87,9 +95,11 @@ impl Dialect for sqlx::Postgres {
     const PUT: &'static str = after_find!("postgres/put.sql");
     const CLAIM: Option<&'static str> = Some(include_str!("postgres/claim.sql"));
     const REMOVE: &'static str = after_find!("postgres/remove.sql");
-    const SWAP: &'static str = "UPDATE \"idempotency_records\" \
-        SET record = $4, expires_at = statement_timestamp() + make_interval(secs => $5) \
-        WHERE namespace = $1 AND key = $2 AND token = $3 AND expires_at > statement_timestamp()";
+    const SWAP: &'static str = include_str!("postgres/swap.sql");
+    const DELETE: &'static str = include_str!("postgres/delete.sql");
+    const LIST_JOURNALS: &'static str = include_str!("postgres/list.sql");
+    const CHECK_OPEN: &'static str =
+        "SELECT coalesce(current_setting('idempotent.open', true), '')::bool";
     const COMPLETE: &'static str = include_str!("postgres/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
     const PURGE: &'static str = include_str!("postgres/purge.sql");
@@ -139,10 +149,10 @@ impl Dialect for sqlx::Sqlite {
         ";",
         include_str!("sqlite/remove.sql")
     );
-    const SWAP: &'static str = "UPDATE \"idempotency_records\" \
-        SET record = $4, expires_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $5 \
-        WHERE namespace = $1 AND key = $2 AND token = $3 \
-        AND expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)";
+    const SWAP: &'static str = include_str!("sqlite/swap.sql");
+    const DELETE: &'static str = include_str!("sqlite/delete.sql");
+    const LIST_JOURNALS: &'static str = include_str!("sqlite/list.sql");
+    const CHECK_OPEN: &'static str = "RELEASE idempotent; SAVEPOINT idempotent";
     const COMPLETE: &'static str = include_str!("sqlite/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("sqlite/restart_lease.sql");
     const PURGE: &'static str = include_str!("sqlite/purge.sql");
@@ -175,22 +185,37 @@ pub(crate) enum Value<'a> {
     Bytes(&'a [u8]),
     OptionalBytes(Option<&'a [u8]>),
     Number(i64),
+    OptionalNumber(Option<i64>),
     /// PostgreSQL gets this time as a number of seconds, and SQLite as a number of milliseconds.
     Time(Duration),
     OptionalTime(Option<Duration>),
 }
 
-/// A row that a statement about claims and records returns. If the first column is false, the row
-/// is the entry that was stored before: its token, its fingerprint, the milliseconds until its
-/// lease expires, and its record. If it is true, the statement has written, and the only other
-/// value is the token of another request whose claim was replaced.
-pub(crate) type EntryRow = (
-    bool,
-    Option<Vec<u8>>,
-    Option<Vec<u8>>,
-    Option<i64>,
-    Option<Vec<u8>>,
-);
+/// A row that a statement about entries returns.
+pub(crate) enum EntryRow {
+    /// The entry that was stored before the statement.
+    Found(FoundRow),
+    /// The statement has written.
+    Written {
+        /// The token of another request whose claim was replaced.
+        replaced: Option<Vec<u8>>,
+    },
+}
+
+/// The columns of `find.sql`. Times are in milliseconds.
+pub(crate) struct FoundRow {
+    pub(super) token: Vec<u8>,
+    pub(super) key: Vec<u8>,
+    pub(super) fingerprint: Vec<u8>,
+    pub(super) lease_left: Option<i64>,
+    pub(super) record: Option<Vec<u8>>,
+    pub(super) journal: Option<Vec<u8>>,
+    pub(super) journal_state: Option<String>,
+    pub(super) caller: Option<Vec<u8>>,
+    pub(super) opened_at: Option<i64>,
+    pub(super) written_at: Option<i64>,
+    pub(super) read_at: i64,
+}
 
 /// A message of the outbox: the number of its row, its id, type, body, headers and ordering key,
 /// how often it has failed, and for how many milliseconds it has waited for a consumer with a
@@ -229,6 +254,13 @@ pub(crate) trait Statements: Dialect {
         values: &[Value<'_>],
     ) -> impl Future<Output = sqlx::Result<i64>> + Send;
 
+    /// Fails if the statement could not run, but does not run it.
+    fn explain(
+        connection: &mut Self::Connection,
+        statement: &str,
+        values: &[Value<'_>],
+    ) -> impl Future<Output = sqlx::Result<()>> + Send;
+
     /// Returns how many rows were written.
     fn execute(
         connection: &mut Self::Connection,
@@ -250,13 +282,17 @@ pub(crate) trait Statements: Dialect {
 // would not be reported.
 impl<DB> Statements for DB
 where
-    DB: Dialect<Arguments: IntoArguments<DB>>,
+    DB: Dialect<Arguments: IntoArguments<DB>> + HasStatementCache,
     for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
     for<'v> Option<&'v str>: Encode<'v, DB> + Type<DB>,
     for<'v> Option<&'v [u8]>: Encode<'v, DB> + Type<DB>,
     for<'v> Option<i64>: Encode<'v, DB> + Type<DB>,
     for<'v> Option<f64>: Encode<'v, DB> + Type<DB>,
-    for<'r> EntryRow: FromRow<'r, DB::Row>,
+    for<'n> &'n str: ColumnIndex<DB::Row>,
+    for<'r> bool: Decode<'r, DB> + Type<DB>,
+    for<'r> i64: Decode<'r, DB> + Type<DB>,
+    for<'r> String: Decode<'r, DB> + Type<DB>,
+    for<'r> Vec<u8>: Decode<'r, DB> + Type<DB>,
     for<'r> Enqueued: FromRow<'r, DB::Row>,
     for<'r> (i64,): FromRow<'r, DB::Row>,
 {
@@ -266,7 +302,27 @@ where
         values: &[Value<'_>],
     ) -> sqlx::Result<Vec<EntryRow>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
-        rows.iter().map(FromRow::from_row).collect()
+        let read = |row: &DB::Row| {
+            if row.try_get("is_written")? {
+                return Ok(EntryRow::Written {
+                    replaced: row.try_get("token")?,
+                });
+            }
+            Ok(EntryRow::Found(FoundRow {
+                token: row.try_get("token")?,
+                key: row.try_get("key")?,
+                fingerprint: row.try_get("fingerprint")?,
+                lease_left: row.try_get("lease_left")?,
+                record: row.try_get("record")?,
+                journal: row.try_get("journal")?,
+                journal_state: row.try_get("journal_state")?,
+                caller: row.try_get("caller")?,
+                opened_at: row.try_get("opened_at")?,
+                written_at: row.try_get("written_at")?,
+                read_at: row.try_get("read_at")?,
+            }))
+        };
+        rows.iter().map(read).collect()
     }
 
     async fn messages(
@@ -287,6 +343,18 @@ where
         rows.first()
             .map_or(Ok((0,)), FromRow::from_row)
             .map(|(number,)| number)
+    }
+
+    async fn explain(
+        connection: &mut DB::Connection,
+        statement: &str,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<()> {
+        let explain = AssertSqlSafe(format!("EXPLAIN {statement}")).into_sql_str();
+        // SQLite does not prepare a cached `EXPLAIN` again after the schema has changed. It reads
+        // freed memory instead, which can crash the process.
+        let query = Self::query(&explain, values).persistent(false);
+        query.execute(connection).await.map(drop)
     }
 
     async fn execute(
@@ -314,6 +382,7 @@ where
                 Value::Bytes(bytes) => query.bind(Some(bytes)),
                 Value::OptionalBytes(bytes) => query.bind(bytes),
                 Value::Number(number) => query.bind(Some(number)),
+                Value::OptionalNumber(number) => query.bind(number),
                 Value::OptionalTime(None) => query.bind(None::<f64>),
                 Value::Time(time) | Value::OptionalTime(Some(time)) if DB::ONE_WRITER => {
                     query.bind(Some(millis(time)))

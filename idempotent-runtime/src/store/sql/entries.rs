@@ -1,4 +1,4 @@
-//! Reads and writes claims and records as rows of the table.
+//! Reads and writes entries as rows of the table.
 
 use std::time::Duration;
 
@@ -6,19 +6,95 @@ use bytes::Bytes;
 
 use super::{
     SqlStore,
-    dialect::{EntryRow, SqlDatabase, Value},
+    dialect::{EntryRow, FoundRow, SqlDatabase, Value},
     errors::unless_conflict,
 };
 use crate::{
+    clock,
     fingerprint::Fingerprint,
     record::Token,
     storage_key::StorageKey,
-    store::{Claim, Entry, Put, StoreError, format},
+    store::{
+        Claim, Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put,
+        StoreError, Swap, format, journal::report_unlisted,
+    },
 };
 
 /// Makes the advisory locks of this library differ from those of other programs in the same
 /// database.
 const ADVISORY_LOCKS: i64 = i64::from_be_bytes(*b"idempote");
+
+/// Counts the open journals. The condition is that of the partial indexes, so that they are used.
+macro_rules! count_open {
+    ($condition:literal) => {
+        concat!(
+            r#"SELECT count(*) FROM "idempotency_records" "#,
+            "WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') ",
+            $condition
+        )
+    };
+}
+
+/// An entry, encoded for `put.sql` and `swap.sql`.
+pub(super) struct NewRow<'a> {
+    token: Token,
+    fingerprint: Vec<u8>,
+    lease: Option<Duration>,
+    record: Option<Bytes>,
+    journal: Option<&'a JournalEntry>,
+}
+
+impl<'a> NewRow<'a> {
+    pub(super) fn of(entry: &'a Entry) -> Result<Self, StoreError> {
+        let fingerprint = entry.fingerprint();
+        let mut row = Self {
+            token: entry.token(),
+            fingerprint: [&[fingerprint.scheme()], &fingerprint.digest()[..]].concat(),
+            lease: None,
+            record: None,
+            journal: None,
+        };
+        match entry {
+            // The claim of a transactional handler has no lease. It ends with the transaction.
+            Entry::Claim(claim) => row.lease = Some(claim.lease).filter(|lease| !lease.is_zero()),
+            Entry::Journal(journal) => row.journal = Some(journal),
+            Entry::Record { token, record } => {
+                row.record = Some(format::write_record(*token, record)?);
+            }
+        }
+        Ok(row)
+    }
+
+    pub(super) fn values(
+        &'a self,
+        namespace: &'a str,
+        key: &'a StorageKey,
+        lifetime: Duration,
+    ) -> [Value<'a>; 12] {
+        let caller = self.journal.and_then(|journal| journal.caller.as_ref());
+        [
+            Value::Text(namespace),
+            Value::Bytes(key.as_bytes()),
+            Value::Bytes(self.token.as_bytes()),
+            Value::Bytes(&self.fingerprint),
+            Value::OptionalTime(self.lease),
+            Value::Time(lifetime),
+            Value::OptionalBytes(self.record.as_deref()),
+            advisory_lock(key),
+            Value::OptionalBytes(self.journal.map(|journal| &*journal.content)),
+            Value::OptionalText(self.journal.map(|journal| journal.state.name())),
+            Value::OptionalBytes(caller.map(|caller| &caller[..])),
+            Value::OptionalNumber(self.journal.and_then(|journal| journal.opened_at)),
+        ]
+    }
+}
+
+/// The lock is made from only 8 bytes of the key. If two keys share a lock, one counts as busy
+/// while the other is written.
+fn advisory_lock(key: &StorageKey) -> Value<'static> {
+    let start = key.as_bytes().first_chunk().copied().unwrap_or_default();
+    Value::Number(ADVISORY_LOCKS ^ i64::from_be_bytes(start))
+}
 
 /// The answer of the database to one statement.
 #[derive(Default)]
@@ -40,7 +116,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let row = DB::entries(connection, &statement, &self.place(key))
             .await?
             .pop();
-        row.map(|row| self.read(key, row)).transpose()
+        match row {
+            Some(EntryRow::Found(row)) => self.read(key, row).map(Some),
+            _ => Ok(None),
+        }
     }
 
     /// Returns `Put::Refused` if `entry` may not replace the stored entry. Writes nothing.
@@ -65,36 +144,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         entry: &Entry,
         lifetime: Duration,
     ) -> Result<Option<Put>, StoreError> {
-        let (token, fingerprint, lease, bytes) = match entry {
-            Entry::Claim(claim) => {
-                // The claim of a transactional handler has no lease. It ends with the transaction.
-                let lease = Some(claim.lease).filter(|lease| !lease.is_zero());
-                (claim.token, claim.fingerprint, lease, None)
-            }
-            Entry::Record { token, record } => {
-                let bytes = format::write_record(*token, record)?;
-                (*token, record.fingerprint, None, Some(bytes))
-            }
-        };
-        // The advisory lock of `put.sql` is made from only 8 bytes of the key. If two keys share a
-        // lock, one counts as busy while the other is written.
-        let lock = storage_key
-            .as_bytes()
-            .first_chunk()
-            .copied()
-            .unwrap_or_default();
-        let [namespace, key] = self.place(storage_key);
-        let values = [
-            namespace,
-            key,
-            Value::Bytes(token.as_bytes()),
-            Value::Bytes(&[&[fingerprint.scheme()], &fingerprint.digest()[..]].concat()),
-            Value::OptionalTime(lease),
-            Value::Time(lifetime),
-            Value::OptionalBytes(bytes.as_deref()),
-            Value::Number(ADVISORY_LOCKS ^ i64::from_be_bytes(lock)),
-        ];
-        let is_transaction_claim = lease.is_none() && bytes.is_none();
+        let row = NewRow::of(entry)?;
+        let values = row.values(self.namespace.as_str(), storage_key, lifetime);
+        let is_transaction_claim = matches!(entry, Entry::Claim(claim) if claim.lease.is_zero());
         if let Some(claim) = DB::CLAIM.filter(|_| is_transaction_claim) {
             match self.execute(connection, claim, &values).await? {
                 None => return Ok(None),
@@ -118,7 +170,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Removes the claim with this token. Returns the entry that the key had before, if there was
     /// one. The outer `None` means that another request has written to the same row at the same
     /// time, so the caller must try again.
-    pub(super) async fn delete(
+    pub(super) async fn remove_claim(
         &self,
         connection: &mut DB::Connection,
         key: &StorageKey,
@@ -137,24 +189,109 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         ))
     }
 
-    /// Replaces the entry with the same token by a record. `statement` is `COMPLETE` at the end of
-    /// a transaction, and `SWAP` for [`Store::swap`](crate::store::Store::swap). Returns false if
-    /// there is no such entry. Returns `None` if the database has refused the write, because
-    /// another request was writing to the same row.
-    pub(crate) async fn replace(
+    /// Adds the record to a claim, at the end of the transaction that has written the claim.
+    /// Returns false if this was not possible.
+    pub(crate) async fn complete(
         &self,
         connection: &mut DB::Connection,
-        statement: &'static str,
         key: &StorageKey,
         record: &Entry,
-        lifetime: Duration,
-    ) -> Result<Option<bool>, StoreError> {
-        let (token, bytes) = (record.token(), format::write(record, lifetime)?);
+    ) -> Result<bool, StoreError> {
+        let token = record.token();
+        let bytes = format::write(record, Duration::ZERO)?;
         let [namespace, key] = self.place(key);
-        let (token, bytes) = (Value::Bytes(token.as_bytes()), Value::Bytes(&bytes));
-        let values = [namespace, key, token, bytes, Value::Time(lifetime)];
-        let replaced = self.execute(connection, statement, &values).await?;
-        Ok(replaced.map(|rows| rows > 0))
+        let values = [
+            namespace,
+            key,
+            Value::Bytes(token.as_bytes()),
+            Value::Bytes(&bytes),
+        ];
+        let completed = self.execute(connection, DB::COMPLETE, &values).await?;
+        Ok(completed.is_some_and(|rows| rows > 0))
+    }
+
+    /// Does what [`Store::swap`](crate::store::Store::swap) describes. Returns `None` if another
+    /// transaction is writing the entry.
+    pub(crate) async fn compare_and_set(
+        &self,
+        connection: &mut DB::Connection,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<&Entry>,
+        lifetime: Duration,
+    ) -> Result<Option<Swap>, StoreError> {
+        let (kind, token) = match expected {
+            EntryVersion::Claim(token) => ("claim", token),
+            EntryVersion::Journal(version) => ("journal", version),
+            EntryVersion::Record(token) => ("record", token),
+        };
+        let condition = [Value::Text(kind), Value::Bytes(token.as_bytes())];
+        let row = new.map(NewRow::of).transpose()?;
+        let (statement, values) = match &row {
+            Some(row) => {
+                let values = row.values(self.namespace.as_str(), key, lifetime);
+                (DB::SWAP, [&values[..], &condition].concat())
+            }
+            None => (
+                DB::DELETE,
+                [&self.place(key)[..], &condition, &[advisory_lock(key)]].concat(),
+            ),
+        };
+        if let at @ 1.. = DB::number(connection, &self.table.statement(statement), &values).await? {
+            return Ok(Some(Swap::Written { at }));
+        }
+        let stored = self.find(connection, key).await?;
+        let is_locked = stored.as_ref().map(Entry::version) == Some(expected);
+        Ok((!is_locked).then_some(Swap::Refused { stored }))
+    }
+
+    pub(super) async fn list(
+        &self,
+        connection: &mut DB::Connection,
+        mut after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>, StoreError> {
+        let statement = self.table.statement(DB::LIST_JOURNALS);
+        let mut journals = Vec::new();
+        // Another query is only needed if a row was unreadable.
+        while let missing @ 1.. = limit - journals.len() {
+            let [namespace, key] = self.place(&after.key);
+            let count = Value::Number(missing.try_into().unwrap_or(i64::MAX));
+            let values = [namespace, Value::Number(after.opened_at), key, count];
+            let rows = DB::entries(connection, &statement, &values).await?;
+            let is_last_page = rows.len() < missing;
+            for row in rows {
+                let EntryRow::Found(row) = row else { continue };
+                after = read_position(&row).ok_or_else(|| format::unreadable(&self.table, &[]))?;
+                match self.read(&after.key, row) {
+                    Ok(Entry::Journal(journal)) => journals.push((after.key, *journal)),
+                    Ok(_) => {}
+                    Err(error) => report_unlisted(&after.key, &error),
+                }
+            }
+            if is_last_page {
+                break;
+            }
+        }
+        Ok(journals)
+    }
+
+    pub(super) async fn count(
+        &self,
+        connection: &mut DB::Connection,
+        set: JournalSet,
+    ) -> Result<usize, StoreError> {
+        let mut values = vec![Value::Text(self.namespace.as_str())];
+        let statement = match &set {
+            JournalSet::Open => count_open!(""),
+            JournalSet::InDoubt => count_open!("AND journal_state = 'in_doubt'"),
+            JournalSet::OpenBy(caller) => {
+                values.push(Value::Bytes(caller));
+                count_open!("AND caller = $2")
+            }
+        };
+        let count = DB::number(connection, &self.table.statement(statement), &values).await?;
+        Ok(count.try_into().unwrap_or(usize::MAX))
     }
 
     /// Returns how many rows were written, or `None` if another command has written to the same
@@ -183,11 +320,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         let mut answer = Reply::default();
         for row in rows {
-            if let (true, token, ..) = row {
-                answer.has_written = true;
-                answer.replaced = token.and_then(read_token);
-            } else {
-                answer.found = Some(self.read(key, row)?);
+            match row {
+                EntryRow::Written { replaced } => {
+                    answer.has_written = true;
+                    answer.replaced = replaced.and_then(read_token);
+                }
+                EntryRow::Found(row) => answer.found = Some(self.read(key, row)?),
             }
         }
         Ok(Some(answer))
@@ -198,34 +336,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         [Value::Text(namespace), Value::Bytes(key.as_bytes())]
     }
 
-    fn read(
-        &self,
-        key: &StorageKey,
-        (_, token, fingerprint, lease_left, record): EntryRow,
-    ) -> Result<Entry, StoreError> {
+    fn read(&self, key: &StorageKey, row: FoundRow) -> Result<Entry, StoreError> {
         let place = format_args!("{key} in the table {}", self.table);
-        if let Some(record) = record {
+        if let Some(record) = row.record {
             let record = Bytes::from(record);
             return match format::read(place, &record, |_| Duration::ZERO)? {
                 entry @ Entry::Record { .. } => Ok(entry),
-                Entry::Claim(_) => Err(format::unreadable(place, &record)),
+                _ => Err(format::unreadable(place, &record)),
             };
         }
-        let claim = || {
-            // The number is negative if the lease has expired.
-            let lease = lease_left
-                .unwrap_or_default()
-                .try_into()
-                .unwrap_or_default();
-            let fingerprint = fingerprint?;
-            let (&scheme, digest) = fingerprint.split_first()?;
-            Some(Entry::Claim(Claim {
-                token: read_token(token?)?,
-                fingerprint: Fingerprint::from_parts(scheme, digest.try_into().ok()?),
-                lease: Duration::from_millis(lease),
-            }))
-        };
-        claim().ok_or_else(|| format::unreadable(place, &[]))
+        read_claim_or_journal(row).ok_or_else(|| format::unreadable(place, &[]))
     }
 }
 
@@ -237,4 +357,35 @@ fn refuse(entry: &Entry, stored: Option<Entry>) -> Option<Put> {
 
 fn read_token(bytes: Vec<u8>) -> Option<Token> {
     bytes.try_into().ok().map(Token::from_bytes)
+}
+
+fn read_position(row: &FoundRow) -> Option<ListPosition> {
+    Some(ListPosition {
+        opened_at: row.opened_at?,
+        key: StorageKey::from_bytes(row.key.as_slice().try_into().ok()?),
+    })
+}
+
+fn read_claim_or_journal(row: FoundRow) -> Option<Entry> {
+    let token = read_token(row.token)?;
+    let (&scheme, digest) = row.fingerprint.split_first()?;
+    let fingerprint = Fingerprint::from_parts(scheme, digest.try_into().ok()?);
+    let Some(content) = row.journal else {
+        let lease = clock::from_millis(row.lease_left.unwrap_or_default());
+        return Some(Entry::Claim(Claim {
+            token,
+            fingerprint,
+            lease,
+        }));
+    };
+    Some(Entry::Journal(Box::new(JournalEntry {
+        version: token,
+        fingerprint,
+        state: JournalState::from_name(&row.journal_state?)?,
+        caller: row.caller.map(TryInto::try_into).transpose().ok()?,
+        content: content.into(),
+        opened_at: Some(row.opened_at?),
+        written_at: row.written_at?,
+        read_at: row.read_at,
+    })))
 }

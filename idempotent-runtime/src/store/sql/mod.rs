@@ -1,7 +1,7 @@
 //! Claims and records in the application's own database, through its own pool.
 //!
 //! The SQL statements decide which entry may be written: `put.sql` claims, renews and completes,
-//! `remove.sql` releases.
+//! `remove.sql` releases, and `swap.sql` changes journals.
 
 mod entries;
 mod table;
@@ -12,10 +12,9 @@ mod dialect;
 use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
+use sqlx::{Pool, SqlSafeStr as _};
 use tokio::time::sleep;
 
-use self::pool::Returned;
 pub use self::{dialect::SqlDatabase, table::Table};
 pub(crate) use self::{
     dialect::{Enqueued, Value},
@@ -26,11 +25,15 @@ pub(crate) use self::{
     },
     table::{is_ready, migrate},
 };
+use self::{entries::NewRow, pool::Returned};
 use crate::{
     error::{Error, StoreError},
     record::Token,
     storage_key::{Namespace, StorageKey},
-    store::{self, Entry, Put, Store},
+    store::{
+        self, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, ListPosition, Put,
+        Store, Swap,
+    },
 };
 
 /// Claims and records in PostgreSQL: see [`SqlStore`].
@@ -51,6 +54,11 @@ const COLUMNS: &[&str] = &[
     "record",
     "lease",
     "replaced_token",
+    "journal",
+    "journal_state",
+    "caller",
+    "opened_at",
+    "written_at",
 ];
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -86,9 +94,10 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 ///
 /// All services share one table. Its name is `idempotency_records`, unless you choose another
 /// [`Table`]. It has a row for each key. The column `record` has three parts: a line with the token
-/// and the fingerprint, a line of JSON with status and headers, and the unchanged body. If this
-/// version cannot read an entry, it never overwrites the entry, and requests with this key get
-/// a 503. The user of the database needs the rights to `SELECT`, `INSERT`, `UPDATE` and `DELETE`.
+/// and the fingerprint, a line of JSON with status and headers, and the unchanged body. The column
+/// `journal` has the steps of an unfinished request, as JSON. If this version cannot read an entry,
+/// it never overwrites the entry, and requests with this key get a 503. The user of the database
+/// needs the rights to `SELECT`, `INSERT`, `UPDATE` and `DELETE`.
 ///
 /// Create the table with [`migrate`](Self::migrate). Each replica can call it at every
 /// start. Or paste [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired
@@ -210,18 +219,15 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         // `EXPLAIN` takes only one statement, but the text for SQLite has two. The second statement
         // is the insert.
         let insert = put.as_str().rsplit(';').next().unwrap_or_default();
-        let explain = AssertSqlSafe(format!("EXPLAIN {insert}")).into_sql_str();
-        let values = [
-            Value::Text(""),
-            Value::Bytes(&[]),
-            Value::Bytes(&[]),
-            Value::Bytes(&[]),
-            Value::OptionalTime(None),
-            Value::Time(Duration::ZERO),
-            Value::OptionalBytes(None),
-            Value::Number(0),
-        ];
-        DB::execute(connection, &explain, &values).await?;
+        let key = StorageKey::from_bytes([0; 32]);
+        let claim = Entry::Claim(Claim {
+            token: Token::unique(),
+            fingerprint: Fingerprint::from_parts(0, [0; 32]),
+            lease: Duration::ZERO,
+        });
+        let row = NewRow::of(&claim)?;
+        let values = row.values("", &key, Duration::ZERO);
+        DB::explain(connection, insert, &values).await?;
         Ok(())
     }
 
@@ -266,7 +272,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         match restarted.await {
             Ok(Some(1..)) => tracing::warn!(
-                "the clock of the database was set back: the claim of {key} would have lasted for another {lease_left:?}, so it now ends after one lease from now"
+                %key,
+                "the clock of the database was set back: a claim would have lasted for another {lease_left:?}, so it now ends after one lease from now"
             ),
             // The clock was not set back. The other request only has a longer `lease` than this
             // request.
@@ -274,7 +281,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             // This error is only logged, because the answer to this request does not depend on the
             // lease. The next request with this key tries again to shorten the lease.
             Err(error) => tracing::debug!(
-                "the clock of the database may have been set back, so the claim of {key} may last too long, and its lease could not be corrected: {error}"
+                %key,
+                "the clock of the database may have been set back, so a claim may last too long, and its lease could not be corrected: {error}"
             ),
         }
     }
@@ -316,7 +324,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
         let removed = repeat(|| async move {
             let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.delete(&mut connection.0, key, token).await
+            self.remove_claim(&mut connection.0, key, token).await
         });
         removed.await?.ok_or_else(|| {
             StoreError::unavailable(
@@ -325,13 +333,50 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
         })
     }
 
-    async fn swap(&self, key: &StorageKey, new: Entry, lifetime: Duration) -> store::Result<bool> {
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
         let swap = repeat(|| async {
             let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.replace(&mut connection.0, DB::SWAP, key, &new, lifetime)
-                .await
+            let swap = self
+                .compare_and_set(&mut connection.0, key, expected, new.as_ref(), lifetime)
+                .await;
+            match swap.as_ref().map_err(SqlErrorKind::of_source) {
+                Err(SqlErrorKind::Conflict) => return Ok(None),
+                // After a failover, this connection may lead to a server that is now a replica.
+                Err(SqlErrorKind::ReadOnly) => connection.close(),
+                _ => {}
+            }
+            swap
         });
-        Ok(swap.await?.unwrap_or_default())
+        swap.await?
+            .ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+        self.list(&mut connection.0, after, limit).await
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+        self.count(&mut connection.0, set).await
+    }
+
+    fn has_journals(&self) -> bool {
+        true
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace.as_str()
     }
 
     async fn probe(&self) -> Result<(), StoreError> {

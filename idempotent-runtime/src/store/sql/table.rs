@@ -67,8 +67,7 @@ impl Table {
         }
         // The name of an index has no schema: an index is always in the schema of its table.
         let name = self.0.rsplit('.').next().unwrap_or_default();
-        let index = format!("\"{DEFAULT_NAME}_expires_at\"");
-        let text = text.replace(&index, &format!("\"{name}_expires_at\""));
+        let text = text.replace(&format!("\"{DEFAULT_NAME}_"), &format!("\"{name}_"));
         let text = text.replace(&format!("\"{DEFAULT_NAME}\""), &self.to_string());
         AssertSqlSafe(text).into_sql_str()
     }

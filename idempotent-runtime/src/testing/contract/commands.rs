@@ -1,4 +1,4 @@
-//! Checks the answers of a store to `put` and `remove`, sent one after another.
+//! Checks the answers of a store to `get`, `put` and `remove`, sent one after another.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,12 +11,12 @@ use crate::{
     fingerprint::Fingerprint,
     record::{Record, Token},
     storage_key::StorageKey,
-    store::Entry,
+    store::{Entry, JournalState},
     testing::LeasedStore,
 };
 
 /// Checks the answer and the effect of each command for a key that is free, claimed, or has a
-/// record.
+/// record or a journal.
 pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTreeSet<String>) {
     let [first, ..] = &requests.all;
     let mut situations = vec![
@@ -29,12 +29,18 @@ pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTre
     if !requests.store.is_in_process() {
         situations.push(vec![Some(first.claim(Duration::ZERO))]);
     }
+    if requests.store.has_journals() {
+        situations.push(vec![Some(first.journal(JournalState::Empty))]);
+        situations.push(vec![Some(first.journal(JournalState::InDoubt))]);
+    }
     for situation in situations {
         for request in &requests.all {
-            for command in [Some(request.claim(LONG)), Some(request.record()), None] {
+            for command in requests.entries(request) {
                 let before = situation.iter().map(|before| (first, before.clone()));
                 let commands = before.chain([(request, command)]);
-                violations.extend(check_in_order(requests, commands).await.err());
+                let key = new_key();
+                violations.extend(check_in_order(requests, key, commands).await.err());
+                requests.clean_up(&key).await;
             }
         }
     }
@@ -44,13 +50,13 @@ pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTre
 /// After each command, both must have given the same answer, and must have stored the same entry.
 async fn check_in_order(
     requests: &TestRequests,
+    key: StorageKey,
     commands: impl Iterator<Item = (&TestRequest, Option<Entry>)>,
 ) -> Result<(), String> {
     let model = TestRequests {
         store: Arc::new(LeasedStore::new()),
         all: requests.all.clone(),
     };
-    let key = new_key();
     for (request, command) in commands {
         let name = match &command {
             None => format!("remove by {}", request.name),
@@ -82,7 +88,7 @@ async fn check_in_order(
 type Change = fn(&mut Record);
 
 /// Unusual records, which a store may change by mistake.
-const RECORDS: [(&str, Change); 11] = [
+const RECORDS: [(&str, Change); 12] = [
     ("the status 599", |record| {
         record.status = StatusCode::from_u16(599).unwrap_or_default();
     }),
@@ -105,6 +111,7 @@ const RECORDS: [(&str, Change); 11] = [
     ("no body", |record| record.body = None),
     ("a time", |record| record.seconds = 1 << 40),
     ("an unknown outcome", |record| record.is_unknown = true),
+    ("`closes_journal`", |record| record.closes_journal = true),
     ("an unknown fingerprint scheme", |record| {
         record.fingerprint = Fingerprint::from_parts(255, [7; 32]);
     }),
@@ -136,7 +143,7 @@ async fn check_record(requests: &TestRequests, name: &str, change: Change) -> Re
     };
     let key = new_key();
     in_time(requests.store.put(&key, entry.clone(), LONG)).await?;
-    let stored = in_time(requests.store.remove(&key, Token::unique())).await?;
+    let stored = in_time(requests.store.get(&key)).await?;
     if stored == Some(entry) {
         return Ok(());
     }

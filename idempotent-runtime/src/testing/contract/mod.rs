@@ -3,6 +3,9 @@
 mod commands;
 mod lifetimes;
 mod concurrency;
+mod swaps;
+mod journals;
+mod index;
 mod requests;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -15,6 +18,10 @@ use crate::store::Store;
 /// The stores may share a server, because no key is used twice. Some checks wait until entries
 /// expire, which takes a few seconds. If the store uses the clock of Tokio,
 /// `#[tokio::test(start_paused = true)]` makes them fast.
+///
+/// [`swap`](Store::swap) is checked unless it is unsupported, and journals are checked if the store
+/// [has them](Store::has_journals). The store may hold other journals. The checks delete their own
+/// journals, and leave claims and records to expire.
 ///
 /// If the store keeps its entries in memory, use `#[tokio::test(flavor = "multi_thread")]` instead,
 /// so that the commands really run at the same time.
@@ -43,6 +50,9 @@ pub async fn contract<S: Store>(make_store: impl AsyncFn() -> S) {
     commands::check_records(&requests().await, &mut violations).await;
     concurrency::check_races(&requests().await, &mut violations).await;
     concurrency::check_cancellation(&requests().await, &mut violations).await;
+    swaps::check(&requests().await, &mut violations).await;
+    journals::check(&requests().await, &mut violations).await;
+    index::check(&requests().await, &mut violations).await;
     let violations: Vec<_> = violations.into_iter().collect();
     assert!(
         violations.is_empty(),

@@ -11,7 +11,10 @@ use crate::{
     fingerprint::Fingerprint,
     record::{Record, Token},
     storage_key::StorageKey,
-    store::{Claim, Entry, Put, Store, StoreError},
+    store::{
+        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, Put, Store, StoreError,
+        StoreErrorKind, Swap,
+    },
 };
 
 /// If a command takes longer than this, it has probably waited for another request. A command must
@@ -68,6 +71,47 @@ impl TestRequest {
             record: Arc::clone(&self.record),
         }
     }
+
+    pub(super) fn journal(&self, state: JournalState) -> Entry {
+        Entry::Journal(Box::new(self.journal_entry(state)))
+    }
+
+    /// The version is the token, so only its kind tells this journal from the claim and the record.
+    pub(super) fn journal_entry(&self, state: JournalState) -> JournalEntry {
+        JournalEntry {
+            version: self.token,
+            fingerprint: self.fingerprint,
+            state,
+            caller: Some(self.caller()),
+            content: format!("{:?}", self.token).into(),
+            opened_at: None,
+            written_at: 0,
+            read_at: 0,
+        }
+    }
+
+    pub(super) fn caller(&self) -> CallerId {
+        *self.token.as_bytes()
+    }
+}
+
+/// True if the journals differ only in the times that a store sets.
+pub(super) fn is_unchanged(written: &JournalEntry, stored: &JournalEntry) -> bool {
+    let stamped = JournalEntry {
+        opened_at: written.opened_at.or(stored.opened_at),
+        written_at: stored.written_at,
+        read_at: stored.read_at,
+        ..written.clone()
+    };
+    stamped == *stored
+}
+
+/// A lifetime for `entry` that does not end during a check.
+pub(super) fn lifetime(entry: &Entry) -> Duration {
+    match entry {
+        Entry::Journal(journal) if journal.state.is_open() => Duration::MAX,
+        _ => LONG,
+    }
 }
 
 /// Returns a unique key, so that one check does not find the entries of another.
@@ -88,6 +132,15 @@ impl TestRequests {
         }
     }
 
+    /// Returns an entry of each kind that the store supports, and `None`.
+    pub(super) fn entries(&self, request: &TestRequest) -> Vec<Option<Entry>> {
+        let mut entries = vec![Some(request.claim(LONG)), Some(request.record()), None];
+        if self.store.has_journals() {
+            entries.push(Some(request.journal(JournalState::Open)));
+        }
+        entries
+    }
+
     /// Puts `entry`. If `entry` is `None`, removes the claim of `request`. Returns the answer of
     /// the store as text.
     pub(super) async fn send(
@@ -98,11 +151,38 @@ impl TestRequests {
     ) -> Result<String, String> {
         let answer = async {
             Ok(match entry {
-                Some(entry) => self.describe_put(&self.store.put(key, entry, LONG).await?),
+                Some(entry) => {
+                    let lifetime = lifetime(&entry);
+                    self.describe_put(&self.store.put(key, entry, lifetime).await?)
+                }
                 None => self.describe(self.store.remove(key, request.token).await?.as_ref()),
             })
         };
         in_time(answer).await
+    }
+
+    pub(super) async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+    ) -> Result<Swap, String> {
+        let lifetime = new.as_ref().map_or(Duration::ZERO, lifetime);
+        in_time(self.store.swap(key, expected, new, lifetime)).await
+    }
+
+    pub(super) async fn has_swap(&self) -> bool {
+        let (key, expected) = (new_key(), EntryVersion::Claim(Token::unique()));
+        let swap = self.store.swap(&key, expected, None, Duration::ZERO);
+        let answer = time::timeout(COMMAND_TIMEOUT, swap).await;
+        !matches!(answer, Ok(Err(error)) if error.kind() == StoreErrorKind::Unsupported)
+    }
+
+    /// Deletes a journal, because it may never expire. Other checks report a store that fails here.
+    pub(super) async fn clean_up(&self, key: &StorageKey) {
+        if let Ok(Some(journal @ Entry::Journal(_))) = in_time(self.store.get(key)).await {
+            drop(self.swap(key, journal.version(), None).await);
+        }
     }
 
     /// Returns what is stored, as text.
@@ -123,6 +203,14 @@ impl TestRequests {
             Entry::Claim(claim) if claim.fingerprint != request.fingerprint => "claim with changes",
             Entry::Claim(claim) if claim.lease.is_zero() => "expired claim",
             Entry::Claim(_) => "claim",
+            Entry::Journal(journal) => match journal.state {
+                state if !is_unchanged(&request.journal_entry(state), journal) => {
+                    "journal with changes"
+                }
+                JournalState::Empty => "empty journal",
+                JournalState::Open => "journal",
+                JournalState::InDoubt => "journal in doubt",
+            },
             Entry::Record { record, .. } if *record != request.record => "record with changes",
             Entry::Record { .. } => "record",
         };

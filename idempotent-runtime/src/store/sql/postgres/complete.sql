@@ -1,7 +1,7 @@
 -- Adds the record to a claim. Changes a row only in the transaction that has written the claim,
 -- because only this transaction has its number in `xmin`.
 --
--- The retention counts from the claim, so `expires_at` only changes for an unknown outcome. If it
--- stays the same, PostgreSQL does not have to update the index.
-UPDATE "idempotency_records" SET record = $4, expires_at = greatest(expires_at, statement_timestamp() + make_interval(secs => $5))
+-- The retention counts from the claim, so PostgreSQL does not have to update the index of
+-- `expires_at`.
+UPDATE "idempotency_records" SET record = $4
 WHERE namespace = $1 AND key = $2 AND token = $3 AND xmin = pg_current_xact_id()::xid

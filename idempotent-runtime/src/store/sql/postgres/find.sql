@@ -2,8 +2,11 @@
 SELECT
     false AS is_written,
     token,
+    key,
     fingerprint,
     CEIL(EXTRACT(EPOCH FROM leased_until - statement_timestamp()) * 1000)::bigint AS lease_left,
-    record
+    record,
+    journal, journal_state, caller, opened_at, written_at,
+    FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
 FROM "idempotency_records"
 WHERE namespace = $1 AND key = $2 AND expires_at > statement_timestamp()

@@ -1,12 +1,17 @@
 -- Claims, renews and completes. Returns a row if the new entry was written, with the token of the
 -- claim of another request if it has replaced one.
 INSERT INTO "idempotency_records" AS stored
-    (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token)
+    (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
+        journal, journal_state, caller, opened_at, written_at)
 VALUES (
     $1, $2, $3, $4,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) + $5,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) + $6,
-    $7, $5, $3
+    $7, $5, $3, $9, $10, $11,
+    CASE WHEN $9 IS NOT NULL
+        THEN coalesce($12, CAST(unixepoch('subsec') * 1000 AS INTEGER)) END,
+    CASE WHEN $9 IS NOT NULL
+        THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END
 )
 ON CONFLICT (namespace, key) DO UPDATE SET
     token = excluded.token,
@@ -15,10 +20,16 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     expires_at = excluded.expires_at,
     record = excluded.record,
     lease = excluded.lease,
+    journal = excluded.journal,
+    journal_state = excluded.journal_state,
+    caller = excluded.caller,
+    opened_at = excluded.opened_at,
+    written_at = excluded.written_at,
     replaced_token = CASE
         WHEN stored.expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER) THEN stored.token
         ELSE excluded.token
     END
 WHERE stored.expires_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    OR stored.record IS NULL AND ($7 IS NOT NULL OR stored.token = $3)
-RETURNING true, NULLIF(replaced_token, token), NULL, NULL, NULL
+    OR stored.record IS NULL AND stored.journal IS NULL AND $9 IS NULL
+        AND ($7 IS NOT NULL OR stored.token = $3)
+RETURNING true AS is_written, NULLIF(replaced_token, token) AS token

@@ -11,6 +11,17 @@ CREATE TABLE IF NOT EXISTS "idempotency_records" (
     -- The token of the claim that this row has replaced, or its own token if there was none. If the
     -- two tokens differ, two requests with the same key have run.
     replaced_token BLOB,
+    -- The other columns are only set for a journal. Its version is in `token`.
+    journal BLOB,
+    journal_state TEXT,
+    caller BLOB,
+    -- Both times are in milliseconds since 1970.
+    opened_at INTEGER,
+    written_at INTEGER,
     PRIMARY KEY (namespace, key)
 );
 CREATE INDEX IF NOT EXISTS "idempotency_records_expires_at" ON "idempotency_records" (expires_at);
+CREATE INDEX IF NOT EXISTS "idempotency_records_journals"
+    ON "idempotency_records" (namespace, opened_at, key) WHERE journal_state IN ('open', 'in_doubt');
+CREATE INDEX IF NOT EXISTS "idempotency_records_callers"
+    ON "idempotency_records" (namespace, caller) WHERE journal_state IN ('open', 'in_doubt');

@@ -1,0 +1,137 @@
+//! The time to list open journals, beside few and beside many records.
+//!
+//! Each size has a server or a file of its own, so that the two measurements can take turns. The
+//! records are written in bulk, and have no valid content.
+
+use std::{
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use axum::http::StatusCode;
+use idempotent_runtime::{
+    MemoryStore, SqliteStore, StorageKey,
+    operator::JournalFilter,
+    store::{Entry, Fingerprint, Record, Store as _, Token},
+};
+use sha2::{Digest as _, Sha256};
+use sqlx::{
+    PgPool, SqlitePool,
+    sqlite::{SqliteConnectOptions, SqliteJournalMode},
+};
+
+use super::{
+    postgres_server, redis_server,
+    service::{NAMESPACE, Service},
+};
+
+const JOURNALS: usize = 100;
+const FEW: i64 = 1_000;
+const MANY: i64 = 1_000_000;
+const ROUNDS: usize = 201;
+
+pub(crate) async fn report() {
+    compare("memory", [in_memory(FEW).await, in_memory(MANY).await]).await;
+
+    let directory = tempfile::tempdir().expect("a directory");
+    let few = on_sqlite(&directory.path().join("few.db"), FEW).await;
+    let many = on_sqlite(&directory.path().join("many.db"), MANY).await;
+    compare("sqlite", [few, many]).await;
+
+    let servers = [(); 2].map(|()| redis_server::Server::start());
+    let few = on_redis(&servers[0].url(), FEW).await;
+    let many = on_redis(&servers[1].url(), MANY).await;
+    compare("redis", [few, many]).await;
+    drop(servers);
+
+    let servers = [(); 2].map(|()| postgres_server::Server::start());
+    let few = on_postgres(&servers[0].url(), FEW).await;
+    let many = on_postgres(&servers[1].url(), MANY).await;
+    compare("postgres", [few, many]).await;
+}
+
+async fn compare(store: &str, services: [Service; 2]) {
+    for service in &services {
+        for key in 0..JOURNALS {
+            assert_eq!(service.send("/failing", key).await.status(), 502);
+        }
+    }
+    let mut times = [Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        for (service, times) in services.iter().zip(&mut times) {
+            let start = Instant::now();
+            let page = service.runtime.journals(&JournalFilter::new()).await;
+            times.push(start.elapsed());
+            assert_eq!(page.expect("a page").journals.len(), JOURNALS);
+        }
+    }
+    let [few, many] = times.map(|mut times| {
+        times.sort();
+        times[ROUNDS / 2].as_secs_f64() * 1e3
+    });
+    println!("MS {store}_list_1k {few:.2}");
+    println!("MS {store}_list_1m {many:.2}");
+    println!("RATIO {store}_list_1m_vs_1k {:.2}", many / few);
+}
+
+async fn in_memory(records: i64) -> Service {
+    let store = MemoryStore::new().max_bytes(8 << 30);
+    let fingerprint = Fingerprint::from_parts(1, [7; 32]);
+    let record = Arc::new(Record::new(fingerprint, StatusCode::OK, [], None));
+    for number in 0..records {
+        let key = StorageKey::from_bytes(Sha256::digest(number.to_be_bytes()).into());
+        let entry = Entry::Record {
+            token: Token::unique(),
+            record: Arc::clone(&record),
+        };
+        let written = store.put(&key, entry, Duration::from_hours(24)).await;
+        written.expect("the store has room");
+    }
+    Service::new(store)
+}
+
+async fn on_sqlite(path: &Path, records: i64) -> Service {
+    const FILL: &str = "
+        WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < $2)
+        INSERT INTO idempotency_records (namespace, key, token, fingerprint, expires_at, record)
+        SELECT $1, randomblob(32), zeroblob(16), zeroblob(33), (unixepoch() + 86400) * 1000, x'00'
+        FROM numbers ORDER BY 2";
+    let options = SqliteConnectOptions::new()
+        .filename(path)
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal);
+    let pool = SqlitePool::connect_with(options).await.expect("a database");
+    SqliteStore::migrate(&pool).await.expect("a table");
+    let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);
+    fill.execute(&pool).await.expect("rows");
+    Service::new(SqliteStore::new(pool, NAMESPACE).await.expect("a store"))
+}
+
+async fn on_redis(url: &str, records: i64) -> Service {
+    const FILL: &str = "
+        for n = 1, tonumber(ARGV[2]) do
+          local key = string.format('%s:{%d}:%02x%062x', ARGV[1], n % 64, n % 256, n)
+          redis.call('SET', key, 'IDP1C', 'EX', 86400)
+        end";
+    // A blocking connection has no response timeout, and the script takes seconds.
+    let mut client = redis::Client::open(url).expect("a valid URL");
+    let mut fill = redis::cmd("EVAL");
+    fill.arg(FILL).arg(0).arg(NAMESPACE).arg(records);
+    fill.exec(&mut client).expect("keys");
+    Service::on_redis(url).await
+}
+
+async fn on_postgres(url: &str, records: i64) -> Service {
+    const FILL: &str = "
+        INSERT INTO idempotency_records (namespace, key, token, fingerprint, expires_at, record)
+        SELECT $1, sha256(int8send(n)), int8send(n), int8send(n), now() + interval '1 day', int8send(n)
+        FROM generate_series(1, $2::bigint) n";
+    let pool = PgPool::connect(url).await.expect("the server answers");
+    let service = Service::on_postgres(pool.clone()).await;
+    let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);
+    fill.execute(&pool).await.expect("rows");
+    let vacuum = sqlx::raw_sql("VACUUM ANALYZE idempotency_records");
+    vacuum.execute(&pool).await.expect("statistics");
+    service
+}

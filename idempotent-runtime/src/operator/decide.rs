@@ -1,0 +1,180 @@
+//! The decisions of an operator.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::http::{HeaderValue, StatusCode, header};
+use serde_json::Value;
+
+use super::{
+    conflict,
+    open_journal::{Version, open_journal},
+    require_written,
+};
+use crate::{
+    clock,
+    error::{Error, ErrorKind},
+    record::{Record, Token},
+    runtime::IdempotencyRuntime,
+    storage_key::StorageKey,
+    store::{
+        Entry, EntryVersion, Store, Swap,
+        journal::{Journal, WEEK},
+    },
+};
+
+/// What an operator has found out about an open journal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Decision {
+    /// The last step had this result. Write the JSON of the value that the step would have
+    /// returned. A retry continues after this step. This also corrects a wrong result.
+    ///
+    /// If the step is the [whole run](super::StepKind::Run), this is the same as `Close` with
+    /// a 200. For `once`, the value is the result of the work.
+    StepResult(Value),
+    /// The step in doubt had no effect, and is removed from the journal. A retry runs it again,
+    /// with a new provider key. If no effect is left in the journal, the idempotency key is free
+    /// for any request.
+    NoEffect,
+    /// Ends the request. Retries get this response for a week (or the longer retention of `once`),
+    /// and no further step runs. This is rejected while a call is in doubt.
+    ///
+    /// **Close first, then refund.** In the other order, a retry can ship on the refunded charge.
+    Close {
+        /// The status of the response.
+        status: StatusCode,
+        /// The body, which is sent as `application/json`.
+        json: Value,
+    },
+}
+
+impl IdempotencyRuntime {
+    /// Decides the journal with this id, if it still has this
+    /// [version](super::OpenJournal::version). Of two decisions about the same version, exactly one
+    /// succeeds. Every decision is logged.
+    ///
+    /// # Errors
+    ///
+    /// - [`Conflict`](ErrorKind::Conflict): a retry or another decision came first.
+    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the decision does not fit the journal.
+    /// - [`Store`](ErrorKind::Store): the store cannot be used. The decision may still have been
+    ///   stored, which [`find_by_id`](Self::find_by_id) shows.
+    pub async fn decide(
+        &self,
+        id: StorageKey,
+        version: Version,
+        decision: Decision,
+    ) -> Result<(), Error> {
+        // Results and bodies can contain personal data, so they are not logged.
+        let summary = match &decision {
+            Decision::StepResult(_) => "step result".to_owned(),
+            Decision::NoEffect => "no effect".to_owned(),
+            Decision::Close { status, .. } => format!("close with {status}"),
+        };
+        let decided = async {
+            let mut entries = self.entries(id).await?.into_iter();
+            let (store, entry) = entries
+                .find(|(_, entry)| entry.token() == version.0)
+                .ok_or_else(|| conflict(id))?;
+            let journal = open_journal(&entry)?
+                .filter(Journal::is_quiet)
+                .ok_or_else(|| conflict(id))?;
+            let step = journal.content.steps.last().map(|step| step.name.clone());
+            apply(store, id, entry.version(), journal, decision).await?;
+            tracing::info!(key = %id, %version, step, decision = summary, "an operator has decided a journal");
+            Ok(())
+        };
+        decided.await.inspect_err(|error| {
+            tracing::warn!(key = %id, %version, decision = summary, %error, "a decision about a journal has failed");
+        })
+    }
+}
+
+async fn apply(
+    store: &dyn Store,
+    id: StorageKey,
+    expected: EntryVersion,
+    mut journal: Journal,
+    decision: Decision,
+) -> Result<(), Error> {
+    match decision {
+        Decision::Close { status, json } => {
+            return close(store, id, expected, journal, status, &json).await;
+        }
+        Decision::StepResult(result) if journal.is_whole_run_in_doubt() => {
+            return close(store, id, expected, journal, StatusCode::OK, &result).await;
+        }
+        Decision::StepResult(result) => {
+            if let Some(step) = journal.content.steps.last_mut() {
+                step.result = Some(result.to_string());
+            }
+        }
+        Decision::NoEffect if !store.has_journals() => {
+            return require_written(id, &store.swap(&id, expected, None, Duration::ZERO).await?);
+        }
+        Decision::NoEffect => {
+            if journal
+                .content
+                .steps
+                .pop_if(|step| step.result.is_none())
+                .is_none()
+            {
+                let message = format!(
+                    "no step of {id} is in doubt: correct the last result, or close the journal"
+                );
+                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            }
+            journal.randomize_salt();
+        }
+    }
+    journal.content.owner = None;
+    require_written(id, &journal.replace(store, &id, expected).await?)
+}
+
+async fn close(
+    store: &dyn Store,
+    id: StorageKey,
+    expected: EntryVersion,
+    mut journal: Journal,
+    status: StatusCode,
+    body: &Value,
+) -> Result<(), Error> {
+    // The response is the result of the whole run, so this step is no longer in doubt.
+    journal.remove_whole_run();
+    if let Some(step) = journal.step_in_doubt() {
+        let message = format!(
+            "the journal {id} cannot be closed, because its step `{}` is in doubt: ask the provider, and decide this step first",
+            step.name
+        );
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
+    if status.is_informational() {
+        let message = format!("{status} is not a final response: choose a status of 200 or more");
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
+    let headers = [(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/json"),
+    )];
+    let mut record = Record::new(
+        journal.fingerprint,
+        status,
+        headers,
+        Some(body.to_string().into()),
+    )
+    .ending_now();
+    record.closes_journal = store.has_journals();
+    let token = Token::unique();
+    let new = Entry::Record {
+        token,
+        record: Arc::new(record),
+    };
+    let lifetime = WEEK.max(clock::from_millis(journal.content.retention_ms));
+    match store.swap(&id, expected, Some(new), lifetime).await? {
+        // The command was sent twice, because the first reply was lost.
+        Swap::Refused {
+            stored: Some(stored),
+        } if stored.token() == token => Ok(()),
+        swap => require_written(id, &swap),
+    }
+}

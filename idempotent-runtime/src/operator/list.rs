@@ -1,0 +1,188 @@
+//! Lists open journals.
+
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+
+use super::open_journal::OpenJournal;
+use crate::{
+    error::{Error, ErrorKind},
+    runtime::IdempotencyRuntime,
+    store::{
+        ListPosition, Store,
+        journal::{Journal, report_unlisted},
+    },
+};
+
+const DEFAULT_PAGE_SIZE: usize = 100;
+const MAX_PAGE_SIZE: usize = 1000;
+
+/// Selects a page of open journals. A journal must match all conditions that are set.
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct JournalFilter {
+    older_than: Duration,
+    route: Option<String>,
+    last_step: Option<String>,
+    in_doubt: Option<bool>,
+    after: Option<Cursor>,
+    page_size: Option<usize>,
+}
+
+impl JournalFilter {
+    /// Selects the 100 oldest open journals.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Only journals that were opened at least this long ago.
+    pub fn older_than(mut self, age: Duration) -> Self {
+        self.older_than = age;
+        self
+    }
+
+    /// Only journals with this [route](super::Label::route), such as `POST /orders/{id}`.
+    pub fn route(mut self, route: impl Into<String>) -> Self {
+        self.route = Some(route.into());
+        self
+    }
+
+    /// Only journals whose last step has this name.
+    pub fn last_step(mut self, name: impl Into<String>) -> Self {
+        self.last_step = Some(name.into());
+        self
+    }
+
+    /// Only journals with a step in doubt, or only those without one.
+    pub fn in_doubt(mut self, in_doubt: bool) -> Self {
+        self.in_doubt = Some(in_doubt);
+        self
+    }
+
+    /// Continues after an earlier page, with its [`next`](JournalPage::next).
+    pub fn after(mut self, cursor: Cursor) -> Self {
+        self.after = Some(cursor);
+        self
+    }
+
+    /// The most journals on a page. Default 100, from 1 to 1,000.
+    pub fn page_size(mut self, size: usize) -> Self {
+        self.page_size = Some(size);
+        self
+    }
+
+    fn matches(&self, journal: &Journal) -> bool {
+        let last_step = journal.content.steps.last().map(|step| &step.name);
+        self.route
+            .as_ref()
+            .is_none_or(|route| *route == journal.content.label.route)
+            && self
+                .last_step
+                .as_ref()
+                .is_none_or(|name| Some(name) == last_step)
+            && self
+                .in_doubt
+                .is_none_or(|wanted| wanted == journal.step_in_doubt().is_some())
+    }
+
+    /// Returns the first `limit` matching journals of one store.
+    async fn search(
+        &self,
+        store: &dyn Store,
+        limit: usize,
+    ) -> Result<Vec<(ListPosition, OpenJournal)>, Error> {
+        let batch_size = limit.max(DEFAULT_PAGE_SIZE);
+        let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
+        let mut found = Vec::new();
+        loop {
+            let batch = store.list_journals(after, batch_size).await?;
+            for (id, entry) in &batch {
+                after = entry.position(*id).unwrap_or(after);
+                match Journal::read(entry) {
+                    // All later journals are younger.
+                    Ok(journal) if journal.age() < self.older_than => return Ok(found),
+                    Ok(journal) if self.matches(&journal) => {
+                        found.push((after, OpenJournal::new(store, *id, &journal)));
+                    }
+                    Ok(_) => {}
+                    Err(error) => report_unlisted(id, &error),
+                }
+                if found.len() == limit {
+                    return Ok(found);
+                }
+            }
+            if batch.len() < batch_size {
+                return Ok(found);
+            }
+        }
+    }
+}
+
+/// One page of open journals.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct JournalPage {
+    /// The journals, oldest first.
+    pub journals: Vec<OpenJournal>,
+    /// Pass this to [`JournalFilter::after`] to get the next page. `None` on the last page.
+    pub next: Option<Cursor>,
+}
+
+/// The end of a page. It stays valid while journals are opened and closed, and can be written as a
+/// string and parsed again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Cursor(ListPosition);
+
+impl fmt::Display for Cursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.0.opened_at, self.0.key)
+    }
+}
+
+impl FromStr for Cursor {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let position = text.split_once('-').and_then(|(opened_at, key)| {
+            Some(ListPosition {
+                opened_at: opened_at.parse().ok()?,
+                key: key.parse().ok()?,
+            })
+        });
+        let message = "this is not a cursor: copy `next` from the previous page";
+        position
+            .map(Self)
+            .ok_or_else(|| Error::new(ErrorKind::InvalidArgument, message))
+    }
+}
+
+impl IdempotencyRuntime {
+    /// Lists open journals, oldest first, including those of running requests. The list covers the
+    /// store of the runtime and the stores for transactions. A store without journals adds nothing
+    /// to it.
+    ///
+    /// The cost does not depend on the number of finished requests. A filter that rarely matches
+    /// has to read many open journals.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument): the page size is out of bounds.
+    /// [`Store`](ErrorKind::Store): a store cannot be used.
+    pub async fn journals(&self, filter: &JournalFilter) -> Result<JournalPage, Error> {
+        let page_size = filter.page_size.unwrap_or(DEFAULT_PAGE_SIZE);
+        if !(1..=MAX_PAGE_SIZE).contains(&page_size) {
+            let message = format!("`page_size` is {page_size}, not between 1 and {MAX_PAGE_SIZE}");
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        let mut found = BTreeMap::new();
+        for store in &*self.inner.engine.stores {
+            if store.has_journals() {
+                // One more journal shows whether there is another page.
+                found.extend(filter.search(&**store, page_size + 1).await?);
+            }
+        }
+        let last = found.keys().nth(page_size - 1).copied();
+        Ok(JournalPage {
+            next: last.filter(|_| found.len() > page_size).map(Cursor),
+            journals: found.into_values().take(page_size).collect(),
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! Finds out what happened to a key, and forgets finished requests.
+
+use std::time::{Duration, SystemTime};
+
+use axum::http::StatusCode;
+
+use super::{open_journal::open_journal, require_written};
+use crate::{
+    caller::Subject,
+    error::{Error, ErrorKind},
+    idempotency_key::parse_value,
+    once,
+    runtime::IdempotencyRuntime,
+    storage_key::{Part, Scope, StorageKey, without_names},
+    store::{Entry, Swap, journal::Journal},
+};
+
+/// What the store knows about a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyState {
+    /// A request with this key is running, or its process has died and its lease has not expired
+    /// yet.
+    Running,
+    /// The request has a final response. A retry gets it, or a 409 if its body was not stored.
+    Finished {
+        /// The status of the response.
+        status: StatusCode,
+        /// When the request has ended.
+        at: SystemTime,
+    },
+    /// The request has an open [journal](IdempotencyRuntime::journal), and a retry continues it.
+    Unfinished,
+    /// The request may have taken effect. A retry gets a 409 until an operator
+    /// [decides](IdempotencyRuntime::decide).
+    OutcomeUnknown,
+}
+
+/// `find`, `forget` and `id_of` have these arguments in common:
+///
+/// `caller` is the `Subject` of the request, or `None` with `Caller::shared()`. For
+/// `subject = "stripe"` it is `Subject::new("stripe")`. The keys of callers without a `Subject` can
+/// only be looked up by id: these are the callers of `Caller::peer()` and
+/// `Caller::authorization()`.
+///
+/// `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the option
+/// `name`, it is the method with this name: `POST create-order`. A name that begins with `/` cannot
+/// be looked up, because it counts as a route. With `Protocol::acp()`, keys belong to a path, so
+/// write the path: `POST /orders/7`.
+///
+/// `key` is the key as the client has sent it, or the value of the option `key`: `"evt_1"` with
+/// quotes if it is a `serde_json::Value`. For the keys of `once`, use
+/// [`id_of_once`](Self::id_of_once).
+impl IdempotencyRuntime {
+    /// Says what happened to a key. `None` means that the key is free: no request has used it, the
+    /// last request has failed, or its record has expired. A running handler with `transaction`
+    /// cannot be seen either, before it commits.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](ErrorKind::Configuration): the route has no method, or the runtime has
+    /// `scope_headers`, so that a key also depends on the headers of its request.
+    /// [`Store`](ErrorKind::Store): the store cannot be used.
+    pub async fn find(
+        &self,
+        caller: Option<&Subject>,
+        route: &str,
+        key: &str,
+    ) -> Result<Option<KeyState>, Error> {
+        match self.id_of(caller, route, key).await? {
+            Some(id) => self.find_by_id(id).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`find`](Self::find), for the id in a log line or a journal.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
+    pub async fn find_by_id(&self, id: StorageKey) -> Result<Option<KeyState>, Error> {
+        let entries = self.entries(id).await?;
+        entries
+            .iter()
+            .find_map(|(_, entry)| state(entry).transpose())
+            .transpose()
+    }
+
+    /// Removes the record of a finished request, so that the next request with this key runs again.
+    /// All its steps run again too, with new provider keys.
+    ///
+    /// Returns the state that the key had before. Unless this is [`KeyState::Finished`], nothing
+    /// changes.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`find`](Self::find), and [`Conflict`](ErrorKind::Conflict) if the record was
+    /// replaced at the same time.
+    pub async fn forget(
+        &self,
+        caller: Option<&Subject>,
+        route: &str,
+        key: &str,
+    ) -> Result<Option<KeyState>, Error> {
+        match self.id_of(caller, route, key).await? {
+            Some(id) => self.forget_by_id(id).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`forget`](Self::forget), for the id in a log line or a journal.
+    ///
+    /// # Errors
+    ///
+    /// As [`forget`](Self::forget).
+    pub async fn forget_by_id(&self, id: StorageKey) -> Result<Option<KeyState>, Error> {
+        for (store, entry) in self.entries(id).await? {
+            let Some(state) = state(&entry)? else {
+                continue;
+            };
+            if let (KeyState::Finished { .. }, Entry::Record { record, .. }) = (state, &entry) {
+                let swap = if record.closes_journal {
+                    // With the old provider keys, the next request would ship on the old charge.
+                    let mut empty = Journal::new(record.fingerprint);
+                    empty.randomize_salt();
+                    empty.replace(store, &id, entry.version()).await?
+                } else {
+                    store
+                        .swap(&id, entry.version(), None, Duration::ZERO)
+                        .await?
+                };
+                // If the key is free, the reply to the deletion was lost, or the record has just
+                // expired.
+                if swap != (Swap::Refused { stored: None }) {
+                    require_written(id, &swap)?;
+                }
+                tracing::info!(key = %id, "an operator has removed a record, so its request can run again");
+            }
+            return Ok(Some(state));
+        }
+        Ok(None)
+    }
+
+    /// Returns the id of a request, or `None` if nothing is stored for its key.
+    ///
+    /// # Errors
+    ///
+    /// As [`find`](Self::find).
+    pub async fn id_of(
+        &self,
+        caller: Option<&Subject>,
+        route: &str,
+        key: &str,
+    ) -> Result<Option<StorageKey>, Error> {
+        for id in self.storage_keys(caller, route, key)? {
+            if !self.entries(id).await?.is_empty() {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the id of the work that [`once`](Self::once) runs under this key.
+    #[must_use]
+    pub fn id_of_once(key: &str) -> StorageKey {
+        once::storage_key(key)
+    }
+
+    /// All storage keys that this request may have. The right one depends on the options of the
+    /// handler, so all are tried.
+    fn storage_keys(
+        &self,
+        caller: Option<&Subject>,
+        route: &str,
+        key: &str,
+    ) -> Result<[StorageKey; 4], Error> {
+        let refuse = |reason| Err(Error::new(ErrorKind::Configuration, reason));
+        let Some((method, place)) = route.split_once(' ') else {
+            return refuse("a route needs a method, for example `POST /payments`");
+        };
+        if !self.inner.scope_headers.is_empty() {
+            return refuse(
+                "the key cannot be looked up: the runtime has `scope_headers`, so the key also depends on the headers of its request. Use the id from a log line or from `journals`",
+            );
+        }
+        let name = (!place.starts_with('/')).then_some(place);
+        let argument = (Part::ArgumentKey, key.as_bytes());
+        // `key` may be copied from a request header, where it has quotes.
+        let header = parse_value(key.as_bytes()).unwrap_or_else(|_| key.as_bytes().into());
+        let header = (Part::Key, &*header);
+        // Most storage keys contain the route. Some contain the path instead, for example those of
+        // a fallback handler, which has no route.
+        let (route, path) = (Part::Route, Part::Path);
+        let possible = [
+            (header, route),
+            (header, path),
+            (argument, route),
+            (argument, path),
+        ];
+        Ok(possible.map(|((key_part, key), place_part)| {
+            let mut scope = Scope::new();
+            scope.push(Part::Method, method.as_bytes());
+            scope.push_key(key_part, key);
+            scope.place(place_part, &without_names(place));
+            match caller {
+                Some(subject) => scope.set_subject(subject.as_str()),
+                None => scope.caller(Part::Shared, &[]),
+            }
+            scope.digest(name)
+        }))
+    }
+}
+
+/// `None` for an empty journal that nobody uses.
+fn state(entry: &Entry) -> Result<Option<KeyState>, Error> {
+    if let Entry::Journal(journal) = entry
+        && Journal::read(journal)?.lease_left().is_some()
+    {
+        return Ok(Some(KeyState::Running));
+    }
+    Ok(match (open_journal(entry)?, entry) {
+        (Some(journal), _) if journal.needs_decision() => Some(KeyState::OutcomeUnknown),
+        (Some(_), _) => Some(KeyState::Unfinished),
+        (None, Entry::Claim(_)) => Some(KeyState::Running),
+        (None, Entry::Journal(_)) => None,
+        (None, Entry::Record { record, .. }) => Some(KeyState::Finished {
+            status: record.status,
+            at: record.time(),
+        }),
+    })
+}

@@ -1,0 +1,195 @@
+//! An open journal, as an operator sees it.
+
+use std::{
+    fmt,
+    str::FromStr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::{
+    clock::{self, UnixMillis},
+    error::{Error, ErrorKind, StoreError},
+    record::Token,
+    runtime::IdempotencyRuntime,
+    storage_key::StorageKey,
+    store::{
+        Entry, Store,
+        journal::{Journal, Label, Step, StepKind},
+    },
+};
+
+/// A request that has had an effect, or may have had one, and has no final response. All times are
+/// on the clock of the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OpenJournal {
+    /// The id of the request.
+    pub id: StorageKey,
+    /// The version for [`decide`](IdempotencyRuntime::decide). `None` while a request is running,
+    /// and until `call_timeout` and `call_grace_period` have passed since the last try of a step in
+    /// doubt.
+    pub version: Option<Version>,
+    /// The route, the subject and the reference.
+    pub label: Label,
+    /// When the first effect began.
+    pub opened_at: SystemTime,
+    /// The time since `opened_at`.
+    pub age: Duration,
+    /// True while a request holds the lease. After a crash, this lasts until the lease is over.
+    pub is_running: bool,
+    /// The steps in their order. There is at least one.
+    pub steps: Vec<RecordedStep>,
+}
+
+/// One step of an [`OpenJournal`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordedStep {
+    /// The name that the handler has given the step.
+    pub name: String,
+    /// Which method of `Steps` has recorded the step.
+    pub kind: StepKind,
+    /// The idempotency key that the provider got. Only a call has one.
+    pub provider_key: Option<String>,
+    /// When the step was first stored. A call is stored before it begins.
+    pub first_try: SystemTime,
+    /// When the last try of a call began. For other steps, when the step was stored.
+    pub last_try: SystemTime,
+    /// Until this time, a retry repeats a call in doubt. After it, only a decision helps. `None` if
+    /// the step is not in doubt.
+    pub retry_deadline: Option<SystemTime>,
+    /// The result. `None` means that the step is in doubt.
+    pub result: Option<Value>,
+}
+
+/// The version of a journal. It can be written as a string and parsed again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Version(pub(super) Token);
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", const_hex::display(self.0.as_bytes()))
+    }
+}
+
+impl FromStr for Version {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let bytes = const_hex::decode_to_array(text).map_err(|_| {
+            let message = "a version has 32 hexadecimal digits: copy it from the journal";
+            Error::new(ErrorKind::InvalidArgument, message)
+        })?;
+        Ok(Self(Token::from_bytes(bytes)))
+    }
+}
+
+impl OpenJournal {
+    /// Returns the last step if it has no result.
+    #[must_use]
+    pub fn step_in_doubt(&self) -> Option<&RecordedStep> {
+        self.steps.last().filter(|step| step.result.is_none())
+    }
+
+    /// Returns the result of the last step with this name, or `None` if there is no such step.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument): the step is in doubt, or its result is not
+    /// a `T`.
+    pub fn result<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
+        let Some(step) = self.steps.iter().rfind(|step| step.name == name) else {
+            return Ok(None);
+        };
+        let problem = match step.result.as_ref().map(T::deserialize) {
+            Some(Ok(result)) => return Ok(Some(result)),
+            Some(Err(error)) => format!("has a result of another type: {error}"),
+            None => "is in doubt: decide it first".to_owned(),
+        };
+        let message = format!("the step `{name}` of {} {problem}", self.id);
+        Err(Error::new(ErrorKind::InvalidArgument, message))
+    }
+
+    pub(super) fn new(store: &dyn Store, id: StorageKey, journal: &Journal) -> Self {
+        let recorded = |(position, step): (usize, &Step)| RecordedStep {
+            name: step.name.clone(),
+            kind: step.kind,
+            provider_key: (step.kind == StepKind::Call)
+                .then(|| journal.provider_key(store.namespace(), &id, position, step)),
+            first_try: time(step.first_try),
+            last_try: time(step.last_try),
+            retry_deadline: step
+                .result
+                .is_none()
+                .then(|| time(Some(step.retry_deadline()))),
+            // JSON that is nested too deeply for `Value` is shown as a string.
+            result: step
+                .result
+                .as_deref()
+                .map(|json| json.parse().unwrap_or_else(|_| json.into())),
+        };
+        Self {
+            id,
+            version: journal.is_quiet().then_some(Version(journal.version)),
+            label: journal.content.label.clone(),
+            opened_at: time(journal.opened_at),
+            age: journal.age(),
+            is_running: journal.lease_left().is_some(),
+            steps: journal
+                .content
+                .steps
+                .iter()
+                .enumerate()
+                .map(recorded)
+                .collect(),
+        }
+    }
+}
+
+fn time(millis: Option<UnixMillis>) -> SystemTime {
+    /// The end of the year 9999, for a `key_lifetime` that stands for "for ever".
+    const LATEST: UnixMillis = 253_402_300_799_000;
+    UNIX_EPOCH + clock::from_millis(millis.unwrap_or_default().min(LATEST))
+}
+
+/// Returns the open journal in an entry. A store without journals keeps an unknown outcome as a
+/// claim or a record, which is shown as a journal too.
+pub(super) fn open_journal(entry: &Entry) -> Result<Option<Journal>, StoreError> {
+    let ended = match entry {
+        Entry::Journal(entry) => return Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
+        Entry::Claim(claim) if claim.lease.is_zero() => clock::unix_millis(),
+        Entry::Record { record, .. } if record.is_unknown => {
+            clock::to_millis(Duration::from_secs(record.seconds))
+        }
+        _ => return Ok(None),
+    };
+    let mut journal = Journal::new(*entry.fingerprint());
+    journal.version = entry.token();
+    journal.content.steps.push(Step::whole_run(Duration::ZERO));
+    journal.stamp(ended);
+    journal.read_at = clock::unix_millis().max(ended);
+    Ok(Some(journal))
+}
+
+impl IdempotencyRuntime {
+    /// Reads the open journal with this id. Returns `None` if the request has finished, or has had
+    /// no effect.
+    ///
+    /// This also finds an unknown outcome in a store without journals. Its label is empty, and
+    /// after a crash its times are those of this call.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
+    pub async fn journal(&self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
+        for (store, entry) in self.entries(id).await? {
+            if let Some(journal) = open_journal(&entry)? {
+                return Ok(Some(OpenJournal::new(store, id, &journal)));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,26 @@
+-- Replaces the entry of the kind $13 with the token $14, and returns the time. The other values are
+-- those of `put.sql`. Takes the lock of `put.sql`, so that it never waits for an open transaction.
+UPDATE "idempotency_records" SET
+    token = $3,
+    replaced_token = $3,
+    fingerprint = $4,
+    lease = $5,
+    leased_until = statement_timestamp() + make_interval(secs => $5),
+    expires_at = statement_timestamp() + make_interval(secs => $6),
+    record = $7,
+    journal = $9,
+    journal_state = $10,
+    caller = $11,
+    opened_at = CASE WHEN $9 IS NOT NULL
+        THEN coalesce($12, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END,
+    written_at = CASE WHEN $9 IS NOT NULL
+        THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint END
+WHERE namespace = $1 AND key = $2 AND expires_at > statement_timestamp()
+    AND token = $14
+    AND $13 = CASE
+        WHEN journal IS NOT NULL THEN 'journal'
+        WHEN record IS NOT NULL THEN 'record'
+        ELSE 'claim'
+    END
+    AND (SELECT pg_try_advisory_xact_lock(hashtextextended($1, $8)))
+RETURNING FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint

@@ -1,0 +1,14 @@
+-- A page of open journals, with the columns of `find.sql`.
+SELECT
+    false AS is_written,
+    token,
+    key,
+    fingerprint,
+    leased_until - CAST(unixepoch('subsec') * 1000 AS INTEGER) AS lease_left,
+    record,
+    journal, journal_state, caller, opened_at, written_at,
+    CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at
+FROM "idempotency_records"
+WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') AND (opened_at, key) > ($2, $3)
+ORDER BY opened_at, key
+LIMIT $4

@@ -1,0 +1,172 @@
+//! Checks the list and the counts of open journals. The store may also hold other journals.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::sleep;
+
+use super::requests::{LONG, TestRequest, TestRequests, compare, in_time, is_unchanged, new_key};
+use crate::store::{
+    Entry, JournalEntry, JournalSet, JournalState, ListPosition, StorageKey, UnixMillis,
+};
+
+/// A time in 2001, so these journals come before those of a service. Later times have one more
+/// digit, which reveals a store that sorts them as strings.
+const FIRST_OPENED: UnixMillis = 999_999_999_995;
+/// Several journals share each of these times, so their keys decide their order.
+const OPENING_TIMES: UnixMillis = 11;
+const JOURNALS: UnixMillis = 60;
+const PAGE_SIZES: [usize; 3] = [7, 25, 100];
+/// Other users of the store can change the total counts during a check, so the check is repeated.
+const COUNT_ATTEMPTS: usize = 20;
+const COUNT_BACKOFF: Duration = Duration::from_millis(100);
+
+type Listed = (StorageKey, JournalEntry);
+
+pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<String>) {
+    if !requests.store.has_journals() {
+        return;
+    }
+    let journals: Vec<_> = (0..JOURNALS).map(new_journal).collect();
+    violations.extend(check_pages(requests, journals.clone()).await.err());
+    for (key, _) in &journals {
+        requests.clean_up(key).await;
+    }
+
+    let mut result = Ok(());
+    for _ in 0..COUNT_ATTEMPTS {
+        let key = new_key();
+        result = check_changes(requests, key).await;
+        requests.clean_up(&key).await;
+        if result.is_ok() {
+            break;
+        }
+        sleep(COUNT_BACKOFF).await;
+    }
+    violations.extend(result.err());
+}
+
+fn new_journal(number: UnixMillis) -> Listed {
+    let mut key = *new_key().as_bytes();
+    // A store may spread its index over shards. Then one shard gets far more than its share.
+    if number % 2 == 0 {
+        key[0] = 0;
+    }
+    let mut journal = TestRequest::new("a request", "a body").journal_entry(JournalState::Open);
+    journal.opened_at = Some(FIRST_OPENED + number % OPENING_TIMES);
+    (StorageKey::from_bytes(key), journal)
+}
+
+async fn check_pages(requests: &TestRequests, mut journals: Vec<Listed>) -> Result<(), String> {
+    for (key, journal) in &journals {
+        let entry = Entry::Journal(Box::new(journal.clone()));
+        in_time(requests.store.put(key, entry, Duration::MAX)).await?;
+    }
+    journals.sort_by_key(|(key, journal)| journal.position(*key));
+    for page_size in PAGE_SIZES {
+        let mut listed = list(requests, page_size).await?;
+        listed.retain(|(key, _)| journals.iter().any(|(own, _)| own == key));
+        compare(
+            &format!("journals in the list, with pages of {page_size}"),
+            &listed.len().to_string(),
+            &JOURNALS.to_string(),
+        )?;
+        let mut pairs = journals.iter().zip(&listed);
+        if !pairs.all(|((_, written), (_, listed))| is_unchanged(written, listed)) {
+            return Err("a journal was listed with changes".to_owned());
+        }
+    }
+    Ok(())
+}
+
+/// Reads pages until the list ends or has passed the journals of this check.
+async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, String> {
+    let mut after = ListPosition::START;
+    let mut listed = Vec::new();
+    loop {
+        let page = in_time(requests.store.list_journals(after, page_size)).await?;
+        let length = page.len();
+        if length > page_size {
+            return Err(format!(
+                "a page has {length} journals, but its limit is {page_size}"
+            ));
+        }
+        for (key, journal) in page {
+            let position = journal.position(key).ok_or("an empty journal is listed")?;
+            if position <= after {
+                let rule = "a page must begin after the given position, and be sorted by time and then by key";
+                return Err(format!("the list is out of order: {rule}"));
+            }
+            after = position;
+            listed.push((key, journal));
+        }
+        if length < page_size || after.opened_at >= FIRST_OPENED + OPENING_TIMES {
+            return Ok(listed);
+        }
+    }
+}
+
+/// Changes one entry many times. The list and the counts must follow each change.
+async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), String> {
+    let [first, _, other] = &requests.all;
+    let journal = |request: &TestRequest, state, later| {
+        let mut journal = request.journal_entry(state);
+        journal.opened_at = Some(FIRST_OPENED + later);
+        Some(Entry::Journal(Box::new(journal)))
+    };
+    let mut counts = Vec::new();
+    for (name, set) in [
+        ("open journals", JournalSet::Open),
+        ("journals in doubt", JournalSet::InDoubt),
+        (
+            "journals of the first caller",
+            JournalSet::OpenBy(first.caller()),
+        ),
+    ] {
+        counts.push((
+            name,
+            set,
+            in_time(requests.store.count_journals(set)).await?,
+        ));
+    }
+    let mut stored = first.claim(LONG);
+    requests.send(&key, first, Some(stored.clone())).await?;
+    for new in [
+        journal(first, JournalState::InDoubt, 0),
+        journal(first, JournalState::Open, 0),
+        journal(other, JournalState::InDoubt, 1),
+        journal(first, JournalState::Empty, 1),
+        journal(first, JournalState::Open, 2),
+        Some(first.record()),
+        journal(first, JournalState::InDoubt, 0),
+        None,
+    ] {
+        let situation = format!(
+            "after a swap of {} for {}",
+            requests.describe(Some(&stored)),
+            requests.describe(new.as_ref())
+        );
+        requests.swap(&key, stored.version(), new.clone()).await?;
+        let members = |set: JournalSet| {
+            usize::from(matches!(&new, Some(Entry::Journal(journal)) if set.contains(journal)))
+        };
+        // The counts come first, because a store may repair its index while it lists.
+        for &(name, set, before) in &counts {
+            let count = in_time(requests.store.count_journals(set)).await?;
+            let wanted = before + members(set);
+            compare(
+                &format!("count of {name} {situation}"),
+                &count.to_string(),
+                &wanted.to_string(),
+            )?;
+        }
+        let mut listed = list(requests, 100).await?;
+        listed.retain(|(listed, _)| *listed == key);
+        compare(
+            &format!("journals in the list {situation}"),
+            &listed.len().to_string(),
+            &members(JournalSet::Open).to_string(),
+        )?;
+        stored = new.unwrap_or(stored);
+    }
+    Ok(())
+}

@@ -1,0 +1,152 @@
+//! Checks the compare-and-set of a store.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tokio::{task::JoinSet, time::sleep};
+
+use super::requests::{PAUSE, TestRequest, TestRequests, compare, in_time, lifetime, new_key};
+use crate::store::{Entry, EntryVersion, JournalState, StorageKey, Swap};
+
+const ROUNDS: usize = 3;
+const RACING_SWAPS: usize = 20;
+
+pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<String>) {
+    if !requests.has_swap().await {
+        if requests.store.has_journals() {
+            violations.insert("the store has journals, so it must implement `swap`".to_owned());
+        }
+        return;
+    }
+    let [first, _, other] = &requests.all;
+    let mut situations = requests.entries(first);
+    if !requests.store.is_in_process() {
+        situations.push(Some(first.claim(Duration::ZERO)));
+    }
+    for stored in &situations {
+        for new in requests.entries(other) {
+            let key = new_key();
+            violations.extend(
+                check_swaps(requests, &key, stored.as_ref(), new)
+                    .await
+                    .err(),
+            );
+            requests.clean_up(&key).await;
+        }
+    }
+    violations.extend(check_expired(requests).await.err());
+    for _ in 0..ROUNDS {
+        for stored in requests.entries(first).into_iter().flatten() {
+            let key = new_key();
+            violations.extend(race(requests, key, stored).await.err());
+            requests.clean_up(&key).await;
+        }
+    }
+}
+
+/// Sends swaps that expect another kind or another token, and then the swap that must succeed.
+async fn check_swaps(
+    requests: &TestRequests,
+    key: &StorageKey,
+    stored: Option<&Entry>,
+    new: Option<Entry>,
+) -> Result<(), String> {
+    let [first, retry, _] = &requests.all;
+    requests.send(key, first, stored.cloned()).await?;
+    if matches!(stored, Some(Entry::Claim(claim)) if claim.lease.is_zero()) {
+        sleep(PAUSE).await;
+    }
+    let is_stored = |entry: &Entry| Some(entry.version()) == stored.map(Entry::version);
+    let mut expectations: Vec<_> = [first, retry]
+        .into_iter()
+        .flat_map(|request| requests.entries(request))
+        .flatten()
+        .collect();
+    expectations.sort_by_key(is_stored);
+    let before = requests.describe(stored);
+    let after = requests.describe(new.as_ref());
+    for expected in expectations {
+        let name = requests.describe(Some(&expected));
+        let situation = format!("swap of {name} for {after} while {before} is stored");
+        let (wanted_answer, wanted_entry) = if is_stored(&expected) {
+            ("Written".to_owned(), &after)
+        } else {
+            (format!("Refused {{ stored: {before} }}"), &before)
+        };
+        let answer = requests.swap(key, expected.version(), new.clone()).await;
+        let answer = answer.map_err(|error| format!("{situation}: {error}"))?;
+        compare(&situation, &describe(requests, &answer), &wanted_answer)?;
+        let situation = format!("stored after a {situation}");
+        compare(&situation, &requests.read(key).await?, wanted_entry)?;
+    }
+    Ok(())
+}
+
+async fn check_expired(requests: &TestRequests) -> Result<(), String> {
+    let [first, retry, _] = &requests.all;
+    for new in [Some(retry.record()), None] {
+        let key = new_key();
+        in_time(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
+        sleep(PAUSE).await;
+        let answer = requests
+            .swap(&key, EntryVersion::Record(first.token), new)
+            .await?;
+        compare(
+            "swap of an expired record",
+            &describe(requests, &answer),
+            "Refused { stored: nothing }",
+        )?;
+    }
+    Ok(())
+}
+
+/// Sends many swaps of the same entry at the same time.
+async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result<(), String> {
+    let [first, ..] = &requests.all;
+    let expected = stored.version();
+    requests.send(&key, first, Some(stored)).await?;
+    let mut swaps = JoinSet::new();
+    for _ in 0..RACING_SWAPS {
+        let store = Arc::clone(&requests.store);
+        let request = TestRequest::new("a request", "a body");
+        let new = if store.has_journals() {
+            request.journal(JournalState::Open)
+        } else {
+            request.record()
+        };
+        swaps.spawn(async move {
+            let swap = store.swap(&key, expected, Some(new.clone()), lifetime(&new));
+            (request.token, in_time(swap).await)
+        });
+    }
+    let (mut written, mut seen) = (Vec::new(), Vec::new());
+    for (token, answer) in swaps.join_all().await {
+        match answer? {
+            Swap::Written { .. } => written.push(token),
+            Swap::Refused { stored } => seen.push(stored),
+        }
+    }
+    seen.push(in_time(requests.store.get(&key)).await?);
+    if let [winner] = *written
+        && seen
+            .iter()
+            .all(|entry| entry.as_ref().map(Entry::token) == Some(winner))
+    {
+        return Ok(());
+    }
+    Err(format!(
+        "{RACING_SWAPS} swaps at once: {} were written, but the store must write exactly one, and must return it when it refuses the others",
+        written.len()
+    ))
+}
+
+fn describe(requests: &TestRequests, swap: &Swap) -> String {
+    match swap {
+        Swap::Written { .. } => "Written".to_owned(),
+        Swap::Refused { stored } => {
+            format!(
+                "Refused {{ stored: {} }}",
+                requests.describe(stored.as_ref())
+            )
+        }
+    }
+}

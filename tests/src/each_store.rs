@@ -1,0 +1,131 @@
+//! Runs a test on one store. Up to three replicas connect to the store, each by connections of its
+//! own. The test takes a [`Service`], or a fixture that is made from one.
+
+use std::time::Duration;
+
+use futures_util::future::{LocalBoxFuture, try_join_all};
+use idempotent_runtime::{
+    Error, MemoryStore, PostgresStore, RedisStore, SqliteStore, store::Store,
+};
+use tokio::runtime::Builder;
+
+use crate::{
+    postgres::PostgresDatabase,
+    redis::{RedisCluster, RedisSentinel, RedisServer},
+    service::Service,
+    sqlite::SqliteFile,
+};
+
+/// The number of replicas that have connections of their own.
+pub const REPLICAS: usize = 3;
+
+/// Makes a test of each promise for each store. Its name is `promise::store`. The test binary needs
+/// a module `each_store` with a function for each store.
+#[macro_export]
+#[expect(
+    clippy::crate_in_macro_def,
+    reason = "a test binary can add stores of its own"
+)]
+macro_rules! stores {
+    ($($stores:tt => { $($file:ident::$promise:ident,)+ })+) => {
+        $( $( $crate::stores!(@ $stores $file $promise); )+ )+
+    };
+    (@ [$($store:ident),+] $file:ident $promise:ident) => {
+        mod $promise {
+            $(
+                #[test]
+                fn $store() {
+                    crate::each_store::$store(&|service| {
+                        Box::pin(crate::$file::$promise(service.into()))
+                    });
+                }
+            )+
+        }
+    };
+}
+
+/// A test. It is not generic, so that the set-up of each store is compiled only once.
+pub type Test<'a> = &'a dyn Fn(Service) -> LocalBoxFuture<'static, ()>;
+
+/// Runs the test on a `MemoryStore`, with a paused clock.
+pub fn memory(test: Test<'_>) {
+    without_server(|| Service::on([MemoryStore::new()]), test);
+}
+
+/// Runs the test on a `LeasedStore`, with a paused clock.
+pub fn leased(test: Test<'_>) {
+    without_server(Service::default, test);
+}
+
+/// Uses a paused clock, so the test does not wait.
+///
+/// # Panics
+///
+/// Tokio does not start.
+pub fn without_server(service: impl FnOnce() -> Service, test: Test<'_>) {
+    let runtime = Builder::new_current_thread()
+        .enable_all()
+        .start_paused(true)
+        .build();
+    let test = async { test(service()).await };
+    runtime.expect("a runtime").block_on(test);
+}
+
+/// Runs the test on a single Redis server.
+pub fn redis(test: Test<'_>) {
+    let server = RedisServer::start();
+    let store = async || RedisStore::connect(&server.url(), "tests").await;
+    on_server(on_stores(store, test));
+}
+
+/// Runs the test on a Redis master that is found through Sentinel.
+pub fn sentinel(test: Test<'_>) {
+    let servers = RedisSentinel::start();
+    let store = || RedisStore::connect_sentinel(servers.urls(), servers.name(), "tests");
+    on_server(on_stores(store, test));
+}
+
+/// Runs the test on a Redis Cluster.
+pub fn cluster(test: Test<'_>) {
+    let servers = RedisCluster::start();
+    let store = || RedisStore::connect_cluster(servers.urls(), "tests");
+    on_server(on_stores(store, test));
+}
+
+/// Runs the test on PostgreSQL.
+pub fn postgres(test: Test<'_>) {
+    on_server(async {
+        let database = PostgresDatabase::new().await;
+        PostgresStore::migrate(&database.pool(1)).await?;
+        on_stores(|| PostgresStore::new(database.pool(3), "tests"), test).await
+    });
+}
+
+/// Runs the test on SQLite.
+pub fn sqlite(test: Test<'_>) {
+    on_server(async {
+        let file = SqliteFile::new();
+        SqliteStore::migrate(&file.pool()).await?;
+        on_stores(|| SqliteStore::new(file.pool(), "tests"), test).await
+    });
+}
+
+fn on_server(test: impl Future<Output = Result<(), Error>>) {
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build();
+    let result = runtime.expect("a runtime").block_on(test);
+    result.expect("the store can be used");
+}
+
+async fn on_stores<S: Store>(
+    connect: impl AsyncFn() -> Result<S, Error>,
+    test: Test<'_>,
+) -> Result<(), Error> {
+    let mut service = Service::on(try_join_all((0..REPLICAS).map(|_| connect())).await?);
+    // A busy machine is no outage.
+    service.settings = service.settings.store_timeout(Duration::from_secs(1));
+    test(service).await;
+    Ok(())
+}

@@ -1,0 +1,153 @@
+//! Kills a service during a payment in steps. The payment has at most one charge, nothing is
+//! shipped unpaid, and a charge is finished or listed.
+
+mod service;
+mod provider;
+
+use idempotent_runtime::{
+    IdempotencyRuntime,
+    operator::{JournalFilter, KeyState, OpenJournal},
+};
+use idempotent_tests::{process::Kill, wait::eventually};
+
+pub(crate) use self::service::POINTS;
+use self::{provider::Provider, service::PaymentArguments};
+use crate::{database::ServiceDatabase, points::Mode, retry::Service};
+
+const SERVICE: &str = "payment::service::serve_payments_until_the_process_is_killed";
+/// The effects of a finished payment.
+const STEPS: [&str; 3] = ["order", "charge", "ship"];
+
+/// What the client does after the crash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Client {
+    /// Sends another body with the same key, and then the same request.
+    Retries,
+    GivesUp,
+}
+
+/// Returns a description of the state that the crash has left.
+pub(crate) async fn kill_and_check(
+    database: &ServiceDatabase,
+    kill: Kill,
+    client: Client,
+) -> String {
+    let provider = Provider::start().await;
+    let mut arguments = PaymentArguments {
+        service: database.arguments(Mode::Leased),
+        provider: provider.url.clone(),
+    };
+    let case = format!("{}, {kill:?}, {client:?}", database.name);
+    arguments.service.kill = Some(kill);
+    let first = Service::start_test(SERVICE, &arguments).await;
+    // On a slow machine, a request can lose its lease before it reaches the point.
+    eventually(&case, async || {
+        let response = first.order("k", &database.name).await;
+        response.is_none_or(|response| response.status == 201)
+    })
+    .await;
+    first.process.wait_for_kill().await;
+    database.until_disconnected().await;
+
+    let payment = Payment {
+        operator: service::runtime(&arguments.service).await,
+        case,
+        database,
+        provider,
+    };
+    let state = payment.check_after_crash().await;
+    if client == Client::Retries {
+        arguments.service.kill = None;
+        let second = Service::start_test(SERVICE, &arguments).await;
+        payment.check_retry(&second).await;
+    }
+    state
+}
+
+struct Payment<'a> {
+    case: String,
+    database: &'a ServiceDatabase,
+    provider: Provider,
+    operator: IdempotencyRuntime,
+}
+
+impl Payment<'_> {
+    async fn check_after_crash(&self) -> String {
+        let case = &self.case;
+        let is_over = async || self.state().await != Some(KeyState::Running);
+        eventually("the lease of the killed service is over", is_over).await;
+        let effects = self.check_effects().await;
+        let Some(journal) = self.listed_journal().await else {
+            let (expected, entry) = match self.state().await {
+                None => (0, "key free"),
+                Some(KeyState::Finished { .. }) => (STEPS.len(), "response stored"),
+                Some(state) => panic!("{case}: {state:?}, but not listed"),
+            };
+            assert_eq!(effects, expected, "{case}: {entry}");
+            return format!("effects: {effects}, {entry}");
+        };
+
+        // An operator finds the order, and the key with which to ask the provider.
+        assert_eq!(journal.label.reference.as_ref(), Some(&self.database.name));
+        for call in self.provider.calls() {
+            let step = journal.steps.iter().find(|step| step.name == call.step);
+            let key = step.and_then(|step| step.provider_key.as_ref());
+            assert_eq!(key, Some(&call.key), "{case}: {journal:#?}");
+        }
+        let is_in_doubt = journal.step_in_doubt().is_some();
+        let results = journal.steps.len() - usize::from(is_in_doubt);
+        assert!(
+            (results..=journal.steps.len()).contains(&effects),
+            "{case}: {effects} effects, {journal:#?}"
+        );
+        let step = &journal.steps.last().unwrap().name;
+        let result = if is_in_doubt { "in doubt" } else { "stored" };
+        format!("effects: {effects}, {step} {result}")
+    }
+
+    async fn check_retry(&self, service: &Service) {
+        let case = &self.case;
+        let state = self.state().await;
+        let steps = self.listed_journal().await.map(|journal| journal.steps);
+        let earlier_calls = self.provider.calls().len();
+        if state.is_some() {
+            let changed = service.order("k", "another item").await.unwrap();
+            assert_eq!(changed.status, 422, "{case}");
+        }
+        let response = service.retry("k", &self.database.name).await;
+        if let Some(KeyState::Finished { .. }) = state {
+            assert!(response.is_replay, "{case}");
+        }
+        let is_closed = async || self.listed_journal().await.is_none();
+        eventually("the retry has closed the journal", is_closed).await;
+        let again = service.retry("k", &self.database.name).await;
+        assert!(again.is_replay, "{case}");
+        assert_eq!(self.check_effects().await, STEPS.len(), "{case}");
+
+        let new_calls = self.provider.calls().split_off(earlier_calls);
+        for step in steps.iter().flatten().filter(|step| step.result.is_some()) {
+            let is_repeated = new_calls.iter().any(|call| call.step == step.name);
+            assert!(!is_repeated, "{case}: `{}` ran again", step.name);
+        }
+    }
+
+    /// Checks that no effect has happened twice, or without the ones before it. Returns their
+    /// number.
+    async fn check_effects(&self) -> usize {
+        let mut effects = self.database.answers().await;
+        effects.extend(self.provider.effects());
+        effects.sort_by_key(|effect| STEPS.iter().position(|step| step == effect));
+        let expected: Vec<_> = STEPS.into_iter().take(effects.len()).collect();
+        assert_eq!(effects, expected, "{}", self.case);
+        effects.len()
+    }
+
+    async fn state(&self) -> Option<KeyState> {
+        self.operator.find(None, "POST /orders", "k").await.unwrap()
+    }
+
+    async fn listed_journal(&self) -> Option<OpenJournal> {
+        let page = self.operator.journals(&JournalFilter::new()).await;
+        page.unwrap().journals.pop()
+    }
+}

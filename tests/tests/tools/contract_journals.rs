@@ -1,0 +1,257 @@
+//! The contract suite finds mistakes in the compare-and-set and the journals of a store.
+
+use std::{panic::AssertUnwindSafe, time::Duration};
+
+use async_trait::async_trait;
+use futures_util::FutureExt;
+use idempotent_runtime::{
+    StorageKey,
+    store::{
+        Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put, Result,
+        Store, StoreError, Swap, Token,
+    },
+    testing::{self, LeasedStore},
+};
+use idempotent_tests::store::{fingerprint, key};
+use tokio::task;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Flaw {
+    Nothing,
+    SwapIsUnsupported,
+    SwapIgnoresKind,
+    SwapIgnoresToken,
+    SwapWritesFreeKey,
+    SwapDoesNotDelete,
+    SwapIgnoresLifetime,
+    SwapReadsBeforeItWrites,
+    SwapReturnsNoTime,
+    RecordReplacesJournal,
+    JournalReplacesClaim,
+    RemoveDeletesJournal,
+    OpenJournalExpires,
+    EmptyJournalStays,
+    ContentIsText,
+    OpeningTimeIsReset,
+    ReadTimeIsStale,
+    ListIsReversed,
+    ListSkipsEqualTimes,
+    ListIgnoresLimit,
+    ListOmitsJournalsInDoubt,
+    CountIgnoresCaller,
+    CountIgnoresState,
+}
+
+/// A part of the message for each mistake.
+const FOUND: [(Flaw, &str); 22] = [
+    (Flaw::SwapIsUnsupported, "it must implement `swap`"),
+    (
+        Flaw::SwapIgnoresKind,
+        "swap of the first request's claim for nothing while the first request's record",
+    ),
+    (
+        Flaw::SwapIgnoresToken,
+        "swap of the retry's journal for nothing while the first request's journal",
+    ),
+    (
+        Flaw::SwapWritesFreeKey,
+        "while nothing is stored: `Written`",
+    ),
+    (
+        Flaw::SwapDoesNotDelete,
+        "stored after a swap of the first request's record for nothing",
+    ),
+    (
+        Flaw::SwapIgnoresLifetime,
+        "an open journal is swapped for a record. Later",
+    ),
+    (Flaw::SwapReadsBeforeItWrites, "swaps at once: 20 were"),
+    (Flaw::SwapReturnsNoTime, "and return this time"),
+    (
+        Flaw::RecordReplacesJournal,
+        "put of the retry's record while the first request's journal",
+    ),
+    (
+        Flaw::JournalReplacesClaim,
+        "put of the retry's journal while the first request's claim",
+    ),
+    (
+        Flaw::RemoveDeletesJournal,
+        "remove by the first request while the first request's journal",
+    ),
+    (
+        Flaw::OpenJournalExpires,
+        "a claim is swapped for an open journal. Later",
+    ),
+    (Flaw::EmptyJournalStays, "for an empty journal. Later"),
+    (Flaw::ContentIsText, "content with all bytes came back"),
+    (Flaw::OpeningTimeIsReset, "an opening time came back"),
+    (Flaw::ReadTimeIsStale, "`get` must set `read_at`"),
+    (Flaw::ListIsReversed, "the list is out of order"),
+    (Flaw::ListSkipsEqualTimes, "in the list, with pages of 7"),
+    (Flaw::ListIgnoresLimit, "but its limit is 7"),
+    (Flaw::ListOmitsJournalsInDoubt, "in the list after a swap"),
+    (Flaw::CountIgnoresCaller, "journals of the first caller"),
+    (Flaw::CountIgnoresState, "count of journals in doubt"),
+];
+
+#[tokio::test(start_paused = true)]
+async fn each_mistake_is_found_and_named() {
+    let flawed = |flaw| Flawed {
+        store: LeasedStore::new(),
+        flaw,
+    };
+    testing::contract(async || flawed(Flaw::Nothing)).await;
+    for (flaw, words) in FOUND {
+        let contract = testing::contract(async || flawed(flaw));
+        let panic = AssertUnwindSafe(contract).catch_unwind().await;
+        let panic = panic.expect_err(words);
+        let message = panic.downcast_ref::<String>().unwrap();
+        assert!(
+            message.contains(words),
+            "{flaw:?}, not found: {words}\n{message}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_checks_share_a_store_and_delete_only_their_own_journals() {
+    let store = LeasedStore::new();
+    for (number, opened_at) in [(1, Some(1)), (2, None)] {
+        let journal = Entry::Journal(Box::new(JournalEntry {
+            version: Token::unique(),
+            fingerprint: fingerprint(),
+            state: JournalState::InDoubt,
+            caller: None,
+            content: "of a service".into(),
+            opened_at,
+            written_at: 0,
+            read_at: 0,
+        }));
+        store
+            .put(&key(number), journal, Duration::MAX)
+            .await
+            .unwrap();
+    }
+    let contract = || testing::contract(async || store.clone());
+    tokio::join!(contract(), contract());
+    let left = store.list_journals(ListPosition::START, 10).await.unwrap();
+    let left: Vec<_> = left.into_iter().map(|(key, _)| key).collect();
+    assert_eq!(left, [key(1), key(2)]);
+}
+
+/// A store with journals and one mistake.
+struct Flawed {
+    store: LeasedStore,
+    flaw: Flaw,
+}
+
+#[async_trait]
+impl Store for Flawed {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        let mut stored = self.store.get(key).await?;
+        if let (Flaw::ReadTimeIsStale, Some(Entry::Journal(journal))) = (self.flaw, &mut stored) {
+            journal.read_at = journal.written_at;
+        }
+        Ok(stored)
+    }
+
+    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
+        if let (Flaw::RecordReplacesJournal, Entry::Record { .. }, Some(Entry::Journal(_)))
+        | (Flaw::JournalReplacesClaim, Entry::Journal(_), Some(Entry::Claim(_))) =
+            (self.flaw, &entry, self.store.get(key).await?)
+        {
+            self.store.clear();
+        }
+        self.store.put(key, entry, lifetime).await
+    }
+
+    async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
+        let stored = self.store.remove(key, token).await?;
+        if self.flaw == Flaw::RemoveDeletesJournal {
+            let expected = EntryVersion::Journal(token);
+            self.store.swap(key, expected, None, Duration::ZERO).await?;
+        }
+        Ok(stored)
+    }
+
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        mut expected: EntryVersion,
+        mut new: Option<Entry>,
+        mut lifetime: Duration,
+    ) -> Result<Swap> {
+        let (EntryVersion::Claim(token)
+        | EntryVersion::Journal(token)
+        | EntryVersion::Record(token)) = expected;
+        match (self.flaw, self.store.get(key).await?, &mut new) {
+            (Flaw::SwapIsUnsupported, ..) => return Err(StoreError::unsupported("no swap")),
+            (Flaw::SwapIgnoresKind, Some(stored), _) if stored.token() == token => {
+                expected = stored.version();
+            }
+            (Flaw::SwapIgnoresToken, Some(stored @ Entry::Journal(_)), _)
+                if expected == EntryVersion::Journal(token) =>
+            {
+                expected = stored.version();
+            }
+            (Flaw::SwapWritesFreeKey, None, Some(new)) => {
+                self.store.put(key, new.clone(), lifetime).await?;
+                expected = new.version();
+            }
+            (Flaw::SwapDoesNotDelete, stored, None) => (new, lifetime) = (stored, Duration::MAX),
+            (Flaw::SwapIgnoresLifetime, ..)
+            | (Flaw::EmptyJournalStays, _, Some(Entry::Journal(_))) => lifetime = Duration::MAX,
+            (Flaw::SwapReadsBeforeItWrites, Some(stored), _) if stored.version() == expected => {
+                task::yield_now().await;
+                expected = self.store.get(key).await?.unwrap_or(stored).version();
+            }
+            (Flaw::OpenJournalExpires, Some(Entry::Claim(claim)), Some(Entry::Journal(_))) => {
+                lifetime = claim.lease;
+            }
+            (Flaw::ContentIsText, _, Some(Entry::Journal(new))) => {
+                new.content = String::from_utf8_lossy(&new.content).into_owned().into();
+            }
+            (Flaw::OpeningTimeIsReset, _, Some(Entry::Journal(new))) => new.opened_at = None,
+            _ => {}
+        }
+        Ok(match self.store.swap(key, expected, new, lifetime).await? {
+            Swap::Written { .. } if self.flaw == Flaw::SwapReturnsNoTime => Swap::Written { at: 0 },
+            swap => swap,
+        })
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>> {
+        let mut page = self.store.list_journals(after, usize::MAX).await?;
+        match self.flaw {
+            Flaw::ListIsReversed => page.reverse(),
+            Flaw::ListSkipsEqualTimes => {
+                page.retain(|(_, journal)| journal.opened_at > Some(after.opened_at));
+            }
+            Flaw::ListIgnoresLimit => return Ok(page),
+            Flaw::ListOmitsJournalsInDoubt => {
+                page.retain(|(_, journal)| journal.state == JournalState::Open);
+            }
+            _ => {}
+        }
+        page.truncate(limit);
+        Ok(page)
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
+        let set = match (self.flaw, set) {
+            (Flaw::CountIgnoresCaller, JournalSet::OpenBy(_))
+            | (Flaw::CountIgnoresState, JournalSet::InDoubt) => JournalSet::Open,
+            _ => set,
+        };
+        self.store.count_journals(set).await
+    }
+
+    fn has_journals(&self) -> bool {
+        true
+    }
+}
