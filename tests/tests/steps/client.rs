@@ -1,0 +1,85 @@
+//! The retrying client keeps its intent while a journal is open.
+
+use std::time::Duration;
+
+use idempotent_runtime::{
+    MemoryStore, Protocol,
+    client::{ClientExt as _, Intent, ResponseExt as _, Retry},
+    operator::Decision,
+};
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use crate::{
+    provider::Plan,
+    shop::{Replica, Shop, cancel, charge_then_404, pay_for_cart},
+};
+
+/// Pays over a socket. Returns the status, and whether the client may delete its intent.
+async fn pay(replica: &Replica, amount: u32) -> (u16, bool) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/pay", listener.local_addr().unwrap());
+    let server = tokio::spawn(axum::serve(listener, replica.app.clone()).into_future());
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let request = http.post(url).json(&amount).build().unwrap();
+    let intent = Intent::new(&request).unwrap().keyed("k".parse().unwrap());
+    let backoff = Duration::from_millis(2);
+    let retry = Retry::new().attempts(2).backoff(backoff, backoff);
+    let client = reqwest_middleware::ClientBuilder::new(http)
+        .with(retry)
+        .build();
+    let response = client.send(&intent).await.unwrap();
+    server.abort();
+    (response.status().as_u16(), response.settled())
+}
+
+#[tokio::test]
+async fn the_client_retries_a_failed_step() {
+    let shop = Shop::on(MemoryStore::new());
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(pay(&shop.replica(), 5).await, (201, true));
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+#[tokio::test]
+async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
+    let shop = Shop::on(MemoryStore::new()).with_short_margin();
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").key_lifetime(Duration::ZERO).await?;
+        Ok(201)
+    });
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(pay(&replica, 5).await, (409, false));
+    replica.decide(Decision::StepResult(json!(5))).await;
+    assert_eq!(pay(&replica, 5).await, (201, true));
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+#[tokio::test]
+async fn the_client_keeps_its_intent_after_every_response_that_is_not_final() {
+    let shop = Shop::on(MemoryStore::new());
+    let replica = shop.replica_with(charge_then_404);
+    assert_eq!(pay(&replica, 5).await, (404, false));
+    assert_eq!(pay(&replica, 9).await, (422, false));
+    assert_eq!(pay(&shop.replica_with(pay_for_cart), 5).await, (409, false));
+    assert_eq!(
+        pay(&shop.replica_with(|_| async { Ok(200) }), 5).await,
+        (200, false)
+    );
+    replica.decide(cancel()).await;
+    assert_eq!(pay(&replica, 5).await, (410, true));
+}
+
+#[tokio::test]
+async fn the_client_keeps_its_intent_with_the_error_bodies_of_a_protocol() {
+    let shop =
+        Shop::on(MemoryStore::new()).with_builder(|builder| builder.protocol(Protocol::acp()));
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").key_lifetime(Duration::ZERO).await?;
+        Ok(201)
+    });
+    shop.provider.next("charge", Plan::LoseReply);
+    assert!(replica.pay().await.starts_with("502"));
+    assert_eq!(pay(&replica, 5).await, (409, false));
+    assert_eq!(pay(&replica, 9).await, (422, false));
+}

@@ -1,0 +1,110 @@
+//! A handler falls back or refunds only after a stored result, never after an error.
+
+use std::{io, time::Duration};
+
+use idempotent_runtime::steps::StepErrorKind;
+use tokio::time::timeout;
+
+use crate::{
+    provider::{Plan, is_refused},
+    shop::{Attempt, Outcome, Shop, charge_and_ship},
+};
+
+async fn with_fallback(mut attempt: Attempt) -> Outcome {
+    let charge = attempt.call("charge").no_effect_if(is_refused);
+    if charge.or_result(None).await?.is_none() {
+        attempt.call("charge-elsewhere").await?;
+    }
+    attempt.call("receipt").await?;
+    Ok(201)
+}
+
+pub(crate) async fn a_retry_stays_with_the_fallback_provider(shop: Shop) {
+    let replica = shop.replica_with(with_fallback);
+    shop.provider.next("charge", Plan::RefuseConnection);
+    replica.fail_at("receipt", Plan::ServerError).await;
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge-elsewhere 5, receipt 5");
+}
+
+pub(crate) async fn no_fallback_follows_a_try_in_doubt(shop: Shop) {
+    let replica = shop.replica_with(with_fallback);
+    replica.fail_at("charge", Plan::LoseReply).await;
+    replica.fail_at("charge", Plan::RefuseConnection).await;
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, receipt 5");
+}
+
+pub(crate) async fn a_retry_does_not_ship_on_a_refunded_charge(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").await?;
+        let shipment = attempt.call("ship").no_effect_if(is_refused);
+        if shipment.or_result(None).await?.is_some() {
+            return Ok(201);
+        }
+        attempt.call("refund").await?;
+        attempt.steps.finish();
+        Ok(409)
+    });
+    shop.provider.next("ship", Plan::RefuseConnection);
+    replica.fail_at("refund", Plan::LoseReply).await;
+    assert_eq!(replica.pay().await, "409");
+    assert_eq!(replica.pay().await, "409 replay");
+    assert_eq!(shop.provider.effects(), "charge 5, refund 5");
+}
+
+pub(crate) async fn no_other_step_starts_after_an_error(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").await?;
+        if attempt.call("ship").no_effect_if(is_refused).await.is_err() {
+            attempt.call("refund").await?;
+        }
+        Ok(201)
+    });
+    for plan in [Plan::RefuseConnection, Plan::LoseReply] {
+        shop.provider.next("ship", plan);
+        assert_eq!(replica.pay().await, "500 runtime-missing");
+    }
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn no_other_step_starts_after_a_step_was_dropped(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        if timeout(Duration::from_secs(1), attempt.call("charge"))
+            .await
+            .is_err()
+        {
+            attempt.call("charge-elsewhere").await?;
+        }
+        Ok(201)
+    });
+    shop.provider.next("charge", Plan::WaitAtGate);
+    assert_eq!(replica.pay().await, "500 runtime-missing");
+    assert_eq!(replica.steps().await, "charge: in doubt");
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_handler_may_repeat_a_failed_step(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.read_cart().await?;
+        for _ in 0..2 {
+            let error = attempt
+                .call("charge")
+                .no_effect_if(is_refused)
+                .await
+                .unwrap_err();
+            assert_eq!(
+                (error.kind(), error.step()),
+                (StepErrorKind::Failed, "charge")
+            );
+            assert!(std::error::Error::source(&error).unwrap().is::<io::Error>());
+        }
+        charge_and_ship(attempt).await
+    });
+    shop.provider.next("charge", Plan::RefuseConnection);
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}

@@ -1,0 +1,117 @@
+//! A step in doubt runs again only while the provider remembers its key.
+
+use std::time::Duration;
+
+use idempotent_runtime::operator::KeyState;
+use tokio::time::advance;
+
+use crate::{
+    provider::{DAY, Plan},
+    shop::{Shop, charge_and_ship, pay_for_cart},
+};
+
+pub(crate) async fn the_key_lifetime_counts_from_the_first_try_less_the_margin(shop: Shop) {
+    let replica = shop.replica();
+    replica.fail_at("charge", Plan::LoseReply).await;
+    // The default margin is 90 seconds.
+    advance(Duration::from_secs(DAY.as_secs() - 100)).await;
+    replica.fail_at("charge", Plan::LoseReply).await;
+    advance(Duration::from_secs(20)).await;
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(replica.state().await, Some(KeyState::OutcomeUnknown));
+    assert_eq!(replica.pay_with("k", 9).await, "422 key-reused");
+    assert_eq!(shop.provider.keys("charge").len(), 2);
+}
+
+pub(crate) async fn a_step_that_is_in_doubt_from_day_six_never_runs_twice(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("reserve").await?;
+        pay_for_cart(attempt).await
+    });
+    replica.fail_at("charge", Plan::RefuseConnection).await;
+    advance(6 * DAY).await;
+    replica.fail_at("charge", Plan::LoseReply).await;
+    for wait in [Duration::from_hours(25), 365 * DAY] {
+        advance(wait).await;
+        assert_eq!(replica.pay().await, "409 outcome-unknown");
+    }
+    assert_eq!(shop.provider.effects(), "reserve 5, charge 5");
+}
+
+pub(crate) async fn a_crashed_charge_is_not_repeated_after_25_hours(shop: Shop) {
+    shop.replica().crash_during_charge().await;
+    advance(Duration::from_hours(25)).await;
+    let replica = shop.replica();
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(replica.steps().await, "charge: in doubt");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_call_that_panics_runs_again_with_the_same_key(shop: Shop) {
+    let replica = shop.replica();
+    shop.provider.next("charge", Plan::Panic);
+    assert!(tokio::spawn(replica.pay()).await.unwrap_err().is_panic());
+    assert_eq!(replica.steps().await, "charge: in doubt");
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn the_key_lifetime_can_end_while_a_retry_is_running(shop: Shop) {
+    shop.replica().fail_at("charge", Plan::LoseReply).await;
+    advance(Duration::from_hours(23)).await;
+    let replica = shop.replica_with(|attempt| async move {
+        advance(Duration::from_hours(2)).await;
+        charge_and_ship(attempt).await
+    });
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_call_to_a_service_without_keys_is_never_repeated(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt
+            .call("charge")
+            .key_lifetime(Duration::ZERO)
+            .await
+            .unwrap_err();
+        attempt.call("charge").key_lifetime(Duration::ZERO).await?;
+        Ok(201)
+    });
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+pub(crate) async fn a_long_key_lifetime_allows_a_retry_in_another_week(shop: Shop) {
+    shop.provider.never_forget_keys();
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").key_lifetime(Duration::MAX).await?;
+        Ok(201)
+    });
+    replica.fail_at("charge", Plan::LoseReply).await;
+    advance(30 * DAY).await;
+    assert_eq!(replica.steps().await, "charge: in doubt");
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_refused_connection_does_not_remove_an_earlier_doubt(shop: Shop) {
+    let replica = shop.replica_with(pay_for_cart);
+    replica.fail_at("charge", Plan::LoseReply).await;
+    replica.fail_at("charge", Plan::RefuseConnection).await;
+    advance(Duration::from_hours(25)).await;
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+/// The provider counts the lifetime from the failed call.
+pub(crate) async fn a_server_error_starts_the_key_lifetime(shop: Shop) {
+    let replica = shop.replica_with(pay_for_cart);
+    replica.fail_at("charge", Plan::ServerError).await;
+    advance(Duration::from_hours(13)).await;
+    replica.fail_at("charge", Plan::LoseReply).await;
+    advance(Duration::from_hours(13)).await;
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}

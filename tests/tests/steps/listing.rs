@@ -1,0 +1,292 @@
+//! What operators see: the list of open journals, log lines and gauges.
+
+use std::time::Duration;
+
+use idempotent_runtime::{
+    Caller, ErrorKind,
+    operator::{Cursor, Decision, JournalFilter, KeyState, StepKind, Version},
+    store::Store as _,
+};
+use idempotent_tests::{http::keyed, log::Log, wait::eventually};
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use serde_json::json;
+use tokio::time::{advance, sleep};
+
+use crate::{
+    provider::{DAY, Plan},
+    shop::{
+        Attempt, Outcome, ROUTE, Replica, Shop, cancel, from_user, pay_for_cart, ship_if_reachable,
+        with_header,
+    },
+};
+
+async fn with_reference(mut attempt: Attempt) -> Outcome {
+    attempt.steps.reference(attempt.amount);
+    ship_if_reachable(attempt).await
+}
+
+/// The references of all matching journals. A `|` separates the pages.
+async fn pages(replica: &Replica, mut filter: JournalFilter) -> String {
+    let mut pages = Vec::new();
+    loop {
+        let page = replica.runtime.journals(&filter).await.unwrap();
+        let references = page
+            .journals
+            .into_iter()
+            .map(|journal| journal.label.reference.unwrap());
+        pages.push(references.collect::<Vec<_>>().join(" "));
+        let Some(next) = page.next else {
+            return pages.join(" | ");
+        };
+        filter = filter.after(next.to_string().parse().unwrap());
+    }
+}
+
+pub(crate) async fn journals_are_listed_oldest_first_in_filtered_pages(shop: Shop) {
+    let replica = shop.replica_with(with_reference);
+    for (number, path, step, plan) in [
+        ("1", "/pay", "charge", Plan::LoseReply),
+        ("2", "/invoices/7", "ship", Plan::LoseReply),
+        ("3", "/pay", "ship", Plan::RefuseConnection),
+        ("4", "/invoices/8", "charge", Plan::LoseReply),
+        ("5", "/pay", "ship", Plan::LoseReply),
+    ] {
+        shop.provider.next(step, plan);
+        assert_eq!(
+            replica.send(keyed(path, number, number)).await,
+            "502 step-failed"
+        );
+        eventually("the clock of the store advances", async || {
+            replica
+                .journals()
+                .await
+                .iter()
+                .all(|journal| !journal.age.is_zero())
+        })
+        .await;
+    }
+    // A retry does not move a journal in the list.
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(replica.pay_with("1", 1).await, "502 step-failed");
+
+    let all = JournalFilter::new;
+    for (filter, expected) in [
+        (all().page_size(5), "1 2 3 4 5"),
+        (all().page_size(2), "1 2 | 3 4 | 5"),
+        (all().route("POST /invoices/{id}"), "2 4"),
+        (all().last_step("ship").page_size(1), "2 | 5"),
+        (all().in_doubt(true), "1 2 4 5"),
+        (all().in_doubt(false), "3"),
+        (all().route(ROUTE).last_step("charge").in_doubt(true), "1"),
+        (all().older_than(Duration::from_millis(1)), "1 2 3 4 5"),
+        (all().older_than(DAY), ""),
+    ] {
+        assert_eq!(
+            pages(&replica, filter.clone()).await,
+            expected,
+            "{filter:?}"
+        );
+    }
+
+    // A cursor stays valid after its journal is closed.
+    let first_page = replica.runtime.journals(&all().page_size(3)).await.unwrap();
+    assert_eq!(replica.pay_with("3", 3).await, "201");
+    assert_eq!(
+        pages(&replica, all().after(first_page.next.unwrap())).await,
+        "4 5"
+    );
+}
+
+pub(crate) async fn filters_search_past_the_first_page_of_the_store(shop: Shop) {
+    let replica = shop.replica_with(with_reference);
+    for number in 0..250 {
+        shop.provider.next("charge", Plan::LoseReply);
+        replica.pay_with(&number.to_string(), number).await;
+    }
+    advance(2 * DAY).await;
+    replica.fail_at("ship", Plan::LoseReply).await;
+    assert_eq!(
+        pages(&replica, JournalFilter::new().last_step("ship")).await,
+        "5"
+    );
+    let old = pages(&replica, JournalFilter::new().older_than(DAY)).await;
+    let sizes: Vec<_> = old
+        .split(" | ")
+        .map(|page| page.split(' ').count())
+        .collect();
+    assert_eq!(sizes, [100, 100, 50]);
+}
+
+pub(crate) async fn invalid_page_sizes_cursors_and_versions_are_rejected(shop: Shop) {
+    let runtime = shop.replica().runtime;
+    for error in [
+        runtime
+            .journals(&JournalFilter::new().page_size(0))
+            .await
+            .unwrap_err(),
+        runtime
+            .journals(&JournalFilter::new().page_size(1001))
+            .await
+            .unwrap_err(),
+        "1-2".parse::<Cursor>().unwrap_err(),
+        "12".parse::<Version>().unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::InvalidArgument);
+    }
+}
+
+pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop: Shop) {
+    let shop = shop.with_builder(|builder| builder.caller(Caller::subject()));
+    let replica = shop.replica_with(|mut attempt| {
+        attempt.steps.reference("order 7");
+        pay_for_cart(attempt)
+    });
+    shop.provider.next("ship", Plan::LoseReply);
+    assert_eq!(replica.send(from_user("ann", "k")).await, "502 step-failed");
+    let listed = replica.journal().await;
+    let journal = replica.runtime.journal(listed.id).await.unwrap().unwrap();
+    assert_eq!(
+        (&journal.label, &journal.steps),
+        (&listed.label, &listed.steps)
+    );
+    assert_eq!(journal.label.route, ROUTE);
+    assert_eq!(journal.label.subject.unwrap(), "ann");
+    assert_eq!(journal.label.reference.unwrap(), "order 7");
+    let clock_difference = journal
+        .opened_at
+        .elapsed()
+        .unwrap_or_else(|ahead| ahead.duration());
+    assert!(clock_difference < Duration::from_mins(1));
+
+    let [cart, charge, shipment] = journal.steps.try_into().unwrap();
+    assert_eq!((cart.kind, cart.provider_key), (StepKind::Value, None));
+    assert_eq!(charge.provider_key, shop.provider.keys("charge").pop());
+    assert_eq!(
+        (charge.first_try, charge.retry_deadline),
+        (journal.opened_at, None)
+    );
+    assert_eq!(shipment.provider_key, shop.provider.keys("ship").pop());
+    assert_eq!(
+        shipment.retry_deadline,
+        Some(shipment.first_try + DAY - Duration::from_secs(90))
+    );
+}
+
+pub(crate) async fn a_journal_contains_neither_credentials_nor_the_payload(shop: Shop) {
+    let shop = shop.with_builder(|builder| builder.caller(Caller::authorization()));
+    let replica = shop.replica();
+    let request = with_header("k", "authorization", "Bearer secret").map(|_| "1234509876".into());
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(replica.send(request).await, "502 step-failed");
+    let entry = replica.link.get(&replica.journal().await.id).await.unwrap();
+    let stored = format!("{entry:?}");
+    assert!(stored.contains(ROUTE), "{stored}");
+    assert!(
+        !stored.contains("secret") && !stored.contains("1234509876"),
+        "{stored}"
+    );
+}
+
+pub(crate) async fn find_and_forget_work_by_id(shop: Shop) {
+    let replica = shop.replica();
+    let runtime = &replica.runtime;
+    replica.fail_at("ship", Plan::LoseReply).await;
+    let id = replica.journal().await.id.to_string().parse().unwrap();
+    assert_eq!(runtime.id_of(None, ROUTE, "k").await.unwrap(), Some(id));
+    assert_eq!(
+        runtime.forget_by_id(id).await.unwrap(),
+        Some(KeyState::Unfinished)
+    );
+    assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
+
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(runtime.journal(id).await.unwrap(), None);
+    let state = runtime.find_by_id(id).await.unwrap();
+    assert!(matches!(state, Some(KeyState::Finished { status, .. }) if status == 201));
+    assert_eq!(runtime.forget_by_id(id).await.unwrap(), state);
+    assert_eq!(runtime.find_by_id(id).await.unwrap(), None);
+}
+
+pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
+    let replica = shop.replica();
+    let (log, _guard) = Log::begin();
+    replica.fail_at("charge", Plan::LoseReply).await;
+    advance(DAY).await;
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    replica.decide(Decision::NoEffect).await;
+    replica.fail_at("charge", Plan::LoseReply).await;
+    advance(DAY).await;
+    let journal = replica.journal().await;
+    replica.try_decide(&journal, cancel()).await.unwrap_err();
+    replica.decide(Decision::StepResult(json!("secret"))).await;
+    replica.decide(cancel()).await;
+    replica.runtime.forget_by_id(journal.id).await.unwrap();
+
+    let mut lines = log.with(&format!("key={}", journal.id));
+    assert_eq!(lines, log.with(""));
+    lines.retain(|line| !line.starts_with("TRACE"));
+    let expected = [
+        "the step `charge` has failed",
+        "the outcome of a request is unknown",
+        r#"decision="no effect""#,
+        "the step `charge` has failed",
+        "a decision about a journal has failed",
+        r#"decision="step result""#,
+        r#"decision="close with 410 Gone""#,
+        "an operator has removed a record",
+    ];
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, expected) in lines.iter().zip(expected) {
+        assert!(
+            line.contains(expected) && !line.contains("secret"),
+            "{line}"
+        );
+    }
+}
+
+pub(crate) async fn gauges_show_open_journals_those_in_doubt_and_the_oldest_age(shop: Shop) {
+    let recorder = DebuggingRecorder::new();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let names = ["journals_open", "journals_in_doubt", "oldest_journal_age"];
+    let names = names.map(|name| format!("idempotency.{name}"));
+    let next_update = async || {
+        // A snapshot resets the gauges to zero, which must not look like an update.
+        for name in &names {
+            metrics::gauge!(name.clone()).set(-1);
+        }
+        sleep(Duration::from_secs(31)).await;
+        let snapshot = recorder.snapshotter().snapshot().into_vec();
+        names.each_ref().map(|name| {
+            match snapshot.iter().find(|(key, ..)| key.key().name() == name) {
+                Some((.., DebugValue::Gauge(value))) => format!("{value:.0}"),
+                _ => panic!("there is no gauge {name}"),
+            }
+        })
+    };
+    let replica = shop.replica_with(ship_if_reachable);
+    replica.fail_at("ship", Plan::RefuseConnection).await;
+    assert_eq!(next_update().await, ["1", "0", "30"]);
+    shop.provider.next("charge", Plan::LoseReply);
+    replica.pay_with("other", 5).await;
+    assert_eq!(next_update().await, ["2", "1", "60"]);
+    replica.pay().await;
+    replica.pay_with("other", 5).await;
+    assert_eq!(next_update().await, ["0", "0", "0"]);
+}
+
+pub(crate) async fn a_result_is_read_from_the_last_step_with_its_name(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").await?;
+        attempt.amount = 7;
+        ship_if_reachable(attempt).await
+    });
+    replica.fail_at("ship", Plan::LoseReply).await;
+    let journal = replica.journal().await;
+    assert_eq!(journal.result::<u32>("charge").unwrap(), Some(7));
+    assert_eq!(journal.result::<u32>("refund").unwrap(), None);
+    for (step, problem) in [("charge", "another type"), ("ship", "in doubt")] {
+        let error = journal.result::<Option<String>>(step).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidArgument);
+        assert!(error.to_string().contains(problem), "{error}");
+    }
+}

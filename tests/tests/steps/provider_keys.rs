@@ -1,0 +1,107 @@
+//! Which calls get the same provider key.
+
+use idempotent_runtime::{
+    Caller, MemoryStore, RedisStore, operator::KeyState, store::SqlStore, testing::LeasedStore,
+};
+use idempotent_tests::redis::RedisServer;
+use sqlx::{Postgres, Sqlite};
+
+use crate::{
+    database::Database,
+    provider::{Plan, Provider},
+    shop::{ROUTE, Shop, from_user, pay_for_cart},
+};
+
+pub(crate) async fn steps_with_the_same_name_get_different_keys(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("instalment").await?;
+        attempt.call("instalment").await?;
+        Ok(201)
+    });
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "instalment 5, instalment 5");
+}
+
+pub(crate) async fn each_caller_and_idempotency_key_gets_its_own_provider_keys(shop: Shop) {
+    let shop = shop.with_builder(|builder| builder.caller(Caller::subject()));
+    let replica = shop.replica();
+    for (user, key) in [("ann", "a"), ("ann", "b"), ("bob", "a")] {
+        assert_eq!(replica.send(from_user(user, key)).await, "201");
+    }
+    assert_eq!(shop.provider.effects(), ["charge 5, ship 5"; 3].join(", "));
+}
+
+#[tokio::test]
+async fn two_namespaces_get_different_keys() {
+    let provider = Provider::default();
+    let redis = RedisServer::start();
+    let postgres = Database::<Postgres>::new().await;
+    let sqlite = Database::<Sqlite>::new().await;
+    for number in 0..2 {
+        let name = |store| format!("{store}-{number}");
+        for mut shop in [
+            Shop::on(MemoryStore::with_namespace(&name("memory")).unwrap()),
+            Shop::on(
+                RedisStore::connect(&redis.url(), &name("redis"))
+                    .await
+                    .unwrap(),
+            ),
+            Shop::on(
+                SqlStore::new(postgres.pool.clone(), &name("postgres"))
+                    .await
+                    .unwrap(),
+            ),
+            Shop::on(
+                SqlStore::new(sqlite.pool.clone(), &name("sqlite"))
+                    .await
+                    .unwrap(),
+            ),
+        ] {
+            shop.provider = provider.clone();
+            let replica = shop.replica();
+            assert_eq!(replica.journals().await, []);
+            replica.fail_at("charge", Plan::LoseReply).await;
+        }
+    }
+    assert_eq!(provider.effects(), ["charge 5"; 8].join(", "));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_journal_causes_no_second_charge_even_with_a_different_payload() {
+    let store = LeasedStore::new();
+    let shop = Shop::on(store.clone());
+    shop.replica().fail_at("charge", Plan::LoseReply).await;
+    store.clear();
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(shop.replica().pay_with("k", 9).await, "502 step-failed");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_forgotten_request_runs_again_with_new_keys(shop: Shop) {
+    let replica = shop.replica();
+    for amount in [5, 5, 9] {
+        assert_eq!(replica.pay_with("k", amount).await, "201");
+        assert_eq!(replica.pay_with("k", amount).await, "201 replay");
+        let forgotten = replica.runtime.forget(None, ROUTE, "k").await.unwrap();
+        assert!(matches!(forgotten, Some(KeyState::Finished { .. })));
+        assert_eq!(replica.state().await, None);
+        assert_eq!(replica.journals().await, []);
+    }
+    assert_eq!(
+        shop.provider.effects(),
+        "charge 5, ship 5, charge 5, ship 5, charge 9, ship 9"
+    );
+}
+
+pub(crate) async fn an_attempt_without_an_effect_does_not_bring_the_old_keys_back(shop: Shop) {
+    let replica = shop.replica_with(pay_for_cart);
+    assert_eq!(replica.pay().await, "201");
+    replica.runtime.forget(None, ROUTE, "k").await.unwrap();
+    replica.fail_at("charge", Plan::RefuseConnection).await;
+    *shop.cart.lock() = 7;
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(
+        shop.provider.effects(),
+        "charge 5, ship 5, charge 7, ship 7"
+    );
+}

@@ -1,0 +1,185 @@
+//! Steps and `once` return their results as read back from JSON, also in the first run.
+
+use std::{collections::HashMap, io, time::Duration};
+
+use idempotent_runtime::{
+    OnLostRun, OnceError, RedisStore, StepError, operator::Decision, steps::StepErrorKind,
+};
+use idempotent_tests::redis::RedisServer;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde_json::json;
+use sqlx::{Postgres, Sqlite};
+use tokio::time::advance;
+
+use crate::{
+    database::Database,
+    provider::DAY,
+    shop::{Attempt, Outcome, Shop},
+};
+
+/// Cannot be read back if the list is empty, because the field has no default.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Fees {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    fees: Vec<u32>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Lossy {
+    #[serde(skip)]
+    skipped: u32,
+    unit: Option<()>,
+    float: f64,
+}
+
+const WRITTEN: Lossy = Lossy {
+    skipped: 1,
+    unit: Some(()),
+    float: 0.123_456_789_012_345_68,
+};
+const READ_BACK: Lossy = Lossy {
+    skipped: 0,
+    unit: None,
+    ..WRITTEN
+};
+
+async fn charge_returning<T>(mut attempt: Attempt, result: T) -> Result<T, StepError>
+where
+    T: Serialize + DeserializeOwned + Send,
+{
+    let provider = &attempt.shop.provider;
+    let charge = |key| async move { provider.send("charge", key, 5).await.map(|_| result) };
+    attempt.steps.call("charge", &5, charge).await
+}
+
+async fn expect_invalid(
+    attempt: Attempt,
+    result: impl Serialize + DeserializeOwned + Send,
+) -> Outcome {
+    let error = charge_returning(attempt, result).await.err().unwrap();
+    assert_eq!(error.kind(), StepErrorKind::InvalidResult);
+    Err(error)
+}
+
+pub(crate) async fn the_first_run_gets_a_result_as_read_back(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        let value = attempt
+            .steps
+            .value("value", &(), async || io::Result::Ok(WRITTEN));
+        assert_eq!(value.await?, READ_BACK);
+        assert_eq!(charge_returning(attempt, WRITTEN).await?, READ_BACK);
+        Ok(201)
+    });
+    assert_eq!(replica.pay().await, "201");
+}
+
+pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop: Shop) {
+    let replica = shop.replica_with(|attempt| async move {
+        assert_eq!(charge_returning(attempt, Fees::default()).await?.fees, [1]);
+        Ok(201)
+    });
+    for _ in 0..2 {
+        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.steps().await, "charge: {}");
+    }
+    replica
+        .decide(Decision::StepResult(json!({ "fees": [1] })))
+        .await;
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+pub(crate) async fn a_result_that_is_nan_fails_in_the_first_run(shop: Shop) {
+    let replica = shop.replica_with(|attempt| expect_invalid(attempt, f64::NAN));
+    assert_eq!(replica.pay().await, "500 runtime-missing");
+    assert_eq!(replica.steps().await, "charge: null");
+}
+
+pub(crate) async fn a_result_that_cannot_be_written_leaves_its_step_in_doubt(shop: Shop) {
+    let shop = shop.with_settings(|settings| settings.max_response_bytes(100));
+    let too_large = shop.replica_with(|attempt| expect_invalid(attempt, "x".repeat(100)));
+    let not_json =
+        shop.replica_with(|attempt| expect_invalid(attempt, HashMap::from([((1, 2), 3)])));
+    for replica in [too_large, not_json] {
+        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.steps().await, "charge: in doubt");
+    }
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn null_is_a_result(shop: Shop) {
+    let replica = shop.replica_with(|attempt| async move {
+        charge_returning(attempt, ()).await?;
+        Ok(500)
+    });
+    for _ in 0..2 {
+        assert_eq!(replica.pay().await, "500 unfinished");
+        assert_eq!(replica.steps().await, "charge: null");
+    }
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+pub(crate) async fn the_first_run_of_once_gets_its_result_as_read_back(shop: Shop) {
+    let runtime = shop.replica().runtime;
+    let lossy = runtime.once("lossy", async { Ok::<_, ()>(WRITTEN) });
+    assert_eq!(lossy.await, Ok(READ_BACK));
+    let unreadable = runtime.once("fees", async { Ok::<_, ()>(Fees::default()) });
+    assert_eq!(unreadable.await, Err(OnceError::ResultUnavailable));
+}
+
+pub(crate) async fn a_monthly_job_keeps_its_result_for_its_whole_retention(shop: Shop) {
+    let runtime = shop.replica().runtime;
+    for day in 0..40 {
+        let job = runtime.once("report", async move { Ok::<_, ()>(day) });
+        let day_of_run = job.retention(35 * DAY).await.unwrap();
+        assert_eq!(day_of_run, if day < 35 { 0 } else { 35 }, "on day {day}");
+        advance(DAY).await;
+    }
+}
+
+/// `millis_left` asks the server for the remaining lifetime of each entry.
+async fn assert_stored_for_35_days(shop: Shop, millis_left: impl AsyncFnOnce() -> Vec<String>) {
+    let runtime = shop.replica().runtime;
+    let retention = 35 * DAY;
+    let job = |name| {
+        runtime
+            .once(name, async { Ok::<_, ()>(1) })
+            .retention(retention)
+    };
+    // The first record replaces a claim, and the second one a journal.
+    job("report").await.unwrap();
+    job("payout").on_lost_run(OnLostRun::Unknown).await.unwrap();
+    runtime.drain(Duration::from_secs(10)).await.unwrap();
+    let lifetimes = millis_left().await;
+    assert_eq!(lifetimes.len(), 2, "{lifetimes:?}");
+    for millis in lifetimes {
+        let left = Duration::from_millis(millis.parse().unwrap());
+        assert!(left.abs_diff(retention).as_secs() < 60, "{left:?}");
+    }
+}
+
+#[tokio::test]
+async fn redis_stores_a_monthly_job_for_its_whole_retention() {
+    let server = RedisServer::start();
+    let store = RedisStore::connect(&server.url(), "shop").await.unwrap();
+    let millis_left = async || {
+        let keys = server.cli(&["KEYS", "*"]);
+        keys.lines().map(|key| server.cli(&["PTTL", key])).collect()
+    };
+    assert_stored_for_35_days(Shop::on(store), millis_left).await;
+}
+
+#[tokio::test]
+async fn postgres_stores_a_monthly_job_for_its_whole_retention() {
+    let database = Database::<Postgres>::new().await;
+    let sql = "SELECT (extract(epoch FROM expires_at - now()) * 1000)::bigint::text
+        FROM idempotency_records";
+    assert_stored_for_35_days(database.shop(), || database.query(sql)).await;
+}
+
+#[tokio::test]
+async fn sqlite_stores_a_monthly_job_for_its_whole_retention() {
+    let database = Database::<Sqlite>::new().await;
+    let sql = "SELECT CAST(expires_at - unixepoch() * 1000 AS TEXT) FROM idempotency_records";
+    assert_stored_for_35_days(database.shop(), || database.query(sql)).await;
+}

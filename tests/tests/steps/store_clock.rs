@@ -1,0 +1,192 @@
+//! Deadlines and weeks come from the clock of the store.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use idempotent_runtime::{
+    StorageKey,
+    operator::Decision,
+    store::{Entry, EntryVersion, Put, Store, StoreError, Swap, Token},
+    testing::LeasedStore,
+};
+use parking_lot::Mutex;
+use serde_json::json;
+
+use crate::{
+    provider::Plan,
+    shop::{ROUTE, Shop},
+};
+
+const HOUR_MS: i64 = 3_600_000;
+const WEEK_MS: i64 = 7 * 24 * HOUR_MS;
+/// The first moment of a week in 2023.
+const START: i64 = 2800 * WEEK_MS;
+
+/// A store for one key. Its journals get their times from a clock that the test sets.
+#[derive(Default)]
+struct ManualClockStore {
+    store: LeasedStore,
+    now: Mutex<i64>,
+    written_at: Mutex<i64>,
+}
+
+impl ManualClockStore {
+    fn at(now: i64) -> Arc<Self> {
+        Arc::new(Self {
+            now: now.into(),
+            ..Self::default()
+        })
+    }
+
+    fn with_times(&self, mut entry: Entry) -> Entry {
+        if let Entry::Journal(journal) = &mut entry {
+            journal.written_at = *self.written_at.lock();
+            journal.read_at = *self.now.lock();
+        }
+        entry
+    }
+}
+
+#[async_trait]
+impl Store for ManualClockStore {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
+        Ok(self
+            .store
+            .get(key)
+            .await?
+            .map(|entry| self.with_times(entry)))
+    }
+
+    async fn put(
+        &self,
+        key: &StorageKey,
+        entry: Entry,
+        lifetime: Duration,
+    ) -> Result<Put, StoreError> {
+        Ok(match self.store.put(key, entry, lifetime).await? {
+            Put::Refused { stored } => Put::Refused {
+                stored: self.with_times(stored),
+            },
+            put => put,
+        })
+    }
+
+    async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
+        Ok(self
+            .store
+            .remove(key, token)
+            .await?
+            .map(|entry| self.with_times(entry)))
+    }
+
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        mut new: Option<Entry>,
+        lifetime: Duration,
+    ) -> Result<Swap, StoreError> {
+        let at = *self.now.lock();
+        if let Some(Entry::Journal(journal)) = &mut new {
+            journal.stamp(at);
+        }
+        if let Swap::Refused { stored } = self.store.swap(key, expected, new, lifetime).await? {
+            let stored = stored.map(|entry| self.with_times(entry));
+            return Ok(Swap::Refused { stored });
+        }
+        *self.written_at.lock() = at;
+        Ok(Swap::Written { at })
+    }
+
+    fn has_journals(&self) -> bool {
+        true
+    }
+
+    fn namespace(&self) -> &'static str {
+        "shop"
+    }
+}
+
+async fn key_at(now: i64) -> String {
+    let shop = Shop::on(ManualClockStore::at(now));
+    assert_eq!(shop.replica().pay().await, "201");
+    shop.provider.keys("charge").remove(0)
+}
+
+/// If a release changes this value, a charge that is in doubt during the deployment runs twice.
+#[tokio::test(start_paused = true)]
+async fn a_provider_key_is_the_same_in_every_release() {
+    assert_eq!(key_at(START).await, "8f89088b-9d5a-847e-909e-3a58983b6556");
+}
+
+#[tokio::test(start_paused = true)]
+async fn provider_keys_change_with_the_week_of_the_store() {
+    let key = key_at(START).await;
+    assert_eq!(key_at(START + WEEK_MS - 1).await, key);
+    assert_ne!(key_at(START + WEEK_MS).await, key);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_clock_of_the_store_decides_whether_a_step_runs_again() {
+    for (hours, expected) in [
+        (23, "201"),
+        (25, "409 outcome-unknown"),
+        (-1, "409 outcome-unknown"),
+    ] {
+        // The first try is in the last moment of a week.
+        let store = ManualClockStore::at(START - 1);
+        let shop = Shop::on(Arc::clone(&store));
+        shop.replica().fail_at("charge", Plan::LoseReply).await;
+        *store.now.lock() += hours * HOUR_MS;
+        assert_eq!(shop.replica().pay().await, expected, "after {hours} hours");
+        assert_eq!(shop.provider.effects().matches("charge").count(), 1);
+    }
+}
+
+async fn charge_while_the_clock_is_two_hours_ahead() -> (Arc<ManualClockStore>, Shop) {
+    let store = ManualClockStore::at(START + 2 * HOUR_MS);
+    let shop = Shop::on(Arc::clone(&store));
+    shop.replica().fail_at("charge", Plan::LoseReply).await;
+    *store.now.lock() = START;
+    assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
+    (store, shop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_try_in_the_future_stays_expired_when_the_clock_catches_up() {
+    let (store, shop) = charge_while_the_clock_is_two_hours_ahead().await;
+    for hours in [3, 25] {
+        *store.now.lock() = START + hours * HOUR_MS;
+        assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
+    }
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_try_in_the_future_can_be_decided_after_the_margin() {
+    let (store, shop) = charge_while_the_clock_is_two_hours_ahead().await;
+    let replica = shop.replica();
+    let id = replica.runtime.id_of(None, ROUTE, "k").await.unwrap();
+    let journal_at = async |now| {
+        *store.now.lock() = now;
+        replica.runtime.journal(id.unwrap()).await.unwrap().unwrap()
+    };
+    assert_eq!(journal_at(START + 89_999).await.version, None);
+    let journal = journal_at(START + 90_000).await;
+    let decision = Decision::StepResult(json!(5));
+    replica.try_decide(&journal, decision).await.unwrap();
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_expires_if_the_clock_is_set_back_during_its_call() {
+    let store = ManualClockStore::at(START + 2 * HOUR_MS);
+    let shop = Shop::on(Arc::clone(&store));
+    shop.provider.next("charge", Plan::WaitAtGate);
+    let payment = shop.replica().pay_until_gate().await;
+    *store.now.lock() = START;
+    assert_eq!(payment.await.unwrap(), "502 step-failed");
+    *store.now.lock() = START + 25 * HOUR_MS;
+    assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
+}

@@ -1,0 +1,276 @@
+//! `steps.transaction` commits the rows of the application together with the result of the step.
+
+use axum::{Extension, http::StatusCode, routing::post};
+use futures_util::future::join_all;
+use idempotent_runtime::{
+    Builder, MemoryStore, Settings, Tx, idempotent,
+    operator::{Decision, StepKind},
+    steps::StepErrorKind,
+};
+use idempotent_tests::{log::Log, service::LEASE};
+use sqlx::{Postgres, Sqlite};
+use tokio::time::sleep;
+
+use crate::{
+    database::{Backend, Database, insert_event},
+    provider::{Plan, Provider},
+    shop::{Attempt, Outcome, Replica, Shop, charge_then_404},
+    whole_runs::{charge_without_steps, timeout_is_unknown},
+};
+
+/// Makes a test of each promise for each database.
+macro_rules! databases {
+    ($($promise:ident,)+) => {$(
+        mod $promise {
+            #[tokio::test]
+            async fn postgres() {
+                super::$promise::<sqlx::Postgres>(super::Database::new().await).await;
+            }
+
+            #[tokio::test]
+            async fn sqlite() {
+                super::$promise::<sqlx::Sqlite>(super::Database::new().await).await;
+            }
+        }
+    )+};
+}
+
+databases! {
+    rows_stay_committed_when_a_later_step_fails,
+    a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt,
+    a_transaction_that_is_dropped_is_rolled_back,
+    a_transaction_that_is_ended_by_hand_stores_no_result,
+    a_former_owner_commits_no_rows,
+    a_transaction_may_take_longer_than_the_lease,
+    twenty_payments_finish_on_a_pool_of_two_connections,
+    operators_see_and_decide_the_store_for_transactions,
+}
+
+/// How the work of a transaction ends, after it has inserted its row.
+#[derive(Clone, Copy)]
+enum End {
+    Success,
+    Error,
+    Panic,
+    UnreadableResult,
+    Statement(&'static str),
+    IgnoredError,
+    WaitAtGate,
+}
+
+/// A step that inserts an event with its own name.
+async fn record<DB: Backend>(attempt: &mut Attempt, name: &str, end: End) -> Outcome {
+    let gate = &attempt.shop.provider.gate;
+    let step = attempt
+        .steps
+        .transaction(name, &attempt.amount, async |tx| {
+            insert_event::<DB>(tx, name).await?;
+            match end {
+                End::Success => {}
+                End::Error => return Err(sqlx::Error::RowNotFound),
+                End::Panic => panic!("the test has planned this panic"),
+                End::UnreadableResult => return Ok(f64::NAN),
+                End::Statement(sql) => drop(DB::strings(tx, sql.into()).await?),
+                End::IgnoredError => drop(DB::strings(tx, "SELECT missing".into()).await),
+                End::WaitAtGate => gate.pass().await,
+            }
+            Ok(1.0)
+        });
+    step.await.map(|_| 201)
+}
+
+/// `end` applies to the last step.
+async fn purchase<DB: Backend>(mut attempt: Attempt, end: End) -> Outcome {
+    record::<DB>(&mut attempt, "ordered", End::Success).await?;
+    attempt.call("charge").await?;
+    record::<DB>(&mut attempt, "paid", end).await
+}
+
+fn replica<DB: Backend>(shop: &Shop) -> Replica {
+    shop.replica_with(|attempt| purchase::<DB>(attempt, End::Success))
+}
+
+async fn rows_stay_committed_when_a_later_step_fails<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let replica = replica::<DB>(&shop);
+    replica.fail_at("charge", Plan::LoseReply).await;
+    assert_eq!(database.events().await, "ordered");
+    assert_eq!(replica.journal().await.steps[0].kind, StepKind::Transaction);
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(replica.pay().await, "201 replay");
+    assert_eq!(database.events().await, "ordered, paid");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+async fn a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt<DB: Backend>(
+    database: Database<DB>,
+) {
+    let shop = database.shop();
+    for (failing, expected) in [
+        (
+            shop.replica_with(|attempt| purchase::<DB>(attempt, End::Error)),
+            Some("502 step-failed"),
+        ),
+        (
+            shop.replica_with(|attempt| purchase::<DB>(attempt, End::Panic)),
+            None,
+        ),
+        (
+            shop.replica_with(|attempt| purchase::<DB>(attempt, End::UnreadableResult)),
+            Some("500 runtime-missing"),
+        ),
+    ] {
+        assert_eq!(tokio::spawn(failing.pay()).await.ok().as_deref(), expected);
+        assert_eq!(failing.steps().await, "ordered: 1.0, charge: 5");
+        assert_eq!(database.events().await, "ordered");
+    }
+    assert_eq!(replica::<DB>(&shop).pay().await, "201");
+    assert_eq!(database.events().await, "ordered, paid");
+}
+
+async fn a_transaction_that_is_dropped_is_rolled_back<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let replica = shop.replica_with(|mut attempt| async move {
+        let gate = attempt.shop.provider.gate.clone();
+        tokio::select! {
+            _ = record::<DB>(&mut attempt, "ordered", End::WaitAtGate) => {}
+            () = gate.wait_for_arrivals(1) => {}
+        }
+        purchase::<DB>(attempt, End::Success).await
+    });
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(database.events().await, "ordered, paid");
+}
+
+async fn a_transaction_that_is_ended_by_hand_stores_no_result<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    for replica in [
+        shop.replica_with(|attempt| purchase::<DB>(attempt, End::Statement("ROLLBACK"))),
+        shop.replica_with(|attempt| purchase::<DB>(attempt, End::Statement("COMMIT"))),
+    ] {
+        let (log, _guard) = Log::begin();
+        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(log.with("COMMIT or ROLLBACK").len(), 1);
+        assert_eq!(replica.steps().await, "ordered: 1.0, charge: 5");
+    }
+    // The connections of the pool still work.
+    assert_eq!(replica::<DB>(&shop).pay_with("next", 5).await, "201");
+}
+
+#[tokio::test]
+async fn an_ignored_error_of_postgres_is_a_misuse_and_no_outage() {
+    let database = Database::<Postgres>::new().await;
+    let shop = database.shop();
+    let failing = shop.replica_with(|attempt| async {
+        let outcome = purchase::<Postgres>(attempt, End::IgnoredError).await;
+        outcome.inspect_err(|error| assert_eq!(error.kind(), StepErrorKind::Misuse))
+    });
+    assert_eq!(failing.pay().await, "500 runtime-missing");
+    assert_eq!(failing.steps().await, "ordered: 1.0, charge: 5");
+    assert_eq!(replica::<Postgres>(&shop).pay().await, "201");
+    assert_eq!(database.events().await, "ordered, paid");
+}
+
+async fn a_former_owner_commits_no_rows<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let former_owner = shop.replica_with(|mut attempt| async move {
+        record::<DB>(&mut attempt, "ordered", End::Success).await?;
+        attempt.call("charge").await?;
+        attempt.shop.provider.gate.pass().await;
+        record::<DB>(&mut attempt, "paid", End::Success).await
+    });
+    let frozen = former_owner.freeze_at_gate().await;
+    let retry = shop.replica_with(|attempt| purchase::<DB>(attempt, End::Error));
+    assert_eq!(retry.pay().await, "502 step-failed");
+    shop.provider.gate.open();
+    assert_eq!(frozen.await.unwrap(), "409 in-flight");
+    assert_eq!(database.events().await, "ordered");
+}
+
+async fn a_transaction_may_take_longer_than_the_lease<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let replica = shop.replica_with(|attempt| purchase::<DB>(attempt, End::WaitAtGate));
+    let payment = replica.pay_until_gate().await;
+    sleep(LEASE * 7 / 6).await;
+    shop.provider.gate.open();
+    assert_eq!(payment.await.unwrap(), "201");
+    assert_eq!(database.events().await, "ordered, paid");
+}
+
+async fn twenty_payments_finish_on_a_pool_of_two_connections<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let shop = shop.with_settings(|_| Settings::default());
+    let replica = replica::<DB>(&shop);
+    let payments = join_all((0..20).map(|number| {
+        shop.provider.next("charge", Plan::WaitAtGate);
+        tokio::spawn(replica.pay_with(&number.to_string(), 5))
+    }));
+    // All calls run at the same time, so none of them holds a connection.
+    shop.provider.gate.wait_for_arrivals(20).await;
+    shop.provider.gate.open();
+    for reply in payments.await {
+        assert_eq!(reply.unwrap(), "201");
+    }
+    assert_eq!(
+        database.events().await,
+        [["ordered"; 20], ["paid"; 20]].concat().join(", ")
+    );
+    assert_eq!(shop.provider.effects(), ["charge 5"; 20].join(", "));
+}
+
+#[tokio::test]
+async fn a_transaction_needs_the_journal_in_its_database() {
+    let (log, _guard) = Log::begin();
+    let database = Database::<Sqlite>::new().await;
+    let store = database.store.clone();
+    let in_memory = Shop::on(MemoryStore::new())
+        .with_builder(move |builder| builder.transactions(store.clone()));
+    for replica in [
+        replica::<Sqlite>(&in_memory),
+        replica::<Postgres>(&database.shop()),
+    ] {
+        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.journals().await, []);
+    }
+    assert_eq!(log.with("the journal, which is not in").len(), 2);
+    assert_eq!(database.events().await, "");
+}
+
+#[idempotent(transaction, verdict = timeout_is_unknown)]
+async fn in_transaction<DB: Backend>(provider: Extension<Provider>, mut tx: Tx<DB>) -> StatusCode {
+    insert_event(&mut tx, "tried").await.unwrap();
+    charge_without_steps(&provider).await
+}
+
+async fn operators_see_and_decide_the_store_for_transactions<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let store = database.store.clone();
+    let configure = move |builder: Builder| builder.transactions(store.clone());
+    let same_store_twice = shop.with_builder(configure.clone()).replica();
+    let shop = Shop::on(MemoryStore::new())
+        .with_short_margin()
+        .with_builder(configure);
+    let replica = shop
+        .clone()
+        .with_route(post(in_transaction::<DB>))
+        .replica();
+    shop.provider.next("charge", Plan::ServerError);
+    assert_eq!(replica.pay().await, "504 unfinished");
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(same_store_twice.steps().await, "run: in doubt");
+    let journal = replica.decidable_journal().await;
+
+    shop.replica_with(charge_then_404)
+        .pay_with("in-memory", 5)
+        .await;
+    let [older, younger] = replica.journals().await.try_into().unwrap();
+    assert_eq!((older.id, &*younger.steps[0].name), (journal.id, "charge"));
+
+    replica
+        .try_decide(&journal, Decision::NoEffect)
+        .await
+        .unwrap();
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(replica.pay().await, "201 replay");
+    assert_eq!(replica.journal().await.id, younger.id);
+}

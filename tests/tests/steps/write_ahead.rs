@@ -1,0 +1,106 @@
+//! The store confirms each try before its call, and each result before the handler sees it.
+
+use std::time::Duration;
+
+use idempotent_runtime::{
+    steps::StepErrorKind,
+    testing::{Fault, Operation},
+};
+use tokio::time::{Instant, advance, sleep};
+
+use crate::{
+    provider::Plan,
+    shop::{Shop, ship_if_reachable},
+};
+
+pub(crate) async fn no_call_begins_without_a_confirmed_write(shop: Shop) {
+    let replica = shop.replica();
+    replica.link.always(Operation::Journal, Fault::Fail);
+    assert_eq!(replica.pay().await, "503 store-unavailable");
+    assert_eq!(shop.provider.keys("charge").len(), 0);
+}
+
+pub(crate) async fn a_second_try_also_needs_a_confirmed_write(shop: Shop) {
+    let replica = shop.replica();
+    replica.fail_at("charge", Plan::ServerError).await;
+    // The first write takes over the journal.
+    replica.link.pass(Operation::Journal);
+    replica.link.always(Operation::Journal, Fault::Fail);
+    assert_eq!(replica.pay().await, "503 store-unavailable");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+pub(crate) async fn no_call_begins_if_its_write_took_the_whole_call_timeout(shop: Shop) {
+    let shop = shop
+        .with_short_margin()
+        .with_settings(|settings| settings.store_timeout(Duration::from_secs(10)));
+    let replica = shop.replica();
+    replica.link.next(
+        Operation::Journal,
+        Fault::DelayReply(Duration::from_millis(2001)),
+    );
+    assert_eq!(replica.pay().await, "502 step-failed");
+    assert_eq!(shop.provider.keys("charge").len(), 0);
+}
+
+pub(crate) async fn a_call_is_not_polled_after_its_timeout(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        let provider = &attempt.shop.provider;
+        let charge = |key| async move {
+            sleep(Duration::from_secs(10)).await;
+            provider.send("charge", key, 5).await
+        };
+        let error = attempt.steps.call("charge", &5, charge).await.unwrap_err();
+        assert_eq!(error.kind(), StepErrorKind::Timeout);
+        Err(error)
+    });
+    let payment = tokio::spawn(replica.pay());
+    sleep(Duration::from_secs(1)).await;
+    // The process is suspended. When it wakes up, both the call and its timeout are ready.
+    advance(Duration::from_secs(30)).await;
+    assert_eq!(payment.await.unwrap(), "502 step-failed");
+    assert_eq!(shop.provider.keys("charge").len(), 0);
+}
+
+pub(crate) async fn a_call_that_hangs_times_out_and_stays_in_doubt(shop: Shop) {
+    let replica = shop.replica();
+    let start = Instant::now();
+    replica.fail_at("charge", Plan::WaitAtGate).await;
+    assert_eq!(start.elapsed().as_secs(), 30);
+    assert_eq!(replica.steps().await, "charge: in doubt");
+}
+
+pub(crate) async fn the_handler_never_sees_a_result_that_was_not_stored(shop: Shop) {
+    let replica = shop.replica_with(|mut attempt| async move {
+        attempt.call("charge").await?;
+        Ok(201)
+    });
+    replica.link.pass(Operation::Journal);
+    replica.link.always(Operation::Journal, Fault::Fail);
+    assert_eq!(replica.pay().await, "503 store-unavailable");
+    assert_eq!(replica.steps().await, "charge: in doubt");
+    assert_eq!(shop.replica().pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn a_write_whose_reply_was_lost_has_succeeded(shop: Shop) {
+    let replica = shop.replica();
+    for _write in 0..4 {
+        replica.link.next(Operation::Journal, Fault::LoseReply);
+        replica.link.pass(Operation::Journal);
+    }
+    replica.link.next(Operation::Complete, Fault::LoseReply);
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(replica.pay().await, "201 replay");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+pub(crate) async fn a_write_that_arrives_late_changes_nothing(shop: Shop) {
+    let replica = shop.replica_with(ship_if_reachable);
+    replica
+        .link
+        .next(Operation::Journal, Fault::Late(Duration::from_secs(5)));
+    replica.fail_at("ship", Plan::RefuseConnection).await;
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(replica.steps().await, "charge: 5");
+}
