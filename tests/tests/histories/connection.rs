@@ -1,0 +1,197 @@
+//! The connection of one process to the store. It loses and delays commands and replies.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use idempotent_runtime::store::{
+    Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put, Result,
+    StorageKey, Store, StoreError, Swap, Token,
+};
+use parking_lot::Mutex;
+use tokio::{
+    runtime::Handle,
+    task::{self, yield_now},
+    time::sleep,
+};
+
+use crate::{process::Process, provider::DAY};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    LostCommand,
+    LostReply,
+    LateCommand,
+    LateReply,
+}
+
+pub(crate) struct Connection {
+    process: Arc<Process>,
+    faults: &'static [Fault],
+    fault_percent: u64,
+    tasks: Mutex<BTreeSet<Option<task::Id>>>,
+}
+
+impl Connection {
+    pub(crate) fn new(process: &Arc<Process>, faults: &'static [Fault]) -> Self {
+        Self {
+            process: Arc::clone(process),
+            faults,
+            fault_percent: process.world.choose(&[0, 5, 20]),
+            tasks: Mutex::default(),
+        }
+    }
+
+    /// After an outage, Tokio wakes the waiting tasks in an order that no seed controls. Each task
+    /// gets another latency, so their commands still arrive in the same order in every run.
+    async fn latency(&self) {
+        let id = task::try_id();
+        self.tasks.lock().insert(id);
+        yield_now().await;
+        let rank = self.tasks.lock().range(id..).count();
+        sleep(Duration::from_millis(rank as u64)).await;
+    }
+
+    async fn send<T: Send + 'static>(
+        &self,
+        id: StorageKey,
+        name: String,
+        command: impl Future<Output = Result<T>> + Send + 'static,
+        describe_reply: fn(&T) -> &'static str,
+    ) -> Result<T> {
+        let Self { process, .. } = self;
+        let world = &process.world;
+        world.id.get_or_init(|| id);
+        process.run(self.latency()).await;
+        process.interruption_point("before a command").await;
+
+        let fault = world
+            .percent(self.fault_percent)
+            .then(|| world.choose(self.faults));
+        if fault == Some(Fault::LostCommand) {
+            process.log(format_args!("{name}: the command is lost"));
+            return Err(self.error());
+        }
+        let is_late = fault == Some(Fault::LateCommand);
+        if is_late {
+            process.log(format_args!("{name}: the command is delayed"));
+        }
+        let sender = Arc::clone(process);
+        let execute = async move {
+            sender.world.watch_record(&id).await;
+            let reply = command.await.unwrap();
+            let late = if is_late { "late " } else { "" };
+            sender.log(format_args!("{late}{name}: {}", describe_reply(&reply)));
+            sender.world.watch_record(&id).await;
+            reply
+        };
+        if is_late {
+            let limits = [
+                Duration::from_millis(2),
+                Duration::from_millis(20),
+                Duration::from_mins(1),
+                2 * DAY,
+            ];
+            let delay = sleep(world.time_below(world.choose(&limits)));
+            // The command is on its way, so it also arrives if its sender dies.
+            Handle::current().spawn(async {
+                delay.await;
+                execute.await;
+            });
+            return Err(self.error());
+        }
+
+        let reply = execute.await;
+        if fault == Some(Fault::LateReply) {
+            process.log("waits: the reply is late");
+            sleep(world.time_below(Duration::from_millis(700))).await;
+        }
+        process.interruption_point("after a command").await;
+        if fault == Some(Fault::LostReply) {
+            process.log("gets an error: the reply is lost");
+            return Err(self.error());
+        }
+        Ok(reply)
+    }
+
+    /// The library sends a command again after the first kind of error, but not after the second.
+    fn error(&self) -> StoreError {
+        if self.process.world.percent(50) {
+            StoreError::unavailable("the connection was closed")
+        } else {
+            StoreError::busy("no reply")
+        }
+    }
+}
+
+fn describe(entry: Option<&Entry>) -> &'static str {
+    match entry {
+        None => "nothing",
+        Some(Entry::Claim(_)) => "a claim",
+        Some(Entry::Record { .. }) => "a record",
+        Some(Entry::Journal(journal)) => match journal.state {
+            JournalState::Empty => "an empty journal",
+            JournalState::Open => "an open journal",
+            JournalState::InDoubt => "a journal in doubt",
+        },
+    }
+}
+
+/// Reads change nothing, so only writes have faults.
+#[async_trait]
+impl Store for Connection {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        self.process.world.store.get(key).await
+    }
+
+    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
+        let (store, key) = (self.process.world.store.clone(), *key);
+        let name = format!("put {}", describe(Some(&entry)));
+        let put = async move { store.put(&key, entry, lifetime).await };
+        self.send(key, name, put, |reply| match reply {
+            Put::Written { .. } => "written",
+            _ => "rejected",
+        })
+        .await
+    }
+
+    async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
+        let (store, key) = (self.process.world.store.clone(), *key);
+        let name = "remove own claim, found".to_owned();
+        let remove = async move { store.remove(&key, token).await };
+        self.send(key, name, remove, |found| describe(found.as_ref()))
+            .await
+    }
+
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> Result<Swap> {
+        let (store, key) = (self.process.world.store.clone(), *key);
+        let name = format!("swap to {}", describe(new.as_ref()));
+        let swap = async move { store.swap(&key, expected, new, lifetime).await };
+        self.send(key, name, swap, |reply| match reply {
+            Swap::Written { .. } => "written",
+            Swap::Refused { .. } => "rejected",
+        })
+        .await
+    }
+
+    async fn list_journals(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>> {
+        self.process.world.store.list_journals(after, limit).await
+    }
+
+    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
+        self.process.world.store.count_journals(set).await
+    }
+
+    fn has_journals(&self) -> bool {
+        true
+    }
+}

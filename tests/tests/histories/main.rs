@@ -1,0 +1,104 @@
+//! Random histories of one idempotency key whose handler pays in steps.
+//!
+//! Replicas crash and freeze, the store and the providers fail, weeks pass, a client changes its
+//! request, and an operator decides. The ledger checks the promises: a purchase has at most one
+//! charge, nothing is shipped unpaid, and every charge is finished or listed.
+//!
+//! `HISTORY_SEED=n` runs and prints one history. `HISTORIES=1000000` runs more of them.
+
+#![expect(
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod history;
+mod operator;
+mod replica;
+mod handler;
+mod connection;
+mod process;
+mod world;
+mod provider;
+mod ledger;
+mod log;
+
+use std::env;
+
+const HISTORIES: u64 = 10_000;
+/// Each situation must occur in at least this many histories.
+const MIN_OCCURRENCES: u64 = 20;
+
+/// Parts of log lines. Without these situations, the histories would prove little.
+const SITUATIONS: &[&str] = &[
+    "crashes before a command",
+    "crashes after a command",
+    "crashes after a call",
+    "freezes before a command",
+    "freezes after a command",
+    "freezes after a call",
+    "the command is lost",
+    "the reply is lost",
+    "the reply is late",
+    "late swap to a journal in doubt: written",
+    "late swap to a journal in doubt: rejected",
+    "late swap to a record: written",
+    "fails with Diverged",
+    "fails with LeaseLost",
+    "fails with Misuse",
+    "fails with StoreUnavailable",
+    "fails with Timeout",
+    "cancels",
+    "connection refused",
+    "declined",
+    "repeats its answer",
+    "takes effect late",
+    "books ChargeElsewhere",
+    "books Instalment",
+    "books Refund",
+    "books Ship in purchase 2",
+    "responds 201",
+    "responds 402",
+    "responds 404",
+    "responds 424",
+    "replays 201",
+    "replays 410",
+    "key-reused",
+    "outcome-unknown",
+    "decides the result: Ok",
+    "decides no effect: Ok",
+    "decides to close: Ok",
+    "decides no effect: Err(Conflict)",
+    "decides to close: Err(Conflict)",
+    "operator refunds",
+    "the record is forgotten",
+    "the record has expired",
+];
+
+fn number(name: &str) -> Option<u64> {
+    let value = env::var(name).ok()?;
+    Some(value.parse().unwrap_or_else(|_| panic!("{name}={value}")))
+}
+
+#[test]
+#[expect(clippy::print_stdout, reason = "shows the chosen history")]
+fn no_history_charges_twice_ships_unpaid_or_loses_a_charge() {
+    if let Some(seed) = number("HISTORY_SEED") {
+        println!("{}", history::run(seed));
+        return;
+    }
+    let histories = number("HISTORIES").unwrap_or(HISTORIES);
+    let mut counts: Vec<_> = SITUATIONS.iter().map(|text| (*text, 0)).collect();
+    for seed in 0..histories {
+        let log = history::run(seed);
+        for (situation, count) in &mut counts {
+            *count += u64::from(log.contains(*situation));
+        }
+        counts.retain(|(_, count)| *count < MIN_OCCURRENCES);
+    }
+    assert!(
+        histories < HISTORIES || counts.is_empty(),
+        "too rare: {counts:?}"
+    );
+}

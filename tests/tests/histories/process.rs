@@ -1,0 +1,95 @@
+//! A simulated process, which can crash or freeze.
+
+use std::{
+    fmt::Display,
+    future::poll_fn,
+    pin::pin,
+    sync::Arc,
+    task::{Poll, Waker},
+};
+
+use parking_lot::Mutex;
+
+use crate::world::World;
+
+enum State {
+    Running,
+    Frozen(Vec<Waker>),
+    Dead,
+}
+
+pub(crate) struct Process {
+    pub(crate) world: Arc<World>,
+    name: String,
+    /// The chance of a crash or a freeze at each interruption point, in percent.
+    interruptions: u64,
+    state: Mutex<State>,
+}
+
+impl Process {
+    pub(crate) fn new(world: &Arc<World>, name: String, interruptions: u64) -> Arc<Self> {
+        Arc::new(Self {
+            world: Arc::clone(world),
+            name,
+            interruptions,
+            state: Mutex::new(State::Running),
+        })
+    }
+
+    pub(crate) fn log(&self, line: impl Display) {
+        self.world.log.write(format_args!("{} {line}", self.name));
+    }
+
+    /// Polls `future` only while the process is running. A crash does not drop it, because no
+    /// destructor runs after a real crash.
+    pub(crate) async fn run<F: Future>(&self, future: F) -> F::Output {
+        let mut future = pin!(future);
+        poll_fn(|context| {
+            match &mut *self.state.lock() {
+                State::Running => {}
+                State::Frozen(wakers) => {
+                    wakers.push(context.waker().clone());
+                    return Poll::Pending;
+                }
+                State::Dead => return Poll::Pending,
+            }
+            future.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// May crash or freeze here.
+    pub(crate) async fn interruption_point(&self, place: &str) {
+        if self.is_running() && self.world.percent(self.interruptions) {
+            if self.world.percent(40) {
+                self.crash(place);
+            } else {
+                self.log(format_args!("freezes {place}"));
+                *self.state.lock() = State::Frozen(Vec::new());
+            }
+        }
+        self.run(async {}).await;
+    }
+
+    pub(crate) fn crash(&self, place: &str) {
+        self.log(format_args!("crashes {place}"));
+        *self.state.lock() = State::Dead;
+    }
+
+    pub(crate) fn thaw(&self) {
+        let mut state = self.state.lock();
+        if let State::Frozen(wakers) = &mut *state {
+            self.log("wakes up");
+            wakers.drain(..).for_each(Waker::wake);
+            *state = State::Running;
+        }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(*self.state.lock(), State::Running)
+    }
+
+    pub(crate) fn is_dead(&self) -> bool {
+        matches!(*self.state.lock(), State::Dead)
+    }
+}

@@ -1,0 +1,113 @@
+//! What all actors of a history share.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
+    },
+    time::{Duration, UNIX_EPOCH},
+};
+
+use idempotent_runtime::{
+    StorageKey,
+    store::{Entry, Store as _},
+    testing::LeasedStore,
+};
+use idempotent_tests::random::Random;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, advance};
+
+use crate::{ledger::WEEK, log::Log, provider::Providers};
+
+pub(crate) struct World {
+    pub(crate) log: Arc<Log>,
+    pub(crate) store: LeasedStore,
+    /// Known after the first command to the store.
+    pub(crate) id: OnceLock<StorageKey>,
+    /// The price of the cart, which the client changes between its requests.
+    pub(crate) cart: AtomicI64,
+    /// True while the operator removes the record.
+    pub(crate) is_forgetting: AtomicBool,
+    has_record: AtomicBool,
+    providers: Mutex<Providers>,
+    random: Mutex<Random>,
+}
+
+impl World {
+    pub(crate) async fn new(seed: u64) -> Arc<Self> {
+        let mut random = Random::new(seed);
+        let store = store_at_start_of_week().await;
+        advance(Duration::from_secs(random.between(0, WEEK.as_secs()))).await;
+        let log = Arc::new(Log::new());
+        Arc::new(Self {
+            providers: Mutex::new(Providers::new(random.fork(), Arc::clone(&log))),
+            log,
+            store,
+            id: OnceLock::new(),
+            cart: AtomicI64::new(5),
+            is_forgetting: AtomicBool::new(false),
+            has_record: AtomicBool::new(false),
+            random: Mutex::new(random),
+        })
+    }
+
+    pub(crate) fn providers(&self) -> MutexGuard<'_, Providers> {
+        let mut providers = self.providers.lock();
+        providers.receive_late_calls();
+        providers
+    }
+
+    /// Begins the next purchase if the record is gone. Call this before and after each write.
+    pub(crate) async fn watch_record(&self, id: &StorageKey) {
+        let entry = self.store.get(id).await.unwrap();
+        let has_record = matches!(entry, Some(Entry::Record { .. }));
+        if !self.has_record.swap(has_record, Relaxed) || has_record {
+            return;
+        }
+        let ledger = &mut self.providers().ledger;
+        if self.is_forgetting.load(Relaxed) {
+            self.log.write("the record is forgotten");
+            ledger.begin_purchase();
+        } else if ledger.may_expire() {
+            self.log.write("the record has expired");
+            ledger.begin_purchase();
+        } else {
+            self.log.write("the record is gone too early");
+        }
+    }
+
+    pub(crate) fn below(&self, count: usize) -> usize {
+        self.random.lock().below(count)
+    }
+
+    pub(crate) fn percent(&self, percent: u64) -> bool {
+        self.random.lock().percent(percent)
+    }
+
+    pub(crate) fn choose<T: Copy>(&self, items: &[T]) -> T {
+        items[self.below(items.len())]
+    }
+
+    pub(crate) fn time_below(&self, limit: Duration) -> Duration {
+        let limit = u64::try_from(limit.as_millis()).unwrap();
+        Duration::from_millis(self.random.lock().between(0, limit - 1))
+    }
+}
+
+/// Provider keys change with the week, and the clock of a store starts at the real date. The order
+/// of timers depends on Tokio's clock. This aligns both clocks, so a seed works on every day.
+async fn store_at_start_of_week() -> LeasedStore {
+    let real_millis = || UNIX_EPOCH.elapsed().unwrap().as_millis();
+    let began = Instant::now();
+    let start_of_week = real_millis() / WEEK.as_millis() * WEEK.as_millis();
+    loop {
+        let now = real_millis();
+        let time_of_week = Duration::from_millis((now - start_of_week).try_into().unwrap());
+        advance(time_of_week.saturating_sub(began.elapsed())).await;
+        let store = LeasedStore::new();
+        if real_millis() == now {
+            advance((2 * WEEK).saturating_sub(began.elapsed())).await;
+            return store;
+        }
+    }
+}
