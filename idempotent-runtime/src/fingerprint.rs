@@ -192,6 +192,10 @@ fn update_with_form(hasher: &mut Sha256, body: &[u8], delimiter: &[u8]) {
         let part = body.get(start..end).unwrap_or_default();
         if part.is_empty() || part.ends_with(b"\r\n") {
             update_with_length(hasher, part);
+            // Directly after the headers of a field, some parsers read a delimiter as the value.
+            if start > 0 && memmem::find(part, b"\r\n\r\n").is_some_and(|at| at + 4 == part.len()) {
+                update_with_length(hasher, delimiter);
+            }
             start = end + delimiter.len();
         }
     }

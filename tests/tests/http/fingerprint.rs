@@ -253,6 +253,11 @@ async fn a_form_is_the_same_with_another_boundary() {
     assert!(send(&app, form("two", "x")).await.is_replay());
     assert_eq!(send(&app, form("three", "y")).await.status, 422);
     assert_eq!(runs.count(), 1);
+    for value in ["", "ends with an empty line\r\n\r\n"] {
+        let (app, _) = self::app();
+        assert_eq!(send(&app, form("one", value)).await.status, 200);
+        assert!(send(&app, form("two", value)).await.is_replay());
+    }
 }
 
 #[tokio::test]
