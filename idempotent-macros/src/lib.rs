@@ -47,6 +47,7 @@ use proc_macro::TokenStream;
 /// | `required` | A POST, PUT, PATCH or DELETE request without a key gets a 400. While the store cannot be reached, requests get a 503, unless the attribute also has `on_store_failure = "open"`. |
 /// | [`transaction`](#transaction) | The handler writes in a transaction, which also stores the response. Not even a crash makes the handler write twice. |
 /// | [`subject = user.id`](#subject) | Identifies the caller by an expression over the handler's arguments, instead of the runtime's `Caller`. |
+/// | [`shared_scope`](#shared_scope) | For guests: all callers share one scope, and each key must be a random UUID. |
 /// | [`key = event.id`](#key) | The key is a value from the handler's arguments, instead of a header. For webhooks. |
 /// | [`compare = (order.amount, order.currency)`](#key) | With `key`: values that must be the same in a retry. |
 /// | `name = "create-order"` | A key belongs to the route of its request. With this option, it belongs to the name, so that a request does not run again after the path of the route has changed. A retry on the new path gets a 422. |
@@ -141,6 +142,21 @@ use proc_macro::TokenStream;
 /// async fn open(Path(tenant): Path<String>, Extension(user): Extension<User>, body: String) {}
 /// ```
 ///
+/// ## `shared_scope`
+///
+/// For a route whose callers have no identity, such as a guest checkout. The runtime's `Caller` is
+/// not used. A key that is not a UUID of version 4 or 7 gets a 400.
+///
+/// **The key is then a secret**: anybody who sends the same key and payload gets the response.
+/// Prefer the id of a cart or a session as the [`subject`](#subject). The limits for each caller do
+/// not apply, so the route needs a rate limit.
+///
+/// ```
+/// # use idempotent_runtime::idempotent;
+/// #[idempotent(shared_scope)]
+/// async fn guest_checkout(order: String) {}
+/// ```
+///
 /// ## `key`
 ///
 /// Stripe, GitHub and others deliver an event several times, and put its id into the body or into a
@@ -148,8 +164,9 @@ use proc_macro::TokenStream;
 /// like [`subject`](#subject). Its value is a text, a number, a `Uuid`, a `&HeaderValue`, or an
 /// `Option` of these. `None` is a request without a key.
 ///
-/// A `serde_json::Value` that is `null` is no key and no subject, also behind a reference, `Box`,
-/// `Rc`, `Arc` or `Cow`. This does not apply to a type parameter, a `dyn Display` or a `RawValue`.
+/// A `serde_json::Value` that is `null` or a blank string is no key and no subject, also behind a
+/// reference, `Box`, `Rc`, `Arc` or `Cow`. This does not apply to a type parameter, a `dyn Display`
+/// or a `RawValue`.
 ///
 /// ```
 /// use axum::{Json, http::HeaderMap};
@@ -166,6 +183,9 @@ use proc_macro::TokenStream;
 /// - The id stands for the event. So the body is not compared, because senders change it between
 ///   deliveries, and it is not buffered. The path and the query are compared, and the values of
 ///   `compare`. If they differ, the retry gets a 422.
+/// - The defaults are `retention = "1week"` and `on_store_failure = "closed"`, whatever the
+///   settings of the runtime say.
+/// - GET is guarded too, because some providers call back with it. HEAD shares the key of GET.
 /// - The sender is the [`subject`](#subject), or what the runtime's `Caller` finds by `subject()`,
 ///   `authorization()` or `from_fn(..)`. `peer()` and `shared()` do not count, because another
 ///   sender could use the same id.

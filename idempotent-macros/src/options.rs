@@ -11,10 +11,11 @@ use syn::{
 };
 
 /// Each option, and an example of it for the error messages.
-const OPTIONS: [(&str, &str); 14] = [
+const OPTIONS: [(&str, &str); 15] = [
     ("required", "required"),
     ("transaction", "transaction = tx"),
     ("subject", "subject = user.id"),
+    ("shared_scope", "shared_scope"),
     ("key", "key = event.id"),
     ("compare", "compare = (order.amount, order.currency)"),
     ("name", "name = \"create-order\""),
@@ -96,6 +97,11 @@ impl AttributeOptions {
             ),
         };
         errors.extend(find(refused).map(|option| Error::new(option.span(), why)));
+        if let (Some(option), Some(_)) = (find("shared_scope"), find("subject")) {
+            let why =
+                "`shared_scope` is for callers without a `subject`: remove one of the two options";
+            errors.push(Error::new(option.span(), why));
+        }
         Ok(options)
     }
 
@@ -163,8 +169,15 @@ impl AttributeOptions {
     fn field(&self, name: &str, meta: &Meta) -> Result<TokenStream> {
         let runtime = &self.runtime;
         let value = match name {
-            "required" if matches!(meta, Meta::Path(_)) => return Ok(quote!(true)),
-            "required" => return error(meta, "`required` takes no value: write only `required`"),
+            "required" | "shared_scope" => {
+                return match meta {
+                    Meta::Path(_) => Ok(quote!(true)),
+                    _ => error(
+                        meta,
+                        format!("`{name}` takes no value: write only `{name}`"),
+                    ),
+                };
+            }
             "ignore" => return json_pointers(meta),
             "on_lost_run" => {
                 let why = "a transaction needs no `on_lost_run`, because a crash rolls it back";
@@ -396,6 +409,11 @@ mod tests {
             ["required:true", "name:::core::option::Option::Some(\"n\")"]
         );
         assert_eq!(errors, 2);
+    }
+
+    #[test]
+    fn a_shared_scope_has_no_subject() {
+        assert_eq!(parse("shared_scope, subject = user.id").1, 1);
     }
 
     #[test]

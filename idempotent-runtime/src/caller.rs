@@ -10,6 +10,8 @@ use axum::{
 
 use crate::storage_key::{Part, Scope};
 
+const CREDENTIAL_HEADERS: [&str; 4] = ["authorization", "cookie", "x-api-key", "x-auth-token"];
+
 /// The name of a caller, such as the id of a user or an account.
 ///
 /// Your authentication middleware puts this value into the extensions of the request, where
@@ -29,8 +31,11 @@ use crate::storage_key::{Part, Scope};
 pub struct Subject(Arc<str>);
 
 impl Subject {
-    /// The subject with this name. If the name is blank, the request counts as a request without a
-    /// subject.
+    /// Returns the subject with this name.
+    ///
+    /// A missing value identifies nobody, so the request counts as a request without a subject.
+    /// This applies to a blank name, and to the names `null` and `""`, which is how missing JSON
+    /// values are written. If users can choose such a name, use their ids instead.
     pub fn new(name: impl fmt::Display) -> Self {
         Self(name.to_string().into())
     }
@@ -41,9 +46,12 @@ impl Subject {
         &self.0
     }
 
-    /// The name, or `None` if it is blank.
+    /// The name, or `None` if it is blank or a blank JSON string.
     pub(crate) fn name(&self) -> Option<&str> {
-        Some(&*self.0).filter(|name| !name.trim().is_empty())
+        let is_blank = |name: &str| name.trim().is_empty();
+        let is_blank_json = self.0.starts_with('"')
+            && serde_json::from_str(&self.0).is_ok_and(|name: String| is_blank(&name));
+        (!is_blank(&self.0) && !is_blank_json).then_some(&*self.0)
     }
 }
 
@@ -98,15 +106,20 @@ impl Caller {
         Source::Authorization.into()
     }
 
-    /// The client's address without its port, for requests without credentials.
+    /// The client's address without its port, for clients that connect directly and have no
+    /// credentials.
     ///
-    /// Serve the router with `into_make_service_with_connect_info::<SocketAddr>()`. If a request
-    /// has credentials, its address is not used, because several users can share one address. The
-    /// caller must then be found in another way, such as [`subject`](Self::subject). Credentials
-    /// are the headers `Authorization`, `Cookie` and `X-Api-Key`, and the
-    /// [`credential_headers`](Self::credential_headers). Behind a proxy all clients have the
-    /// address of the proxy: put the address of the client into a [`Subject`] instead. A client
-    /// that retries from another network counts as a new caller, so its request runs again.
+    /// Serve the router with `into_make_service_with_connect_info::<SocketAddr>()`. Several users
+    /// can share one address, so it does not identify a request with one of these headers:
+    ///
+    /// - Credentials: `Authorization`, `Cookie`, `X-Api-Key`, `X-Auth-Token` and the
+    ///   [`credential_headers`](Self::credential_headers).
+    /// - Forwarding headers, such as `Forwarded`, `X-Forwarded-For`, `X-Real-IP` and `Via`.
+    ///
+    /// **Do not use this behind a proxy.** If the proxy adds no such header, all its clients count
+    /// as one caller. Use [`subject`](Self::subject), or see the guide on
+    /// [guests](crate::guide::settings#guests). A client that retries from another network counts
+    /// as a new caller, so its request runs again.
     #[must_use]
     pub fn peer() -> Self {
         Source::Peer.into()
@@ -212,32 +225,39 @@ impl Caller {
         source: &Source,
         parts: &'a Parts,
     ) -> Result<Option<CallerName<'a>>, Response> {
-        let by_name =
-            |subject: &Subject| Some((Part::Subject, subject.name()?.as_bytes().to_vec().into()));
+        let by_name = |subject: &Subject| {
+            // Only the option `subject` knows the type, and can tell JSON `null` from a string.
+            let name = subject.name().filter(|name| *name != "null")?;
+            Some((Part::Subject, name.as_bytes().to_vec().into()))
+        };
         Ok(match source {
             Source::Subject => parts.extensions.get().and_then(by_name),
             Source::Function(resolve) => resolve(parts)?.as_ref().and_then(by_name),
             Source::Authorization => credentials(&parts.headers),
-            Source::Peer if self.credential_header(parts).is_some() => None,
+            Source::Peer if self.shared_address_header(parts).is_some() => None,
             Source::Peer => peer(parts).map(|address| (Part::Peer, address.into_bytes().into())),
             Source::Shared => Some((Part::Shared, Cow::default())),
         })
     }
 
-    /// The name of the first header that contains credentials.
-    fn credential_header(&self, parts: &Parts) -> Option<&str> {
-        let usual = ["authorization", "cookie", "x-api-key"].into_iter();
-        let mut names = usual.chain(self.credential_headers.iter().map(String::as_str));
-        names.find(|name| parts.headers.contains_key(*name))
+    /// The name of a credential or forwarding header. It shows that the address may stand for
+    /// several users.
+    fn shared_address_header<'a>(&self, parts: &'a Parts) -> Option<&'a str> {
+        parts.headers.keys().map(HeaderName::as_str).find(|name| {
+            let mut configured = self.credential_headers.iter();
+            is_forwarding_header(name)
+                || CREDENTIAL_HEADERS.contains(name)
+                || configured.any(|header| header.eq_ignore_ascii_case(name))
+        })
     }
 
     /// Says why `source` has found no caller, and what to do.
     fn explain(&self, source: &Source, parts: &Parts) -> String {
-        match (source, self.credential_header(parts)) {
-            (Source::Subject, _) => "`Caller::subject()` found no `Subject`, or a blank one: insert a `Subject` into the extensions of the request, in a layer that is added to the router after its routes".to_owned(),
+        match (source, self.shared_address_header(parts)) {
+            (Source::Subject, _) => "`Caller::subject()` found no `Subject`, or one that is blank or `null`: insert a `Subject` into the extensions of the request, in a layer that is added to the router after its routes".to_owned(),
             (Source::Authorization, _) => "`Caller::authorization()` found no `Bearer` or `Basic` credentials".to_owned(),
             (Source::Peer, None) => "`Caller::peer()` found no address (serve the router with `into_make_service_with_connect_info::<SocketAddr>()`), or the handler has the option `key` (use `Caller::subject()`)".to_owned(),
-            (Source::Peer, Some(header)) => format!("`Caller::peer()` does not use the address of a request with the header `{header}`, because several users can share one address: use `Caller::subject()` for such requests"),
+            (Source::Peer, Some(header)) => format!("`Caller::peer()` does not use the address of a request with the header `{header}`, because several users can share one address: use `Caller::subject()` for such requests, or the option `shared_scope` on a route for guests"),
             (Source::Function(_), _) => "the function of `Caller::from_fn` returned no subject".to_owned(),
             (Source::Shared, _) => "`Caller::shared()` cannot be used if the handler has the option `key`, because two senders may use the same id for different events: use `Caller::subject()`".to_owned(),
         }
@@ -283,7 +303,18 @@ fn credentials(headers: &HeaderMap) -> Option<CallerName<'_>> {
         _ if scheme.eq_ignore_ascii_case(b"basic") => Part::Basic,
         _ => return None,
     };
-    (!credentials.is_empty()).then(|| (part, credentials.into()))
+    // JavaScript clients without a token send `Bearer null` or `Bearer undefined`.
+    let is_missing = matches!(credentials, b"" | b"null" | b"undefined");
+    (!is_missing).then(|| (part, credentials.into()))
+}
+
+/// Each vendor has its own header, such as `CF-Connecting-IP` or `X-Envoy-External-Address`, so
+/// this matches patterns. `name` is in lower case.
+fn is_forwarding_header(name: &str) -> bool {
+    const SUFFIXES: [&str; 4] = ["-ip", "-clientip", "-external-address", "-viewer-address"];
+    matches!(name, "via" | "cdn-loop")
+        || name.contains("forwarded")
+        || SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 /// The client's address without its port.

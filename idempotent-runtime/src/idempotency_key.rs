@@ -11,6 +11,7 @@ use std::{
 use axum::http::HeaderValue;
 use axum::http::{HeaderMap, HeaderName};
 use memchr::memchr2;
+use uuid::{Uuid, Variant};
 
 use crate::error::{Error, ErrorKind};
 
@@ -34,7 +35,7 @@ impl IdempotencyKey {
     /// A key that no other request has: a UUID of version 7.
     #[cfg(feature = "client")]
     pub(crate) fn unique() -> Self {
-        Self(uuid::Uuid::now_v7().to_string().into())
+        Self(Uuid::now_v7().to_string().into())
     }
 
     /// The key without its quotes and escapes.
@@ -118,6 +119,19 @@ pub(crate) fn parse_value(value: &[u8]) -> Result<Cow<'_, [u8]>, &'static str> {
         _ => Cow::Borrowed(value),
     };
     check_length(&key).map(|()| key)
+}
+
+/// True for a UUID of version 4 or 7. The other versions are made from a name or a clock, so they
+/// can be guessed.
+pub(crate) fn is_random_uuid(key: &[u8]) -> bool {
+    // A key from a JSON value has quotes.
+    let key = match key {
+        [b'"', unquoted @ .., b'"'] => unquoted,
+        _ => key,
+    };
+    Uuid::try_parse_ascii(key).is_ok_and(|uuid| {
+        uuid.get_variant() == Variant::RFC4122 && matches!(uuid.get_version_num(), 4 | 7)
+    })
 }
 
 fn check_characters(text: &[u8]) -> Result<(), &'static str> {

@@ -25,7 +25,7 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! // `Caller::shared()` treats all clients as one. A service with several clients needs
-//! // `Caller::subject().or(Caller::peer())`, so that no client gets the response of another client.
+//! // `Caller::subject()`, so that no client gets the response of another client.
 //! let runtime = IdempotencyRuntime::embedded(Caller::shared());
 //! let app = Router::new().route("/orders", post(create_order)).layer(Extension(runtime));
 //!

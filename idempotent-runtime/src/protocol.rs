@@ -31,7 +31,8 @@ pub(crate) const UNFINISHED_HEADER: HeaderName = HeaderName::from_static("x-idem
 )]
 pub struct Protocol {
     /// Refuses every POST, PUT, PATCH and DELETE request without a key, even if its handler does
-    /// not have the option `required`.
+    /// not have the option `required`. As with that option, a handler fails closed unless it has
+    /// the option `on_store_failure = "open"`.
     pub requires_key: bool,
     /// Returns the key in a header of each response, except if the request is refused before its
     /// key is used: the key is malformed, the caller is unknown, or an extractor does not accept

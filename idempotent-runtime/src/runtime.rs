@@ -252,7 +252,7 @@ pub(crate) fn or_installed(runtime: Option<&IdempotencyRuntime>) -> Option<&Arc<
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, Settings};
 ///
 /// let runtime = IdempotencyRuntime::builder()
-///     .caller(Caller::subject().or(Caller::peer()))
+///     .caller(Caller::subject())
 ///     .settings(Settings::default())
 ///     .store(MemoryStore::new().max_bytes(64 * 1024 * 1024))
 ///     .build()?;
@@ -428,7 +428,7 @@ impl Builder {
         if let Some(header) = &self.protocol.replay_header {
             self.settings.replay_header = header.clone();
         }
-        if self.protocol.needs_store {
+        if self.protocol.needs_store || self.protocol.requires_key {
             self.settings.on_store_failure = OnStoreFailure::Closed;
         }
         let store = self.store.unwrap_or_else(|| Arc::new(MemoryStore::new()));

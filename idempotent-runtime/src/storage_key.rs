@@ -149,6 +149,12 @@ impl Scope {
         self.caller(Part::Subject, subject.as_bytes());
     }
 
+    /// Replaces the caller that the runtime has found with the scope that all callers share.
+    pub(crate) fn set_shared(&mut self) {
+        self.caller.clear();
+        self.caller(Part::Shared, &[]);
+    }
+
     /// `None` for the work of `once`.
     pub(crate) fn method(&self) -> Option<&str> {
         first_text(self.request.strip_prefix(&[LAYOUT_VERSION])?, Part::Method)
@@ -158,15 +164,20 @@ impl Scope {
         first_text(&self.caller, Part::Subject)
     }
 
-    /// `None` in a shared scope, and for the work of `once`.
+    /// The bytes that identify the caller. `None` in a shared scope, and for the work of `once`.
+    pub(crate) fn individual_caller(&self) -> Option<&[u8]> {
+        (*self.caller.first()? != Part::Shared as u8).then_some(&self.caller)
+    }
+
+    /// A digest of the [`individual_caller`](Self::individual_caller), for the store.
     pub(crate) fn caller_id(&self) -> Option<CallerId> {
-        let part = *self.caller.first()?;
-        let mut id: CallerId = *Sha256::digest(&self.caller).first_chunk()?;
-        if part == Part::Basic as u8 {
+        let caller = self.individual_caller()?;
+        let mut id: CallerId = *Sha256::digest(caller).first_chunk()?;
+        if caller.starts_with(&[Part::Basic as u8]) {
             // With a longer digest, whoever reads the store could confirm a guessed password.
             id[2..].fill(0);
         }
-        (part != Part::Shared as u8).then_some(id)
+        Some(id)
     }
 
     /// Makes the storage key. `name` replaces the route.

@@ -7,6 +7,7 @@ use tokio::time::{sleep_until, timeout_at};
 use super::{
     Admission, Refusal, Request, events,
     lease::Lease,
+    run_limit::RunPermit,
     single_flight::{Leader, Role, WaitTimer},
 };
 use crate::{
@@ -103,12 +104,9 @@ fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
         events::retry_queue_full(request);
         return Admission::Refuse(Refusal::StoreUnavailable);
     }
-    // This request is counted before the number of running handlers is compared with
-    // `max_in_flight`. Otherwise two requests could both become the last one that is allowed.
-    let run = engine.runs.token();
-    if engine.runs.len() > engine.settings.max_in_flight {
+    let Some(run) = RunPermit::try_acquire(request) else {
         return Admission::Refuse(Refusal::Overloaded);
-    }
+    };
     lease.start(leader, run);
     Admission::Run(lease)
 }

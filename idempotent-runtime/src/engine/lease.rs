@@ -7,12 +7,12 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::time::timeout;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{
     Refusal, Request, events,
     lease_renewal::{LeaseRenewal, RunningClaim},
     retry_queue::{LastWrite, PendingWrite},
+    run_limit::RunPermit,
     single_flight::Leader,
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(crate) struct Lease {
     leader: Option<Leader>,
     renewal: Option<LeaseRenewal>,
     /// While this value exists, [`Engine::drain`](super::Engine::drain) waits for this request.
-    run: Option<TaskTrackerToken>,
+    run: Option<RunPermit>,
     /// True from the start of the handler until its outcome is known. A drop in between means a
     /// panic or a shutdown.
     is_handler_running: bool,
@@ -106,7 +106,7 @@ impl Lease {
         outcome
     }
 
-    pub(super) fn start(&mut self, leader: Leader, run: TaskTrackerToken) {
+    pub(super) fn start(&mut self, leader: Leader, run: RunPermit) {
         if self.request.leased_store().is_some() {
             self.renewal = Some(LeaseRenewal::start(&self.request, self.claimed_at));
         }

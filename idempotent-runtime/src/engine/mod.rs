@@ -22,6 +22,7 @@
 
 mod admit;
 mod lease;
+mod run_limit;
 mod retry_queue;
 mod lease_renewal;
 mod single_flight;
@@ -59,6 +60,7 @@ use self::{
     lease_renewal::{RenewalQueue, start_renewals},
     purge::purge,
     retry_queue::RetryQueue,
+    run_limit::RunLimit,
     single_flight::SingleFlight,
 };
 use crate::{
@@ -82,6 +84,7 @@ pub(crate) struct Engine {
     pub(crate) journal_limit: JournalLimit,
     /// Counts the running handlers.
     runs: TaskTracker,
+    run_limit: RunLimit,
     /// The transactions of requests without a key. They do not count towards
     /// `max_in_flight`, but [`drain`](Self::drain) waits for them.
     pub(crate) uncounted_runs: TaskTracker,
@@ -173,7 +176,7 @@ pub(crate) enum Refusal {
     /// The handler has succeeded, but its transaction was probably not committed, because the
     /// database gave an error or no answer. A retry finds out.
     TransactionFailed,
-    /// The maximum number of handlers is running.
+    /// The maximum number of handlers is running, in total or for this caller.
     Overloaded,
 }
 
@@ -205,6 +208,7 @@ impl Engine {
             settings: settings.clone(),
             journal_limit: JournalLimit::default(),
             runs: TaskTracker::new(),
+            run_limit: RunLimit::default(),
             uncounted_runs: TaskTracker::new(),
             retry_queue: RetryQueue::default(),
             renewal_queue: RenewalQueue::default(),

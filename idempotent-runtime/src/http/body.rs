@@ -5,7 +5,7 @@ use std::{convert::Infallible, error::Error, future::pending};
 use axum::{
     BoxError, RequestExt,
     body::Body,
-    extract::Request,
+    extract::{DefaultBodyLimit, Request},
     http::{Extensions, HeaderMap},
 };
 use bytes::{Bytes, BytesMut};
@@ -72,6 +72,11 @@ impl Buffer {
         self.end(None)
     }
 
+    /// Accepts no further data beyond a total of `limit` bytes.
+    pub(super) fn lower_limit(&mut self, limit: usize) {
+        self.free = self.free.min(limit.saturating_sub(self.len()));
+    }
+
     fn push(&mut self, data: Bytes) {
         self.free -= data.len();
         if self.first.is_none() && self.rest.is_empty() {
@@ -111,6 +116,9 @@ pub(super) struct Limits {
     pub(super) extractor: usize,
     /// This library refuses a larger body, even if the extractor accepts it.
     pub(super) max: usize,
+    /// The limit if the extractor leaves the body unread, so that this library reads it. It is the
+    /// `DefaultBodyLimit` if the service has set one, and never more than `max`.
+    pub(super) read_ahead: usize,
 }
 
 impl Limits {
@@ -123,7 +131,8 @@ impl Limits {
         let endless = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Infallible>>());
         let mut probe = Request::new(Body::new(endless));
         *probe.extensions_mut() = extensions.clone();
-        let limit = probe.with_limited_body().body().size_hint().upper();
+        let mut probe = probe.with_limited_body();
+        let limit = probe.body().size_hint().upper();
         let extractor = limit.map_or(usize::MAX, |limit| {
             usize::try_from(limit).unwrap_or(usize::MAX)
         });
@@ -133,7 +142,15 @@ impl Limits {
         } else {
             max_request_bytes
         };
-        Self { extractor, max }
+        // The extension of the limit has a private type. If it exists, this replaces it.
+        DefaultBodyLimit::disable().apply(&mut probe);
+        let is_set = probe.extensions().len() == extensions.len();
+        let read_ahead = if is_set { extractor.min(max) } else { max };
+        Self {
+            extractor,
+            max,
+            read_ahead,
+        }
     }
 }
 

@@ -28,12 +28,13 @@ use super::{
     context::{BelowLayer, IS_KEY_ABSENT},
     problem::{Problem, no_runtime, warn_of_missing_runtime},
     request::KeyedRequest,
+    upload::{UploadTimeout, is_stalled},
 };
 use crate::runtime::{self, IdempotencyRuntime};
 
 /// Finding out the limit of Axum's extractors takes time, so it is done only for a body that is
 /// longer than this. If the extractor has a lower limit, it refuses the body itself.
-const SMALL_BODY: usize = 64 << 10;
+const SMALL_BODY: usize = 1024;
 
 /// The last argument of an `#[idempotent]` handler. The attribute wraps the argument in this type.
 ///
@@ -70,7 +71,7 @@ pub(super) enum Key {
     /// An [`IdempotencyLayer`](crate::IdempotencyLayer) around the handler has used the key of this
     /// request.
     UsedByLayer(Option<IdempotencyRuntime>),
-    /// The request has a safe method such as GET, the option `key` of the handler is `None` for
+    /// The request has a method that is not guarded, the option `key` of the handler is `None` for
     /// this request, or a test has called the handler directly.
     NotNeeded(Option<IdempotencyContext>),
     /// The request has no key. The runtime is for the error response if the handler requires a key.
@@ -147,10 +148,11 @@ where
         };
         async move {
             if let Some(key) = without_key(&request, K) {
-                return extract(request, key).await;
+                return extract(with_requested_timeout(request), key).await;
             }
             let (mut parts, mut body) = request.into_parts();
             let mut keyed = read_head(&mut parts, &body, K)?;
+            body = UploadTimeout(keyed.runtime.settings.upload_timeout).apply(body);
             if keyed.is_large {
                 return Box::pin(extract_large(parts, body, keyed, state)).await;
             }
@@ -159,6 +161,14 @@ where
             }
             extract(Request::from_parts(parts, body), Key::Present(keyed)).await
         }
+    }
+}
+
+/// A request without a key has an upload timeout only if its handler has a transaction.
+fn with_requested_timeout(request: Request) -> Request {
+    match request.extensions().get::<UploadTimeout>() {
+        Some(&timeout) => request.map(|body| timeout.apply(body)),
+        None => request,
     }
 }
 
@@ -175,6 +185,10 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
         return Some(Key::UsedByLayer(request.extensions().get().cloned()));
     }
     let context = || IdempotencyContext::requested(request.extensions());
+    // Some providers call back with GET.
+    if key_is_argument && matches!(*request.method(), Method::GET | Method::HEAD) {
+        return None;
+    }
     // A WebSocket over HTTP/2 begins with `CONNECT`.
     if request.method().is_safe() || request.method() == Method::CONNECT {
         return Some(Key::NotNeeded(context()));
@@ -250,6 +264,7 @@ where
     L: FromRequest<S, M>,
 {
     let limit = keyed.body_limit;
+    let read_ahead = Limits::of(&parts.extensions, limit).read_ahead;
     let mut buffer = Buffer::new(limit, &body);
     let (sender, copy) = BodySender::new();
     let extraction = L::from_request(Request::from_parts(parts, copy), state);
@@ -267,9 +282,10 @@ where
         Either::Left(argument) => {
             let inner = argument?;
             let start = buffer.len();
+            buffer.lower_limit(read_ahead);
             let trailers = match buffer.read(&mut body).await {
                 End::Complete(trailers) => trailers,
-                End::TooLarge(_) => return Err(too_large(limit, &keyed)),
+                End::TooLarge(_) => return Err(too_large(read_ahead, &keyed)),
                 End::Failed(error) => return Err(unreadable(&error, &keyed)),
             };
             keyed.body = buffer.into_bytes();
@@ -288,6 +304,10 @@ where
             extraction.await?
         }
         Either::Right(End::TooLarge(_)) => return Err(too_large(limit, &keyed)),
+        // The extractor would answer with a 400, which clients do not retry.
+        Either::Right(End::Failed(error)) if is_stalled(&error) => {
+            return Err(unreadable(&error, &keyed));
+        }
         Either::Right(End::Failed(error)) => {
             let response = unreadable(&error, &keyed);
             sender.finish([Err(error.into_inner())]);
@@ -305,6 +325,8 @@ fn too_large(limit: usize, keyed: &KeyedRequest) -> Response {
 fn unreadable(error: &axum::Error, keyed: &KeyedRequest) -> Response {
     let problem = if is_over_limit(error) {
         Problem::BodyOverLimit
+    } else if is_stalled(error) {
+        Problem::UploadStalled
     } else {
         Problem::BodyUnreadable
     };

@@ -214,7 +214,7 @@ impl<T: Display + ?Sized> AsSubject for T {}
 
 /// The caller that the option `subject` names.
 pub fn subject<T: AsSubject + ?Sized>(value: Option<&T>) -> Subject {
-    Subject::new(value.map(ToString::to_string).unwrap_or_default())
+    value.map_or_else(|| Subject::new(""), Subject::new)
 }
 
 /// A JSON [`Value`], also in an `Option` or behind references and smart pointers.
@@ -282,7 +282,11 @@ pub trait ReadKey {
 }
 impl<T: JsonValue> ReadKey for &&&&&KeyValue<'_, T> {
     fn __idempotent_key(&self) -> Option<String> {
-        self.0.non_null().map(ToString::to_string)
+        self.0.non_null().map(|value| match value {
+            // With its quotes, a blank string would be a valid key.
+            Value::String(string) if string.trim().is_empty() => String::new(),
+            _ => value.to_string(),
+        })
     }
 }
 impl<T: Display + ?Sized> ReadKey for &&&&KeyValue<'_, T> {

@@ -99,6 +99,16 @@ impl IdempotencyLayer {
         })
     }
 
+    /// All callers share one scope, in which each key must be a random UUID. The key is then a
+    /// secret: see the guide on [guests](crate::guide::settings#guests).
+    pub fn shared_scope(self) -> Self {
+        Self::with(Options {
+            shared_scope: true,
+            given: &["shared_scope"],
+            ..*self.0
+        })
+    }
+
     options! {
         /// Keys belong to this name, not to the route. So you can rename the route later, and a
         /// late retry does not run the handler again. If you add or change the name, retries of

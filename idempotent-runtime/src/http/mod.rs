@@ -11,6 +11,8 @@ mod run;
 mod steps;
 mod extract;
 mod request;
+mod target;
+mod upload;
 mod response;
 mod body;
 mod context;

@@ -10,7 +10,7 @@ use crate::{
     metrics::RouteMetrics,
     protocol::Protocol,
     runtime::{Runtime, Verdict},
-    settings::{OnLostRun, OnStoreFailure, Settings},
+    settings::{MAX_RETENTION, OnLostRun, OnStoreFailure, Settings},
 };
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
@@ -26,6 +26,8 @@ pub struct Options {
     pub is_layer: bool,
     /// True if a request without a key is refused.
     pub required: bool,
+    /// True if all callers share one scope, in which each key must be a random UUID.
+    pub shared_scope: bool,
     /// A part of the storage key, so that handlers do not share keys. If it is `None`, the route is
     /// used.
     pub name: Option<&'static str>,
@@ -54,6 +56,7 @@ impl Options {
             given: &[],
             is_layer: false,
             required: false,
+            shared_scope: false,
             name: None,
             ignore: &[],
             verdict: None,
@@ -90,17 +93,28 @@ impl Options {
         (protocol.needs_store && is_open).then_some("on_store_failure")
     }
 
-    pub(super) fn policy(&self, settings: &Settings, metrics: &'static RouteMetrics) -> Policy {
-        // A handler that requires a key needs protection against duplicates. So by default it does
-        // not run while the store is down.
-        let by_default = if self.required {
+    pub(super) fn policy(
+        &self,
+        settings: &Settings,
+        metrics: &'static RouteMetrics,
+        key_is_argument: bool,
+    ) -> Policy {
+        // A handler that requires a key or has the option `key` needs protection against
+        // duplicates. So by default it does not run while the store is down.
+        let by_default = if self.required || key_is_argument {
             OnStoreFailure::Closed
         } else {
             settings.on_store_failure
         };
+        // The sender of a webhook retries for days.
+        let retention = if key_is_argument {
+            MAX_RETENTION
+        } else {
+            settings.retention
+        };
         let wait = self.wait.unwrap_or(settings.wait);
         Policy {
-            retention: self.retention.unwrap_or(settings.retention),
+            retention: self.retention.unwrap_or(retention),
             lease: self.lease.unwrap_or(settings.lease),
             on_store_failure: self.on_store_failure.unwrap_or(by_default),
             on_lost_run: self.on_lost_run,

@@ -30,6 +30,8 @@ pub(super) enum Problem<'a> {
     /// The value of the option `key` cannot be a key. `None` if it is missing, although the handler
     /// requires a key.
     KeyInRequest(Option<&'a Error>),
+    /// The handler has the option `shared_scope`, and the key is not a random UUID.
+    KeyGuessable,
     CallerUnidentified,
     /// The service cannot handle any request of this kind, until somebody changes its code. The log
     /// says what is missing.
@@ -51,6 +53,8 @@ pub(super) enum Problem<'a> {
     /// size.
     BodyOverLimit,
     BodyUnreadable,
+    /// The client has exceeded `upload_timeout`.
+    UploadStalled,
 }
 
 impl Problem<'_> {
@@ -76,6 +80,14 @@ impl Problem<'_> {
                     "The service cannot use the idempotency key that it has found in this request: {error}."
                 );
                 return (400, "key-malformed", "Idempotency key malformed", detail);
+            }
+            Self::KeyGuessable => {
+                let detail = "The idempotency key of this operation must be a random UUID (version 4 or 7). Keep it secret.";
+                (400, "key-malformed", "Idempotency key malformed", detail)
+            }
+            Self::UploadStalled => {
+                let detail = "The request body did not arrive in time. Send the request again with the same key.";
+                (408, BLANK, "Request Timeout", detail)
             }
             Self::BodyTooLarge(limit) => {
                 let detail = format!(

@@ -3,13 +3,13 @@
 use std::{mem, sync::Arc};
 
 use axum::{
-    extract::{MatchedPath, OriginalUri},
-    http::{HeaderName, HeaderValue, Uri, header, request::Parts},
+    extract::MatchedPath,
+    http::{HeaderName, HeaderValue, Method, header, request::Parts},
     response::Response,
 };
 use bytes::Bytes;
 
-use super::{IdempotencyContext, Options, problem::Problem};
+use super::{IdempotencyContext, Options, problem::Problem, target::Target};
 use crate::{
     caller::{Found, Subject},
     engine::Request,
@@ -50,12 +50,17 @@ impl KeyedRequest {
     /// client gets the response of the extractor.
     pub(super) fn read(
         runtime: Arc<Runtime>,
-        parts: &Parts,
+        parts: &mut Parts,
         context: IdempotencyContext,
         key_is_argument: bool,
     ) -> Result<Box<Self>, Response> {
         let mut scope = Scope::new();
-        scope.push(Part::Method, parts.method.as_str().as_bytes());
+        // Axum runs the GET handler for a HEAD request.
+        let method = match parts.method {
+            Method::HEAD => "GET",
+            _ => parts.method.as_str(),
+        };
+        scope.push(Part::Method, method.as_bytes());
         if !key_is_argument {
             match idempotency_key::parse(&parts.headers, &runtime.settings.header) {
                 Ok(key) => scope.push_key(Part::Key, &key.unwrap_or_default()),
@@ -77,19 +82,21 @@ impl KeyedRequest {
                 scope.push(Part::HeaderValue, host.as_str().as_bytes());
             }
         }
-        let target = target(parts);
-        let metrics = if let Some(route) = parts.extensions.get::<MatchedPath>() {
+        let route = parts.extensions.get::<MatchedPath>().cloned();
+        let target = Target::of(parts);
+        let metrics = if let Some(route) = route {
             if runtime.protocol.has_keys_per_path {
-                scope.place(Part::Path, path(&target));
+                scope.place(Part::Path, &target.paths());
             } else {
                 scope.place(Part::Route, &without_names(route.as_str()));
             }
             RouteMetrics::of(route.as_str())
         } else {
             // A fallback handler has no route, so the storage key contains the path instead.
-            scope.place(Part::Path, path(&target));
+            scope.place(Part::Path, &target.paths());
             RouteMetrics::unknown()
         };
+        let target = target.to_bytes();
         let caller = runtime.caller.identify(parts, &mut scope, key_is_argument);
         let content_type = parts.headers.get(header::CONTENT_TYPE);
         let multipart = content_type
@@ -121,14 +128,16 @@ impl KeyedRequest {
         Ok(())
     }
 
-    /// Computes the storage key and the fingerprint, and returns the [`Request`] for the engine.
-    /// `subject` names the caller, if the attribute has this option.
-    pub(super) fn identify(
-        &mut self,
-        options: &Options,
-        subject: Option<&Subject>,
-        transaction: Option<Arc<dyn TransactionStore>>,
-    ) -> Result<Arc<Request>, Response> {
+    /// Applies the options `shared_scope` and `subject`, which replace the caller that the runtime
+    /// has found. Fails if the caller is unknown.
+    fn set_caller(&mut self, options: &Options, subject: Option<&Subject>) -> Result<(), Response> {
+        if options.shared_scope {
+            if !idempotency_key::is_random_uuid(self.scope.key()) {
+                return Err(Problem::KeyGuessable.response(Some(&self.runtime)));
+            }
+            self.scope.set_shared();
+            return Ok(());
+        }
         let caller = match subject {
             Some(subject) if subject.name().is_none() => Ok(Found::Nobody(
                 "the value of the option `subject` is blank".to_owned(),
@@ -146,6 +155,18 @@ impl KeyedRequest {
         if let Some(subject) = subject {
             self.scope.set_subject(subject.as_str());
         }
+        Ok(())
+    }
+
+    /// Computes the storage key and the fingerprint, and returns the [`Request`] for the engine.
+    /// `subject` names the caller, if the attribute has this option.
+    pub(super) fn identify(
+        &mut self,
+        options: &Options,
+        subject: Option<&Subject>,
+        transaction: Option<Arc<dyn TransactionStore>>,
+    ) -> Result<Arc<Request>, Response> {
+        self.set_caller(options, subject)?;
         let key = self.scope.digest(options.name);
         let multipart = self.multipart.as_ref().map(HeaderValue::as_bytes);
         let body = mem::take(&mut self.body);
@@ -164,7 +185,7 @@ impl KeyedRequest {
             options.ignore,
             protocol.compares_json && !self.key_is_argument,
         );
-        let mut policy = options.policy(&self.runtime.settings, self.metrics);
+        let mut policy = options.policy(&self.runtime.settings, self.metrics, self.key_is_argument);
         if self.context.has_extracted_steps() {
             // Steps need a claim, and their journal decides what happens after a crash.
             policy.may_have_steps = true;
@@ -191,38 +212,6 @@ impl KeyedRequest {
         let key = HeaderValue::from_bytes(request.scope.key()).ok()?;
         Some((self.runtime.settings.header.clone(), key))
     }
-}
-
-/// The path and the query that the client has sent. If a layer has changed them, a second line
-/// contains the path and the query that the handler sees.
-fn target(parts: &Parts) -> Vec<u8> {
-    let original = parts.extensions.get::<OriginalUri>();
-    let original = original.map_or(&parts.uri, |original| &original.0);
-    let mut target = path_and_query(original).to_vec();
-    if !is_nested(original, &parts.uri) {
-        target.push(b'\n');
-        target.extend_from_slice(path_and_query(&parts.uri));
-    }
-    target
-}
-
-/// True if `inner` is the end of `original`, as in a nested router. Then the fingerprint leaves out
-/// `inner`, so that it stays the same if a new version of the service nests its routers in another
-/// way.
-fn is_nested(original: &Uri, inner: &Uri) -> bool {
-    let is_whole_path = inner.path() == "/" && inner.query() == original.query();
-    is_whole_path || path_and_query(original).ends_with(path_and_query(inner))
-}
-
-fn path_and_query(uri: &Uri) -> &[u8] {
-    uri.path_and_query()
-        .map_or(b"/", |target| target.as_str().as_bytes())
-}
-
-/// A target without its query.
-fn path(target: &[u8]) -> &[u8] {
-    let mut parts = target.split(|&byte| byte == b'?');
-    parts.next().unwrap_or_default()
 }
 
 fn is_multipart(content_type: &[u8]) -> bool {

@@ -9,6 +9,7 @@ use sqlx::Database;
 use super::{
     Idempotent, RunIn,
     problem::{Problem, no_runtime},
+    upload::UploadTimeout,
 };
 use crate::{
     runtime,
@@ -84,6 +85,8 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
         let transaction = Arc::new(OpenTransaction::new(store.clone()));
         let run_in = RunIn(Some((Arc::clone(runtime), Arc::clone(&transaction) as _)));
         let make_tx = Box::new(move || transaction.tx());
+        let upload_timeout = UploadTimeout(runtime.settings.upload_timeout);
+        parts.extensions.insert(upload_timeout);
         Ok(Self { make_tx, run_in })
     }
 }

@@ -38,9 +38,9 @@ pub enum KeyState {
 
 /// `find`, `forget` and `id_of` have these arguments in common:
 ///
-/// `caller` is the `Subject` of the request, or `None` with `Caller::shared()`. For
-/// `subject = "stripe"` it is `Subject::new("stripe")`. The keys of callers without a `Subject` can
-/// only be looked up by id: these are the callers of `Caller::peer()` and
+/// `caller` is the `Subject` of the request, or `None` with `Caller::shared()` or the option
+/// `shared_scope`. For `subject = "stripe"` it is `Subject::new("stripe")`. The keys of callers
+/// without a `Subject` can only be looked up by id: these are the callers of `Caller::peer()` and
 /// `Caller::authorization()`.
 ///
 /// `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the option
@@ -204,7 +204,7 @@ impl IdempotencyRuntime {
             scope.place(place_part, &without_names(place));
             match caller {
                 Some(subject) => scope.set_subject(subject.as_str()),
-                None => scope.caller(Part::Shared, &[]),
+                None => scope.set_shared(),
             }
             scope.digest(name)
         }))

@@ -129,6 +129,7 @@ settings! {
     /// | `wait` | 5 s | 0 to 60 s |
     /// | `store_timeout` | 100 ms | 1 ms to 60 s |
     /// | `max_request_bytes` | 16 MiB | 1 B to 1 GiB |
+    /// | `upload_timeout` | 30 s | 1 s to 1 h |
     /// | `max_response_bytes` | 1 MiB | 1 B to 1 GiB |
     /// | `max_in_flight` | 4096 | 1 or more |
     /// | `max_waiters_per_key` | 1000 | 1 or more |
@@ -161,6 +162,7 @@ settings! {
         wait: Duration = 5 * SECOND, Duration::ZERO..=Duration::from_mins(1);
         store_timeout: Duration = Duration::from_millis(100), Duration::from_millis(1)..=Duration::from_mins(1);
         max_request_bytes: usize = 16 * MIB, 1..=1024 * MIB;
+        upload_timeout: Duration = 30 * SECOND, SECOND..=HOUR;
         max_response_bytes: usize = MIB, 1..=1024 * MIB;
         max_in_flight: usize = 4096, 1..=usize::MAX;
         max_waiters_per_key: usize = 1000, 1..=usize::MAX;
@@ -176,6 +178,7 @@ settings! {
 impl Settings {
     setters! {
         /// How long the record of a finished request is kept. Default 24 h, from 1 h to 168 h.
+        /// Handlers with the option `key` ignore this setting: their default is a week.
         retention: Duration,
         /// How long a claim stays valid after its process has died. After this time a retry can run
         /// the handler. While a handler runs, its claim is renewed after each third of this time.
@@ -193,17 +196,23 @@ impl Settings {
         /// request waits once more for this time.
         store_timeout: Duration,
         /// The largest request body of a request with a key. Default 16 MiB. A request with a
-        /// larger body gets a 413. A higher `DefaultBodyLimit` raises this limit. The extractor of
-        /// the handler may have a lower limit. This limit applies even if the handler does not read
-        /// the body, because the body is always compared with the body of a retry.
+        /// larger body gets a 413. A higher `DefaultBodyLimit` raises this limit, and a lower one
+        /// still applies. This limit applies even if the handler does not read the body, because
+        /// the body is always compared with the body of a retry.
         max_request_bytes: usize,
+        /// How long a request with a key or a transaction waits for each KiB of its body. Default
+        /// 30 s, from 1 s to 1 h. After this time the request gets a 408. With the option `key`, or
+        /// without a key, the extractor or the handler gets a read error instead.
+        upload_timeout: Duration,
         /// The largest response body that is stored. Default 1 MiB. The first client still gets a
         /// larger response, but a retry gets a 409. The store has half a second to return a stored
         /// response, or `store_timeout` if that is longer. So raise `store_timeout` together with
         /// this limit.
         max_response_bytes: usize,
         /// How many handlers of requests with a key run at the same time. Default 4096. Further
-        /// requests get a 503.
+        /// requests get a 503. A caller also gets a 503 if it already uses as many slots as are
+        /// still free, so one caller gets at most half of them. This does not apply to a shared
+        /// scope.
         max_in_flight: usize,
         /// How many duplicates wait for the same key at the same time. Default 1000. Further
         /// duplicates get a 409 at once.
@@ -222,8 +231,8 @@ impl Settings {
         /// password. Default 10,000, because the sender of a webhook is a single caller.
         max_open_journals_per_caller: usize,
         /// What happens to a request if the store fails before the handler has run. Default
-        /// [`OnStoreFailure::Open`]. Handlers with the option `required` ignore this setting, and
-        /// their requests get a 503.
+        /// [`OnStoreFailure::Open`]. Handlers with the option `required` or `key`, and protocols
+        /// that require a key, ignore this setting, and their requests get a 503.
         on_store_failure: OnStoreFailure,
         /// The header with the key. Default `Idempotency-Key`.
         header: HeaderName,

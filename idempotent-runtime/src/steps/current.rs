@@ -273,7 +273,7 @@ impl<'a> CurrentStep<'a> {
 }
 
 fn without_claim(step: String) -> StepError {
-    let message = "did not run, because no idempotency key guards it: add `#[idempotent]` to the handler, make `Steps` one of its arguments, and run all steps before it returns. GET requests are not guarded";
+    let message = "did not run, because no idempotency key guards it: add `#[idempotent]` to the handler, make `Steps` one of its arguments, and run all steps before it returns. GET requests are not guarded without the option `key`";
     let error = StepError {
         kind: StepErrorKind::Misuse,
         step,

@@ -19,7 +19,7 @@ use axum::{
     routing::post,
 };
 use http_body::{Frame, SizeHint};
-use idempotent_runtime::{Caller, Settings, idempotent};
+use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
 use idempotent_tests::http::{Embedded, Runs, chunked, keyed, post as post_to, send};
 
 const MIB: usize = 1024 * 1024;
@@ -176,7 +176,7 @@ async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
     assert_eq!(
         send(&app, keyed("/raw", "k", "x".repeat(11))).await.status,
         413,
-        "below 64 KiB too"
+        "for a small body too"
     );
     assert_eq!(
         send(&app, keyed("/raw", "k", "x".repeat(10))).await.status,
@@ -240,6 +240,41 @@ async fn an_endless_body_is_refused_at_the_limit() {
         send(&app, keyed("/json", "k", text(10))).await.outcome(),
         (200, false)
     );
+}
+
+#[tokio::test]
+async fn the_limit_of_the_service_applies_if_the_extractor_leaves_the_body_unread() {
+    for limit in [4096, 2 * MIB, 3 * MIB] {
+        let routes = Router::new()
+            .route("/raw", post(raw))
+            .route("/unread", post(unread))
+            .route(
+                "/layer",
+                post(async |_: Bytes| ()).layer(IdempotencyLayer::new()),
+            )
+            .layer(DefaultBodyLimit::max(limit));
+        let app = Embedded::shared().on(routes.with_state(Runs::default()));
+        for path in ["/raw", "/unread", "/layer"] {
+            let chunks = Runs::default();
+            let counter = chunks.clone();
+            let endless = Body::from_stream(futures_util::stream::repeat_with(move || {
+                let _ = counter.add();
+                Ok::<_, Infallible>(Bytes::from_static(&[b'x'; 1024]))
+            }));
+            for (body, status) in [
+                (endless, 413),
+                (text(limit + 1).into(), 413),
+                (chunked(text(limit)), 200),
+            ] {
+                assert_eq!(
+                    send(&app, keyed(path, "k", body)).await.status,
+                    status,
+                    "{path} {limit}"
+                );
+            }
+            assert_eq!(chunks.count(), limit / 1024 + 1, "{path}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -15,6 +15,7 @@ use idempotent_tests::{
     http::{Embedded, Reply, Runs, keyed, post as post_to, send},
     log::Log,
 };
+use serde_json::json;
 
 #[idempotent]
 async fn create(State(runs): State<Runs>, body: String) -> String {
@@ -59,6 +60,8 @@ async fn callers_do_not_share_records() {
         "",
         "Bearer",
         "Bearer  ",
+        "Bearer null",
+        "Bearer undefined",
         "AWS4-HMAC-SHA256 Credential=a, Signature=b",
         "Digest username=\"a\"",
     ] {
@@ -258,7 +261,13 @@ async fn only_callers_without_credentials_are_identified_by_their_address() {
     );
     assert!(!send(&app, from("192.0.2.2", &[])).await.is_replay());
     assert!(!send(&app, from("2001:db8::1", &[])).await.is_replay());
-    for credential in ["authorization", "cookie", "x-api-key", "x-session"] {
+    for credential in [
+        "authorization",
+        "cookie",
+        "x-api-key",
+        "x-auth-token",
+        "x-session",
+    ] {
         let reply = send(&app, from("192.0.2.1", &[(credential, "secret")])).await;
         assert_eq!(
             reply.problem(),
@@ -377,4 +386,46 @@ async fn credential_headers_count_whatever_the_order_of_the_calls() {
         reply.status, 500,
         "a caller with credentials is not identified by its address"
     );
+}
+
+#[tokio::test]
+async fn the_address_of_a_proxy_identifies_nobody() {
+    let (log, _guard) = Log::begin();
+    let caller = Caller::subject().or(Caller::peer());
+    let app = Embedded::with(caller, Settings::default()).on(router(&Runs::default()));
+    for header in [
+        "forwarded",
+        "x-forwarded-for",
+        "x-forwarded-proto",
+        "x-real-ip",
+        "via",
+        "cf-connecting-ip",
+        "x-azure-clientip",
+        "x-envoy-external-address",
+    ] {
+        let reply = send(&app, from("10.0.0.1", &[(header, "192.0.2.1")])).await;
+        assert_eq!(
+            reply.problem(),
+            "urn:idempotency:caller-unidentified",
+            "{header}"
+        );
+        assert_eq!(log.with(&format!("`{header}`")).len(), 1, "{header}");
+    }
+}
+
+#[tokio::test]
+async fn a_missing_json_value_is_no_subject() {
+    let app = Embedded::with(Caller::subject(), Settings::default()).on(router(&Runs::default()));
+    let claims = json!({ "blank": " ", "name": "null" });
+    for (subject, status) in [
+        (Subject::new(&claims["missing"]), 500),
+        (Subject::new(&claims["blank"]), 500),
+        (Subject::new(json!("")), 500),
+        (Subject::new(&claims["name"]), 200),
+        (Subject::new(claims["missing"].to_string()), 500),
+    ] {
+        let mut request = keyed("/orders", "k", "");
+        request.extensions_mut().insert(subject);
+        assert_eq!(send(&app, request).await.status, status);
+    }
 }

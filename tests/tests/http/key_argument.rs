@@ -1,6 +1,6 @@
 //! The option `key`: the key of a request is a value from the arguments of its handler.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use axum::{
     Extension, Json, Router, body::Bytes, extract::Path, http::HeaderMap, routing::post as on_post,
@@ -79,7 +79,7 @@ fn app(caller: Caller) -> Router {
         .route("/required", on_post(required))
         .route("/payment", on_post(payment))
         .route("/push", on_post(push))
-        .route("/uploads/{id}", on_post(upload))
+        .route("/uploads/{id}", on_post(upload).get(upload))
         .route("/key", on_post(show_key))
         .route("/untyped", on_post(untyped))
         .route("/apart", on_post(taken_apart));
@@ -193,6 +193,7 @@ async fn json_null_is_no_key_and_no_subject_behind_any_pointer() {
     for (case, app) in apps.iter().enumerate() {
         for (path, status) in [("/key", 400), ("/subject", 500)] {
             assert_eq!(json(app, path, "null").await.status, status, "{case}");
+            assert_eq!(json(app, path, r#""""#).await.status, status, "{case}");
             assert_eq!(json(app, path, "7").await.status, 200, "{case}");
         }
     }
@@ -279,4 +280,29 @@ async fn the_context_has_the_key() {
     let app = app(Caller::shared());
     let first = json(&app, "/key", r#"{"id":"evt_1"}"#).await.text();
     assert!(first.starts_with(r#"Some("evt_1")"#), "{first}");
+}
+
+#[tokio::test]
+async fn a_callback_by_get_or_head_runs_once() {
+    let app = app(Caller::subject()).layer(Extension(Subject::new("provider")));
+    for (method, path, is_replay, body) in [
+        ("GET", "/uploads/7", false, "run 1 of 7"),
+        ("GET", "/uploads/7", true, "run 1 of 7"),
+        ("HEAD", "/uploads/7", true, ""),
+        ("HEAD", "/uploads/8", false, ""),
+        ("GET", "/uploads/8", true, "run 2 of 8"),
+    ] {
+        let reply = send(&app, post(path).method(method).body("".into()).unwrap()).await;
+        assert_eq!((reply.outcome(), &*reply.text()), ((200, is_replay), body));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_event_is_remembered_for_a_week() {
+    let app = app(Caller::shared());
+    for (hours_later, is_replay) in [(0, false), (25, true), (142, true), (2, false)] {
+        tokio::time::advance(Duration::from_hours(hours_later)).await;
+        let reply = json(&app, "/webhook", r#"{"id":"evt_1"}"#).await;
+        assert_eq!(reply.outcome(), (200, is_replay), "{hours_later}");
+    }
 }

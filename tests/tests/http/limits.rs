@@ -9,7 +9,7 @@ use std::{
 };
 
 use axum::{Router, extract::State, http::StatusCode, routing::post};
-use idempotent_runtime::{Caller, Settings, idempotent};
+use idempotent_runtime::{Caller, Settings, Subject, idempotent};
 use idempotent_tests::http::{Embedded, Reply, Runs, hang_up, keyed, send};
 use tokio::{
     task::JoinHandle,
@@ -196,4 +196,29 @@ async fn a_duplicate_whose_client_has_left_does_not_run() {
     assert_eq!(first.await.unwrap().0.status, 500);
     sleep(Duration::from_secs(10)).await;
     assert_eq!((runs.count(), embedded.store.len()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_caller_cannot_use_up_max_in_flight() {
+    let embedded = Embedded::with(Caller::subject(), Settings::default().max_in_flight(8));
+    let app = embedded.on(Router::new()
+        .route("/", post(work))
+        .with_state(Runs::default()));
+    let request = |caller: &str, key: String| {
+        let mut request = keyed("/", &key, "1000");
+        request.extensions_mut().insert(Subject::new(caller));
+        request
+    };
+    // The second round shows that finished runs have returned their slots.
+    for round in 0..2 {
+        for (caller, share) in [("first", 4), ("second", 2)] {
+            for n in 0..share {
+                hang_up(&app, request(caller, format!("{round}-{n}")), millis(1)).await;
+            }
+            let reply = send(&app, request(caller, "more".to_owned())).await;
+            assert_eq!(reply.problem(), "urn:idempotency:overloaded", "{caller}");
+        }
+        let other = send(&app, request("other", round.to_string())).await;
+        assert_eq!(other.outcome(), (201, false));
+    }
 }

@@ -275,3 +275,21 @@ fn the_retention_is_as_long_as_the_protocol_promises() {
         assert_eq!(built.is_ok(), is_valid, "{retention}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn events_and_protocols_that_require_a_key_fail_closed_by_default() {
+    for (protocol, path, status) in [
+        (Protocol::default(), "/sales/1", 200),
+        (Protocol::default(), "/event", 503),
+        (Protocol::acp(), "/sales/1", 503),
+        (Protocol::acp(), "/open", 200),
+    ] {
+        let api = api(protocol);
+        api.store.down(Fault::Fail);
+        let request = post(path)
+            .header("idempotency-key", "k")
+            .header("x-event", "1");
+        let reply = send(&api.app, request.body("".into()).unwrap()).await;
+        assert_eq!(reply.status, status, "{path}");
+    }
+}

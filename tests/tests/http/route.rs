@@ -164,6 +164,35 @@ async fn the_path_is_compared_as_the_handler_sees_it() {
     assert_eq!(other.status, 422, "the response belongs to another ticket");
 }
 
+#[tokio::test]
+async fn a_rewrite_is_not_mistaken_for_nesting() {
+    for (sent, first, second) in [
+        ("/a/b/c", "/b/c", "/c"),
+        ("/a", "/a", "/"),
+        ("/a?next=/b", "/a?next=/b", "/b"),
+        ("/orders", "/shops/1/orders", "/shops/2/orders"),
+        ("/shops/my/orders", "/shops/1/orders", "/shops/2/orders"),
+        ("/any/orders", "/eu/orders", "/us/orders"),
+    ] {
+        let (embedded, runs) = (Embedded::shared(), Runs::default());
+        let routes = Router::new()
+            .nest("/shops/{id}", Router::new().route("/orders", post(create)))
+            .nest_service("/eu", post(create).with_state(runs.clone()))
+            .nest_service("/us", post(create).with_state(runs.clone()))
+            .fallback(create)
+            .with_state(runs);
+        for (routed, is_replay) in [(first, false), (first, true), (second, false)] {
+            let rewrite = map_request(move |mut request: Request| async move {
+                *request.uri_mut() = Uri::from_static(routed);
+                request
+            });
+            let app = embedded.on(Router::new().fallback_service(rewrite.layer(routes.clone())));
+            let reply = send(&app, keyed(sent, "k", "")).await;
+            assert_eq!(reply.is_replay(), is_replay, "{sent} as {routed}");
+        }
+    }
+}
+
 /// HTTP/2 and some proxies send the absolute form.
 #[tokio::test]
 async fn an_absolute_uri_is_the_same_request_as_its_path() {

@@ -75,7 +75,7 @@ type Stored = (Option<Vec<u8>>, i64);
 /// # async fn start() -> Result<(), idempotent_runtime::Error> {
 /// let store = RedisStore::connect("redis://cache.internal:6379", "orders-api").await?;
 /// IdempotencyRuntime::builder()
-///     .caller(Caller::subject().or(Caller::peer()))
+///     .caller(Caller::subject())
 ///     .store(store)
 ///     .build()?
 ///     .install()?;

@@ -82,7 +82,7 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 /// # async fn start(pool: sqlx::PgPool) -> Result<(), idempotent_runtime::Error> {
 /// PostgresStore::migrate(&pool).await?;
 /// IdempotencyRuntime::builder()
-///     .caller(Caller::subject().or(Caller::peer()))
+///     .caller(Caller::subject())
 ///     .store(PostgresStore::new(pool, "orders-api").await?)
 ///     .build()?
 ///     .install()?;

@@ -1,0 +1,72 @@
+//! Limits the running handlers to `max_in_flight`, and divides these slots among the callers.
+//!
+//! A caller gets a slot only while it holds fewer slots than are free. So the first greedy caller
+//! gets half of them, the second a quarter, and the last slot goes to a caller that has none.
+
+use std::{
+    hash::{BuildHasher, RandomState},
+    sync::Arc,
+};
+
+use hashbrown::{HashMap, hash_map::Entry};
+use parking_lot::Mutex;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::{Engine, Request};
+
+#[derive(Default)]
+pub(super) struct RunLimit {
+    /// Has a random key, so that nobody can choose a name with the hash of another caller.
+    hasher: RandomState,
+    /// The number of running handlers, by the hash of their caller.
+    running: Mutex<HashMap<u64, usize>>,
+}
+
+/// One slot of `max_in_flight`. Dropping the permit frees the slot.
+pub(super) struct RunPermit {
+    engine: Arc<Engine>,
+    caller: Option<u64>,
+    _run: TaskTrackerToken,
+}
+
+impl RunPermit {
+    /// Returns `None` if no slot is free, or if the caller has used up its share.
+    pub(super) fn try_acquire(request: &Request) -> Option<Self> {
+        let engine = &request.engine;
+        let caller = request.scope.individual_caller();
+        let caller = caller.map(|caller| engine.run_limit.hasher.hash_one(caller));
+        // The lock is held until the run is counted, so two requests cannot take the same slot.
+        let mut running = engine.run_limit.running.lock();
+        let free = engine
+            .settings
+            .max_in_flight
+            .saturating_sub(engine.runs.len());
+        let held = caller
+            .and_then(|caller| running.get(&caller).copied())
+            .unwrap_or(0);
+        if held >= free {
+            return None;
+        }
+        if let Some(caller) = caller {
+            running.insert(caller, held + 1);
+        }
+        Some(Self {
+            engine: Arc::clone(engine),
+            caller,
+            _run: engine.runs.token(),
+        })
+    }
+}
+
+impl Drop for RunPermit {
+    fn drop(&mut self) {
+        if let Some(caller) = self.caller
+            && let Entry::Occupied(mut held) = self.engine.run_limit.running.lock().entry(caller)
+        {
+            *held.get_mut() -= 1;
+            if *held.get() == 0 {
+                held.remove();
+            }
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The option `shared_scope`: guests have no subject, so only their random keys separate them.
+
+use axum::{Router, routing::post};
+use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
+use idempotent_tests::http::{Embedded, Reply, keyed, send};
+
+const VERSION_4: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
+const VERSION_7: &str = "\"017F22E2-79B0-7CC3-98C4-DC0C0C07398F\"";
+
+#[idempotent(shared_scope)]
+async fn checkout() {}
+
+#[idempotent]
+async fn account() {}
+
+fn shop() -> (Embedded, Router) {
+    let embedded = Embedded::with(Caller::subject().or(Caller::peer()), Settings::default());
+    let routes = Router::new()
+        .route("/checkout", post(checkout))
+        .route(
+            "/layer",
+            post(async || ()).layer(IdempotencyLayer::new().shared_scope()),
+        )
+        .route("/account", post(account));
+    let app = embedded.on(routes);
+    (embedded, app)
+}
+
+async fn as_guest(app: &Router, path: &str, key: &str) -> Reply {
+    let mut request = keyed(path, key, "");
+    for (name, value) in [("cookie", "_ga=1"), ("x-forwarded-for", "192.0.2.1")] {
+        request.headers_mut().insert(name, value.parse().unwrap());
+    }
+    send(app, request).await
+}
+
+#[tokio::test]
+async fn a_guest_behind_a_proxy_is_guarded_on_routes_that_opt_in() {
+    let (embedded, app) = shop();
+    for path in ["/checkout", "/layer"] {
+        for key in [VERSION_4, VERSION_7] {
+            assert_eq!(as_guest(&app, path, key).await.outcome(), (200, false));
+            assert_eq!(as_guest(&app, path, key).await.outcome(), (200, true));
+        }
+    }
+    assert_eq!(as_guest(&app, "/account", VERSION_4).await.status, 500);
+    let found = embedded
+        .runtime
+        .find(None, "POST /checkout", VERSION_4)
+        .await;
+    assert!(found.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn a_key_that_can_be_guessed_is_rejected() {
+    let (_, app) = shop();
+    for key in [
+        "order-1",
+        "00000000-0000-0000-0000-000000000000",
+        "c232ab00-9414-11ec-b3c8-9f6bdeced846",
+        "2ed6657d-e927-568b-95e1-2665a8aea6a2",
+        "44444444-4444-4444-4444-444444444444",
+    ] {
+        let reply = as_guest(&app, "/checkout", key).await;
+        assert_eq!(reply.problem(), "urn:idempotency:key-malformed", "{key}");
+    }
+}
