@@ -5,7 +5,8 @@ use idempotent_runtime::{Builder, Caller, IdempotencyRuntime, Protocol, idempote
 use serde_json::{Value, json};
 
 /// The runtime refuses requests without a key, returns the key, and writes errors as the protocol
-/// demands.
+/// demands. While the store is down, requests get a 503. `Caller::authorization()` does not verify
+/// the token, so authenticate in a layer or an extractor.
 pub(crate) fn runtime() -> Builder {
     IdempotencyRuntime::builder()
         .caller(Caller::authorization())

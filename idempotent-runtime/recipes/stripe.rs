@@ -1,50 +1,78 @@
-//! Stripe sends an event until it gets a 2xx. The extractor checks the signature of the raw body,
-//! and its age.
+//! Handles each event of a Stripe webhook endpoint once.
+//!
+//! Stripe retries an event for three days, and its record is kept for a week. **A manual resend
+//! after a week runs the handler again**, and Stripe allows one for 30 days. If that must not
+//! repeat the effect, also write the event id into a unique column of your own table.
+//!
+//! Events can arrive in any order. Two events with different ids can report the same change, and
+//! then both run. Give each endpoint its own route and secret, also the one for Stripe Connect.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use axum::{body::Bytes, extract::FromRequest, extract::Request, http::StatusCode};
+use axum::{
+    BoxError,
+    body::Bytes,
+    extract::{FromRef, FromRequest, Request},
+    routing::{MethodRouter, post},
+};
 use idempotent_runtime::idempotent;
+use serde::Deserialize;
 
-use super::signature::{self, Secrets};
+use super::signature::{Rejection, Secret, check_timestamp, required_header};
 
-#[derive(serde::Deserialize)]
-pub(crate) struct StripeEvent {
+/// Returns the route of one endpoint. `secret` is its signing secret, `whsec_..`, from your
+/// configuration. `tolerance` is normally `signature::TOLERANCE`.
+pub(crate) fn route(secret: &str, tolerance: Duration) -> Result<MethodRouter, BoxError> {
+    let secret = Secret::new(secret.as_bytes())?;
+    Ok(post(handle_event).with_state(Endpoint { secret, tolerance }))
+}
+
+/// The constant subject is safe only because the extractor has verified the signature. While the
+/// store is down, Stripe gets a 503 and retries later.
+#[idempotent(key = event.id, subject = "stripe")]
+async fn handle_event(event: Event) -> String {
+    // Do the work here. Answer with a 2xx also for the types that you ignore, or Stripe retries.
+    format!("handled {}\n", event.r#type)
+}
+
+#[derive(Clone)]
+struct Endpoint {
+    secret: Secret,
+    tolerance: Duration,
+}
+
+/// Extracts an event with a valid signature. `Json<Event>` would skip the verification.
+#[derive(Deserialize)]
+struct Event {
     id: String,
     r#type: String,
 }
 
-impl<S: Send + Sync> FromRequest<S> for StripeEvent {
-    type Rejection = StatusCode;
-    async fn from_request(request: Request, state: &S) -> Result<Self, StatusCode> {
-        let secret = request
-            .extensions()
-            .get()
-            .map(|secrets: &Secrets| secrets.stripe);
-        let header = request.headers().get("stripe-signature").cloned();
-        let body = Bytes::from_request(request, state)
-            .await
-            .map_err(|error| error.status())?;
-        let is_valid = || {
-            let (time, signatures) = header.as_ref()?.to_str().ok()?.split_once(',')?;
-            let time = time.strip_prefix("t=")?;
-            let sent = UNIX_EPOCH.checked_add(Duration::from_secs(time.parse().ok()?))?;
-            let is_old = sent.elapsed().is_ok_and(|age| age > Duration::from_mins(5));
-            let (secret, signed) = (secret?, [time.as_bytes(), b".", &body].concat());
-            let mut signatures = signatures
-                .split(',')
-                .filter_map(|it| it.strip_prefix("v1="));
-            Some(!is_old && signatures.any(|it| signature::is_valid(secret, &signed, it)))
-        };
-        is_valid()
-            .filter(|is_valid| *is_valid)
-            .ok_or(StatusCode::UNAUTHORIZED)?;
-        serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)
+impl<S> FromRequest<S> for Event
+where
+    S: Send + Sync,
+    Endpoint: FromRef<S>,
+{
+    type Rejection = Rejection;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Rejection> {
+        let Endpoint { secret, tolerance } = Endpoint::from_ref(state);
+        let header = required_header(request.headers(), "stripe-signature")?;
+        let timestamp = fields(&header, "t=").next().unwrap_or_default();
+        check_timestamp(timestamp, tolerance)?;
+
+        // The signature covers the raw bytes, so they are parsed only afterwards.
+        let body = Bytes::from_request(request, state).await?;
+        let signatures = fields(&header, "v1=").filter_map(|digits| hex::decode(digits).ok());
+        secret.verify(&format!("{timestamp}."), &body, signatures)?;
+
+        Ok(serde_json::from_slice(&body)?)
     }
 }
 
-/// All events have one caller, Stripe. This is only safe because the signature was checked.
-#[idempotent(key = event.id, subject = "stripe")]
-pub(crate) async fn stripe(event: StripeEvent) -> String {
-    format!("handled {}\n", event.r#type)
+/// Returns the values after `prefix` in a header such as `t=1700000000,v1=6750..,v1=0dc0..`.
+fn fields<'a>(header: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    header
+        .split(',')
+        .filter_map(move |field| field.strip_prefix(prefix))
 }

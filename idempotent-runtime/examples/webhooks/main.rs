@@ -1,7 +1,12 @@
-//! The recipes of the guide as a service: webhooks of Stripe and GitHub, a nightly job, a payment
+//! The recipes of the guide as a service: three webhooks, a nightly job, a payment
 //! in steps, and a checkout.
 //!
-//! `cargo run -p webhooks` starts it on port 3000, and prints requests to try.
+//! These commands start it on port 3000, and it prints requests to try:
+//!
+//! ```sh
+//! export {STRIPE,GITHUB,STANDARD}_WEBHOOK_SECRET=whsec_$(openssl rand -base64 24)
+//! cargo run -p webhooks &
+//! ```
 #![expect(
     clippy::print_stdout,
     clippy::indexing_slicing,
@@ -21,161 +26,83 @@ mod payment;
 mod signature;
 #[path = "../../recipes/stripe.rs"]
 mod stripe;
+#[path = "../../recipes/standard_webhooks.rs"]
+mod standard_webhooks;
+#[cfg(test)]
+mod tests;
 
-use std::{error::Error, net::Ipv4Addr};
+use std::{env, net::Ipv4Addr};
 
-use axum::{Extension, Router, routing::post};
+use axum::{
+    BoxError, Extension, Router,
+    routing::{MethodRouter, post},
+};
 use idempotent_runtime::{Caller, IdempotencyRuntime};
 use tokio::net::TcpListener;
 
-use self::signature::Secrets;
-
-const SECRETS: Secrets = Secrets {
-    stripe: "whsec_example",
-    github: "example",
-};
+use self::signature::TOLERANCE;
 
 const REQUESTS: &str = r#"Send one of these requests twice:
 
 sign() { printf %s "$2" | openssl dgst -sha256 -hmac "$1" -r | cut -d' ' -f1; }
 event='{"id":"evt_1","type":"payment"}'; time=$(date +%s)
-curl -i localhost:3000/stripe -H "Stripe-Signature: t=$time,v1=$(sign whsec_example "$time.$event")" -d "$event"
+curl -i localhost:3000/stripe -H "Stripe-Signature: t=$time,v1=$(sign "$STRIPE_WEBHOOK_SECRET" "$time.$event")" -d "$event"
 push='{"repository":{"full_name":"a/b"}}'
-curl -i localhost:3000/github -H "X-Hub-Signature-256: sha256=$(sign example "$push")" -H 'X-GitHub-Delivery: 72d3162e' -d "$push"
+curl -i localhost:3000/github -H "X-Hub-Signature-256: sha256=$(sign "$GITHUB_WEBHOOK_SECRET" "$push")" -H 'X-GitHub-Delivery: 72d3162e' -H 'X-GitHub-Hook-ID: 1' -H 'X-GitHub-Event: push' -d "$push"
 curl -i localhost:3000/payments -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d 500
 curl -i localhost:3000/checkouts -H 'Authorization: Bearer a' -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d '{"items":[]}'
 curl localhost:3000/nightly -X POST & curl localhost:3000/nightly -X POST
 "#;
 
-fn app(runtime: IdempotencyRuntime) -> Result<Router, idempotent_runtime::Error> {
+/// Builds a route with the secret from an environment variable. A missing secret stops the
+/// start-up.
+fn with_secret(
+    variable: &str,
+    route: fn(&str) -> Result<MethodRouter, BoxError>,
+) -> Result<MethodRouter, BoxError> {
+    let Ok(secret) = env::var(variable) else {
+        return Err(format!("set `{variable}` to the signing secret of the webhook").into());
+    };
+    route(&secret).map_err(|error| format!("`{variable}`: {error}").into())
+}
+
+fn webhooks() -> Result<Router, BoxError> {
+    let stripe = with_secret("STRIPE_WEBHOOK_SECRET", |secret| {
+        stripe::route(secret, TOLERANCE)
+    })?;
+    let github = with_secret("GITHUB_WEBHOOK_SECRET", github::route)?;
+    let standard = with_secret("STANDARD_WEBHOOK_SECRET", |secret| {
+        standard_webhooks::route(secret, TOLERANCE)
+    })?;
+    Ok(Router::new()
+        .route("/stripe", stripe)
+        .route("/github", github)
+        .route("/standard", standard))
+}
+
+fn app(webhooks: Router) -> Result<Router, BoxError> {
+    // Everybody who can reach the port is one caller. The records are in memory: a real service
+    // needs a store that survives a restart.
+    let runtime = IdempotencyRuntime::embedded(Caller::shared());
     let nightly = async |Extension(runtime): Extension<IdempotencyRuntime>| {
         nightly::nightly_report(&runtime)
             .await
             .map_or_else(|error| error.to_string(), |lines| lines.to_string())
     };
     let checkout = Router::new().route("/checkouts", post(acp::create_checkout));
-    Ok(Router::new()
-        .route("/stripe", post(stripe::stripe))
-        .route("/github", post(github::github))
+    Ok(webhooks
         .route("/payments", post(payment::pay))
         .route("/nightly", post(nightly))
         .layer(Extension(runtime))
-        .layer(Extension(SECRETS))
         .merge(checkout.layer(Extension(acp::runtime().build()?))))
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt::init();
+    let app = app(webhooks()?)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 3000)).await?;
     println!("{REQUESTS}");
-    // Everybody who can reach this port is one caller.
-    axum::serve(
-        listener,
-        app(IdempotencyRuntime::embedded(Caller::shared()))?,
-    )
-    .await?;
+    axum::serve(listener, app).await?;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::UNIX_EPOCH;
-
-    use axum::{
-        body::{Body, to_bytes},
-        http::{HeaderMap, Request, request::Builder},
-    };
-    use hmac::{Hmac, KeyInit, Mac};
-    use tower::ServiceExt;
-
-    use super::*;
-
-    async fn send(app: &Router, request: Builder, body: &str) -> (u16, HeaderMap, String) {
-        let request = request
-            .method("POST")
-            .header("content-type", "application/json");
-        let request = request
-            .body(Body::from(body.to_owned()))
-            .expect("a request");
-        let (parts, body) = app
-            .clone()
-            .oneshot(request)
-            .await
-            .expect("a response")
-            .into_parts();
-        let body = to_bytes(body, usize::MAX).await.expect("a body");
-        (
-            parts.status.as_u16(),
-            parts.headers,
-            String::from_utf8_lossy(&body).into(),
-        )
-    }
-
-    fn sign(secret: &str, body: &str) -> String {
-        let mac = Hmac::<sha2::Sha256>::new_from_slice(secret.as_bytes()).expect("any length");
-        hex::encode(mac.chain_update(body).finalize().into_bytes())
-    }
-
-    /// A request of Stripe that was signed this many seconds ago.
-    fn from_stripe(event: &str, age: u64) -> Builder {
-        let now = UNIX_EPOCH.elapsed().expect("a time after 1970").as_secs();
-        let time = now - age;
-        let signature = sign(SECRETS.stripe, &format!("{time}.{event}"));
-        // While a secret is being replaced, Stripe signs with both secrets.
-        let signature = format!("t={time},v1={},v1={signature}", sign("old", event));
-        Request::builder()
-            .uri("/stripe")
-            .header("stripe-signature", signature)
-    }
-
-    #[tokio::test]
-    async fn each_recipe_does_its_work_once() {
-        let app = app(IdempotencyRuntime::embedded(Caller::shared())).expect("a valid set-up");
-        let is_replay = |headers: &HeaderMap| headers.contains_key("x-idempotent-replay");
-
-        let event = r#"{"id":"evt_1","type":"payment"}"#;
-        for again in [false, true] {
-            let (status, headers, body) = send(&app, from_stripe(event, 0), event).await;
-            assert_eq!(
-                (status, is_replay(&headers), &*body),
-                (200, again, "handled payment\n")
-            );
-        }
-        assert_eq!(send(&app, from_stripe(event, 301), event).await.0, 401);
-        assert_eq!(send(&app, from_stripe("forged", 0), event).await.0, 401);
-
-        let from_github = |secret| {
-            let signature = format!("sha256={}", sign(secret, "{}"));
-            let request = Request::builder()
-                .uri("/github")
-                .header("x-github-delivery", "72d3162e");
-            request.header("x-hub-signature-256", signature)
-        };
-        assert_eq!(send(&app, from_github("forged"), "{}").await.0, 401);
-        for again in [false, true] {
-            let (status, headers, _) = send(&app, from_github(SECRETS.github), "{}").await;
-            assert_eq!((status, is_replay(&headers)), (200, again));
-            let request = Request::builder()
-                .uri("/payments")
-                .header("idempotency-key", "order-1");
-            let (status, headers, body) = send(&app, request, "500").await;
-            assert_eq!((status, is_replay(&headers)), (200, again), "{body}");
-            let request = Request::builder()
-                .uri("/checkouts")
-                .header("idempotency-key", "c");
-            let request = request.header("authorization", "Bearer agent");
-            let (status, headers, _) = send(&app, request, r#"{"items":[1.0]}"#).await;
-            assert_eq!(
-                (status, headers.contains_key("idempotent-replayed")),
-                (201, again)
-            );
-            assert_eq!(headers["idempotency-key"], "c");
-        }
-        let (one, two) = tokio::join!(
-            send(&app, Request::builder().uri("/nightly"), ""),
-            send(&app, Request::builder().uri("/nightly"), "")
-        );
-        assert_eq!(one.2, two.2);
-    }
 }

@@ -69,6 +69,7 @@ pub mod transactions {}
 ///
 /// [Stripe]: #a-webhook-of-stripe
 /// [GitHub]: #a-webhook-of-github
+/// [Standard Webhooks]: #standard-webhooks
 /// [nightly]: #a-nightly-job-on-several-replicas
 /// [payment]: #a-payment-in-three-steps
 /// [acp]: #a-checkout-of-the-agentic-commerce-protocol
@@ -80,13 +81,17 @@ pub mod transactions {}
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/stripe.rs")]
 /// ```
-/// The recipes for Stripe and GitHub check signatures with this module:
+/// All webhook recipes check signatures with this module:
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/signature.rs")]
 /// ```
 /// ## A webhook of GitHub
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/github.rs")]
+/// ```
+/// ## Standard Webhooks
+/// ```rust,ignore
+#[doc = include_str!("../../recipes/standard_webhooks.rs")]
 /// ```
 /// ## A nightly job on several replicas
 /// ```rust,ignore
