@@ -8,9 +8,10 @@
 //! | `RATIO inbox_vs_none` | time of a message with an inbox over that without, 20 at a time |
 //! | `RATIO relay_msgs_per_s_vs_publish` | messages a second by outbox and relay over those published in one go |
 //! | `RATIO outbox_vs_bare_insert` | time of a transaction that publishes an event over one that inserts the same bytes into a plain table |
+//! | `RATIO hot_key_1m_vs_2k` | events a second of one ordering key with a million waiting over those with 2,000: the lower of `.._postgres` and `.._sqlite` |
 //!
 //! `cargo bench --features broker --bench broker -- outbox` runs one part: `inbox`, `relay`,
-//! `outbox`.
+//! `outbox`, `backlog`.
 #![expect(
     clippy::disallowed_methods,
     clippy::expect_used,
@@ -19,6 +20,7 @@
     reason = "a benchmark prints, and panics where it cannot measure"
 )]
 
+mod backlog;
 mod inbox;
 mod outbox;
 mod relay;
@@ -67,6 +69,9 @@ async fn main() {
     }
     if asked_for("inbox") {
         inbox::report(&pool, &amqp()).await;
+    }
+    if asked_for("backlog") {
+        backlog::report(&pool).await;
     }
 }
 

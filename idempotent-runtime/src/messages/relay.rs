@@ -11,6 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::{FutureExt as _, future::join_all};
+use parking_lot::Mutex;
 use serde_json::{Value as Json, json};
 use tokio::{
     select,
@@ -30,7 +31,7 @@ use crate::{clock, metrics, store::SqlDatabase};
 
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the lease, `$4` the
-/// length of the lease, `$5` the maximum size of all bodies.
+/// length of the lease, `$5` the maximum size of all bodies, `$6` the [`Relay::next_key`].
 const LEASE: Statement = [
     include_str!("sql/postgres/lease.sql"),
     include_str!("sql/sqlite/lease.sql"),
@@ -58,14 +59,17 @@ const WRITE_FAILURES: Statement = [
 ///
 /// `clock_timestamp()` reads the clock again for each row. With the time at which the statement
 /// began, a pause that another relay writes meanwhile would seem to begin in the future.
+///
+/// The condition on `ordering_key` is always true. It lets the database search the index by
+/// `due_at`.
 const END_FUTURE_PAUSES: Statement = [
     "UPDATE outbox_messages SET due_at = clock_timestamp() WHERE id = ANY (ARRAY (
         SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND dead_at IS NULL AND due_at > statement_timestamp()
+        WHERE namespace = $1 AND num_nulls(ordering_key) IN (0, 1) AND dead_at IS NULL AND due_at > statement_timestamp()
             AND coalesce(paused_at, enqueued_at) > clock_timestamp()
         LIMIT 5000 FOR UPDATE SKIP LOCKED))",
     "UPDATE outbox_messages SET due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    WHERE namespace = $1 AND dead_at IS NULL AND due_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
+    WHERE namespace = $1 AND (ordering_key IS NULL) IN (0, 1) AND dead_at IS NULL AND due_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
         AND coalesce(paused_at, enqueued_at) > CAST(unixepoch('subsec') * 1000 AS INTEGER)",
 ];
 /// Deletes expired dead letters.
@@ -185,6 +189,9 @@ pub struct Relay<DB: SqlDatabase> {
     /// How often the database could not be reached since the relay last read messages from the
     /// outbox.
     database_outages: AtomicU32,
+    /// If the oldest messages cannot fill a batch, the search for other ordering keys starts here.
+    /// The start moves after each full batch, so that every key gets its turn.
+    next_key: Mutex<String>,
 }
 
 /// Messages that are published together.
@@ -195,6 +202,23 @@ struct Batch {
     /// The ids of the rows, in the order of the messages.
     rows: Vec<i64>,
     messages: Vec<Message>,
+}
+
+impl Batch {
+    /// Where the search that has started at `first_key` continues. `None` if it starts over.
+    fn next_key(&self, first_key: &str, limit: u16) -> Option<String> {
+        if self.messages.len() < limit.into() {
+            return None;
+        }
+        // The search has added the newest messages of the batch.
+        let key = self
+            .messages
+            .iter()
+            .filter_map(|message| message.ordering_key.as_deref())
+            .rfind(|key| *key >= first_key)?;
+        // The first string after `key` that PostgreSQL can store.
+        Some(format!("{key}\u{1}"))
+    }
 }
 
 impl<DB: SqlDatabase> Relay<DB> {
@@ -210,6 +234,7 @@ impl<DB: SqlDatabase> Relay<DB> {
             dead_retention: Duration::MAX,
             broker_outages: AtomicU32::new(0),
             database_outages: AtomicU32::new(0),
+            next_key: Mutex::default(),
         }
     }
 
@@ -321,13 +346,16 @@ impl<DB: SqlDatabase> Relay<DB> {
     async fn lease_batch(&self) -> Result<Batch, Failure> {
         // During an outage one message is enough to find out whether the outage has ended.
         let is_outage = self.broker_outages.load(Ordering::Relaxed) > 0;
+        let limit = if is_outage { 1 } else { self.batch };
+        let first_key = self.next_key.lock().clone();
         let lease = Uuid::now_v7();
         let values = [
             self.namespace(),
-            Value::Number(if is_outage { 1 } else { self.batch.into() }),
+            Value::Number(limit.into()),
             Value::Bytes(lease.as_bytes()),
             Value::Time(self.lease),
             Value::Number(MAX_BATCH_SIZE),
+            Value::Text(&first_key),
         ];
         let mut leased = self
             .outbox
@@ -352,6 +380,7 @@ impl<DB: SqlDatabase> Relay<DB> {
                 batch.messages.push(message);
             }
         }
+        *self.next_key.lock() = batch.next_key(&first_key, limit).unwrap_or_default();
         Ok(batch)
     }
 

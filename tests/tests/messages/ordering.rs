@@ -1,11 +1,16 @@
 //! Messages with an ordering key are published in their order.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
 use idempotent_runtime::messages::{Failure, Relay};
+use idempotent_tests::wait::eventually;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
@@ -18,6 +23,8 @@ on_both! {
     messages_of_a_key_keep_their_order
     a_failure_delays_only_the_messages_of_its_key
     a_dead_letter_delays_nothing
+    a_backlog_slows_neither_its_key_nor_other_messages
+    keys_behind_a_backlog_take_turns
 }
 
 /// Three relays publish the messages, and the broker often fails.
@@ -83,6 +90,69 @@ async fn a_dead_letter_delays_nothing<DB: TestDatabase>(shop: Shop<DB>) {
     shop.until_left(1).await;
     relay.stop().await;
     assert_eq!(broker.accepted(), ["a2"]);
+}
+
+async fn a_backlog_slows_neither_its_key_nor_other_messages<DB: TestDatabase>(shop: Shop<DB>) {
+    shop.enqueue((0..300).map(|_| message("tea").ordered_by("hot")))
+        .await;
+    let short = time_for_a_message(&shop).await;
+
+    shop.run(
+        "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 100000)
+        INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key)
+        SELECT 'tests', n, 'order.placed', 'tea', '[]', 'hot' FROM numbers;
+        ANALYZE outbox_messages",
+    )
+    .await;
+    shop.enqueue(["a", "z"].map(|key| message(key).ordered_by(key)))
+        .await;
+    shop.enqueue([message("free")]).await;
+    let long = time_for_a_message(&shop).await;
+    assert!(long < short * 10, "{long:?} instead of {short:?}");
+    let others = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND coalesce(ordering_key, '') <> 'hot'";
+    assert_eq!(shop.messages(others).await, 0);
+}
+
+/// The shortest time between two messages of the key `hot`. Other load on the machine changes it
+/// less than the average.
+async fn time_for_a_message<DB: TestDatabase>(shop: &Shop<DB>) -> Duration {
+    let times = Arc::new(Mutex::new(Vec::new()));
+    let published = Arc::clone(&times);
+    let broker = Broker::answering(move |message| {
+        if message.ordering_key.as_deref() == Some("hot") {
+            published.lock().push(Instant::now());
+        }
+        Ok(())
+    });
+    let relay = start(Relay::new(&shop.outbox, broker));
+    eventually("100 messages are published", async || {
+        times.lock().len() >= 100
+    })
+    .await;
+    relay.stop().await;
+    let times = times.lock();
+    times
+        .windows(2)
+        .map(|pair| pair[1] - pair[0])
+        .min()
+        .unwrap()
+}
+
+/// More keys have a backlog than the batches can hold.
+async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(shop: Shop<DB>) {
+    let keys = ["m", "a", "B", "c", "D", "e", "ü", ""];
+    for key in keys {
+        shop.enqueue((0..50).map(|_| message(key).ordered_by(key)))
+            .await;
+    }
+    let broker = Broker::new();
+    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(2));
+    shop.until_left(300).await;
+    relay.stop().await;
+    let first = &broker.accepted()[..100];
+    for key in keys {
+        assert!(first.contains(&key.to_owned()), "{key:?} in {first:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

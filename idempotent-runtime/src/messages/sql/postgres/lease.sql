@@ -1,27 +1,42 @@
-WITH oldest AS MATERIALIZED (
-    SELECT id, ordering_key FROM outbox_messages
-    WHERE namespace = $1 AND dead_at IS NULL AND due_at <= statement_timestamp()
-    ORDER BY due_at, id LIMIT $2),
--- Messages with the same ordering key are published one after another, so only the first of them is
--- leased.
-first_of_key AS MATERIALIZED (
-    SELECT id FROM outbox_messages WHERE due_at <= statement_timestamp() AND id = ANY (ARRAY (
-        SELECT coalesce((SELECT min(id) FROM outbox_messages AS message WHERE namespace = $1
-            AND message.ordering_key = oldest.ordering_key AND num_nulls(dead_at) = 1), oldest.id)
-        FROM oldest))),
--- Looks at all messages, which is slow. So this is done only if most of the oldest ones cannot be
--- leased.
-others AS MATERIALIZED (
+-- No step may read the backlog of a key. `(SELECT $2)`
+-- hides the limit from the planner, which then follows the index instead of sorting all rows.
+WITH RECURSIVE without_key AS MATERIALIZED (
     SELECT id FROM outbox_messages
-    WHERE namespace = $1 AND dead_at IS NULL AND due_at <= statement_timestamp()
-        AND (ordering_key IS NULL OR id IN (SELECT min(id) FROM outbox_messages WHERE namespace = $1
-            AND num_nulls(dead_at) = 1 AND ordering_key IS NOT NULL GROUP BY ordering_key))
-    ORDER BY due_at, id LIMIT CASE
-        WHEN (SELECT count(*) FROM oldest) = $2 AND (SELECT count(*) FROM first_of_key) * 2 < $2 THEN $2 ELSE 0 END),
+    WHERE namespace = $1 AND num_nulls(ordering_key) = 1 AND dead_at IS NULL AND due_at <= statement_timestamp()
+    ORDER BY due_at, id LIMIT (SELECT $2)),
+oldest AS MATERIALIZED (
+    SELECT unnest(ARRAY (
+        SELECT ordering_key FROM outbox_messages
+        WHERE namespace = $1 AND num_nulls(ordering_key) = 0 AND dead_at IS NULL AND due_at <= statement_timestamp()
+        ORDER BY due_at, id LIMIT (SELECT $2))) AS ordering_key),
+-- Messages with the same ordering key are published one after another, so only the first of them is
+-- leased. With `=` instead of `BETWEEN`, the planner could search for it along the primary key.
+first_of_key AS MATERIALIZED (
+    SELECT head.id FROM (SELECT DISTINCT ordering_key FROM oldest) AS oldest, LATERAL (
+        SELECT id, due_at FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key BETWEEN oldest.ordering_key AND oldest.ordering_key AND num_nulls(dead_at) = 1
+        ORDER BY ordering_key, id LIMIT 1) AS head
+    WHERE head.due_at <= statement_timestamp()),
+-- The first message of each key from `$6` on, with one index lookup for each key. Only the rows
+-- that `others` reads are computed.
+heads AS (
+    (SELECT id, due_at, ordering_key FROM outbox_messages
+    WHERE namespace = $1 AND ordering_key >= (SELECT $6) AND num_nulls(dead_at) = 1
+    ORDER BY ordering_key, id LIMIT 1)
+    UNION ALL
+    SELECT head.* FROM heads, LATERAL (
+        SELECT id, due_at, ordering_key FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key > heads.ordering_key AND num_nulls(dead_at) = 1
+        ORDER BY ordering_key, id LIMIT 1) AS head),
+-- If the oldest messages share their keys, other keys fill the batch.
+others AS MATERIALIZED (
+    SELECT id FROM heads
+    WHERE due_at <= statement_timestamp() AND id NOT IN (SELECT id FROM first_of_key)
+    LIMIT CASE WHEN (SELECT count(*) FROM oldest) = $2 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END),
 due AS MATERIALIZED (
     SELECT id, due_at, octet_length(body) AS size FROM outbox_messages
-    WHERE dead_at IS NULL AND due_at <= statement_timestamp()
-        AND id = ANY (ARRAY (SELECT id FROM first_of_key UNION ALL SELECT id FROM others))
+    WHERE num_nulls(dead_at) = 1 AND due_at <= statement_timestamp() AND id = ANY (ARRAY (
+        SELECT id FROM without_key UNION ALL SELECT id FROM first_of_key UNION ALL SELECT id FROM others))
     -- Skips the rows that another relay is leasing at this moment.
     ORDER BY due_at, id LIMIT $2 FOR UPDATE SKIP LOCKED)
 UPDATE outbox_messages

@@ -5,7 +5,8 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     event_type text NOT NULL,
     body bytea NOT NULL,
     headers text NOT NULL,
-    ordering_key text,
+    -- The relay compares keys byte by byte, and the index must have the same order.
+    ordering_key text COLLATE "C",
     enqueued_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     -- `attempts` counts all failed attempts, `failures` only those that count for the retry limit.
     attempts bigint NOT NULL DEFAULT 0,
@@ -19,8 +20,13 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     -- How long the message has waited for a replica that has a handler for it: the sum of the
     -- pauses.
     unhandled_ms bigint NOT NULL DEFAULT 0
-);
-CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE dead_at IS NULL;
+)
+-- The relay reads past the index entries of published messages until a vacuum removes them. By
+-- default, a larger backlog would be vacuumed less often.
+WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_index_cleanup = true);
+-- Messages without an ordering key have their own range, so the backlog of a key does not hide
+-- them.
+CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, num_nulls(ordering_key), due_at, id) WHERE dead_at IS NULL;
 -- `num_nulls(dead_at) = 1` means `dead_at IS NULL`. Queries by ordering key use this spelling, so
 -- that the planner cannot choose the index above for them.
 CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND num_nulls(dead_at) = 1;

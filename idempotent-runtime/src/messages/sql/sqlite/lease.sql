@@ -1,28 +1,43 @@
-WITH oldest AS MATERIALIZED (
-    SELECT id, ordering_key FROM outbox_messages
-    WHERE namespace = $1 AND dead_at IS NULL
+-- No step may read the backlog of a key.
+WITH RECURSIVE without_key AS MATERIALIZED (
+    SELECT id FROM outbox_messages
+    WHERE namespace = $1 AND (ordering_key IS NULL) = 1 AND dead_at IS NULL
+        AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
+    ORDER BY due_at, id LIMIT $2),
+oldest AS MATERIALIZED (
+    SELECT ordering_key FROM outbox_messages
+    WHERE namespace = $1 AND (ordering_key IS NULL) = 0 AND dead_at IS NULL
         AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     ORDER BY due_at, id LIMIT $2),
 -- Messages with the same ordering key are published one after another, so only the first of them is
--- leased.
+-- leased. With `=` instead of `>=`, the planner could search for it along the primary key.
 first_of_key AS MATERIALIZED (
-    SELECT id FROM outbox_messages WHERE +due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id IN (
-        SELECT coalesce((SELECT min(id) FROM outbox_messages AS message WHERE namespace = $1
-            AND message.ordering_key = oldest.ordering_key AND dead_at IS NULL), oldest.id)
-        FROM oldest)),
--- Looks at all messages, which is slow. So this is done only if most of the oldest ones cannot be
--- leased.
+    SELECT id FROM (SELECT DISTINCT ordering_key FROM oldest) AS oldest CROSS JOIN outbox_messages
+    WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id = (
+        SELECT id FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key >= oldest.ordering_key AND dead_at IS NULL
+        ORDER BY ordering_key, id LIMIT 1)),
+-- The first message of each key from `$6` on, with one index lookup for each key. Only the rows
+-- that `others` reads are computed.
+heads AS (
+    SELECT id, due_at, ordering_key FROM outbox_messages WHERE id = (
+        SELECT id FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key >= $6 AND dead_at IS NULL
+        ORDER BY ordering_key, id LIMIT 1)
+    UNION ALL
+    SELECT head.id, head.due_at, head.ordering_key FROM heads CROSS JOIN outbox_messages AS head WHERE head.id = (
+        SELECT id FROM outbox_messages
+        WHERE namespace = $1 AND ordering_key > heads.ordering_key AND dead_at IS NULL
+        ORDER BY ordering_key, id LIMIT 1)),
+-- If the oldest messages share their keys, other keys fill the batch.
 others AS MATERIALIZED (
-    SELECT id FROM outbox_messages
-    WHERE namespace = $1 AND dead_at IS NULL
-        AND due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
-        AND (ordering_key IS NULL OR id IN (SELECT min(id) FROM outbox_messages WHERE namespace = $1
-            AND dead_at IS NULL AND ordering_key IS NOT NULL GROUP BY ordering_key))
-    ORDER BY due_at, id LIMIT CASE
-        WHEN (SELECT count(*) FROM oldest) = $2 AND (SELECT count(*) FROM first_of_key) * 2 < $2 THEN $2 ELSE 0 END),
+    SELECT id FROM heads
+    WHERE due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) AND id NOT IN (SELECT id FROM first_of_key)
+    LIMIT CASE WHEN (SELECT count(*) FROM oldest) = $2 THEN $2 - (SELECT count(*) FROM first_of_key) ELSE 0 END),
 due AS MATERIALIZED (
     SELECT id, due_at, length(body) AS size FROM outbox_messages
-    WHERE id IN (SELECT id FROM first_of_key UNION ALL SELECT id FROM others) ORDER BY due_at, id LIMIT $2)
+    WHERE id IN (SELECT id FROM without_key UNION ALL SELECT id FROM first_of_key UNION ALL SELECT id FROM others)
+    ORDER BY due_at, id LIMIT $2)
 UPDATE outbox_messages
 SET leased_by = $3, paused_at = CAST(unixepoch('subsec') * 1000 AS INTEGER),
     due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $4

@@ -20,6 +20,8 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     -- pauses.
     unhandled_ms INTEGER NOT NULL DEFAULT 0
 );
-CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, due_at, id) WHERE dead_at IS NULL;
+-- Messages without an ordering key have their own range, so the backlog of a key does not hide
+-- them.
+CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, (ordering_key IS NULL), due_at, id) WHERE dead_at IS NULL;
 CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND dead_at IS NULL;
 CREATE INDEX IF NOT EXISTS outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;
