@@ -28,6 +28,8 @@ const KILLS: u64 = 18;
 const MESSAGES: usize = 100;
 /// The handler of this item aborts the process.
 const FATAL: &str = "fatal";
+/// The handler of this item takes a second.
+const SLOW: &str = "slow";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Arguments {
@@ -77,7 +79,8 @@ async fn consume_until_the_process_is_killed() {
             if paid.item == FATAL {
                 std::process::abort();
             }
-            sleep(Duration::from_millis(50)).await;
+            let millis = if paid.item == SLOW { 1000 } else { 50 };
+            sleep(Duration::from_millis(millis)).await;
             Ok(())
         }
     });
@@ -168,6 +171,36 @@ async fn a_message_that_ends_its_consumer_does_not_stop_the_others() {
     drop(running);
     assert!(deaths < 60, "{deaths}");
     assert_eq!(payments.items().await.len(), 20);
+}
+
+/// RabbitMQ counts a delivery for all messages that the process had when it ended.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_ends_its_consumer_is_the_only_dead_letter() {
+    let database = PostgresDatabase::new().await;
+    let mut exchange = TestExchange::new().await;
+    let payments = Payments::on(database.pool(5)).await;
+    let arguments = Arguments::new(&database, &mut exchange, &payments.pool).await;
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
+    exchange.create_queues("billing", consumer).await;
+    for (id, item) in [("1", SLOW), ("2", FATAL), ("3", SLOW), ("4", SLOW)] {
+        exchange.publish(id, &paid(item)).await;
+    }
+
+    let dead = async || exchange.len("billing.dead").await.unwrap() as usize;
+    let is_finished = async || payments.handled().await + dead().await >= 4;
+    while !is_finished().await {
+        let deaths = fatal(&payments.pool).await;
+        let running = arguments.start_consumer().await;
+        eventually("the process has ended, or no message is left", async || {
+            fatal(&payments.pool).await > deaths || is_finished().await
+        })
+        .await;
+        drop(running);
+    }
+    assert_eq!(payments.items().await, [SLOW; 3]);
+    assert_eq!(dead().await, 1);
 }
 
 async fn fatal(pool: &PgPool) -> i64 {

@@ -188,7 +188,7 @@ async fn a_consumer_connects_again_after_a_restart_of_rabbitmq() {
 }
 
 /// RabbitMQ does not accept messages then. A consumer publishes a failed message again, so this
-/// message has to wait.
+/// message has to wait. More messages fail than the prefetch limit allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
     let server = block_in_place(RabbitServer::start);
@@ -197,7 +197,10 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
     let settings = MessageBusSettings::default().prefetch(2);
     let consumer = payments.consumer("billing", settings.clone()).await;
     exchange.create_queues("billing", consumer).await;
-    exchange.publish("0", r#"{"item": "0", "fails": 1}"#).await;
+    for n in 21..=30 {
+        let failing = format!(r#"{{"item": "{n}", "fails": 1}}"#);
+        exchange.publish(&n.to_string(), &failing).await;
+    }
     for n in 1..=20 {
         exchange
             .publish(&n.to_string(), &paid(&n.to_string()))
@@ -220,12 +223,13 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
     .await;
 
     server.set_memory_alarm(false);
-    eventually("the failed message is handled", async || {
-        payments.handled().await == 21
+    eventually("the failed messages are handled", async || {
+        payments.handled().await == 30
     })
     .await;
     running.end().await;
-    assert_eq!(payments.items().await.len(), 21);
+    assert_eq!(payments.items().await.len(), 30);
+    assert_eq!(exchange.len("billing.dead").await, Some(0));
 }
 
 /// The connection is lost, but the consumer gets no error.

@@ -1,13 +1,16 @@
 //! Receives the messages of a RabbitMQ queue, and passes them to a consumer.
 
 use std::{
-    fmt, io,
+    convert::Infallible,
+    fmt,
+    future::pending,
+    io,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     time::Duration,
 };
 
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _, future::Either};
 use lapin::{
     Acker, Channel, Connection, ErrorKind,
     message::Delivery,
@@ -15,12 +18,17 @@ use lapin::{
     types::FieldTable,
     uri::AMQPUri,
 };
-use tokio::time::{sleep, timeout};
+use scopeguard::defer;
+use tokio::{
+    select,
+    sync::{RwLock, Semaphore, watch},
+    time::{sleep, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     connect,
-    message::Received,
+    message::{Received, earlier_deliveries},
     parse,
     publisher::RabbitPublisher,
     topology::{DELIVERY_LIMIT, EVENTS, dead_letter_queue, declare, retry_queue, unhandled_queue},
@@ -40,6 +48,15 @@ const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// `.unhandled`.
 const MAX_QUEUE_LENGTH: usize = 240;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A message is a suspect after this many deliveries without an acknowledgement: it may be the
+/// cause of the crashes or the lost connections. One such delivery is normal after a restart.
+const SUSPECT_DELIVERIES: i32 = 2;
+/// A failed message is stuck if RabbitMQ has not stored its copy after this time.
+const STUCK_TIMEOUT: Duration = Duration::from_millis(500);
+/// In bytes. The total size of the stuck messages that do not count towards the prefetch limit.
+const MAX_STUCK_SIZE: u32 = 64 << 20;
+/// In bytes. A smaller stuck message counts with this size, which limits their number.
+const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 
 /// A RabbitMQ queue whose messages a [`Consumer`] handles. Needs RabbitMQ 3.10 or later.
 ///
@@ -77,7 +94,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A message is acknowledged after the transaction of its handler has committed. The setting
 /// [`prefetch`](crate::MessageBusSettings::prefetch) says how many messages are handled at the same
 /// time. A small connection pool reduces this number: each message needs a connection, and one
-/// connection stays free.
+/// connection stays free. RabbitMQ lists up to two consumers for each process, which share this
+/// limit. So a queue with a single active consumer delivers one message at a time.
 ///
 /// * **The handler fails:** the message is delivered again after a growing pause, and other
 ///   messages do not wait for it. After the [`retry_limit`](crate::MessageBusSettings::retry_limit)
@@ -93,9 +111,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///   To ignore a type of event, do not bind the queue to it, or add a handler that does nothing.
 /// * **The message crashes the process, or closes the connection** because its id is not UTF-8:
 ///   after 20 deliveries RabbitMQ makes the message a dead letter, without the header
-///   `x-idempotent-reason`. This takes some seconds, and the other messages of the queue wait.
+///   `x-idempotent-reason`. A message that was delivered twice without an acknowledgement is
+///   handled alone, so the other messages wait and do not become dead letters with it.
 ///   Classic queues do not count deliveries: they deliver such a message again until somebody
 ///   removes it.
+/// * **RabbitMQ is short of memory or disk:** it accepts no messages for the retry queues. Failed
+///   messages wait in this process without an acknowledgement, and the consumer continues with the
+///   other messages. It pauses when 1,000 failed messages or 64 MiB are waiting.
 ///
 /// # Quorum queues
 ///
@@ -214,6 +236,8 @@ impl RabbitMq {
             publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
             consumer,
             rabbit: self,
+            running: RwLock::new(()),
+            stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
             stop: CancellationToken::new(),
         });
         let stopping = async {
@@ -248,6 +272,10 @@ struct Worker<DB: SqlDatabase> {
     consumer: Consumer<DB>,
     /// Sends copies of failed messages to the retry queues and to the dead-letter queue.
     publisher: RabbitPublisher,
+    /// The handler of a suspect holds this lock exclusively. All other handlers share it.
+    running: RwLock<()>,
+    /// The unused part of [`MAX_STUCK_SIZE`].
+    stuck_bytes: Semaphore,
     /// Cancelled when the shutdown begins.
     stop: CancellationToken,
 }
@@ -256,26 +284,23 @@ impl<DB: SqlDatabase> Worker<DB> {
     async fn run(self: &Arc<Self>) {
         let queue = &*self.rabbit.queue;
         let tasks = TaskTracker::new();
-        let max_prefetch = self.consumer.settings.prefetch;
-        let (mut prefetch, mut failures) = (max_prefetch, 0);
+        let mut failures = 0;
         let connection = loop {
             if self.stop.is_cancelled() {
                 break None;
             }
             let begun = clock::now();
-            let error = match self.consume(prefetch, &tasks).await {
+            let error = match self.consume(&tasks).await {
                 Ok(connection) => break Some(connection),
                 Err(error) => error,
             };
-            (prefetch, failures) = match error.kind() {
+            failures = match error.kind() {
                 // The client library lapin cannot read one of the messages, and closes the
-                // connection each time this message arrives. RabbitMQ then counts a delivery for
-                // all messages that are not acknowledged yet. After `DELIVERY_LIMIT` deliveries all
-                // of them would be dead letters. So this process now asks for only one message at a
-                // time, until the unreadable message is a dead letter.
-                ErrorKind::ParsingError(_) => (1, 1),
-                _ if begun.elapsed() > MAX_PAUSE => (max_prefetch, 1),
-                _ => (max_prefetch, failures + 1),
+                // connection each time this message arrives. A short backoff lets the message reach
+                // the `DELIVERY_LIMIT` soon.
+                ErrorKind::ParsingError(_) => 1,
+                _ if begun.elapsed() > MAX_PAUSE => 1,
+                _ => failures + 1,
             };
             let pause = clock::backoff(MIN_PAUSE, MAX_PAUSE, failures);
             tracing::warn!(
@@ -290,49 +315,83 @@ impl<DB: SqlDatabase> Worker<DB> {
                 tasks.len()
             );
         }
-        if let Some((connection, _channel)) = connection {
+        if let Some((connection, _channels)) = connection {
             drop(timeout(CLOSE_TIMEOUT, connection.close(200, "OK".into())).await);
         }
     }
 
-    /// Handles messages until the shutdown begins. Then returns the connection and its channel,
+    /// Handles messages until the shutdown begins. Then returns the connection and its channels,
     /// because the running handlers need them to acknowledge their messages.
     async fn consume(
         self: &Arc<Self>,
-        mut prefetch: u16,
         tasks: &TaskTracker,
-    ) -> lapin::Result<(Connection, Channel)> {
-        let (queue, max_prefetch) = (&*self.rabbit.queue, self.consumer.settings.prefetch);
+    ) -> lapin::Result<(Connection, [Channel; 2])> {
+        let (queue, prefetch) = (&*self.rabbit.queue, self.consumer.settings.prefetch);
         let connection = connect(&self.rabbit.uri, queue).await?;
         self.declare(&connection).await?;
-        let channel = connection.create_channel().await?;
-        let mut deliveries = self.subscribe(&channel, prefetch).await?;
+        let first = connection.create_channel().await?;
+        let second = connection.create_channel().await?;
         tracing::info!(
             "this process handles the messages of the queue `{queue}`, up to {prefetch} at the same time"
         );
-        while let Some(delivery) = self.stop.run_until_cancelled(deliveries.next()).await {
-            let Some(delivery) = delivery else {
-                return Err(io::Error::other(
-                    "RabbitMQ has cancelled the consumer: somebody may have deleted the queue",
-                )
-                .into());
-            };
-            let delivery = delivery?;
-            // While RabbitMQ delivers an unreadable message again and again, `prefetch` is 1: see
-            // `run`. When a new message arrives, the unreadable one has left the queue.
-            if prefetch < max_prefetch && !delivery.redelivered {
-                prefetch = max_prefetch;
-                channel
-                    .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
-                    .await?;
-                deliveries = self.subscribe(&channel, prefetch).await?;
+        // After a crash RabbitMQ counts a delivery for every unacknowledged message, and delivers
+        // these messages first. They would all reach the `DELIVERY_LIMIT` together. So a new
+        // connection receives one message at a time, until a message is not a suspect. Then a
+        // second subscription adds the rest of the prefetch limit.
+        let isolation = self.stop.child_token();
+        let rest = async {
+            isolation.cancelled().await;
+            match prefetch - 1 {
+                0 => Ok(()),
+                rest => self.receive(&second, rest, &isolation, tasks).await,
             }
-            tasks.spawn(Arc::clone(self).handle(delivery));
+        };
+        tokio::try_join!(self.receive(&first, 1, &isolation, tasks), rest)?;
+        Ok((connection, [first, second]))
+    }
+
+    /// Handles up to `prefetch` messages at a time, until the shutdown begins. Cancels `isolation`
+    /// at the first message that is not a suspect.
+    async fn receive(
+        self: &Arc<Self>,
+        channel: &Channel,
+        prefetch: u16,
+        isolation: &CancellationToken,
+        tasks: &TaskTracker,
+    ) -> lapin::Result<()> {
+        // RabbitMQ applies the prefetch limit to each subscription. So if stuck messages fill the
+        // limit, a new subscription receives the next messages.
+        while !self.stop.is_cancelled() {
+            let mut deliveries = self.subscribe(channel, prefetch).await?;
+            let (stuck, mut stuck_count) = watch::channel(0);
+            let spawn = |delivery| {
+                if !is_suspect(&delivery) {
+                    isolation.cancel();
+                }
+                let is_alone = !isolation.is_cancelled();
+                tasks.spawn(Arc::clone(self).handle(delivery, is_alone, stuck.clone()));
+            };
+            loop {
+                let delivery = select! {
+                    biased;
+                    () = self.stop.cancelled() => break,
+                    delivery = deliveries.next() => delivery,
+                    _ = stuck_count.wait_for(|count| *count >= prefetch) => break,
+                };
+                let cancelled =
+                    "RabbitMQ has cancelled the consumer: somebody may have deleted the queue";
+                spawn(delivery.ok_or_else(|| io::Error::other(cancelled))??);
+            }
+            channel
+                .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
+                .await?;
+            while !self.stop.is_cancelled()
+                && let Some(late) = deliveries.next().now_or_never().flatten()
+            {
+                spawn(late?);
+            }
         }
-        channel
-            .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
-            .await?;
-        Ok((connection, channel))
+        Ok(())
     }
 
     async fn declare(&self, connection: &Connection) -> lapin::Result<()> {
@@ -368,13 +427,19 @@ impl<DB: SqlDatabase> Worker<DB> {
     /// Handles the message, and then acknowledges it. If the handler fails, another queue first
     /// stores a copy, for a retry or as a dead letter. Without an acknowledgement, RabbitMQ
     /// delivers the message again after the connection has closed.
-    async fn handle(self: Arc<Self>, delivery: Delivery) {
+    async fn handle(
+        self: Arc<Self>,
+        delivery: Delivery,
+        is_alone: bool,
+        stuck: watch::Sender<u16>,
+    ) {
         // After a crash RabbitMQ delivers several messages again, and one of them may have caused
         // the crash. A random pause lets some of the others finish before the process crashes
         // again.
-        if delivery.redelivered && !self.wait(clock::jittered(MIN_PAUSE)).await {
-            return;
+        if delivery.redelivered && !is_alone {
+            self.wait(clock::jittered(MIN_PAUSE)).await;
         }
+        let is_suspect = is_suspect(&delivery);
         let acker = delivery.acker.clone();
         let find_id = AssertUnwindSafe(|| (self.rabbit.find_id)(&delivery));
         let id = catch_unwind(find_id).ok().flatten();
@@ -382,18 +447,28 @@ impl<DB: SqlDatabase> Worker<DB> {
         let mut received = Received::new(id, delivery, &self.rabbit.queue, has_handler);
         let mut is_waiting = false;
         loop {
+            // A replica that is already running receives the suspects of a crashed replica
+            // together.
+            let turn = if is_suspect {
+                Either::Left(self.running.write().await)
+            } else {
+                Either::Right(self.running.read().await)
+            };
             let Err(failure) = self.consumer.deliver(&received.message).await else {
                 return acknowledge(&acker).await;
             };
+            drop(turn);
             let message = &mut received.message;
             let pause = self.consumer.count_failure(message, &failure);
             // RabbitMQ makes a message a dead letter after too many deliveries. So after half of
             // them the message is copied to another queue, where RabbitMQ counts from 0 again.
             let can_wait = received.deliveries < DELIVERY_LIMIT / 2;
             let (Failure::Outage(reason), Some(pause), true) = (&failure, pause, can_wait) else {
-                return self
-                    .move_to_other_queue(received, &acker, failure, pause)
-                    .await;
+                let size = received.message.body.len();
+                return select! {
+                    () = self.move_to_other_queue(received, &acker, failure, pause) => {}
+                    never = self.count_as_stuck(size, &stuck) => match never {},
+                };
             };
             if !is_waiting {
                 tracing::warn!("the {message:?} waits for the database: {reason}");
@@ -403,6 +478,20 @@ impl<DB: SqlDatabase> Worker<DB> {
                 return;
             }
         }
+    }
+
+    /// Counts a failed message as stuck, from the [`STUCK_TIMEOUT`] until this future is dropped.
+    ///
+    /// RabbitMQ stores no copies during a memory alarm. The consumer must continue, because the
+    /// alarm may last until the queue is shorter.
+    async fn count_as_stuck(&self, size: usize, stuck: &watch::Sender<u16>) -> Infallible {
+        sleep(STUCK_TIMEOUT).await;
+        let size = u32::try_from(size).unwrap_or(u32::MAX);
+        let size = size.clamp(MIN_STUCK_SIZE, MAX_STUCK_SIZE);
+        let _permits = self.stuck_bytes.acquire_many(size).await;
+        stuck.send_modify(|stuck| *stuck += 1);
+        defer! { stuck.send_modify(|stuck| *stuck -= 1); }
+        pending().await
     }
 
     /// Sends a copy of the message to a retry queue, or to the dead-letter queue if `pause` is
@@ -416,6 +505,7 @@ impl<DB: SqlDatabase> Worker<DB> {
     ) {
         let queue = &*self.rabbit.queue;
         let is_handled = self.consumer.handles(&received.message.event_type);
+        let mut last_error = None;
         loop {
             let message = &received.message;
             let other_queue = match pause {
@@ -451,14 +541,19 @@ impl<DB: SqlDatabase> Worker<DB> {
                     (failure, pause) = (refusal, None);
                 }
                 Err(error) => {
-                    tracing::warn!(
-                        "the {message:?} has failed, but could not be moved to the queue `{other_queue}`, and this is tried again: {error}"
-                    );
+                    if last_error.as_ref() != Some(&error) {
+                        tracing::warn!(
+                            "the {message:?} has failed, but could not be moved to the queue `{other_queue}`, and this is tried again: {error}"
+                        );
+                    }
                     // Creates the retry queues and the dead-letter queue again, because somebody
                     // may have deleted them.
-                    if let Ok(connection) = self.publisher.connection().await {
+                    if !matches!(error, Failure::Outage(_))
+                        && let Ok(connection) = self.publisher.connection().await
+                    {
                         drop(self.declare(&connection).await);
                     }
+                    last_error = Some(error);
                 }
             }
             if !self.wait(clock::jittered(MIN_PAUSE)).await || !acker.usable() {
@@ -471,6 +566,10 @@ impl<DB: SqlDatabase> Worker<DB> {
     async fn wait(&self, pause: Duration) -> bool {
         self.stop.run_until_cancelled(sleep(pause)).await.is_some()
     }
+}
+
+fn is_suspect(delivery: &Delivery) -> bool {
+    delivery.redelivered && earlier_deliveries(&delivery.properties) >= SUSPECT_DELIVERIES
 }
 
 /// If the acknowledgement fails, RabbitMQ delivers the message again, and the inbox skips it as a

@@ -63,8 +63,7 @@ pub(super) struct Received {
     /// The headers of the producer, and two headers that say where the message was first published.
     headers: BTreeMap<ShortString, AMQPValue>,
     properties: BasicProperties,
-    /// How often RabbitMQ has delivered this message before. 0 for classic queues, which do not
-    /// count deliveries.
+    /// See [`earlier_deliveries`].
     pub(super) deliveries: i32,
 }
 
@@ -109,12 +108,11 @@ impl Received {
             let unhandled_ms = number(UNHANDLED_MS).unwrap_or_default();
             message.unhandled_for = Duration::from_millis(unhandled_ms.into());
         }
-        let deliveries = header("x-delivery-count").and_then(|count| count.parse().ok());
         Self {
             message,
             headers,
+            deliveries: earlier_deliveries(&properties),
             properties,
-            deliveries: deliveries.unwrap_or_default(),
         }
     }
 
@@ -155,6 +153,16 @@ impl Received {
         self.headers
             .retain(|name, _| is_about_delivery(name.as_str()));
     }
+}
+
+/// How often RabbitMQ has delivered a message before. 0 for classic queues, which do not count
+/// deliveries.
+pub(super) fn earlier_deliveries(properties: &BasicProperties) -> i32 {
+    let headers = properties.headers().as_ref();
+    let count = headers.and_then(|headers| read_text(headers.inner().get("x-delivery-count")?));
+    count
+        .and_then(|count| count.parse().ok())
+        .unwrap_or_default()
 }
 
 /// Copies all properties except the headers, `user_id` and `expiration`. RabbitMQ refuses a message
