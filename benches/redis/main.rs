@@ -13,7 +13,7 @@
 //! | `MS wake_p50`, `wake_p99` | from a handler's end on one replica to the answer of a duplicate that waits on another |
 //! | `RTT burst8` | round trips of 8 duplicates over two replicas at once, the most in any burst |
 //! | `MS outage_dead_p99` | latency while the server is dead, from the second request on |
-//! | `MS outage_hung_max` | the longest latency while the server hangs |
+//! | `MS outage_hung_max` | the longest latency while the server hangs, once the circuit is open |
 //! | `MS recovery_dead`, `_hung`, `_blackhole` | from the end of the outage until requests are guarded again, the longest |
 //!
 //! `cargo bench --features redis --bench redis -- load` runs one part: `trips`, `latency`, `load`,

@@ -37,6 +37,8 @@ pub(crate) async fn report() {
         recovered(&behind).await;
 
         server.freeze();
+        // The first request waits for the grace period, and opens the circuit.
+        replica.send(request("/orders", fresh_key())).await;
         let times = traffic(&replica, OUTAGE).await;
         hung = times.into_iter().fold(hung, f64::max);
         server.thaw();

@@ -1,6 +1,6 @@
 //! The errors of this library and of stores.
 
-use std::{borrow::Cow, error::Error as StdError, fmt};
+use std::{borrow::Cow, error::Error as StdError, fmt, io};
 
 /// A failed set-up, a failed call of the [operator API](crate::operator), a request that the module
 /// `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain) that took too long.
@@ -81,6 +81,8 @@ pub struct StoreError {
     never_sent: bool,
     /// True if the store refuses all writes, but can be read.
     read_only: bool,
+    /// True after a timeout or a closed connection.
+    no_answer: bool,
 }
 
 /// The kinds of [`StoreError`].
@@ -107,9 +109,49 @@ pub enum StoreErrorKind {
 }
 
 impl StoreError {
-    /// The store could not be reached, refused the command or answered too late.
+    /// The store could not be reached, or rejected the command. If a
+    /// [probe](crate::store::Store::probe) returns this error, the store is down at once, and
+    /// handlers may fail open.
     pub fn unavailable(message: impl Into<Cow<'static, str>>) -> Self {
         Self::of(StoreErrorKind::Unavailable, message)
+    }
+
+    /// A command timed out, or its connection was closed. The kind is
+    /// [`Unavailable`](StoreErrorKind::Unavailable), but the store is down only if this lasts for
+    /// the [grace period](crate::Settings::store_grace_period).
+    pub fn no_answer(message: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            no_answer: true,
+            ..Self::unavailable(message)
+        }
+    }
+
+    /// Classifies a network error for a [probe](crate::store::Store::probe).
+    ///
+    /// A refused connection, a missing route and an unknown host name are
+    /// [`unavailable`](Self::unavailable). A timeout and a closed connection are
+    /// [`no_answer`](Self::no_answer). All other errors, such as a lack of local sockets, are
+    /// [`busy`](Self::busy).
+    pub fn from_io(error: &io::Error, message: impl Into<Cow<'static, str>>) -> Self {
+        use io::ErrorKind as Io;
+        match error.kind() {
+            Io::ConnectionRefused
+            | Io::HostUnreachable
+            | Io::NetworkUnreachable
+            | Io::NetworkDown
+            | Io::NotFound => Self::unavailable(message),
+            Io::TimedOut
+            | Io::ConnectionReset
+            | Io::ConnectionAborted
+            | Io::BrokenPipe
+            | Io::NotConnected
+            | Io::UnexpectedEof => Self::no_answer(message),
+            // The standard library has no error kind for a failed DNS lookup.
+            _ if error.to_string().contains("failed to lookup address") => {
+                Self::unavailable(message)
+            }
+            _ => Self::busy(message),
+        }
     }
 
     /// The store works, but is too slow or too busy for this command, or the entry is locked.
@@ -144,6 +186,7 @@ impl StoreError {
             source: None,
             never_sent: false,
             read_only: false,
+            no_answer: false,
         }
     }
 
@@ -170,15 +213,20 @@ impl StoreError {
         self
     }
 
+    pub(crate) fn is_no_answer(&self) -> bool {
+        self.no_answer
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.read_only
     }
 
     /// Returns an error of the same kind with another message. The old error becomes the source of
     /// the new error.
-    pub(crate) fn with_message(self, message: &'static str) -> Self {
+    pub(crate) fn with_message(self, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
             read_only: self.read_only,
+            no_answer: self.no_answer,
             ..Self::of(self.kind, message).because(self)
         }
     }

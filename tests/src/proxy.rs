@@ -51,6 +51,8 @@ enum Network {
     Slow(Duration),
     /// Connections stay open, but carry nothing for now.
     Stalled,
+    /// Logins to PostgreSQL pass, and statements wait.
+    Queueing,
     Cut,
 }
 
@@ -156,6 +158,12 @@ impl Proxy {
     /// Then the delayed bytes arrive.
     pub fn stall(&self) {
         self.change(|rules| rules.network = Network::Stalled);
+    }
+
+    /// Acts like a full pooler in front of PostgreSQL: clients can log in, but their statements
+    /// wait until [`pass`](Self::pass).
+    pub fn queue_statements(&self) {
+        self.change(|rules| rules.network = Network::Queueing);
     }
 
     /// Sends the next request that contains these bytes to the server, and then does the same as
@@ -347,6 +355,15 @@ impl Connection {
                 break;
             }
             let request = &buffer[..read];
+            // In the protocol of PostgreSQL, only messages after the login begin with a capital.
+            if network == Network::Queueing && request[0].is_ascii_uppercase() {
+                let mut rules = self.rules.subscribe();
+                drop(
+                    rules
+                        .wait_for(|rules| rules.network != Network::Queueing)
+                        .await,
+                );
+            }
             if let Some(then) = self.loses_reply_to(request) {
                 dialogue.send_modify(|dialogue| dialogue.lost = Some(then));
             }

@@ -109,9 +109,11 @@ async fn unknown(State(work): State<Work>, context: IdempotencyContext, _body: S
 }
 
 impl Default for Service {
-    /// A service on a new [`LeasedStore`].
+    /// A service on a new [`LeasedStore`], with a `store_timeout` of 100 ms.
     fn default() -> Self {
-        Self::on([LeasedStore::new()])
+        let mut service = Self::on([LeasedStore::new()]);
+        service.settings = service.settings.store_timeout(Duration::from_millis(100));
+        service
     }
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Args {
     wait: Duration,
 
     /// How long a request waits for one command of the store.
-    #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     store_timeout: Duration,
 
     /// While the store is down: accept orders without protection against duplicates, or answer 503.

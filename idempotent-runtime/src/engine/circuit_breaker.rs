@@ -3,6 +3,7 @@
 use std::{
     any::Any,
     error::Error,
+    iter::successors,
     sync::{
         Arc, Weak,
         atomic::{AtomicU64, Ordering},
@@ -11,29 +12,23 @@ use std::{
 };
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use tokio::{
-    runtime::Handle,
-    sync::watch,
-    time::{sleep, timeout},
-};
+use tokio::{runtime::Handle, sync::watch, time::sleep_until};
 
 use crate::{
     clock::{self, Instant},
     error::{StoreError, StoreErrorKind},
     record::Token,
+    settings::Settings,
     storage_key::StorageKey,
     store::{self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, Swap},
 };
 
-/// The time limit of the first probe. Requests wait for this probe. The limit is enough to open a
-/// new connection. A store that asks for more [time](Store::timeout), such as a database, also gets
-/// more time for its probes.
-const FIRST_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time limit of all probes after the first one. No request waits for them, so they may take
-/// longer.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The first pause between two probes. Each further pause is twice as long.
+/// If a command still fails after a probe, further failures start no probe for this time. Each
+/// probe opens a connection.
+const PROBE_BACKOFF: Duration = Duration::from_secs(1);
+/// The first interval between two probes. Each further interval is twice as long.
 const MIN_PROBE_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// The minimum time limit if a command is sent a second time. The first limit may have been too
@@ -45,13 +40,20 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 /// A store with a time limit for each command.
 ///
 /// If a command gets no answer, its connection may be dead. So the store is probed, and the command
-/// is sent once more if the probe succeeds. If the probe fails, the store counts as down: all
-/// commands fail at once until a later probe succeeds.
+/// is sent once more unless the store is down. While the store is down, all commands fail at once.
+///
+/// Only a probe decides that the store is down: the store cannot be reached, or gives no answer for
+/// the grace period. Other failed commands return `Busy`, so that no handler fails open.
 pub(super) struct CircuitBreaker {
     store: Arc<dyn Store>,
     /// The time limit of a command. A command that stores a large response gets more time.
     pub(super) timeout: Duration,
+    grace_period: Duration,
     circuit: watch::Sender<Circuit>,
+    /// When a command last failed although it was sent after a probe.
+    failed_after_probe: Mutex<Option<Instant>>,
+    /// The last log line about a failed probe. `None` after a successful probe.
+    logged_failure: Mutex<Option<String>>,
     /// How many commands and probes the store has answered. Starts at 1, because 0 in
     /// `Circuit::Closed` means "no successful probe yet".
     answers: AtomicU64,
@@ -70,9 +72,10 @@ enum Circuit {
     /// `CircuitBreaker::answers` from the last successful probe, or 0 without such a probe. While
     /// the two are equal, the store has answered no command since.
     Closed { answers: u64 },
-    /// A command has failed. New commands wait for the first probe.
+    /// A command has failed. New commands wait until probes show whether the store is down.
     Probing,
-    /// The store is down. Commands fail at once, with an error of this kind.
+    /// The store is down, or answers only probes. Commands fail at once, with an error of this
+    /// kind.
     Open {
         since: Instant,
         error: StoreErrorKind,
@@ -81,9 +84,12 @@ enum Circuit {
 
 impl CircuitBreaker {
     /// `store_timeout` is the time limit of a command, unless the store asks for more.
-    pub(super) fn new(store: Arc<dyn Store>, store_timeout: Duration) -> Arc<Self> {
+    pub(super) fn new(store: Arc<dyn Store>, settings: &Settings) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
-            timeout: store_timeout.max(store.timeout()),
+            timeout: settings.store_timeout.max(store.timeout()),
+            grace_period: settings.store_grace_period,
+            failed_after_probe: Mutex::default(),
+            logged_failure: Mutex::default(),
             store,
             circuit: watch::Sender::new(Circuit::Closed { answers: 0 }),
             answers: AtomicU64::new(1),
@@ -145,9 +151,7 @@ impl CircuitBreaker {
                     self.answers.fetch_add(1, Ordering::Relaxed);
                     return answer;
                 }
-                None => {
-                    StoreError::unavailable(format!("the store gave no answer within {limit:?}"))
-                }
+                None => StoreError::no_answer(format!("the store gave no answer within {limit:?}")),
             };
             self.unanswered_claims
                 .fetch_add(is_claim.into(), Ordering::Relaxed);
@@ -159,11 +163,12 @@ impl CircuitBreaker {
                 is_retry = true;
                 continue;
             }
-            if is_timeout || !is_probed {
-                self.start_probing(is_timeout);
-            }
             if is_probed {
-                let message = "the store answers probes, but not this command";
+                *self.failed_after_probe.lock() = Some(clock::now());
+            }
+            let is_probing = self.start_probing(is_timeout);
+            if is_probed || !is_probing {
+                let message = "the store is not down, but this command has failed";
                 return Err(StoreError::busy(message).because(error));
             }
             (is_retry, is_probed) = (true, true);
@@ -188,27 +193,45 @@ impl CircuitBreaker {
         })
     }
 
-    /// Starts a task that probes the store until it works.
-    fn start_probing(&self, is_timeout: bool) {
+    /// Starts a task that probes the store, unless one is running. Returns false during the backoff
+    /// after a probe that did not help.
+    fn start_probing(&self, is_timeout: bool) -> bool {
+        let failed = *self.failed_after_probe.lock();
+        let mut is_probing = true;
         let mut pause = Duration::ZERO;
         let is_first = self.circuit.send_if_modified(|circuit| {
             let Circuit::Closed { answers } = *circuit else {
                 return false;
             };
-            *circuit = Circuit::Probing;
             if is_timeout && answers == self.answers.load(Ordering::Relaxed) {
-                // The store answers probes, but no commands. The error `Busy` refuses new requests.
+                // The store answers probes, but no commands. The error `Busy` rejects new requests.
                 // With `Unavailable`, their handlers could run without a claim.
                 pause = MAX_PROBE_PAUSE;
                 *circuit = Circuit::Open {
                     since: clock::now(),
                     error: StoreErrorKind::Busy,
                 };
+            } else if failed.is_some_and(|failed| failed.elapsed() < PROBE_BACKOFF) {
+                is_probing = false;
+            } else {
+                *circuit = Circuit::Probing;
             }
-            true
+            is_probing
         });
         if is_first {
-            drop(Handle::current().spawn(probe(Weak::clone(&self.this), pause)));
+            let answers = self.answers.load(Ordering::Relaxed);
+            drop(Handle::current().spawn(probe(Weak::clone(&self.this), answers, pause)));
+        }
+        is_probing
+    }
+
+    /// Logs the error of a probe if it differs from the last one.
+    fn log_failure(&self, state: &str, error: &StoreError) {
+        let error = error as &(dyn Error + 'static);
+        let causes = successors(Some(error), |&error| error.source());
+        let line = causes.fold(state.to_owned(), |line, cause| format!("{line}: {cause}"));
+        if self.logged_failure.lock().replace(line.clone()) != Some(line) {
+            tracing::warn!(error, "the idempotency store {state}");
         }
     }
 }
@@ -219,8 +242,9 @@ fn is_outage(error: &StoreError) -> bool {
     error.kind() == StoreErrorKind::Unavailable && !error.is_read_only()
 }
 
-/// Probes the store until it works.
-async fn probe(circuit_breaker: Weak<CircuitBreaker>, mut pause: Duration) {
+/// Probes the store until it answers, and keeps the circuit open while the store is down. `answers`
+/// is the number of answers before the first probe.
+async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut pause: Duration) {
     // This task may end too early, because it panics or its Tokio runtime ends. Then the next
     // command must find out whether the store works. Without this, the circuit would stay open for
     // ever.
@@ -229,46 +253,54 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, mut pause: Duration) {
             this.circuit.send_replace(Circuit::Closed { answers: 0 });
         }
     });
-    let since = clock::now();
-    let mut is_first = true;
-    loop {
-        if !pause.is_zero() {
-            sleep(pause).await;
+    let since = clock::now() + pause;
+    let mut next_probe = since;
+    let mut is_down = false;
+    let this = loop {
+        if next_probe > clock::now() {
+            sleep_until(next_probe).await;
         }
         pause = (pause * 2).clamp(MIN_PROBE_PAUSE, MAX_PROBE_PAUSE);
+        next_probe = clock::now() + pause;
         let Some(this) = circuit_breaker.upgrade() else {
             return;
         };
-        let needed = this.store.timeout();
-        let first = this.timeout.min(FIRST_PROBE_TIMEOUT.max(needed / 2));
-        let limit = if is_first {
-            first
-        } else {
-            PROBE_TIMEOUT.max(needed)
-        };
-        let error = match timeout(limit, this.store.probe()).await {
-            Ok(Ok(())) => {
-                let answers = this.answers.fetch_add(1, Ordering::Relaxed) + 1;
-                ScopeGuard::into_inner(close);
-                this.circuit.send_replace(Circuit::Closed { answers });
-                if !is_first {
-                    tracing::info!(down = ?since.elapsed(), "the idempotency store works again");
-                }
-                return;
-            }
-            Ok(Err(error)) => error,
-            Err(_) => StoreError::unavailable(format!("no answer to a probe within {limit:?}")),
-        };
-        if is_first {
-            tracing::warn!(
-                error = &error as &(dyn Error + 'static),
-                "the idempotency store is down: requests do not use it until it answers again"
-            );
+        let mut limit = this.grace_period;
+        if is_down {
+            // This probe may hang on a dead connection although the store is back. The next probe
+            // then still ends the outage within one grace period.
+            limit = (limit * 9 / 10).max(this.timeout);
         }
-        is_first = false;
-        let error = StoreErrorKind::Unavailable;
-        this.circuit.send_replace(Circuit::Open { since, error });
-    }
+        let error = match clock::within(limit, this.store.probe()).await {
+            Some(Ok(())) => {
+                if this.logged_failure.lock().take().is_some() {
+                    let down = is_down.then(|| tracing::field::debug(since.elapsed()));
+                    tracing::info!(down, "the idempotency store works again");
+                }
+                break this;
+            }
+            Some(Err(error)) => error,
+            None => StoreError::no_answer("no answer to a probe within `store_grace_period`"),
+        };
+        let has_answered = this.answers.load(Ordering::Relaxed) != answers;
+        if error.kind() != StoreErrorKind::Unavailable || error.is_no_answer() && has_answered {
+            // The circuit closes, because existing connections may still work.
+            this.log_failure("is not down, but a probe has failed: requests get a 503 if their commands fail too", &error);
+            break this;
+        }
+        is_down |= !error.is_no_answer() || since.elapsed() >= this.grace_period;
+        if is_down {
+            this.log_failure(
+                "is down: requests do not use it until it answers again",
+                &error,
+            );
+            let error = StoreErrorKind::Unavailable;
+            this.circuit.send_replace(Circuit::Open { since, error });
+        }
+    };
+    let answers = this.answers.fetch_add(1, Ordering::Relaxed) + 1;
+    ScopeGuard::into_inner(close);
+    this.circuit.send_replace(Circuit::Closed { answers });
 }
 
 #[async_trait]

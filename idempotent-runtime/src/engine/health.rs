@@ -42,7 +42,7 @@ pub enum StoreHealth {
     Up,
     /// The store has not accepted a claim. If the store cannot be reached or is read-only,
     /// `on_store_failure` decides whether requests run without protection against duplicates or get
-    /// a 503. If the store is full, requests get a 503.
+    /// a 503. If the store is full or busy, requests get a 503.
     Down {
         /// The time since the store stopped answering. Zero if the store answers, but accepts no
         /// claims.

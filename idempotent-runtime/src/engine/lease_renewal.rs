@@ -188,6 +188,7 @@ async fn renew(renewal: Arc<RunningClaim>) {
     let RunningClaim { request, stop, .. } = &*renewal;
     let lease = request.policy.lease;
     let mut due = clock::now();
+    let mut backoff = Duration::ZERO;
     while let Some(store) = request.leased_store() {
         let permit = async {
             sleep_until(due).await;
@@ -210,6 +211,9 @@ async fn renew(renewal: Arc<RunningClaim>) {
             return;
         }
         due = sent + lease / 3;
+        if renewed.is_ok() {
+            backoff = Duration::ZERO;
+        }
         match renewed {
             Ok(RenewOutcome::Renewed) => *renewal.lease_end.lock() = Some(sent + lease),
             Ok(RenewOutcome::Restored) => {
@@ -229,7 +233,10 @@ async fn renew(renewal: Arc<RunningClaim>) {
             Err(error) => {
                 let consequence = "the claim of a running handler was not renewed, and the renewal is sent again soon";
                 events::store_failed(request, "renew", &error, consequence);
-                due = sent + lease / 10;
+                // While the lease is valid, several attempts must fit into it.
+                let max_backoff = if renewal.is_lost() { lease } else { lease / 5 };
+                backoff = (backoff * 2).clamp(lease / 10, max_backoff);
+                due = sent + backoff;
             }
         }
     }

@@ -188,15 +188,15 @@ impl Engine {
         other_stores: Vec<Arc<dyn Store>>,
         settings: &Settings,
     ) -> Arc<Self> {
-        let circuit_breaker = (!store.is_in_process())
-            .then(|| CircuitBreaker::new(Arc::clone(&store), settings.store_timeout));
+        let circuit_breaker =
+            (!store.is_in_process()).then(|| CircuitBreaker::new(Arc::clone(&store), settings));
         let store = match &circuit_breaker {
             Some(circuit_breaker) => Arc::clone(circuit_breaker) as _,
             None => store,
         };
         let other_stores = other_stores
             .into_iter()
-            .map(|store| CircuitBreaker::new(store, settings.store_timeout) as _);
+            .map(|store| CircuitBreaker::new(store, settings) as _);
         let stores = [Arc::clone(&store)]
             .into_iter()
             .chain(other_stores)

@@ -127,7 +127,8 @@ settings! {
     /// | `retention` | 24 h | 1 h to 168 h |
     /// | `lease` | 30 s | 1 s to 1 h |
     /// | `wait` | 5 s | 0 to 60 s |
-    /// | `store_timeout` | 100 ms | 1 ms to 60 s |
+    /// | `store_timeout` | 1 s | 1 ms to 60 s |
+    /// | `store_grace_period` | 2 s | 100 ms to 60 s |
     /// | `max_request_bytes` | 16 MiB | 1 B to 1 GiB |
     /// | `upload_timeout` | 30 s | 1 s to 1 h |
     /// | `max_response_bytes` | 1 MiB | 1 B to 1 GiB |
@@ -160,7 +161,8 @@ settings! {
         retention: Duration = 24 * HOUR, HOUR..=MAX_RETENTION;
         lease: Duration = 30 * SECOND, SECOND..=HOUR;
         wait: Duration = 5 * SECOND, Duration::ZERO..=Duration::from_mins(1);
-        store_timeout: Duration = Duration::from_millis(100), Duration::from_millis(1)..=Duration::from_mins(1);
+        store_timeout: Duration = SECOND, Duration::from_millis(1)..=Duration::from_mins(1);
+        store_grace_period: Duration = 2 * SECOND, Duration::from_millis(100)..=Duration::from_mins(1);
         max_request_bytes: usize = 16 * MIB, 1..=1024 * MIB;
         upload_timeout: Duration = 30 * SECOND, SECOND..=HOUR;
         max_response_bytes: usize = MIB, 1..=1024 * MIB;
@@ -189,12 +191,16 @@ impl Settings {
         /// duplicate gets a
         /// 409. Default 5 s, from 0 to 60 s.
         wait: Duration,
-        /// How long a request waits until the store has answered one command. Default 100 ms, from
+        /// How long a request waits until the store has answered one command. Default 1 s, from
         /// 1 ms to 60 s. A store that is always slower, such as a database, can ask for [more
         /// time](crate::store::Store::timeout). If the process was suspended meanwhile, for example
         /// with its virtual machine, the answer may have arrived but was not read yet. Then the
         /// request waits once more for this time.
         store_timeout: Duration,
+        /// How long the store may answer neither a command nor a new handshake before it counts as
+        /// down. The period begins when a command has failed, and requests wait during it. Default
+        /// 2 s, from 100 ms to 60 s. A store that refuses connections is down at once.
+        store_grace_period: Duration,
         /// The largest request body of a request with a key. Default 16 MiB. A request with a
         /// larger body gets a 413. A higher `DefaultBodyLimit` raises this limit, and a lower one
         /// still applies. This limit applies even if the handler does not read the body, because
@@ -205,9 +211,8 @@ impl Settings {
         /// without a key, the extractor or the handler gets a read error instead.
         upload_timeout: Duration,
         /// The largest response body that is stored. Default 1 MiB. The first client still gets a
-        /// larger response, but a retry gets a 409. The store has half a second to return a stored
-        /// response, or `store_timeout` if that is longer. So raise `store_timeout` together with
-        /// this limit.
+        /// larger response, but a retry gets a 409. The store must return a stored response within
+        /// `store_timeout`, so raise that timeout together with this limit.
         max_response_bytes: usize,
         /// How many handlers of requests with a key run at the same time. Default 4096. Further
         /// requests get a 503. A caller also gets a 503 if it already uses as many slots as are

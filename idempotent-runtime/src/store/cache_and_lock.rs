@@ -84,7 +84,8 @@ pub trait Cache: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The cache does not work.
+    /// The cache does not work. Choose the error as in [`Store::probe`]: a timeout is
+    /// [`StoreError::no_answer`].
     fn probe(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         async { self.get("probe").await.map(drop) }
     }
@@ -293,15 +294,21 @@ async fn finish(
     let change = Handle::current().spawn(async move {
         let changed = timeout(WRITE_TIMEOUT, change).await;
         drop(guard);
-        changed.unwrap_or_else(|_| Err(StoreError::unavailable("no answer in time")))
+        changed.unwrap_or_else(|_| Err(StoreError::no_answer("no answer in time")))
     });
     let ended =
         |error| Err(StoreError::unavailable("a write to the cache did not finish").because(error));
     let changed = async { change.await.unwrap_or_else(ended) };
     let changed = counted("write", "the cache could not be written", changed).await;
     // The cache was read without an error just before, so only writes fail. Retries still get their
-    // records.
-    changed.map_err(StoreError::read_only)
+    // records. A write without an answer does not show that the cache is read-only.
+    changed.map_err(|error| {
+        if error.is_no_answer() {
+            error
+        } else {
+            error.read_only()
+        }
+    })
 }
 
 /// Runs a command. If the command fails, counts the failure and returns an error with the message

@@ -217,9 +217,21 @@ pub trait Store: Any + Send + Sync {
         pending::<()>().await;
     }
 
-    /// Checks whether the store works again after a failure. A store with a network connection
-    /// opens a new connection here, because the old connection may be dead. This must take less
-    /// than a second.
+    /// Checks after a failed command whether the store is down. A store with a network connection
+    /// opens a new connection here, because the old connection may be dead. The caller sets the
+    /// timeout.
+    ///
+    /// # Errors
+    ///
+    /// The error decides whether handlers may fail open. [`StoreError::from_io`] chooses it for a
+    /// network error.
+    ///
+    /// * [`unavailable`](StoreError::unavailable): the store cannot be reached, or says that it is
+    ///   starting or stopping. It is down.
+    /// * [`no_answer`](StoreError::no_answer): the store is down if this lasts for the grace
+    ///   period.
+    /// * [`busy`](StoreError::busy): any other failure, such as too many connections or a wrong
+    ///   password. The store is not down.
     async fn probe(&self) -> Result<()> {
         Ok(())
     }

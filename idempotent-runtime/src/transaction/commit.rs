@@ -344,7 +344,8 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     use SqlErrorKind::{Busy, Conflict, NoFreeConnection, Outage};
     let error = error.into();
     match SqlErrorKind::of_source(&error) {
-        Outage | NoFreeConnection | Busy | Conflict => {
+        Conflict => StoreError::unavailable(Conflict.advice()),
+        Outage | NoFreeConnection | Busy => {
             StoreError::unavailable("the commit of a transaction has failed or has got no answer")
         }
         _ => StoreError::rolled_back(NOT_COMMITTED),

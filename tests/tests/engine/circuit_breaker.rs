@@ -1,10 +1,10 @@
 //! While the store is down, requests do not wait for it. They use it again soon after it works.
 
 use idempotent_runtime::{
-    StoreHealth,
+    Settings, StoreHealth,
     testing::{Fault, Operation},
 };
-use idempotent_tests::service::Service;
+use idempotent_tests::{log::Log, service::Service};
 use tokio::time::{Instant, advance, sleep};
 
 use super::millis;
@@ -18,7 +18,7 @@ async fn a_store_that_hangs_delays_only_the_first_request() {
         let began = Instant::now();
         let reply = one.spawn_with("/", &format!("k{n}"), "x").await.unwrap();
         assert_eq!(reply.outcome(), (201, false));
-        let limit = if n == 0 { 200 } else { 1 };
+        let limit = if n == 0 { 2100 } else { 1 };
         assert!(
             began.elapsed() <= millis(limit),
             "{n}: {:?}",
@@ -201,4 +201,57 @@ async fn a_store_with_slow_connections_is_used_again() {
     assert_eq!(one.send("/", "x").await.outcome(), (201, false));
     sleep(millis(3000)).await;
     assert!(one.runtime.health().await.is_guarded());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_store_is_down_only_after_the_grace_period() {
+    for (silence, is_replay) in [(4900, true), (5100, false)] {
+        let service = Service::default();
+        let settings = Settings::default().store_grace_period(millis(5000));
+        let one = service.replica_with(settings);
+        assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+        one.link.next(Operation::Claim, Fault::Hang);
+        one.link
+            .next(Operation::Probe, Fault::Delay(millis(silence)));
+        assert_eq!(one.send("/", "x").await.outcome(), (201, is_replay));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_that_answers_a_command_during_the_grace_period_is_not_down() {
+    let service = Service::default();
+    let one = service.replica_with(Settings::default());
+    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.link.always(Operation::Probe, Fault::Hang);
+    one.link.next(Operation::Claim, Fault::Hang);
+    let retry = one.spawn("/", "x");
+    sleep(millis(900)).await;
+    one.link.next(Operation::Claim, Fault::Delay(millis(500)));
+    one.spawn_with("/", "other", "x").await.unwrap();
+    assert_eq!(retry.await.unwrap().outcome(), (201, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_error_of_a_probe_is_logged_when_it_changes() {
+    let (log, _guard) = Log::begin();
+    let one = Service::default().replica();
+    for (fault, lines) in [(Fault::Fail, 1), (Fault::Hang, 2)] {
+        one.link.down(fault);
+        assert_eq!(one.send("/closed", "x").await.status, 503);
+        sleep(millis(10_000)).await;
+        assert_eq!(log.with("the idempotency store is down").len(), lines);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_renewals_and_their_probes_back_off() {
+    let settings = Settings::default().lease(millis(1000));
+    let one = Service::default().replica_with(settings).plan(4000, 201);
+    one.link.always(Operation::Renew, Fault::Fail);
+    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    let [renewals, probes] = [Operation::Renew, Operation::Probe].map(|sent| one.link.seen(sent));
+    assert!(
+        renewals <= 12 && probes <= 3,
+        "{renewals} renewals, {probes} probes"
+    );
 }

@@ -71,6 +71,8 @@ impl Replica {
         let settings = Settings::default()
             .lease(service.lease)
             .wait(service.wait)
+            // Shorter than the delays of the connection, so that some commands time out.
+            .store_timeout(Duration::from_millis(100))
             .call_grace_period(CALL_GRACE_PERIOD);
         let runtime = IdempotencyRuntime::builder()
             .caller(Caller::shared())

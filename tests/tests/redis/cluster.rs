@@ -12,6 +12,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     redis::{RedisCluster, RedisServer},
+    service::Service,
     store::{claim, key, record},
     wait::eventually,
 };
@@ -175,4 +176,32 @@ async fn an_address_that_never_answers_does_not_hide_the_cluster() {
         key: key(1),
     };
     client.claim(claim(Token::unique())).await.unwrap();
+}
+
+#[tokio::test]
+async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
+    let cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
+    let replica = Service::on([store(&cluster).await]).replica();
+    let [old, new, other] = cluster.nodes() else {
+        panic!("three nodes");
+    };
+    old.freeze();
+    // The cluster has no replicas, so another master takes over the slots.
+    for node in [new, other] {
+        node.cli(&["CLUSTER", "DELSLOTSRANGE", "0", "5460"]);
+    }
+    new.cli(&["CLUSTER", "ADDSLOTSRANGE", "0", "5460"]);
+    new.cli(&["CLUSTER", "BUMPEPOCH"]);
+    let requests = async {
+        for n in 0..20 {
+            eventually("the request succeeds", async || {
+                let reply = replica.spawn_with("/", &n.to_string(), "x").await;
+                reply.unwrap().status == 201
+            })
+            .await;
+        }
+    };
+    timeout(Duration::from_secs(30), requests).await.unwrap();
+    assert_eq!(replica.guarded(), [true; 20]);
+    old.thaw();
 }

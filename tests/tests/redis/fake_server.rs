@@ -16,7 +16,7 @@ pub(crate) struct Fake {
 
 impl Fake {
     /// `answer` returns the answer to a command in the protocol RESP. With `None`, the server
-    /// answers like a master that works.
+    /// answers like a master that works. An empty answer closes the connection.
     pub(crate) fn start(
         answer: impl Fn(&[String]) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
@@ -54,7 +54,7 @@ fn serve(stream: &TcpStream, answer: &Answer) {
     while let Some(command) = read(&mut reader) {
         let reply = answer(&command).unwrap_or_else(|| answer_of_a_master(&command));
         let mut writer = stream;
-        if writer.write_all(reply.as_bytes()).is_err() {
+        if reply.is_empty() || writer.write_all(reply.as_bytes()).is_err() {
             return;
         }
     }

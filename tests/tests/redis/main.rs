@@ -23,6 +23,7 @@ mod wake_ups;
 mod cancel;
 mod lost_replies;
 mod outage;
+mod busy;
 mod service;
 mod disturbances;
 mod full;

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::client::{Client, proxied, store, store_at, stored};
 
-/// How long the engine waits for a command.
+/// How long these tests wait for a command.
 const TIMEOUT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
@@ -81,7 +81,7 @@ async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
 }
 
 #[tokio::test]
-async fn a_probe_finds_out_that_a_server_hangs_and_that_it_works_again() {
+async fn a_probe_succeeds_only_after_a_hung_server_works_again() {
     let server = RedisServer::start();
     let store = store(&server).await;
     let client = |n| Client {
@@ -93,13 +93,7 @@ async fn a_probe_finds_out_that_a_server_hangs_and_that_it_works_again() {
     timeout(TIMEOUT, client(2).claim(claim(Token::unique())))
         .await
         .unwrap_err();
-    let start = Instant::now();
-    store.probe().await.unwrap_err();
-    assert!(
-        start.elapsed() < Duration::from_secs(2),
-        "{:?}",
-        start.elapsed()
-    );
+    timeout(TIMEOUT, store.probe()).await.unwrap_err();
     server.thaw();
     let start = Instant::now();
     eventually("a probe succeeds", async || store.probe().await.is_ok()).await;

@@ -74,7 +74,7 @@ async fn with_all_listed_permissions_nothing_is_denied() {
 
 #[tokio::test]
 async fn an_error_explains_a_missing_permission() {
-    let server = RedisServer::with(&["user app on >secret ~tests:* +set +get"]);
+    let server = RedisServer::with(&["user app on >secret ~tests:* +@all"]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;
     let client = Client {
         store: &store,
@@ -82,6 +82,7 @@ async fn an_error_explains_a_missing_permission() {
     };
     let token = Token::unique();
     client.claim(claim(token)).await.unwrap();
+    server.cli(&["ACL", "SETUSER", "app", "-@scripting"]);
     let error = client.release(token).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     for part in ["permission", "grant", "RedisStore"] {

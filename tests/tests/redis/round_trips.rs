@@ -51,6 +51,7 @@ async fn a_claim_is_one_command_and_a_record_one_or_two() {
 async fn commands_of(bytes: usize, sets: u32, renames: u32) {
     let server = RedisServer::start();
     let store = store(&server).await;
+    server.cli(&["CONFIG", "RESETSTAT"]);
     let calls = |command: &str| {
         let stats = server.cli(&["INFO", "commandstats"]);
         let line = format!("cmdstat_{command}:calls=");

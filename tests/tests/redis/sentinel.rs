@@ -89,7 +89,10 @@ async fn commands_go_to_the_new_master_when_the_old_one_hangs() {
     let frozen = sentinel.master();
     frozen.freeze();
     eventually("a probe finds the other", async || {
-        store.probe().await.is_ok()
+        matches!(
+            timeout(Duration::from_secs(1), store.probe()).await,
+            Ok(Ok(()))
+        )
     })
     .await;
     let found = client.claim(claim(Token::unique())).await.unwrap();

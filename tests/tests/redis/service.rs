@@ -40,8 +40,9 @@ async fn an_outage_delays_only_the_first_request() {
             assert_eq!(reply.outcome(), (201, false));
             times.push(start.elapsed());
         }
-        // The time limit of a claim is 100 milliseconds, and that of a probe 500.
-        assert!(times[0] < Duration::from_secs(2), "{times:?}");
+        // The timeout of a claim is 1 s, and the grace period 2 s. On a busy machine both can
+        // double.
+        assert!(times[0] < Duration::from_secs(7), "{times:?}");
         times.sort_unstable();
         assert!(times[40] < Duration::from_millis(50), "{times:?}");
         assert!(!replicas[0].runtime.health().await.is_guarded());

@@ -213,3 +213,44 @@ async fn a_server_that_is_loading_its_data_is_down() {
     let replica = Service::on([store_at(&server.url()).await]).replica();
     assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
 }
+
+#[tokio::test]
+async fn a_server_that_can_never_keep_a_record_is_an_error() {
+    for config in [
+        "user default on nopass ~* +@all -@scripting",
+        "user default on nopass ~* +@all -pttl",
+        "user default on nopass ~other:* +@all",
+        "user default on nopass %R~* +@all",
+        "rename-command EVAL hidden",
+        "rename-command EVALSHA hidden",
+    ] {
+        let server = RedisServer::with(&[config]);
+        let message = refused(&server.url(), NAMESPACE, ErrorKind::Store).await;
+        assert!(message.contains("grant the user"), "{config}: {message}");
+    }
+}
+
+/// Like twemproxy, the server closes the connection after a command that it does not know.
+#[tokio::test]
+async fn a_proxy_without_resp3_needs_a_connection_of_the_application() {
+    let proxy = Fake::start(|command| matches!(&*command[0], "HELLO" | "INFO").then(String::new));
+    let message = refused(&proxy.url(), NAMESPACE, ErrorKind::Store).await;
+    assert!(
+        message.contains("RESP3") && message.contains("from_connection"),
+        "{message}"
+    );
+
+    let client = redis::Client::open(proxy.url()).unwrap();
+    let connection = client.get_multiplexed_async_connection().await.unwrap();
+    let store = RedisStore::from_connection(connection, NAMESPACE).await;
+    store.unwrap().probe().await.unwrap();
+}
+
+#[tokio::test]
+async fn no_handler_runs_on_a_server_without_scripts_that_was_down_at_the_start() {
+    let mut server = RedisServer::with(&["user default on nopass ~* +@all -@scripting"]);
+    server.kill();
+    let replica = Service::on([store(&server).await]).replica();
+    server.restart();
+    assert_eq!(replica.send("/", "x").await.status, 503);
+}

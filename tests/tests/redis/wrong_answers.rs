@@ -67,7 +67,7 @@ async fn a_service_survives_every_answer_of_its_server() {
 }
 
 async fn check_service(wrong: &str) {
-    let is_wrong = Arc::new(AtomicBool::new(true));
+    let is_wrong = Arc::new(AtomicBool::new(false));
     let server = Fake::start({
         let (is_wrong, wrong) = (Arc::clone(&is_wrong), wrong.to_owned());
         move |command| {
@@ -90,6 +90,7 @@ async fn check_service(wrong: &str) {
         .store(store_at(&server.url()).await)
         .build()
         .unwrap();
+    is_wrong.store(true, Ordering::SeqCst);
     let runs = Runs::default();
     let app = Router::new()
         .route("/open", post(open))

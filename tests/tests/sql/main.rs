@@ -10,6 +10,8 @@ mod lease;
 mod clock;
 mod cancel;
 mod outage;
+mod connections;
+mod serializable;
 mod purge;
 mod shop;
 mod stores;

@@ -74,7 +74,10 @@ async fn a_missing_permission_is_an_error_that_names_it() {
     pool.execute(reader).await.unwrap();
     let url = database.url().replace("postgres@", "reader@");
     let reading = PgPool::connect(&url).await.unwrap();
-    must_advise(PostgresStore::new(reading, "tests").await, "INSERT");
+    must_advise(PostgresStore::new(reading.clone(), "tests").await, "INSERT");
+    let grant = "GRANT INSERT, UPDATE ON idempotency_records TO reader";
+    pool.execute(grant).await.unwrap();
+    must_advise(PostgresStore::new(reading, "tests").await, "DELETE");
 }
 
 #[tokio::test]

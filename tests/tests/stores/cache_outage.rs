@@ -67,7 +67,7 @@ async fn a_cache_or_a_lock_that_hangs_delays_only_the_first_request() {
             assert_eq!(reply.outcome(), (201, false));
             // The first request waits for its claim, and for a probe of the store.
             let limit = if n == 0 {
-                Duration::from_secs(2)
+                Duration::from_secs(3)
             } else {
                 Duration::from_millis(1)
             };

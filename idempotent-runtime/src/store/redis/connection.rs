@@ -18,25 +18,31 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, ServerErrorKind, from_redis_value};
+use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, ServerErrorKind, cmd, from_redis_value};
 use tokio::time::timeout;
 
 use super::{
-    errors::{is_connection_lost, is_refusal},
+    errors::{is_connection_lost, is_refusal, unusable},
     server::{Link, Server},
     wake_waiters::Waiters,
 };
 
-/// The time for opening a connection and checking its server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for opening a connection and checking its server, except in a probe.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// If the check of the rights takes longer, it is skipped. The server may have paused its writes.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Connection {
     pub(super) server: Server,
+    /// The key for which the rights of the user are checked.
+    check_key: String,
     /// `None` until the server has been reached for the first time.
     link: Mutex<Option<Arc<Link>>>,
     /// Locked while a request opens a new connection. Other requests wait, and then use the same
     /// connection.
     reconnecting: tokio::sync::Mutex<()>,
+    /// The same for probes. A probe must not spend the grace period waiting behind requests.
+    probing: tokio::sync::Mutex<()>,
     /// True if the server refused the last attempt to connect. Of several refusals in a row, only
     /// the first is logged.
     is_refusal_logged: AtomicBool,
@@ -44,11 +50,13 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Does not connect yet. Call [`reconnect`](Self::reconnect) for this.
-    pub(super) fn new(server: Server) -> Self {
+    pub(super) fn new(server: Server, check_key: String) -> Self {
         Self {
             server,
+            check_key,
             link: Mutex::default(),
             reconnecting: tokio::sync::Mutex::default(),
+            probing: tokio::sync::Mutex::default(),
             // If the server refuses the first connection, `RedisStore::connect` returns an error,
             // so this need not be logged.
             is_refusal_logged: AtomicBool::new(true),
@@ -127,18 +135,30 @@ impl Connection {
         self.replace(link).await.map(drop)
     }
 
-    /// Opens a new connection instead of `old`. If another request has already replaced `old`,
-    /// returns the newer connection.
+    /// Like [`reconnect`](Self::reconnect), but the caller sets the timeout.
+    pub(super) async fn probe(&self) -> RedisResult<()> {
+        let link = self.link.lock().clone();
+        let _probing = self.probing.lock().await;
+        self.open(link).await.map(drop)
+    }
+
     async fn replace(&self, old: Option<Arc<Link>>) -> RedisResult<Arc<Link>> {
         let _reconnecting = self.reconnecting.lock().await;
-        if let Some(newest) = &*self.link.lock()
-            && old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, newest))
-        {
-            return Ok(Arc::clone(newest));
+        let opened = timeout(CONNECT_TIMEOUT, self.open(old)).await;
+        opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+    }
+
+    /// Opens a new connection instead of `old`. If a request or a probe replaces `old` first,
+    /// returns that connection.
+    async fn open(&self, old: Option<Arc<Link>>) -> RedisResult<Arc<Link>> {
+        let is_newer = |link: &Arc<Link>| old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, link));
+        if let Some(newer) = self.link.lock().clone().filter(is_newer) {
+            return Ok(newer);
         }
-        let opened = timeout(CONNECT_TIMEOUT, self.server.open(old.as_deref())).await;
-        let opened =
-            opened.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()));
+        let mut opened = Box::pin(self.server.open(old.as_deref())).await;
+        if let (None, Ok(first)) = (&old, &opened) {
+            opened = self.check_rights(first).await.and(opened);
+        }
         let is_refused = opened.as_ref().is_err_and(is_refusal);
         let is_logged = self.is_refusal_logged.swap(is_refused, Ordering::Relaxed);
         if let Err(error) = &opened
@@ -150,9 +170,33 @@ impl Connection {
                 self.server
             );
         }
-        let newest = Arc::new(opened?);
-        *self.link.lock() = Some(Arc::clone(&newest));
-        Ok(newest)
+        let mut link = self.link.lock();
+        match &*link {
+            Some(newer) if is_newer(newer) => Ok(Arc::clone(newer)),
+            _ => Ok(Arc::clone(link.insert(Arc::new(opened?)))),
+        }
+    }
+
+    /// Fails if the server can never keep a record. A temporary failure is no error.
+    async fn check_rights(&self, link: &Link) -> RedisResult<()> {
+        let mut check = cmd("EVAL");
+        check
+            .arg(include_str!("check_rights.lua"))
+            .arg(1)
+            .arg(&self.check_key);
+        let Ok(Err(error)) = timeout(CHECK_TIMEOUT, link.send(&check)).await else {
+            return Ok(());
+        };
+        let advice = match (error.code(), &self.server) {
+            (Some("MOVED"), Server::Single(_)) => "use `connect_cluster`",
+            _ if is_refusal(&error) => {
+                "allow `EVAL` and `EVALSHA`, and grant the user the rights in the documentation of `RedisStore`"
+            }
+            _ => return Ok(()),
+        };
+        Err(unusable(&format!(
+            "the server cannot keep records ({error}): {advice}"
+        )))
     }
 }
 

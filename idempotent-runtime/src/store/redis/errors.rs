@@ -1,5 +1,7 @@
 //! What an error of Redis means for a request, and what the operator can do.
 
+use std::{error::Error, io, sync::Arc};
+
 use redis::{ErrorKind, RedisError, RetryMethod, ServerErrorKind};
 
 use crate::error::StoreError;
@@ -26,11 +28,17 @@ pub(super) fn is_refusal(error: &RedisError) -> bool {
         ErrorKind::Io => matches!(error.retry_method(), RetryMethod::NoRetry),
         _ => matches!(
             error.code(),
-            Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED")
+            Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO")
         ),
     };
     let message = error.to_string().to_lowercase();
-    is_permanent || message.contains("certificate") || message.contains("db index")
+    let reasons = [
+        "certificate",
+        "db index",
+        "unknown command",
+        "unsupported command",
+    ];
+    is_permanent || reasons.iter().any(|reason| message.contains(reason))
 }
 
 /// True if the server takes no writes now, but can be read.
@@ -58,7 +66,42 @@ pub(super) fn explain(place: &str, error: RedisError) -> StoreError {
         Some("WRONGTYPE") => StoreError::unreadable(message),
         Some("OOM") => StoreError::full(message),
         _ if is_read_only(&error) => StoreError::unavailable(message).read_only(),
+        _ if error.is_timeout() || is_closed(&error) => StoreError::no_answer(message),
         _ => StoreError::unavailable(message),
     };
     explained.because(error)
+}
+
+/// True if an established connection was closed.
+pub(super) fn is_closed(error: &RedisError) -> bool {
+    error.is_connection_dropped() && !error.is_connection_refusal()
+}
+
+/// The error of a probe. A server that answers is only down if it is loading its data, or is no
+/// master.
+pub(super) fn connect_failed(error: &RedisError) -> StoreError {
+    let message = error.to_string();
+    // redis-rs wraps the source of its error in an `Arc`.
+    let source = error
+        .source()
+        .and_then(|source| source.downcast_ref::<Arc<dyn Error + Send + Sync>>());
+    if let Some(source) = source.and_then(|source| source.downcast_ref::<io::Error>()) {
+        return StoreError::from_io(source, message);
+    }
+    match error.code() {
+        Some("LOADING" | "READONLY" | "MASTERDOWN") => StoreError::unavailable(message),
+        _ if is_closed(error) => StoreError::no_answer(message),
+        _ => StoreError::busy(message),
+    }
+}
+
+/// The error for a server that is reachable, although no connection could be opened.
+pub(super) fn busy(reason: String) -> RedisError {
+    io::Error::new(io::ErrorKind::ResourceBusy, reason).into()
+}
+
+/// The error for a server that cannot be used until somebody changes it. [`is_refusal`] recognizes
+/// this error.
+pub(super) fn unusable(reason: &str) -> RedisError {
+    io::Error::new(io::ErrorKind::Unsupported, reason).into()
 }

@@ -5,6 +5,8 @@ mod lock;
 mod journals;
 mod connection;
 mod server;
+mod given_connection;
+mod handshake;
 mod startup_check;
 mod wake_waiters;
 mod errors;
@@ -20,9 +22,10 @@ use redis::{Cmd, RedisResult, aio::ConnectionLike};
 pub use self::{cache::RedisCache, lock::RedisLock};
 use self::{
     connection::{Connection, Script},
-    errors::{explain, is_read_only, is_refusal},
+    errors::{connect_failed, explain, is_read_only, is_refusal},
+    given_connection::GivenConnection,
     journals::{JOURNAL, hash_tag, read_journal, write_journal},
-    server::{Link, Server, parse, parse_all},
+    server::{Server, parse, parse_all},
 };
 use super::{
     Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, StorageKey, Store,
@@ -108,7 +111,10 @@ type Stored = (Option<Vec<u8>>, i64);
 /// * **Sentinel.** The store asks all sentinels at once. It uses a server only if this server says
 ///   that it is the master.
 /// * **Cluster.** All keys of a request are on one node. A cluster does not wake waiting requests,
-///   so they ask the store again at least every 250 ms.
+///   so they ask the store again at least every 250 ms. Name several nodes: if a master hangs, the
+///   store asks them which node has taken over.
+/// * **Proxies.** The store speaks RESP3. Behind a proxy without it, use
+///   [`from_connection`](Self::from_connection).
 /// * **TLS.** Use a `rediss://` URL and the feature `redis-rustls`.
 ///
 /// # What is stored
@@ -157,7 +163,8 @@ impl RedisStore {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the URL or the namespace is malformed.
-    /// [`Store`](ErrorKind::Store): the server is older than version 7.0, or refuses the password.
+    /// [`Store`](ErrorKind::Store): the server is older than version 7.0, does not speak RESP3,
+    /// rejects the password, or does not allow the scripts and commands that records need.
     pub async fn connect(url: &str, namespace: &str) -> Result<Self, Error> {
         let server = Server::Single(Box::new(parse(url)?));
         Self::open(server, namespace).await
@@ -195,6 +202,10 @@ impl RedisStore {
     /// `redis::aio::ConnectionManager`. The connection must reconnect by itself. Redis cannot wake
     /// waiting requests over this connection, so they ask the store again at least every 250 ms.
     ///
+    /// This also works through a proxy without RESP3, such as twemproxy. The store cannot open a
+    /// second connection to find out why this one is silent. So requests get a 503 while it hangs,
+    /// and fail open only after it is closed.
+    ///
     /// # Errors
     ///
     /// The errors of [`connect`](Self::connect).
@@ -202,13 +213,13 @@ impl RedisStore {
     where
         C: ConnectionLike + Clone + Send + Sync + 'static,
     {
-        let link = Link::Given(Arc::new(move || Box::new(connection.clone())));
-        Self::open(Server::Given(link), namespace).await
+        let connection = GivenConnection::new(connection, check_key(namespace));
+        Self::open(Server::Given(Arc::new(connection)), namespace).await
     }
 
     async fn open(server: Server, namespace: &str) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
-        let connection = Connection::new(server);
+        let connection = Connection::new(server, check_key(namespace.as_str()));
         match connection.reconnect().await {
             Err(error) if is_refusal(&error) => {
                 let message = format!("{} cannot be used: {error}", connection.server);
@@ -385,8 +396,11 @@ impl Store for RedisStore {
     }
 
     async fn probe(&self) -> Result<(), StoreError> {
-        let opened = self.connection.reconnect().await;
-        opened.map_err(|error| explain(&self.connection.server.to_string(), error))
+        self.connection.probe().await.map_err(|error| {
+            let server = &self.connection.server;
+            connect_failed(&error)
+                .with_message(format!("no connection to {server} can be opened: {error}"))
+        })
     }
 }
 
@@ -397,6 +411,11 @@ impl fmt::Debug for RedisStore {
             .field("namespace", &self.namespace.as_str())
             .finish_non_exhaustive()
     }
+}
+
+/// A key for scripts that check the server. Nothing is stored under it.
+fn check_key(namespace: &str) -> String {
+    format!("{namespace}:{{0}}:check")
 }
 
 fn write(key: &str, entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreError> {

@@ -2,9 +2,8 @@
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
-use futures_util::future::select_ok;
 use redis::{
-    AsyncConnectionConfig, Client, Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo,
+    AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo,
     ProtocolVersion, PushInfo, RedisConnectionInfo, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection, SendError},
     cluster::ClusterClient,
@@ -16,11 +15,17 @@ use redis::{
 };
 use tokio::time::timeout;
 
-use super::{errors::is_refusal, startup_check::check, wake_waiters::Waiters};
+use super::{
+    errors::{busy, is_refusal},
+    given_connection::GivenConnection,
+    handshake::{first_success, handshake},
+    startup_check::check,
+    wake_waiters::Waiters,
+};
 use crate::error::{Error, ErrorKind};
 
-/// If no node of a cluster answers in this time, the connection to the cluster is replaced.
-const NODE_TIMEOUT: Duration = Duration::from_millis(200);
+/// An existing connection is only kept if it answers in this time.
+const REUSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub(super) enum Server {
     Single(Box<ConnectionInfo>),
@@ -29,7 +34,7 @@ pub(super) enum Server {
     /// The addresses of some nodes of the cluster. redis-rs asks them for the others.
     Cluster(Vec<ConnectionInfo>),
     /// A connection that the application has opened.
-    Given(Link),
+    Given(Arc<GivenConnection>),
 }
 
 /// An open connection.
@@ -44,8 +49,7 @@ pub(super) enum Link {
         waiters: Arc<Waiters>,
     },
     Cluster(ClusterConnection),
-    /// Returns a clone of the connection that the application has opened.
-    Given(Arc<dyn Fn() -> Box<dyn ConnectionLike + Send> + Send + Sync>),
+    Given(Arc<GivenConnection>),
 }
 
 impl Link {
@@ -53,16 +57,48 @@ impl Link {
         match self {
             Self::Single { connection, .. } => connection.clone().req_packed_command(command).await,
             Self::Cluster(cluster) => cluster.clone().req_packed_command(command).await,
-            Self::Given(clone) => clone().req_packed_command(command).await,
+            Self::Given(connection) => connection.send(command).await,
         }?
         .extract_error()
     }
+
+    async fn info(&self) -> RedisResult<Value> {
+        match self {
+            Self::Single { .. } => self.send(&cmd("INFO")).await,
+            // While a node is down, the keys on the other nodes can be used.
+            Self::Cluster(cluster) => {
+                ask_masters(cluster, "INFO", ResponsePolicy::OneSucceeded).await
+            }
+            Self::Given(connection) => connection.info().await,
+        }
+    }
+}
+
+async fn ask_masters(
+    cluster: &ClusterConnection,
+    command: &str,
+    policy: ResponsePolicy,
+) -> RedisResult<Value> {
+    let masters = RoutingInfo::MultiNode((MultipleNodeRoutingInfo::AllMasters, Some(policy)));
+    cluster.clone().route_command(cmd(command), masters).await
 }
 
 impl Server {
-    /// Opens a connection that replaces `old`, and tells the server to close `old`. A connection to
-    /// a cluster is only replaced if no node answers.
+    /// Opens a connection that replaces `old`, and tells the server to close `old`. If this fails,
+    /// keeps `old` if it still works: for example, only DNS or the sentinels may be down.
     pub(super) async fn open(&self, old: Option<&Link>) -> RedisResult<Link> {
+        let opened = self.open_new(old).await;
+        if opened.is_err()
+            && let Some(old) = old
+            && let Ok(info) = timeout(REUSE_TIMEOUT, old.info()).await
+            && check(self, info, false).is_ok()
+        {
+            return Ok(old.clone());
+        }
+        opened
+    }
+
+    async fn open_new(&self, old: Option<&Link>) -> RedisResult<Link> {
         match self {
             Self::Single(server) => self.open_single((**server).clone(), old).await,
             Self::Sentinel(sentinels, master) => {
@@ -74,12 +110,12 @@ impl Server {
                 });
                 // All sentinels are asked at once, so that a sentinel that hangs does not delay the
                 // others. The first working master that a sentinel names is used.
-                select_ok(masters).await.map(|(master, _)| master)
+                first_success(masters.collect()).await
             }
             Self::Cluster(nodes) => self.open_cluster(nodes, old).await,
-            Self::Given(link) => {
-                check(self, link.send(&cmd("INFO")).await, old.is_none())?;
-                Ok(link.clone())
+            Self::Given(connection) => {
+                check(self, connection.info().await, old.is_none())?;
+                Ok(Link::Given(Arc::clone(connection)))
             }
         }
     }
@@ -95,9 +131,7 @@ impl Server {
                 woken.handle(&message);
                 Ok(())
             });
-        let client = Client::open(server)?;
-        let connection = client.get_multiplexed_async_connection_with_config(&config);
-        let mut connection = connection.await?;
+        let mut connection = Box::pin(handshake(server, &config)).await?;
 
         // These commands check the version of the server, turn on its messages about changed keys,
         // and close the old connection. The Redis user may have no rights for them, so their errors
@@ -121,7 +155,12 @@ impl Server {
             commands.cmd("CLIENT").arg(&["KILL", "ID"]).arg(id);
             commands.arg("ADDR").arg(address).ignore();
         }
-        let answers = commands.query_async(&mut connection).await?;
+        let answers = commands.query_async(&mut connection).await;
+        let answers = answers.map_err(|error| {
+            busy(format!(
+                "the connection failed after its handshake: {error}"
+            ))
+        })?;
         let (server_info, info): (RedisResult<Value>, RedisResult<String>) = answers;
         check(self, server_info, old.is_none())?;
         Ok(Link::Single {
@@ -131,25 +170,19 @@ impl Server {
         })
     }
 
-    /// Keeps the `old` connection if at least one node answers, because redis-rs reconnects to the
-    /// other nodes by itself.
+    /// Keeps the `old` connection if all masters answer. Otherwise another node may have taken
+    /// over. redis-rs does not notice that while the old master hangs, but a new connection reads
+    /// the current owners of the slots.
     async fn open_cluster(
         &self,
         nodes: &[ConnectionInfo],
         old: Option<&Link>,
     ) -> RedisResult<Link> {
-        let info = async |cluster: &mut ClusterConnection| {
-            // The cluster works if one node answers: while a node is down, the keys on the others
-            // can be used.
-            let masters = MultipleNodeRoutingInfo::AllMasters;
-            let one = RoutingInfo::MultiNode((masters, Some(ResponsePolicy::OneSucceeded)));
-            cluster.route_command(cmd("INFO"), one).await
-        };
         if let Some(Link::Cluster(cluster)) = old
-            && let mut cluster = cluster.clone()
-            && let Ok(Ok(_)) = timeout(NODE_TIMEOUT, info(&mut cluster)).await
+            && let ping = ask_masters(cluster, "PING", ResponsePolicy::AllSucceeded)
+            && let Ok(Ok(_)) = timeout(REUSE_TIMEOUT, ping).await
         {
-            return Ok(Link::Cluster(cluster));
+            return Ok(Link::Cluster(cluster.clone()));
         }
         let client = ClusterClient::builder(nodes.to_vec())
             .tcp_settings(tcp_settings())
@@ -164,18 +197,20 @@ impl Server {
             .min_retry_wait(10)
             .max_retry_wait(50)
             .build()?;
-        let mut cluster = match client.get_async_connection().await {
-            Ok(cluster) => cluster,
+        let link = match client.get_async_connection().await {
+            Ok(cluster) => Link::Cluster(cluster),
             Err(error) => {
                 // This error does not name the reason, for example a wrong password. The error of a
                 // single node does, so connect to each node.
                 let nodes = nodes.iter().map(|node| Box::pin(connect(node.clone())));
-                let reason = select_ok(nodes).await.err().filter(is_refusal);
-                return Err(reason.unwrap_or(error));
+                first_success(nodes.collect()).await?;
+                return Err(busy(format!(
+                    "a node answers, but the cluster cannot be used: {error}"
+                )));
             }
         };
-        check(self, info(&mut cluster).await, old.is_none())?;
-        Ok(Link::Cluster(cluster))
+        check(self, link.info().await, old.is_none())?;
+        Ok(link)
     }
 }
 
@@ -219,9 +254,7 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
 }
 
 async fn connect(server: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
-    Client::open(server)?
-        .get_multiplexed_async_connection()
-        .await
+    Box::pin(handshake(server, &AsyncConnectionConfig::new())).await
 }
 
 pub(super) fn parse_all<U: AsRef<str>>(

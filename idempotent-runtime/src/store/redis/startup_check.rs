@@ -1,8 +1,10 @@
 //! Checks the version and the settings of each server before the first command is sent to it.
 
-use std::{fmt::Display, io};
+use std::fmt::Display;
 
-use redis::{InfoDict, RedisResult, Value, from_redis_value};
+use redis::{ErrorKind, InfoDict, RedisResult, ServerErrorKind, Value, from_redis_value};
+
+use super::errors::unusable;
 
 /// The first version whose command `SET` can have the options `NX` and `GET` together.
 const MIN_MAJOR_VERSION: u32 = 7;
@@ -40,13 +42,15 @@ pub(super) fn check(
     if let Some(role) = field("role")
         && role != "master"
     {
-        let message = format!("{server} is no master but a {role}, and only a master takes writes");
-        return Err(io::Error::other(message).into());
+        let message = format!("{server} is no master but a {role}");
+        let kind = ErrorKind::Server(ServerErrorKind::ReadOnly);
+        return Err((kind, "only a master takes writes", message).into());
     }
     let is_cluster = field("redis_mode").as_deref() == Some("cluster");
     if !is_cluster && field("loading").as_deref() == Some("1") {
         // A server answers `INFO` while it loads its data, but refuses the other commands.
-        return Err(io::Error::other(format!("{server} is still loading its data")).into());
+        let kind = ErrorKind::Server(ServerErrorKind::BusyLoading);
+        return Err((kind, "the server is still loading its data").into());
     }
     if let Some(policy) = field("maxmemory_policy")
         && policy != "noeviction"
@@ -57,10 +61,4 @@ pub(super) fn check(
         );
     }
     Ok(())
-}
-
-/// The error for a server that cannot be used until somebody changes it. `is_refusal` recognizes
-/// this error.
-fn unusable(reason: &str) -> redis::RedisError {
-    io::Error::new(io::ErrorKind::Unsupported, reason).into()
 }

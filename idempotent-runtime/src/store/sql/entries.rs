@@ -190,7 +190,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// Adds the record to a claim, at the end of the transaction that has written the claim.
-    /// Returns false if this was not possible.
+    /// Returns false if that transaction has ended, or has removed the claim.
     pub(crate) async fn complete(
         &self,
         connection: &mut DB::Connection,
@@ -206,8 +206,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             Value::Bytes(token.as_bytes()),
             Value::Bytes(&bytes),
         ];
-        let completed = self.execute(connection, DB::COMPLETE, &values).await?;
-        Ok(completed.is_some_and(|rows| rows > 0))
+        let statement = self.table.statement(DB::COMPLETE);
+        Ok(DB::execute(connection, &statement, &values).await? > 0)
     }
 
     /// Does what [`Store::swap`](crate::store::Store::swap) describes. Returns `None` if another

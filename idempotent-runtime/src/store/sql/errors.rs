@@ -83,7 +83,9 @@ impl SqlErrorKind {
             Self::Busy => {
                 "the database is busy or full: another transaction holds what this command needs, others use all connections, or the disk is full. Look for a handler that waits for something while it holds a transaction, raise `max_connections`, and with SQLite set `journal_mode` to WAL"
             }
-            Self::Conflict => "other transactions have changed the same rows, so a command failed",
+            Self::Conflict => {
+                "the database has rolled back a transaction because of a serialization failure or a deadlock: a retry can succeed"
+            }
             Self::ReadOnly => {
                 "the database can only be read: is it a replica, or a file without write permission?"
             }
@@ -115,12 +117,30 @@ impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
         let kind = SqlErrorKind::of(&error);
         let store_error = match kind {
-            SqlErrorKind::Busy => Self::busy(kind.advice()),
+            SqlErrorKind::Busy | SqlErrorKind::Conflict => Self::busy(kind.advice()),
             SqlErrorKind::ReadOnly => Self::unavailable(kind.advice()).read_only(),
             _ => Self::unavailable(kind.advice()),
         };
         store_error.because(error)
     }
+}
+
+/// The error of a probe. A server that rejects the login is only down if it says that it is
+/// starting or stopping.
+pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    let failure = match (&error, code.as_deref()) {
+        (sqlx::Error::Io(error), _) => {
+            StoreError::from_io(error, "no connection to the database can be opened")
+        }
+        (_, Some("57P02" | "57P03")) => {
+            StoreError::unavailable("the database is starting or stopping")
+        }
+        _ => StoreError::busy(
+            "the database rejects new connections: check its connection limit and the options of the pool",
+        ),
+    };
+    failure.because(error)
 }
 
 /// Returns `None` if another command has written to the same rows at the same time.

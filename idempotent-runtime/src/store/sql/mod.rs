@@ -12,7 +12,7 @@ mod dialect;
 use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use sqlx::{Pool, SqlSafeStr as _};
+use sqlx::Pool;
 use tokio::time::sleep;
 
 pub use self::{dialect::SqlDatabase, table::Table};
@@ -25,7 +25,7 @@ pub(crate) use self::{
     },
     table::{is_ready, migrate},
 };
-use self::{entries::NewRow, pool::Returned};
+use self::{entries::NewRow, errors::login_failed, pool::Returned};
 use crate::{
     error::{Error, StoreError},
     record::Token,
@@ -228,6 +228,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let row = NewRow::of(&claim)?;
         let values = row.values("", &key, Duration::ZERO);
         DB::explain(connection, insert, &values).await?;
+        DB::explain(connection, &format!("DELETE FROM {}", self.table), &[]).await?;
         Ok(())
     }
 
@@ -327,7 +328,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
             self.remove_claim(&mut connection.0, key, token).await
         });
         removed.await?.ok_or_else(|| {
-            StoreError::unavailable(
+            StoreError::busy(
                 "the claim was not removed, because other transactions have written to its row again and again",
             )
         })
@@ -384,23 +385,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
             // SQLite uses a file, which can always be reached.
             return Ok(());
         }
-        let checked = async {
-            let mut connection = self.pool.connect().await?;
-            // Without this limit, the probe would wait as long as another transaction locks the
-            // table.
-            DB::run(
-                &mut connection,
-                "BEGIN; SET LOCAL lock_timeout = '100ms'".into_sql_str(),
-            )
-            .await?;
-            self.check(&mut connection).await
-        };
-        let checked = checked.await;
-        match checked.as_ref().map_err(SqlErrorKind::of_source) {
-            // The server works, but the table is locked, or there is no free connection.
-            Err(SqlErrorKind::Busy | SqlErrorKind::NoFreeConnection) => Ok(()),
-            _ => checked,
-        }
+        self.pool.log_in().await.map_err(login_failed)
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {

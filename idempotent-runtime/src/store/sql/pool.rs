@@ -37,7 +37,7 @@ const SPARE_AFTER: Duration = Duration::from_millis(25);
 /// If the pool needs longer than this to open or test a connection, a second connection shows
 /// whether the server is down.
 const PROBE_AFTER: Duration = Duration::from_millis(250);
-/// A server that takes longer to accept a new connection counts as down.
+/// A command fails if the server takes longer to accept a new connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection waits for the answer to a cancelled command. Then it is closed.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -98,8 +98,9 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         match timeout(limit, acquired).await {
             Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => {}
             Ok(connection) => {
+                let connection = connection?;
                 *self.last_acquired.lock() = Some(clock::now());
-                return connection;
+                return Ok(connection);
             }
         }
         // This command got no connection in time. If another one got a connection in the last
@@ -116,15 +117,19 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     /// for a long time, but claims must still be renewed. Otherwise a retry would run at the same
     /// time.
     fn spare(&self) -> &Pool<DB> {
-        self.spare.get_or_init(|| {
+        let current = || self.pool.connect_options().as_ref().clone();
+        let spare = self.spare.get_or_init(|| {
             let options = self
                 .pool
                 .options()
                 .clone()
                 .min_connections(0)
                 .max_connections(1);
-            options.connect_lazy_with(self.pool.connect_options().as_ref().clone())
-        })
+            options.connect_lazy_with(current())
+        });
+        // The application may have changed the options, for example to rotate a password.
+        spare.set_connect_options(current());
+        spare
     }
 
     async fn acquire(&self) -> sqlx::Result<PoolConnection<DB>> {
@@ -164,7 +169,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
                 biased;
                 connection = &mut acquired => return connection,
                 // `Box::pin`, because this future is large and rarely needed.
-                connection = within(CONNECT_TIMEOUT, Box::pin(self.connect())) => drop(connection?),
+                login = within(CONNECT_TIMEOUT, Box::pin(self.log_in())) => login?,
             }
             if !is_testing {
                 return acquired.await;
@@ -174,11 +179,13 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         }
     }
 
-    /// Opens a connection outside of the pool, because the connections of the pool may be dead or
-    /// in use.
-    pub(crate) async fn connect(&self) -> sqlx::Result<DB::Connection> {
+    /// Checks that the server is reachable, on a connection outside of the pool.
+    ///
+    /// This connection must not run a statement. The hooks of the pool have not prepared it, and a
+    /// full pooler accepts logins but queues statements.
+    pub(crate) async fn log_in(&self) -> sqlx::Result<()> {
         let options = self.pool.connect_options();
-        DB::Connection::connect_with(&options).await
+        DB::Connection::connect_with(&options).await.map(drop)
     }
 
     /// A connection for a command that only reads.

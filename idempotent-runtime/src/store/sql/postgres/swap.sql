@@ -1,6 +1,12 @@
 -- Replaces the entry of the kind $13 with the token $14, and returns the time. The other values are
 -- those of `put.sql`. Takes the lock of `put.sql`, so that it never waits for an open transaction.
-UPDATE "idempotency_records" SET
+--
+-- This is an upsert, because an `UPDATE` takes a predicate lock: see `claim.sql`. If the key has no
+-- row, the inserted row has already expired, and the statement returns zero.
+INSERT INTO "idempotency_records" AS stored (namespace, key, token, fingerprint, expires_at)
+SELECT $1, $2, $3, $4, 'epoch'
+WHERE pg_try_advisory_xact_lock(hashtextextended($1, $8))
+ON CONFLICT (namespace, key) DO UPDATE SET
     token = $3,
     replaced_token = $3,
     fingerprint = $4,
@@ -15,12 +21,12 @@ UPDATE "idempotency_records" SET
         THEN coalesce($12, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END,
     written_at = CASE WHEN $9 IS NOT NULL
         THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint END
-WHERE namespace = $1 AND key = $2 AND expires_at > statement_timestamp()
-    AND token = $14
+WHERE stored.expires_at > statement_timestamp()
+    AND stored.token = $14
     AND $13 = CASE
-        WHEN journal IS NOT NULL THEN 'journal'
-        WHEN record IS NOT NULL THEN 'record'
+        WHEN stored.journal IS NOT NULL THEN 'journal'
+        WHEN stored.record IS NOT NULL THEN 'record'
         ELSE 'claim'
     END
-    AND (SELECT pg_try_advisory_xact_lock(hashtextextended($1, $8)))
-RETURNING FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint
+RETURNING CASE WHEN expires_at > 'epoch'
+    THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint ELSE 0 END

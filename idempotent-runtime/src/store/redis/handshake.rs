@@ -1,0 +1,82 @@
+//! Logs in to a server. After a failure, the error shows whether the server is reachable.
+
+use std::{io, time::Duration};
+
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError,
+    RedisResult, aio::MultiplexedConnection, cmd,
+};
+use tokio::task::spawn_blocking;
+
+use super::errors::{busy, connect_failed, is_closed, is_refusal, unusable};
+use crate::error::StoreErrorKind;
+
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn handshake(
+    server: ConnectionInfo,
+    config: &AsyncConnectionConfig,
+) -> RedisResult<MultiplexedConnection> {
+    let client = Client::open(server.clone())?;
+    let connect = || client.get_multiplexed_async_connection_with_config(config);
+    let closed = match connect().await {
+        Err(error) if is_closed(&error) => error,
+        connection => return connection,
+    };
+    // A load balancer without a server closes connections. But so do a full server, and a proxy
+    // that does not know `HELLO`.
+    let is_tls = matches!(server.addr(), ConnectionAddr::TcpTls { .. });
+    match ping(server).await {
+        Ok(()) => {}
+        Err(error) if is_refusal(&error) => {}
+        // A full server cannot send its error before the TLS handshake.
+        Err(error) if is_tls && is_closed(&error) => {
+            return Err(busy(format!(
+                "the server closes new connections ({closed}): check `maxclients`"
+            )));
+        }
+        Err(error) if error.is_timeout() => return Err(closed),
+        Err(error) => return Err(error),
+    }
+    match connect().await {
+        Err(error) if is_closed(&error) => Err(unusable(
+            "the server answers `PING`, but closes the connection after `HELLO`: the store needs RESP3. Behind a proxy without RESP3, use `RedisStore::from_connection`",
+        )),
+        connection => connection,
+    }
+}
+
+/// Sends `PING` without a handshake. This uses the blocking client, because the asynchronous client
+/// drops the error that a full server sends before the first command.
+async fn ping(server: ConnectionInfo) -> RedisResult<()> {
+    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+    let client = Client::open(server.set_redis_settings(settings))?;
+    let answer = spawn_blocking(move || {
+        let mut connection = client.get_connection_with_timeout(PING_TIMEOUT)?;
+        connection.set_read_timeout(Some(PING_TIMEOUT))?;
+        cmd("PING").exec(&mut connection)
+    });
+    answer.await.map_err(io::Error::other)?
+}
+
+/// Runs all attempts at once, and returns the first success. If all fail, returns the error that is
+/// the weakest sign of an outage.
+pub(super) async fn first_success<T>(
+    attempts: Vec<impl Future<Output = RedisResult<T>>>,
+) -> RedisResult<T> {
+    let mut attempts = FuturesUnordered::from_iter(attempts);
+    let mut errors = Vec::new();
+    while let Some(attempt) = attempts.next().await {
+        match attempt {
+            Ok(success) => return Ok(success),
+            Err(error) => errors.push(error),
+        }
+    }
+    let reachability = |error: &RedisError| {
+        let error = connect_failed(error);
+        (error.kind() == StoreErrorKind::Busy, error.is_no_answer())
+    };
+    let error = errors.into_iter().max_by_key(reachability);
+    Err(error.unwrap_or_else(|| unusable("no server is configured")))
+}

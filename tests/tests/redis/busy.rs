@@ -1,0 +1,149 @@
+//! A server that is distant, slow or full is not down, so a finished request never runs again.
+
+use std::time::Duration;
+
+use axum::{Extension, Router, extract::State, routing::post};
+use futures_util::future::join_all;
+use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, Settings, idempotent};
+use idempotent_tests::{
+    http::{Runs, keyed, send},
+    log::Log,
+    redis::{RedisSentinel, RedisServer},
+    service::{Replica, Service},
+};
+use redis::aio::ConnectionManager;
+use tokio::time::Instant;
+
+use super::client::{NAMESPACE, proxied, store, store_at};
+
+/// A replica with the default settings that has stored the record of the key `k`.
+async fn with_record(store: RedisStore) -> Replica {
+    let replica = Service::on([store]).replica_with(Settings::default());
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
+    replica
+}
+
+#[tokio::test]
+async fn a_distant_server_replays_after_its_connections_were_lost() {
+    let server = RedisServer::start();
+    let (proxy, url) = proxied(&server);
+    let replica = with_record(store_at(&url).await).await;
+    for latency in [40, 40, 40, 150, 600] {
+        proxy.delay(Duration::from_millis(latency));
+        server.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
+        assert_eq!(
+            replica.send("/", "x").await.outcome(),
+            (201, true),
+            "{latency} ms"
+        );
+    }
+    proxy.delay(Duration::from_millis(40));
+    proxy.strand();
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+}
+
+#[tokio::test]
+async fn a_server_replays_after_a_pause() {
+    let server = RedisServer::start();
+    let replica = with_record(store(&server).await).await;
+    for millis in ["1000", "1800"] {
+        server.cli(&["CLIENT", "PAUSE", millis, "ALL"]);
+        assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    }
+}
+
+#[tokio::test]
+async fn a_server_that_rejects_new_connections_is_not_down() {
+    for (setting, cause) in [
+        (["maxclients", "1"], "max number of clients"),
+        (["requirepass", "new"], "auth"),
+    ] {
+        let (log, _guard) = Log::begin();
+        let server = RedisServer::start();
+        let replica = with_record(store(&server).await).await;
+        let mut admin = redis::Client::open(server.url())
+            .unwrap()
+            .get_connection()
+            .unwrap();
+        let mut commands = redis::pipe();
+        commands.cmd("CONFIG").arg("SET").arg(&setting);
+        commands.cmd("CLIENT").arg(&["KILL", "TYPE", "normal"]);
+        commands.exec(&mut admin).unwrap();
+        assert_eq!(replica.send("/", "x").await.status, 503, "{setting:?}");
+        let logged = log.with("a probe has failed").concat().to_lowercase();
+        assert!(logged.contains(cause), "{logged}");
+    }
+}
+
+#[tokio::test]
+async fn a_master_is_not_down_because_its_sentinels_hang() {
+    let sentinel = RedisSentinel::start();
+    let store = RedisStore::connect_sentinel(sentinel.urls(), sentinel.name(), NAMESPACE).await;
+    let replica = with_record(store.unwrap()).await;
+    let master = sentinel.master();
+    sentinel.sentinels().iter().for_each(RedisServer::freeze);
+    master.cli(&["CLIENT", "PAUSE", "1300", "ALL"]);
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    sentinel.sentinels().iter().for_each(RedisServer::thaw);
+}
+
+#[tokio::test]
+async fn a_connection_of_the_application_is_down_only_after_it_is_closed() {
+    for (is_closed, status) in [(false, 503), (true, 201)] {
+        let server = RedisServer::start();
+        let (proxy, url) = proxied(&server);
+        let manager = ConnectionManager::new(redis::Client::open(url).unwrap()).await;
+        let store = RedisStore::from_connection(manager.unwrap(), NAMESPACE).await;
+        let replica = with_record(store.unwrap()).await;
+        if is_closed {
+            proxy.cut();
+        } else {
+            proxy.strand();
+        }
+        assert_eq!(replica.send("/", "x").await.status, status);
+    }
+}
+
+/// The proxy accepts each connection and closes it, like a load balancer without a server.
+#[tokio::test]
+async fn closed_connections_are_an_outage_only_after_the_grace_period() {
+    let mut server = RedisServer::start();
+    let (_proxy, url) = proxied(&server);
+    let replica = with_record(store_at(&url).await).await;
+    server.kill();
+    let start = Instant::now();
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    assert!(start.elapsed() >= Duration::from_secs(2));
+}
+
+#[tokio::test]
+async fn a_flood_of_large_replays_repeats_no_request() {
+    #[idempotent]
+    async fn download(State(runs): State<Runs>) -> Vec<u8> {
+        let _ = runs.add();
+        vec![b'x'; 1 << 20]
+    }
+
+    let server = RedisServer::start();
+    let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
+    let runtime = runtime.store(store(&server).await).build().unwrap();
+    let runs = Runs::default();
+    let app = Router::new()
+        .route("/", post(download))
+        .with_state(runs.clone())
+        .layer(Extension(runtime.clone()));
+    let request = async |n: usize| send(&app, keyed("/", &n.to_string(), "")).await.outcome();
+    for n in 0..50 {
+        assert_eq!(request(n).await, (200, false));
+    }
+    runtime.drain(Duration::from_mins(1)).await.unwrap();
+    join_all((0..50).map(async |n| {
+        for _ in 0..6 {
+            let outcome = request(n).await;
+            assert!(matches!(outcome, (200, true) | (503, false)), "{outcome:?}");
+        }
+    }))
+    .await;
+    assert_eq!(runs.count(), 50);
+}

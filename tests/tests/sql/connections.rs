@@ -1,0 +1,83 @@
+//! The connections of the store: the options and hooks of the pool, poolers and connection limits.
+
+use std::time::Duration;
+
+use idempotent_runtime::{PostgresStore, Settings, store::Token};
+use idempotent_tests::{
+    postgres::{PostgresDatabase, proxied},
+    service::{Replica, Service},
+    store::{Commands as _, claim, key},
+    wait::eventually,
+};
+use sqlx::{Executor as _, PgPool, postgres::PgPoolOptions};
+
+use super::stores;
+
+/// A replica with the default settings that has stored the record of the key `k`.
+async fn with_record(store: PostgresStore) -> Replica {
+    let replica = Service::on([store]).replica_with(Settings::default());
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
+    replica
+}
+
+#[tokio::test]
+async fn a_pool_with_a_hook_recovers_from_an_outage_and_a_full_pooler_is_no_outage() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, plain) = proxied(database.url(), 1);
+    plain.execute("CREATE SCHEMA app").await.unwrap();
+    let pool = PgPoolOptions::new()
+        .after_connect(|connection, _| {
+            Box::pin(async { connection.execute("SET search_path = app").await.map(drop) })
+        })
+        .connect_lazy_with((*plain.connect_options()).clone());
+    let replica = with_record(stores::postgres(pool).await).await;
+    let is_guarded = async || replica.runtime.health().await.is_guarded();
+
+    proxy.cut();
+    assert!(!is_guarded().await);
+    proxy.pass();
+    eventually("the outage ends", is_guarded).await;
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+
+    proxy.queue_statements();
+    assert_eq!(replica.send("/", "x").await.status, 503);
+    proxy.pass();
+    eventually("the pooler has room", is_guarded).await;
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+}
+
+#[tokio::test]
+async fn a_server_that_rejects_logins_is_not_down() {
+    let database = PostgresDatabase::new().await;
+    let admin = stores::migrated(database.pool(1)).await;
+    admin
+        .execute("CREATE ROLE limited LOGIN; GRANT ALL ON idempotency_records TO limited")
+        .await
+        .unwrap();
+    let pool = PgPool::connect_lazy(&database.url().replace("postgres@", "limited@")).unwrap();
+    let store = PostgresStore::new(pool, "tests").await.unwrap();
+    drop(with_record(store.clone()).await);
+    for change in [
+        "ALTER ROLE limited CONNECTION LIMIT 0",
+        "ALTER ROLE limited NOLOGIN",
+    ] {
+        admin.execute(change).await.unwrap();
+        let kill = "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = 'limited'";
+        admin.execute(kill).await.unwrap();
+        let replica = Service::on([store.clone()]).replica();
+        assert_eq!(replica.send("/", "x").await.status, 503, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn the_spare_connection_has_the_current_options_of_the_pool() {
+    let database = PostgresDatabase::new().await;
+    let (old_address, pool) = proxied(database.url(), 1);
+    let store = stores::postgres(pool.clone()).await;
+    let _in_use = pool.acquire().await.unwrap();
+    store.claim(&key(1), claim(Token::unique())).await.unwrap();
+    pool.set_connect_options(database.url().parse().unwrap());
+    old_address.cut();
+    store.claim(&key(2), claim(Token::unique())).await.unwrap();
+}

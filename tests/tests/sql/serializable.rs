@@ -1,0 +1,78 @@
+//! Transactions with the isolation level `serializable`.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{Extension, Router, extract::State, routing::post};
+use futures_util::future::join_all;
+use idempotent_runtime::{Caller, IdempotencyRuntime, StepError, Steps, Tx, idempotent};
+use idempotent_tests::{
+    http::{keyed, send},
+    log::Log,
+    postgres::PostgresDatabase,
+};
+use sqlx::{Executor as _, PgPool, Postgres};
+use tokio::{sync::Barrier, time::timeout};
+
+use super::stores;
+
+#[idempotent(transaction)]
+async fn overlap(State(barrier): State<Arc<Barrier>>, _tx: Tx<Postgres>) {
+    timeout(Duration::from_mins(1), barrier.wait())
+        .await
+        .unwrap();
+}
+
+#[idempotent]
+async fn overlap_in_step(
+    State(barrier): State<Arc<Barrier>>,
+    mut steps: Steps,
+) -> Result<(), StepError> {
+    let work = async |_: &mut Tx<Postgres>| {
+        timeout(Duration::from_mins(1), barrier.wait())
+            .await
+            .map(drop)
+    };
+    steps.transaction("wait", &(), work).await
+}
+
+/// Each handler waits until this number of handlers is running.
+async fn app(pool: &PgPool, handlers: usize) -> Router {
+    let store = stores::postgres(pool.clone()).await;
+    let runtime = IdempotencyRuntime::builder()
+        .caller(Caller::shared())
+        .store(store);
+    Router::new()
+        .route("/", post(overlap))
+        .route("/step", post(overlap_in_step))
+        .with_state(Arc::new(Barrier::new(handlers)))
+        .layer(Extension(runtime.build().unwrap()))
+}
+
+#[tokio::test]
+async fn different_keys_do_not_conflict() {
+    let database = PostgresDatabase::isolated("serializable").await;
+    let pool = database.pool(8);
+    let app = app(&pool, 8).await;
+    // The planner now reads the whole table instead of the index.
+    pool.execute("ANALYZE idempotency_records").await.unwrap();
+    for (path, is_replay) in [("/", false), ("/", true), ("/step", false)] {
+        let requests = (0..8).map(|n| send(&app, keyed(path, &format!("{path}{n}"), "")));
+        for reply in join_all(requests).await {
+            assert_eq!(reply.outcome(), (200, is_replay), "{path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_conflict_while_the_record_is_written_is_a_503_with_its_cause() {
+    let (log, _guard) = Log::begin();
+    let database = PostgresDatabase::new().await;
+    let pool = database.pool(2);
+    let app = app(&pool, 1).await;
+    let conflict = "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN RAISE serialization_failure; END';
+        CREATE TRIGGER fail BEFORE UPDATE ON idempotency_records FOR EACH ROW EXECUTE FUNCTION fail()";
+    pool.execute(conflict).await.unwrap();
+    assert_eq!(send(&app, keyed("/", "k", "")).await.status, 503);
+    assert_eq!(log.with("a serialization failure or a deadlock").len(), 1);
+}
