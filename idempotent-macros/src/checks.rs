@@ -19,8 +19,10 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
         ..
     } = handler;
     let mut checks = TokenStream::new();
-    for ty in types::responses(returned) {
-        if matches!(ty, Type::Path(_) | Type::Macro(_)) && !types::contains_impl(ty) {
+    for ty in types::responses(returned, types::has_verdict) {
+        if matches!(ty, Type::Path(_) | Type::Macro(_) | Type::Tuple(_))
+            && !types::contains_impl(ty)
+        {
             checks.extend(check(
                 ty,
                 "__idempotent_response",
@@ -98,7 +100,7 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
     let at = Span::mixed_site().located_at(returned.span());
     let check = quote_spanned! {at=>
         __idempotent_bounds::require_replayable(
-            (&&&__idempotent_bounds::probe_of(&#response)).__idempotent_response(),
+            (&&&&&__idempotent_bounds::probe_of(&#response)).__idempotent_response(),
         );
     };
     let import = import(&options.runtime);
@@ -118,14 +120,15 @@ fn check(ty: &Type, method: &str, require: &str, place: Span) -> TokenStream {
     let at = Span::mixed_site().located_at(place);
     let (method, require) = (Ident::new(method, at), Ident::new(require, at));
     quote_spanned! {at=>
-        __idempotent_bounds::#require((&&&__idempotent_bounds::Probe::<#ty>::NEW).#method());
+        __idempotent_bounds::#require((&&&&&__idempotent_bounds::Probe::<#ty>::NEW).#method());
     }
 }
 
 fn import(runtime: &Path) -> TokenStream {
     quote! {
         use #runtime::__private::handler_bounds::{
-            self as __idempotent_bounds, CheckBody as _, CheckResponse as _, CheckTx as _,
+            self as __idempotent_bounds, CheckBody as _, CheckRedirect as _, CheckResponse as _,
+            CheckTx as _,
         };
     }
 }

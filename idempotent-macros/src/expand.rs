@@ -243,13 +243,12 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
         future = quote_spanned!(at=> #runtime::__private::handler_bounds::require_send(#future));
     }
 
-    let (fields, given, name) = (&options.fields, &options.given, ident.unraw().to_string());
+    let (fields, name) = (&options.fields, ident.unraw().to_string());
 
     let run_options = quote! {
         const {
             &#runtime::__private::Options {
                 #(#fields,)*
-                given: &[#(#given),*],
                 ..#runtime::__private::Options::new(::core::concat!(::core::module_path!(), "::", #name))
             }
         }

@@ -205,6 +205,9 @@ use proc_macro::TokenStream;
 ///
 /// ## `verdict`
 ///
+/// A response can carry its verdict: `(Verdict::Release, Json(error))` for an error that is sent as
+/// a 200, or `(Verdict::Store, Redirect::to(..))` after a form. This option decides all others.
+///
 /// The function gets the status and the headers of each response. `Verdict::Store` keeps the
 /// response for retries, and commits the transaction if there is one. After `Verdict::Release`, a
 /// retry runs the handler, and the transaction is rolled back. In this example, too low a balance
@@ -267,10 +270,10 @@ use proc_macro::TokenStream;
 ///   below.
 ///
 /// A retry gets the stored response, so the handler must return a response that can be stored. The
-/// compiler refuses `Redirect`, `Sse`, a raw `Body`, streams and file downloads, also behind
-/// `-> impl IntoResponse`. Types of other crates are recognized by their names: `AsyncReadBody`,
-/// `FileStream`, `ReaderStream` and `StreamBody`. If a type of your own has such a name, use an
-/// alias.
+/// compiler rejects a `Redirect` without a [verdict](#verdict), `Sse`, a raw `Body`, streams and
+/// file downloads, also behind `-> impl IntoResponse`. Types of other crates are recognized by
+/// their names: `AsyncReadBody`, `FileStream`, `ReaderStream` and `StreamBody`. If a type of your
+/// own has such a name, use an alias.
 ///
 /// ```compile_fail
 /// use axum::response::Redirect;

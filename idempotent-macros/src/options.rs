@@ -39,10 +39,6 @@ pub(crate) struct AttributeOptions {
     /// The options `subject`, `key` and `compare`, with their expressions over the arguments of the
     /// handler.
     pub(crate) expressions: Vec<(String, Expr)>,
-    /// The names of the options that the user has written. An `IdempotencyLayer` refuses a handler
-    /// with options, because it would ignore them. `crate` is not in this list, because it only has
-    /// an effect on the generated code.
-    pub(crate) given: Vec<String>,
     /// The other options, such as `retention`. Each is a field of the runtime's struct `Options`.
     pub(crate) fields: Vec<TokenStream>,
 }
@@ -75,7 +71,6 @@ impl AttributeOptions {
             transaction: find("transaction").map(Spanned::span),
             tx: None,
             expressions: Vec::new(),
-            given: Vec::new(),
             fields: Vec::new(),
         };
         let mut earlier = Vec::new();
@@ -83,8 +78,6 @@ impl AttributeOptions {
             errors.extend(options.add(item, &earlier).err());
             earlier.extend(option_name(item));
         }
-        earlier.retain(|name| name != "crate");
-        options.given = earlier;
         let (refused, why) = match find("key") {
             Some(_) => (
                 "ignore",

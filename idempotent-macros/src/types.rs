@@ -5,7 +5,7 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::{
     Error, GenericArgument, Generics, Lifetime, ParenthesizedGenericArguments, PathArguments,
-    TraitBound, Type, TypeFnPtr, TypeReference,
+    TraitBound, Type, TypeFnPtr, TypeReference, TypeTuple,
     visit::{Visit, visit_trait_bound, visit_type_reference},
 };
 
@@ -37,8 +37,9 @@ pub(crate) fn contains_impl(ty: &Type) -> bool {
 }
 
 /// The types that become the body of the response: `Json<T>` and `E` for
-/// `Result<(StatusCode, Json<T>), E>`.
-pub(crate) fn responses(ty: &Type) -> Vec<&Type> {
+/// `Result<(StatusCode, Json<T>), E>`. A tuple stays whole if `keep` returns true for it.
+pub(crate) fn responses(ty: &Type, keep: fn(&TypeTuple) -> bool) -> Vec<&Type> {
+    let responses = |ty| responses(ty, keep);
     if let Type::Path(path) = ty
         && let Some(last) = path.path.segments.last()
         && last.ident == "Result"
@@ -53,14 +54,23 @@ pub(crate) fn responses(ty: &Type) -> Vec<&Type> {
     match ty {
         Type::Group(group) => responses(&group.elem),
         Type::Paren(paren) => responses(&paren.elem),
-        Type::Tuple(tuple) => tuple.elems.last().map(responses).unwrap_or_default(),
+        Type::Tuple(tuple) if !keep(tuple) => tuple.elems.last().map(responses).unwrap_or_default(),
         _ => vec![ty],
     }
 }
 
+/// True for a response that carries its verdict, such as `(Verdict, Redirect)`.
+pub(crate) fn has_verdict(tuple: &TypeTuple) -> bool {
+    tuple
+        .elems
+        .iter()
+        .filter_map(name)
+        .any(|name| name == "Verdict")
+}
+
 /// Returns an error if the response is a stream, which cannot be stored and sent again.
 pub(crate) fn never_replayable(returned: &Type) -> Option<Error> {
-    let name = responses(returned).into_iter().find_map(|ty| {
+    let name = responses(returned, |_| false).into_iter().find_map(|ty| {
         let name = name(ty)?;
         let is_stream = NEVER_REPLAYABLE.iter().any(|never| name == never);
         (is_stream || (name == "Sse" && contains_impl(ty))).then_some(name)

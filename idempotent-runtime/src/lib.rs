@@ -80,7 +80,7 @@
 //! | read the key in a handler | [`IdempotencyContext`] |
 //! | charge a card, or call another service | [`Steps`], [`guide::steps`] |
 //! | handle webhooks or jobs once | [`guide::recipes`], [`IdempotencyRuntime::once`] |
-//! | protect a route without a handler of your own | [`IdempotencyLayer`] |
+//! | protect a route without a handler of your own | [`IdempotencyLayer`], [`guide::layers`] |
 //! | keep the promises of an API about keys | [`Protocol`] |
 //! | list unfinished requests, and decide them | the module [`operator`] |
 //! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
@@ -186,7 +186,7 @@ pub use self::{
 #[doc(hidden)]
 pub mod __private {
     pub use crate::__idempotent_database as database;
-    pub use crate::http::{FromArguments, Options, RunIn, Via, handler_bounds};
+    pub use crate::http::{FromArguments, Judge, Options, RunIn, Via, handler_bounds};
     #[cfg(feature = "_sql")]
     pub use crate::http::{IsTx, PendingTx};
     #[cfg(feature = "_sql")]

@@ -36,6 +36,14 @@ pub struct Record {
     pub closes_journal: bool,
 }
 
+/// True for the statuses with which a timeout answers.
+pub(crate) fn is_timeout(status: StatusCode) -> bool {
+    matches!(
+        status,
+        StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT
+    )
+}
+
 impl Record {
     /// Makes a record from these parts.
     #[must_use]
@@ -97,6 +105,11 @@ impl Record {
             body: None,
             ..self.clone()
         }
+    }
+
+    /// True for an unknown outcome that must not end with the retention. That of a timeout does.
+    pub(crate) fn needs_decision(&self) -> bool {
+        self.is_unknown && !is_timeout(self.status)
     }
 }
 

@@ -28,6 +28,27 @@ use crate::{
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
 
 /// The decision whether the response of a handler is stored.
+///
+/// By default a 2xx is stored. If the status does not show the outcome, the response can carry its
+/// verdict:
+///
+/// ```
+/// use axum::{Json, response::Redirect};
+/// use idempotent_runtime::{Verdict, idempotent};
+///
+/// #[idempotent]
+/// async fn order(item: String) -> Result<(Verdict, Redirect), (Verdict, Json<&'static str>)> {
+///     if item.is_empty() {
+///         // This error is sent as a 200.
+///         return Err((Verdict::Release, Json("choose an item")));
+///     }
+///     Ok((Verdict::Store, Redirect::to("/orders/1")))
+/// }
+/// ```
+///
+/// The verdict of the response comes first, then the option `verdict` of the handler or the layer,
+/// then [`Builder::verdict`]. No verdict closes a journal with unfinished steps, or keeps a journal
+/// open after [`Steps::finish`](crate::Steps::finish).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -43,7 +64,7 @@ pub enum Verdict {
     Withhold,
 }
 
-type Judge = dyn Fn(&Parts) -> Verdict + Send + Sync;
+pub(crate) type VerdictFn = dyn Fn(&Parts) -> Verdict + Send + Sync;
 
 /// Contains what all `#[idempotent]` handlers need: the store, the settings, and how to tell
 /// callers apart.
@@ -80,7 +101,7 @@ pub(crate) struct Runtime {
     pub(crate) scope_headers: Box<[HeaderName]>,
     pub(crate) problem_base: Cow<'static, str>,
     pub(crate) protocol: Protocol,
-    verdict: Option<Box<Judge>>,
+    verdict: Option<Box<VerdictFn>>,
     pub(crate) engine: Arc<Engine>,
 }
 
@@ -266,7 +287,7 @@ pub struct Builder {
     settings: Settings,
     store: Option<Arc<dyn Store>>,
     transactions: Vec<Arc<dyn Store>>,
-    verdict: Option<Box<Judge>>,
+    verdict: Option<Box<VerdictFn>>,
     scope_headers: Vec<String>,
     problem_base: Option<String>,
     protocol: Protocol,
@@ -322,9 +343,9 @@ impl Builder {
 
     /// Decides which responses are stored, so that a retry gets them again. Default: every 2xx.
     ///
-    /// Use this if a declined payment is a final result, if a 200 can contain an error, or if a 303
-    /// is a success. (A handler cannot return Axum's `Redirect`, but its response can have the
-    /// status 303.) The option `verdict` of a handler replaces this function.
+    /// Use this if a status such as 402 is a final result. The option `verdict` of a handler or a
+    /// layer replaces this function, and so does a [`Verdict`] in the response. The function is not
+    /// called for a 408 or 504 below an [`IdempotencyLayer`](crate::IdempotencyLayer).
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};

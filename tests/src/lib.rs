@@ -30,3 +30,8 @@ pub mod random;
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 struct Readme;
+
+/// Runs the example of the guide's page about layers.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]
+struct Layers;

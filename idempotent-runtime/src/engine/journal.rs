@@ -312,7 +312,7 @@ impl Request {
     }
 
     /// True once the handler has reached its first step.
-    pub(super) fn has_steps(&self) -> bool {
+    pub(crate) fn has_steps(&self) -> bool {
         self.has_steps.load(Ordering::Relaxed)
     }
 

@@ -159,6 +159,20 @@ impl Lease {
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
     }
 
+    /// Like [`record_unknown`](Self::record_unknown), after a timeout that may have cancelled the
+    /// handler. A slow upstream service can cause any number of timeouts, so the store gets a
+    /// record that expires, and not a journal. `on_lost_run = "unknown"` keeps its journal.
+    pub(crate) fn record_timeout(&mut self, status: StatusCode) {
+        self.record_unknown();
+        if let Some(LastWrite::Complete(record)) = &mut self.last_write
+            && !self.request.is_unknown_if_lost()
+        {
+            let record = Arc::make_mut(record);
+            record.status = status;
+            record.closes_journal = self.request.closes_journal();
+        }
+    }
+
     /// Stores the response after a [success](Self::record_success).
     ///
     /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded

@@ -42,7 +42,7 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The last write of a request to the store.
 pub(super) enum LastWrite {
     /// The handler has succeeded: store its response. Or its outcome is unknown: store a journal
-    /// that says so, or this record if the store has no journals.
+    /// that says so, or this record after a timeout or if the store has no journals.
     Complete(Arc<Record>),
     /// The handler has failed or has not begun: remove the claim.
     Release,
@@ -54,7 +54,7 @@ impl LastWrite {
     fn lifetime(&self, request: &Request) -> Duration {
         match self {
             Self::Release => request.claim_lifetime(),
-            Self::Complete(record) if record.is_unknown || record.closes_journal => {
+            Self::Complete(record) if record.needs_decision() || record.closes_journal => {
                 request.policy.retention.max(WEEK)
             }
             Self::Complete(_) => request.policy.retention,
@@ -71,7 +71,7 @@ impl LastWrite {
         let Self::Complete(record) = self else {
             return Box::pin(request.release()).await;
         };
-        let outcome = if record.is_unknown && request.store().has_journals() {
+        let outcome = if record.needs_decision() && request.store().has_journals() {
             let first = Box::pin(request.withhold()).await?;
             first.map_or(CompleteOutcome::Stored, CompleteOutcome::Completed)
         } else {

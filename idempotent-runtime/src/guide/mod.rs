@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`settings`] | What can I set, for all handlers and for one? How are callers told apart? |
 //! | [`stores`] | Which store do I need, and how do I set it up? |
+//! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
 //! | [`transactions`] | How does a handler write exactly once? |
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
@@ -46,6 +47,16 @@ pub mod settings {}
 /// [steps]: steps
 #[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
 pub mod stores {}
+
+/// Where authentication, CORS, compression and timeouts belong.
+///
+/// Reference: [`IdempotencyLayer`](crate::IdempotencyLayer).
+///
+/// [decide]: recipes#unknown-outcomes
+/// [steps]: steps
+// The example needs `tower-http`, so the package `idempotent-tests` runs it.
+#[cfg_attr(not(doctest), doc = include_str!("layers.md"))]
+pub mod layers {}
 
 /// What each store guarantees, and what happens after a crash.
 ///

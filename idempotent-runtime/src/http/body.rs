@@ -6,13 +6,16 @@ use axum::{
     BoxError, RequestExt,
     body::Body,
     extract::{DefaultBodyLimit, Request},
-    http::{Extensions, HeaderMap},
+    http::{Extensions, HeaderMap, header},
 };
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, LengthLimitError, StreamBody};
-use tokio::sync::mpsc::{Sender, channel};
+use tokio::{
+    sync::mpsc::{Sender, channel},
+    task::yield_now,
+};
 
 /// The size limit of Axum's extractors, in bytes. The layer `DefaultBodyLimit` can change it.
 const AXUM_LIMIT: usize = 2 << 20;
@@ -65,6 +68,8 @@ impl Buffer {
             };
             match frame.into_data() {
                 Ok(data) if data.len() > self.free => return End::TooLarge(data),
+                // Endless empty frames never reach the size limit, so a timeout must get its turn.
+                Ok(data) if data.is_empty() => yield_now().await,
                 Ok(data) => self.push(data),
                 Err(frame) => return self.end(frame.into_trailers().ok()),
             }
@@ -96,6 +101,14 @@ impl Buffer {
     pub(super) fn into_bytes(self) -> Bytes {
         self.first.unwrap_or_else(|| self.rest.freeze())
     }
+}
+
+/// True if the `Content-Type` starts with `prefix`.
+pub(super) fn has_content_type(headers: &HeaderMap, prefix: &str) -> bool {
+    headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|value| value.as_bytes().get(..prefix.len()))
+        .is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
 }
 
 /// True if the body is larger than the limit of a layer around the handler.

@@ -3,7 +3,10 @@
 use std::{
     convert::Infallible,
     fmt,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use axum::{
@@ -55,6 +58,9 @@ struct RunContext {
     /// Set when the handler begins, which is after all extractors. `None` if the request has no
     /// key.
     run: OnceLock<Option<KeyedRun>>,
+    /// True if the request has met an attribute or a second layer below the layer. The response
+    /// cannot carry this mark, because a layer in between may replace the response.
+    is_guarded_twice: AtomicBool,
 }
 
 /// The key and the claim of a running request.
@@ -97,6 +103,14 @@ impl IdempotencyContext {
     /// True if the request has extracted `Steps`.
     pub(super) fn has_extracted_steps(&self) -> bool {
         self.0.attempt.get().is_some()
+    }
+
+    pub(super) fn mark_guarded_twice(&self) {
+        self.0.is_guarded_twice.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_guarded_twice(&self) -> bool {
+        self.0.is_guarded_twice.load(Ordering::Relaxed)
     }
 
     pub(super) fn keyed_run(&self) -> Option<&KeyedRun> {

@@ -24,9 +24,9 @@ use http_body_util::{BodyExt, Full};
 
 use super::{
     IdempotencyContext,
-    body::{BodySender, Buffer, End, Limits, is_over_limit},
+    body::{BodySender, Buffer, End, Limits, has_content_type, is_over_limit},
     context::{BelowLayer, IS_KEY_ABSENT},
-    problem::{Problem, no_runtime, warn_of_missing_runtime},
+    problem::{Problem, no_runtime, reject_grpc, warn_of_missing_runtime},
     request::KeyedRequest,
     upload::{UploadTimeout, is_stalled},
 };
@@ -182,6 +182,9 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
         warn_of_missing_runtime();
     }
     if request.extensions().get::<BelowLayer>().is_some() {
+        if let Some(context) = IdempotencyContext::requested(request.extensions()) {
+            context.mark_guarded_twice();
+        }
         return Some(Key::UsedByLayer(request.extensions().get().cloned()));
     }
     let context = || IdempotencyContext::requested(request.extensions());
@@ -208,6 +211,9 @@ fn read_head(
     let Some(runtime) = runtime::of(&parts.extensions).cloned() else {
         return Err(no_runtime(&parts.method, &parts.extensions));
     };
+    if has_content_type(&parts.headers, "application/grpc") {
+        return Err(reject_grpc(&parts.extensions, &runtime));
+    }
     let max_request_bytes = runtime.settings.max_request_bytes;
     let context = IdempotencyContext::of(&mut parts.extensions);
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_is_argument)?;

@@ -5,12 +5,12 @@
 //! `Redirect`. So the generated code asks the compiler, with a [`Probe`] of the type:
 //!
 //! ```text
-//! require_replayable((&&&Probe::<Reply>::NEW).__idempotent_response());
+//! require_replayable((&&&&&Probe::<Reply>::NEW).__idempotent_response());
 //! ```
 //!
-//! The method takes `&self`, so the compiler looks for it on `&&Probe` first, then on `&Probe`,
-//! then on `Probe`. It takes the first implementation whose bounds hold. So the implementation for
-//! `Probe` is the default, and the implementations for `&Probe` and `&&Probe` are exceptions. The
+//! The method takes `&self`, so the compiler looks for it on `&&&&Probe` first, and then removes
+//! one `&` at a time. It takes the first implementation whose bounds hold. So the implementation
+//! for `Probe` is the default, and the implementations for references are exceptions. The
 //! method returns a probe of the type that must be refused, or a probe of `()` if everything is
 //! allowed. `require_replayable` accepts only `()`. For any other type, the compiler shows the
 //! error text of the trait [`Replayable`].
@@ -59,7 +59,7 @@ pub trait CheckResponse {
         Probe::NEW
     }
 }
-impl<T: NeverReplayable> CheckResponse for &&Probe<T> {
+impl<T: NeverReplayable> CheckResponse for &&&Probe<T> {
     type Refused = T::Part;
 }
 impl<T, E: NeverReplayable> CheckResponse for &Probe<Result<T, E>> {
@@ -69,12 +69,21 @@ impl<T> CheckResponse for Probe<T> {
     type Refused = ();
 }
 
+/// Accepts a redirect with a verdict, before [`CheckResponse`] can reject it.
+pub trait CheckRedirect<Position> {
+    fn __idempotent_response(&self) -> Probe<()> {
+        Probe::NEW
+    }
+}
+impl<P, T: RedirectWithVerdict<P>> CheckRedirect<P> for &&&&Probe<T> {}
+impl<P, T, E: RedirectWithVerdict<P>> CheckRedirect<P> for &&Probe<Result<T, E>> {}
+
 /// The compiler shows this error text for a response that cannot be stored for a retry. Only `()`
 /// implements this trait: it stands for every response that can be stored.
 #[diagnostic::on_unimplemented(
     message = "`#[idempotent]` can't store and replay a response of the type `{Self}`",
     label = "a retry could not get this response",
-    note = "a redirect is not a success (2xx), and a stream, raw body or file download has no known length, so they can't be stored",
+    note = "a redirect needs a verdict, e.g. `(Verdict::Store, Redirect::to(..))`, and a stream, raw body or file download may never end",
     note = "return a response that can be stored, e.g. `(StatusCode, Json<T>)`, or write `#[non_idempotent(\"why\")]` instead of `#[idempotent]`"
 )]
 pub trait Replayable {}
@@ -82,21 +91,51 @@ pub trait Replayable {}
 impl Replayable for () {}
 pub fn require_replayable<T: Replayable>(_: Probe<T>) {}
 
-/// A response that cannot be stored for a retry, such as [`Sse`]. The error text below is for
+/// A tuple that contains a [`Verdict`] and ends with a [`Redirect`]. `Position` has the types
+/// before the verdict, so that the implementations do not overlap. The error text below is for
 /// another mistake: the handler never returns, so its response has no type.
 #[diagnostic::on_unimplemented(
     message = "the compiler can't find out the type of this handler's response",
     label = "this handler never returns a response",
     note = "`impl IntoResponse` names no type, so return a response, or write a type such as `StatusCode` instead"
 )]
+pub trait RedirectWithVerdict<Position> {}
+
+/// Accepts a handler that never returns, such as one with `todo!()`. Up to Rust edition 2021, the
+/// response of such a handler has the type `()`.
+#[diagnostic::do_not_recommend]
+impl RedirectWithVerdict<()> for () {}
+#[diagnostic::do_not_recommend]
+impl<P, T: RedirectWithVerdict<P>, E> RedirectWithVerdict<P> for Result<T, E> {}
+
+/// Implements the trait for each position of the verdict among the other parts of a tuple.
+macro_rules! redirects {
+    ($($before:ident)*; $($after:ident)*) => {
+        #[diagnostic::do_not_recommend]
+        impl<$($before,)* $($after,)* T: NeverReplayable<Part = Redirect>>
+            RedirectWithVerdict<($($before,)*)>
+            for ($($before,)* Verdict, $($after,)* T) {}
+        redirects!(@shift $($before)*; $($after)*);
+    };
+    (@shift $($before:ident)*;) => {};
+    (@shift $($before:ident)*; $next:ident $($after:ident)*) => {
+        redirects!($($before)* $next; $($after)*);
+    };
+}
+redirects!(;);
+redirects!(; A);
+redirects!(; A B);
+redirects!(; A B C);
+redirects!(; A B C D);
+
+/// A response that is not stored for a retry, such as [`Sse`].
 pub trait NeverReplayable {
     /// The part that the compiler names in its error, such as the `Redirect` in
     /// `(StatusCode, Redirect)`.
     type Part;
 }
 
-/// Accepts a handler that never returns, such as one with `todo!()`. Up to Rust edition 2021, the
-/// response of such a handler has the type `()`.
+/// Accepts a `todo!()` at the end of a tuple.
 impl NeverReplayable for () {
     type Part = ();
 }

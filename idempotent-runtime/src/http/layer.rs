@@ -1,133 +1,235 @@
-//! The same protection as `#[idempotent]`, as a layer of a router.
+//! The same protection as `#[idempotent]`, as a tower layer.
 
 use std::{
     convert::Infallible,
     mem,
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
 use axum::{
+    BoxError,
+    body::Body,
     extract::{FromRequest, Request},
     http::response::Parts,
-    response::Response,
+    response::{IntoResponse, Response},
 };
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{FromArguments, Idempotent, Options, Run, context::BelowLayer};
+use super::{FromArguments, Idempotent, Judge, Options, Run, context::BelowLayer};
 use crate::{
-    runtime::Verdict,
-    settings::{MAX_RETENTION, OnLostRun, OnStoreFailure},
+    error::{Error, ErrorKind},
+    runtime::{IdempotencyRuntime, Verdict},
+    settings::{LEASE_BOUNDS, OnLostRun, OnStoreFailure, RETENTION_BOUNDS, WAIT_BOUNDS, in_bounds},
 };
 
-/// Protects all routes below it like [`#[idempotent]`](macro@crate::idempotent).
+/// Protects all routes below it. **Authentication must run outside this layer.**
+///
+/// A retry gets the stored response before any layer or extractor below this layer sees the
+/// request. For this reason, a handler with [`#[idempotent]`](macro@crate::idempotent) below the
+/// layer gets a 500, which is never stored. Take its route out of the layer. Removing the attribute
+/// instead is safe only if authentication runs outside the layer.
+///
+/// ```
+/// use std::time::Duration;
+/// use axum::{Router, routing::post};
+/// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime};
+///
+/// # let authentication = tower::layer::util::Identity::new();
+/// let runtime = IdempotencyRuntime::embedded(Caller::subject());
+/// let idempotency = IdempotencyLayer::new(runtime).required().retention(Duration::from_hours(48))?;
+/// let app: Router = Router::new()
+///     .route("/orders", post(|body: String| async move { body }))
+///     .route_layer(idempotency)
+///     .route_layer(authentication);
+/// # drop(app);
+/// # Ok::<(), idempotent_runtime::Error>(())
+/// ```
 ///
 /// | use | for |
 /// |---|---|
 /// | `#[idempotent]` | a handler. Only the attribute has `key`, `compare`, `subject` and `transaction` |
-/// | `IdempotencyLayer` | a closure, or the routes of a generated router. Also if a layer inside it changes the response or commits a transaction, because the final response is stored |
+/// | `IdempotencyLayer` | a closure, a generated HTTP router, or routes with a layer that commits their transaction |
 ///
-/// ```
-/// use axum::{Router, routing::post};
-/// use idempotent_runtime::IdempotencyLayer;
-///
-/// let app: Router = Router::new()
-///     .route("/orders", post(|body: String| async move { body }))
-///     .route_layer(IdempotencyLayer::new().required());
-/// # drop(app);
-/// ```
-///
-/// **Authentication must be in a layer around this one**:
-/// `.route_layer(IdempotencyLayer::new()).layer(authentication)`. A retry gets the stored response,
-/// and nothing below this layer sees the request, neither another layer nor an extractor.
-///
-/// Only a 2xx is stored. If the routes answer a success with a redirect, say so with
-/// [`verdict`](Self::verdict).
-///
-/// Add it with `route_layer`, so that it is only used for requests that have a route. A handler
-/// below it needs no `#[idempotent]`. An attribute without options is ignored there. One with
-/// options is a mistake: requests get a 500, and the log names the options.
-#[derive(Debug, Clone, Copy)]
+/// - Add the layer with `route_layer`, so that it sees only requests that have a route.
+/// - Timeouts and compression belong outside: see [the order of layers](crate::guide::layers).
+/// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
+///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
+/// - gRPC is not supported. A gRPC request with a key is rejected.
+#[derive(Debug, Clone)]
 #[must_use = "a layer has no effect until it is added to a router"]
-pub struct IdempotencyLayer(&'static Options);
+pub struct IdempotencyLayer {
+    runtime: Option<IdempotencyRuntime>,
+    name: Option<String>,
+    ignore: Vec<String>,
+    judge: Judge,
+    /// The options that borrow nothing.
+    options: Options<'static>,
+}
 
 impl Default for IdempotencyLayer {
+    /// Returns a layer that finds its runtime as the attribute does: in an `Extension` outside the
+    /// layer, or else the [installed](IdempotencyRuntime::install) one.
     fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// Defines a method for each option, with the name of the option.
-macro_rules! options {
-    ($($(#[$doc:meta])* $name:ident = |$value:ident: $type:ty| $option:expr;)*) => {$(
-        $(#[$doc])*
-        pub fn $name(self, $value: $type) -> Self {
-            Self::with(Options { $name: $option, given: &[stringify!($name)], ..*self.0 })
+        Self {
+            runtime: None,
+            name: None,
+            ignore: Vec::new(),
+            judge: Judge::Layer(None),
+            options: Options::new("IdempotencyLayer"),
         }
-    )*};
+    }
 }
 
-/// The options that [`#[idempotent]`](macro@crate::idempotent) has too.
 impl IdempotencyLayer {
-    /// A layer without options. The settings of the runtime apply.
-    pub const fn new() -> Self {
-        Self(
-            const {
-                &Options {
-                    is_layer: true,
-                    ..Options::new("IdempotencyLayer")
-                }
-            },
-        )
+    /// Returns a layer that uses `runtime`. The settings of the runtime are the defaults of all
+    /// options.
+    pub fn new(runtime: IdempotencyRuntime) -> Self {
+        Self {
+            runtime: Some(runtime),
+            ..Self::default()
+        }
     }
 
-    /// A request needs options that live for ever, so their memory is never freed. Layers are only
-    /// made at start-up.
-    fn with(options: Options) -> Self {
-        Self(Box::leak(Box::new(options)))
-    }
-
-    /// Refuses a POST, PUT, PATCH or DELETE request without a key. While the store is down,
+    /// Rejects a POST, PUT, PATCH or DELETE request without a key. While the store is down,
     /// requests get a 503, whatever `on_store_failure` says in the settings.
-    pub fn required(self) -> Self {
-        Self::with(Options {
-            required: true,
-            given: &["required"],
-            ..*self.0
-        })
+    pub fn required(mut self) -> Self {
+        self.options.required = true;
+        self
     }
 
     /// All callers share one scope, in which each key must be a random UUID. The key is then a
     /// secret: see the guide on [guests](crate::guide::settings#guests).
-    pub fn shared_scope(self) -> Self {
-        Self::with(Options {
-            shared_scope: true,
-            given: &["shared_scope"],
-            ..*self.0
-        })
+    pub fn shared_scope(mut self) -> Self {
+        self.options.shared_scope = true;
+        self
     }
 
-    options! {
-        /// Keys belong to this name, not to the route. So you can rename the route later, and a
-        /// late retry does not run the handler again. If you add or change the name, retries of
-        /// earlier requests run again.
-        name = |name: &'static str| Some(name);
-        /// JSON pointers to the members that a retry may change.
-        ignore = |pointers: &'static [&'static str]| pointers;
-        /// Decides which responses are stored.
-        verdict = |verdict: fn(&Parts) -> Verdict| Some(verdict);
-        /// How long a response is stored, from 1 hour to 1 week.
-        retention = |time: Duration| Some(time.clamp(Duration::from_hours(1), MAX_RETENTION));
-        /// How long a duplicate waits for the first request, up to 60 s.
-        wait = |time: Duration| Some(time.min(Duration::from_mins(1)));
-        /// After this time the key is free again if the process has died. From 1 s to 1 h.
-        lease = |time: Duration| Some(time.clamp(Duration::from_secs(1), Duration::from_hours(1)));
-        /// What happens to a request while the store is down.
-        on_store_failure = |choice: OnStoreFailure| Some(choice);
-        /// What happens to a retry if the first run was lost in a crash.
-        on_lost_run = |choice: OnLostRun| choice;
+    /// Keys belong to this name, not to the route. So you can rename the route later, and a late
+    /// retry does not run the handler again. If you add or change the name, retries of earlier
+    /// requests run again.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
+        self
+    }
+
+    /// Adds JSON pointers (RFC 6901) to the fields that a retry may change, such as `/sentAt`.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Configuration`] if a pointer is empty or malformed.
+    pub fn ignore(
+        mut self,
+        pointers: impl IntoIterator<Item: Into<String>>,
+    ) -> Result<Self, Error> {
+        for pointer in pointers {
+            let pointer: String = pointer.into();
+            let mut escapes = pointer.split('~').skip(1);
+            if !pointer.starts_with('/') || !escapes.all(|rest| rest.starts_with(['0', '1'])) {
+                let message = format!(
+                    "`IdempotencyLayer::ignore` has {pointer:?}, which is not a JSON pointer to a field: start with `/`, and write `~0` for `~`"
+                );
+                return Err(Error::new(ErrorKind::Configuration, message));
+            }
+            self.ignore.push(pointer);
+        }
+        Ok(self)
+    }
+
+    /// Decides which responses are stored, unless a response carries its own [`Verdict`].
+    ///
+    /// **The function also decides a 408 and a 504.** Release them only if a cancelled handler may
+    /// run again.
+    ///
+    /// ```
+    /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict};
+    ///
+    /// # let runtime = IdempotencyRuntime::embedded(Caller::shared());
+    /// let layer = IdempotencyLayer::new(runtime).verdict(|response| match response.status.as_u16() {
+    ///     200..=299 | 303 => Verdict::Store,
+    ///     408 | 504 => Verdict::Withhold,
+    ///     _ => Verdict::Release,
+    /// });
+    /// # drop(layer);
+    /// ```
+    pub fn verdict(mut self, verdict: impl Fn(&Parts) -> Verdict + Send + Sync + 'static) -> Self {
+        self.judge = Judge::Layer(Some(Arc::new(verdict)));
+        self
+    }
+
+    /// How long a response is stored.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Configuration`] unless the time is between 1 hour and 1 week.
+    pub fn retention(mut self, time: Duration) -> Result<Self, Error> {
+        let time = in_bounds("IdempotencyLayer::retention", time, RETENTION_BOUNDS)?;
+        self.options.retention = Some(time);
+        Ok(self)
+    }
+
+    /// How long a duplicate waits for the first request.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Configuration`] if the time is longer than 60 s.
+    pub fn wait(mut self, time: Duration) -> Result<Self, Error> {
+        self.options.wait = Some(in_bounds("IdempotencyLayer::wait", time, WAIT_BOUNDS)?);
+        Ok(self)
+    }
+
+    /// After this time the key is free again if the process has died.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Configuration`] unless the time is between 1 s and 1 h.
+    pub fn lease(mut self, time: Duration) -> Result<Self, Error> {
+        self.options.lease = Some(in_bounds("IdempotencyLayer::lease", time, LEASE_BOUNDS)?);
+        Ok(self)
+    }
+
+    /// What happens to a request while the store is down.
+    pub fn on_store_failure(mut self, choice: OnStoreFailure) -> Self {
+        self.options.on_store_failure = Some(choice);
+        self
+    }
+
+    /// What happens to a retry if the first run was lost in a crash. Default [`OnLostRun::Retry`].
+    pub fn on_lost_run(mut self, choice: OnLostRun) -> Self {
+        self.options.on_lost_run = choice;
+        self
+    }
+
+    async fn handle<S>(&self, mut request: Request, mut inner: S) -> Response
+    where
+        S: Service<Request, Response: IntoResponse, Error = Infallible, Future: Send>
+            + Send
+            + 'static,
+    {
+        if let Some(runtime) = &self.runtime {
+            request.extensions_mut().insert(runtime.clone());
+        }
+        let request = match Idempotent::<Request>::from_request(request, &()).await {
+            Ok(request) => request,
+            Err(response) => return response,
+        };
+        let ignore: Vec<&str> = self.ignore.iter().map(String::as_str).collect();
+        let options = Options {
+            name: self.name.as_deref(),
+            ignore: &ignore,
+            layer: Some(&self.judge),
+            ..self.options
+        };
+        let run = Run::new(&options, request, |mut request: Request, _| {
+            request.extensions_mut().insert(BelowLayer);
+            let handler = async move { inner.call(request).await.into_response() };
+            (FromArguments::default(), handler)
+        });
+        run.await
     }
 }
 
@@ -137,24 +239,26 @@ impl<S> Layer<S> for IdempotencyLayer {
     fn layer(&self, inner: S) -> IdempotencyService<S> {
         IdempotencyService {
             inner,
-            options: self.0,
+            layer: Arc::new(self.clone()),
         }
     }
 }
 
-/// The service of an [`IdempotencyLayer`].
+/// The service of an [`IdempotencyLayer`]. Requests and responses can have any body. The inner
+/// service must turn its errors into responses, as every service of an Axum router does.
 #[derive(Debug, Clone)]
 pub struct IdempotencyService<S> {
     inner: S,
-    options: &'static Options,
+    layer: Arc<IdempotencyLayer>,
 }
 
-impl<S> Service<Request> for IdempotencyService<S>
+impl<S, B> Service<Request<B>> for IdempotencyService<S>
 where
-    S: Service<Request, Response = Response, Error = Infallible, Future: Send>
+    S: Service<Request, Response: IntoResponse, Error = Infallible, Future: Send>
         + Clone
         + Send
         + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
 {
     type Response = Response;
     type Error = Infallible;
@@ -164,22 +268,11 @@ where
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: Request) -> Self::Future {
+    fn call(&mut self, request: Request<B>) -> Self::Future {
         // The clone may not be ready, so this request takes the service that is.
-        let clone = self.inner.clone();
-        let (mut inner, options) = (mem::replace(&mut self.inner, clone), self.options);
-        Box::pin(async move {
-            let request = match Idempotent::<Request>::from_request(request, &()).await {
-                Ok(request) => request,
-                Err(response) => return Ok(response),
-            };
-            let run = Run::new(options, request, |mut request: Request, _| {
-                request.extensions_mut().insert(BelowLayer);
-                (FromArguments::default(), async move {
-                    inner.call(request).await
-                })
-            });
-            Ok(run.await)
-        })
+        let clone = self.clone();
+        let Self { inner, layer } = mem::replace(self, clone);
+        let request = request.map(Body::new);
+        Box::pin(async move { Ok(layer.handle(request, inner).await) })
     }
 }

@@ -18,6 +18,7 @@ mod body;
 mod context;
 
 mod options;
+mod judge;
 mod problem;
 #[doc(hidden)]
 pub mod handler_bounds;
@@ -27,6 +28,7 @@ pub use self::transaction::{IsTx, PendingTx};
 pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
+    judge::Judge,
     layer::{IdempotencyLayer, IdempotencyService},
     options::Options,
     run::{FromArguments, Run, RunIn},

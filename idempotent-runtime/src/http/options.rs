@@ -1,38 +1,35 @@
-//! The options of one `#[idempotent(..)]` attribute. The attribute writes them into a constant.
+//! The options of one `#[idempotent(..)]` attribute or one layer.
 
 use std::time::Duration;
 
 use axum::http::response::Parts;
 
-use super::problem::Problem;
+use super::judge::Judge;
 use crate::{
     engine::Policy,
     metrics::RouteMetrics,
     protocol::Protocol,
-    runtime::{Runtime, Verdict},
+    runtime::Verdict,
     settings::{MAX_RETENTION, OnLostRun, OnStoreFailure, Settings},
 };
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
 #[derive(Debug, Clone, Copy)]
-pub struct Options {
+pub struct Options<'a> {
     /// The Rust path of the handler, such as `shop::create_order`, for log lines.
     pub handler: &'static str,
-    /// The names of the options that the user has written in the attribute. If an
-    /// [`IdempotencyLayer`](crate::IdempotencyLayer) is around the handler, they are an error,
-    /// because the layer ignores them.
-    pub given: &'static [&'static str],
-    /// True for the layer, where the extractors of the handler run after the claim.
-    pub is_layer: bool,
+    /// Set by the layer, instead of `verdict`. Below the layer, the extractors of the handler run
+    /// after the claim.
+    pub layer: Option<&'a Judge>,
     /// True if a request without a key is refused.
     pub required: bool,
     /// True if all callers share one scope, in which each key must be a random UUID.
     pub shared_scope: bool,
     /// A part of the storage key, so that handlers do not share keys. If it is `None`, the route is
     /// used.
-    pub name: Option<&'static str>,
+    pub name: Option<&'a str>,
     /// JSON pointers to the members of the request body that a retry may change.
-    pub ignore: &'static [&'static str],
+    pub ignore: &'a [&'a str],
     /// Decides which responses are stored.
     pub verdict: Option<fn(&Parts) -> Verdict>,
     /// See [`Settings::retention`].
@@ -47,14 +44,13 @@ pub struct Options {
     pub on_lost_run: OnLostRun,
 }
 
-impl Options {
+impl Options<'_> {
     /// The options of `#[idempotent]` without arguments.
     #[must_use]
     pub const fn new(handler: &'static str) -> Self {
         Self {
             handler,
-            given: &[],
-            is_layer: false,
+            layer: None,
             required: false,
             shared_scope: false,
             name: None,
@@ -68,14 +64,10 @@ impl Options {
         }
     }
 
-    /// Decides whether a response is stored.
-    pub(super) fn judge(&self, runtime: &Runtime, response: &Parts) -> Verdict {
-        if response.extensions.get::<Problem<'static>>().is_some() {
-            // The response of a `StepError` is never stored.
-            return Verdict::Release;
-        }
-        self.verdict
-            .map_or_else(|| runtime.judge(response), |verdict| verdict(response))
+    pub(super) fn judge(&self) -> Judge {
+        self.layer
+            .cloned()
+            .unwrap_or(Judge::Attribute(self.verdict))
     }
 
     /// Returns the first option that contradicts the [`Protocol`] of the runtime.
@@ -118,7 +110,7 @@ impl Options {
             lease: self.lease.unwrap_or(settings.lease),
             on_store_failure: self.on_store_failure.unwrap_or(by_default),
             on_lost_run: self.on_lost_run,
-            may_have_steps: self.is_layer,
+            may_have_steps: self.layer.is_some(),
             metrics,
             ..Policy::new(settings, self.handler, wait)
         }

@@ -21,6 +21,9 @@ use crate::{
 /// The problem type of a response whose status explains the problem (RFC 9457, section 4.2.1).
 const BLANK: &str = "about:blank";
 
+const GRPC_DETAIL: &str =
+    "Idempotency keys are not supported for gRPC. The request was not processed.";
+
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Problem<'a> {
@@ -55,6 +58,8 @@ pub(super) enum Problem<'a> {
     BodyUnreadable,
     /// The client has exceeded `upload_timeout`.
     UploadStalled,
+    /// A gRPC request has a key.
+    Grpc,
 }
 
 impl Problem<'_> {
@@ -105,6 +110,7 @@ impl Problem<'_> {
                 "Bad Request",
                 "The request body ended before it was complete.",
             ),
+            Self::Grpc => (415, BLANK, "Unsupported Media Type", GRPC_DETAIL),
             Self::CallerUnidentified => {
                 let detail = "The service cannot identify the caller, so it cannot use the key. The request was not processed.";
                 (500, "caller-unidentified", "Caller unidentified", detail)
@@ -277,6 +283,20 @@ pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
          router, after its routes"
     );
     Problem::SetupMistake.response(None)
+}
+
+/// Rejects a gRPC request with a key.
+pub(super) fn reject_grpc(extensions: &Extensions, runtime: &Runtime) -> Response {
+    const UNIMPLEMENTED: HeaderValue = HeaderValue::from_static("12");
+    tracing::error!(
+        route = extensions.get::<MatchedPath>().map(MatchedPath::as_str),
+        "a gRPC request with an idempotency key is rejected, because the HTTP status does not show the outcome of a gRPC call: take gRPC routes out of `IdempotencyLayer`, and call `IdempotencyRuntime::once` in their methods"
+    );
+    let mut response = Problem::Grpc.response(Some(runtime));
+    let headers = response.headers_mut();
+    headers.insert("grpc-status", UNIMPLEMENTED);
+    headers.insert("grpc-message", HeaderValue::from_static(GRPC_DETAIL));
+    response
 }
 
 /// Warns once that no runtime is installed. Requests without a key still work, so without this

@@ -9,7 +9,9 @@ use axum::{
 };
 use bytes::Bytes;
 
-use super::{IdempotencyContext, Options, problem::Problem, target::Target};
+use super::{
+    IdempotencyContext, Options, problem::Problem, response::AcceptEncoding, target::Target,
+};
 use crate::{
     caller::{Found, Subject},
     engine::Request,
@@ -29,6 +31,7 @@ pub(super) struct KeyedRequest {
     pub(super) runtime: Arc<Runtime>,
     pub(super) metrics: &'static RouteMetrics,
     pub(super) context: IdempotencyContext,
+    pub(super) accept_encoding: AcceptEncoding,
     pub(super) body: Bytes,
     pub(super) body_limit: usize,
     /// True if the body may be too large for the extractor of the handler. Then the extractor reads
@@ -106,6 +109,7 @@ impl KeyedRequest {
             context,
             runtime,
             metrics,
+            accept_encoding: AcceptEncoding::of(&parts.headers),
             body: Bytes::new(),
             body_limit: 0,
             is_large: false,
@@ -130,7 +134,11 @@ impl KeyedRequest {
 
     /// Applies the options `shared_scope` and `subject`, which replace the caller that the runtime
     /// has found. Fails if the caller is unknown.
-    fn set_caller(&mut self, options: &Options, subject: Option<&Subject>) -> Result<(), Response> {
+    fn set_caller(
+        &mut self,
+        options: &Options<'_>,
+        subject: Option<&Subject>,
+    ) -> Result<(), Response> {
         if options.shared_scope {
             if !idempotency_key::is_random_uuid(self.scope.key()) {
                 return Err(Problem::KeyGuessable.response(Some(&self.runtime)));
@@ -162,7 +170,7 @@ impl KeyedRequest {
     /// `subject` names the caller, if the attribute has this option.
     pub(super) fn identify(
         &mut self,
-        options: &Options,
+        options: &Options<'_>,
         subject: Option<&Subject>,
         transaction: Option<Arc<dyn TransactionStore>>,
     ) -> Result<Arc<Request>, Response> {

@@ -13,7 +13,7 @@ use http_body::{Body as _, Frame};
 use http_body_util::{BodyStream, StreamBody};
 
 use super::{
-    body::{Buffer, End},
+    body::{Buffer, End, has_content_type},
     problem::Problem,
 };
 use crate::{clock, engine::Request, metrics::RouteMetrics, record::Record, runtime::Runtime};
@@ -21,6 +21,8 @@ use crate::{clock, engine::Request, metrics::RouteMetrics, record::Record, runti
 /// The time limit for reading a response body before it is sent to the client. If the body takes
 /// longer, the response is sent, but its body is not recorded.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a body of unknown length, which may be a stream without an end.
+const STREAM_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Reads the body of a response, to record it. The response stays the same for the client. Returns
 /// `None` if the body cannot be recorded.
@@ -34,23 +36,22 @@ pub(super) async fn read_body(response: &mut Response, request: &Request) -> Opt
         // HTTP allows no body in these responses, so the client never gets one.
         body = Body::empty();
     }
-    let length = body.size_hint().exact();
-    if length.is_none_or(|length| length > limit as u64) {
-        // A body of unknown length may never end, so it is not read.
+    let size = body.size_hint();
+    if size.lower() > limit as u64 {
         *response.body_mut() = body;
-        let reason = if length.is_none() {
-            "unknown_length"
-        } else {
-            "too_large"
-        };
-        return unreplayable(reason, request);
+        return unreplayable("too_large", request);
     }
+    if has_content_type(response.headers(), "text/event-stream") {
+        *response.body_mut() = body;
+        return unreplayable("unknown_length", request);
+    }
+    let timeout = size.exact().map_or(STREAM_TIMEOUT, |_| BODY_TIMEOUT);
     let mut buffer = Buffer::new(limit, &body);
     // Nearly every body is in memory already, so it is first read without a timer.
     let mut end = buffer.read(&mut body).now_or_never();
     if end.is_none() {
         let read = Box::pin(buffer.read(&mut body));
-        end = Box::pin(clock::within(BODY_TIMEOUT, read)).await;
+        end = Box::pin(clock::within(timeout, read)).await;
     }
     let bytes = buffer.into_bytes();
     if let Some(End::Complete(None)) = end {
@@ -90,7 +91,7 @@ fn unreplayable(reason: &'static str, request: &Request) -> Option<Bytes> {
         tracing::warn!(
             key = %request.key,
             reason,
-            "the body of a response is not recorded, so a retry of its request gets a 409: the response is larger than `max_response_bytes`, has no known length, or was not complete in time. Further cases are not logged, but counted by the metric `idempotency.unreplayable`"
+            "the body of a response is not recorded, so a retry of its request gets a 409: the response is larger than `max_response_bytes`, is an event stream, has trailers, or was not complete in time. Further cases are not logged, but counted by the metric `idempotency.unreplayable`"
         );
     });
     None
@@ -153,10 +154,59 @@ fn is_transient(name: &HeaderName) -> bool {
     .contains(name)
 }
 
+/// The `Accept-Encoding` headers of a request (RFC 9110, section 12.5.3).
+pub(super) struct AcceptEncoding(Vec<HeaderValue>);
+
+impl AcceptEncoding {
+    pub(super) fn of(headers: &HeaderMap) -> Self {
+        Self(
+            headers
+                .get_all(header::ACCEPT_ENCODING)
+                .iter()
+                .cloned()
+                .collect(),
+        )
+    }
+
+    /// A request without the header accepts no compression. The RFC allows any coding then, but
+    /// such clients usually cannot decode one.
+    fn accepts(&self, record: &Record) -> bool {
+        record
+            .headers
+            .iter()
+            .filter(|(name, _)| name == header::CONTENT_ENCODING)
+            .flat_map(|(_, value)| list_items(value))
+            .filter(|coding| !coding.eq_ignore_ascii_case("identity"))
+            .all(|coding| self.weight(coding).or_else(|| self.weight("*")) > Some(0.0))
+    }
+
+    /// Returns the `q` of a coding, or `None` if the request does not name the coding.
+    fn weight(&self, coding: &str) -> Option<f32> {
+        let (_, parameter) = self
+            .0
+            .iter()
+            .flat_map(list_items)
+            .map(|item| item.split_once(';').unwrap_or((item, "q=1")))
+            .find(|(name, _)| name.trim().eq_ignore_ascii_case(coding))?;
+        let (_, weight) = parameter.split_once('=').unwrap_or_default();
+        Some(weight.trim().parse().unwrap_or(0.0))
+    }
+}
+
+fn list_items(value: &HeaderValue) -> impl Iterator<Item = &str> {
+    let items = value.to_str().unwrap_or_default().split(',');
+    items.map(str::trim).filter(|item| !item.is_empty())
+}
+
 /// Returns the recorded response, with the header that marks a replay. If the record has no
-/// response, the client gets a 409.
-pub(super) fn replay(record: &Record, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
-    let Some(body) = &record.body else {
+/// response, or the client cannot decode it, the client gets a 409.
+pub(super) fn replay(
+    record: &Record,
+    encodings: &AcceptEncoding,
+    runtime: &Runtime,
+    metrics: &RouteMetrics,
+) -> Response {
+    let Some(body) = record.body.as_ref().filter(|_| encodings.accepts(record)) else {
         metrics.conflict("response_unavailable");
         return Problem::ResponseUnavailable(record).response(Some(runtime));
     };

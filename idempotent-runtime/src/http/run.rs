@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
 
 use super::{
-    IdempotencyContext, Idempotent, Options,
+    IdempotencyContext, Idempotent, Judge, Options,
     context::KeyedRun,
     extract::Key,
     problem::{Problem, refuse},
@@ -61,9 +61,9 @@ pin_project! {
 
 /// What must happen before the handler runs. After `Refused` the handler does not run.
 enum Start {
-    Keyed(Arc<engine::Request>, Box<KeyedRequest>, &'static Options),
-    /// The request has no key, but the handler needs a transaction.
-    Transaction(Arc<Runtime>, Arc<dyn TransactionStore>, &'static Options),
+    Keyed(Arc<engine::Request>, Box<KeyedRequest>, Judge),
+    /// The request has no key, but the handler needs a transaction. The string names the handler.
+    Transaction(Arc<Runtime>, Arc<dyn TransactionStore>, &'static str, Judge),
     Refused(Box<Response>),
 }
 
@@ -112,7 +112,7 @@ impl<F> Run<F> {
     /// Then `make` also reads the values of the options `subject`, `key` and `compare`.
     #[doc(hidden)]
     pub fn new<L, const K: bool>(
-        options: &'static Options,
+        options: &Options<'_>,
         last: Idempotent<L, K>,
         make: impl FnOnce(L, bool) -> (FromArguments, F),
     ) -> Self {
@@ -127,7 +127,7 @@ impl<F> Run<F> {
     /// because the test has begun the transaction itself.
     #[doc(hidden)]
     pub fn transactional<L, const K: bool>(
-        options: &'static Options,
+        options: &Options<'_>,
         last: Idempotent<L, K>,
         make: impl FnOnce(L, bool) -> (FromArguments, RunIn, F),
     ) -> Self {
@@ -151,7 +151,7 @@ impl Start {
     /// Returns `None` if the handler needs neither a claim nor a transaction, and an error response
     /// if it must not run.
     fn new(
-        options: &'static Options,
+        options: &Options<'_>,
         key: Key,
         values: FromArguments,
         RunIn(transaction): RunIn,
@@ -160,12 +160,8 @@ impl Start {
             options.required || runtime.is_some_and(|runtime| runtime.protocol.requires_key)
         };
         let key = match (key, values.key) {
-            (Key::UsedByLayer(runtime), _) if !options.given.is_empty() => {
-                tracing::error!(
-                    handler = options.handler,
-                    "this handler is below an `IdempotencyLayer`, which ignores the options of the handler ({}), so its requests get a 500: remove the layer or the options",
-                    options.given.join(", ")
-                );
+            (Key::UsedByLayer(runtime), _) => {
+                log_guarded_twice(options);
                 let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
                 return Err(Problem::SetupMistake.response(runtime));
             }
@@ -195,7 +191,9 @@ impl Start {
             }
         }
         let Key::Present(mut keyed) = key else {
-            let start = |(runtime, transaction)| Self::Transaction(runtime, transaction, options);
+            let start = |(runtime, transaction)| {
+                Self::Transaction(runtime, transaction, options.handler, options.judge())
+            };
             return Ok(transaction.map(start));
         };
         let transaction = transaction.map(|(_, transaction)| transaction);
@@ -204,7 +202,20 @@ impl Start {
             steps::check_setup(&request)
                 .map_err(|problem| problem.response(Some(&keyed.runtime)))?;
         }
-        Ok(Some(Self::Keyed(request, keyed, options)))
+        Ok(Some(Self::Keyed(request, keyed, options.judge())))
+    }
+}
+
+fn log_guarded_twice(options: &Options<'_>) {
+    if options.layer.is_some() {
+        tracing::error!(
+            "a route is below two `IdempotencyLayer`s, so its requests get a 500: keep one of them, and run authentication outside it"
+        );
+    } else {
+        tracing::error!(
+            handler = options.handler,
+            "a handler with `#[idempotent]` is below an `IdempotencyLayer`, so its requests get a 500. The layer would replay a response before the extractors of the handler have authenticated the caller: take the route out of the layer. Removing the attribute is safe only if authentication runs outside the layer"
+        );
     }
 }
 
@@ -230,11 +241,11 @@ where
                 return Poll::Pending;
             };
             let response: BoxFuture<'static, Response> = match start {
-                Start::Keyed(request, keyed, options) => {
-                    Box::pin(run_with_key(request, keyed, options, handler))
+                Start::Keyed(request, keyed, judge) => {
+                    Box::pin(run_with_key(request, keyed, judge, handler))
                 }
-                Start::Transaction(runtime, transaction, options) => {
-                    Box::pin(run_without_key(runtime, transaction, options, handler))
+                Start::Transaction(runtime, transaction, name, judge) => {
+                    Box::pin(run_without_key(runtime, transaction, name, judge, handler))
                 }
                 Start::Refused(response) => return Poll::Ready(*response),
             };
@@ -247,7 +258,7 @@ where
 async fn run_with_key<F>(
     request: Arc<engine::Request>,
     keyed: Box<KeyedRequest>,
-    options: &'static Options,
+    judge: Judge,
     handler: F,
 ) -> Response
 where
@@ -255,7 +266,12 @@ where
 {
     let returned_key = keyed.returned_key(&request);
     let mut response = match admit(&request).await {
-        Admission::Replay(record) => replay(&record, &keyed.runtime, keyed.metrics),
+        Admission::Replay(record) => replay(
+            &record,
+            &keyed.accept_encoding,
+            &keyed.runtime,
+            keyed.metrics,
+        ),
         Admission::Refuse(refusal) => refuse(refusal, &keyed.runtime, keyed.metrics),
         Admission::Run(lease) => {
             let key = IdempotencyKey::from_ascii(request.scope.key());
@@ -267,7 +283,7 @@ where
             }));
             let run = async move {
                 let response = handler.await.into_response();
-                finish(&request, lease, keyed, options, response).await
+                finish(&request, lease, keyed, judge, response).await
             };
             // From here on, the request finishes even if its client disconnects.
             Detached::new(run).await
@@ -285,7 +301,7 @@ async fn finish(
     request: &engine::Request,
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
-    options: &'static Options,
+    judge: Judge,
     mut response: Response,
 ) -> Response {
     let (runtime, metrics) = (&*keyed.runtime, keyed.metrics);
@@ -297,8 +313,17 @@ async fn finish(
     response.headers_mut().remove(UNFINISHED_HEADER);
     let attempt = keyed.context.attempt().get();
     let ending = attempt.map(|attempt| attempt.end());
-    let (parts, body) = response.into_parts();
-    let verdict = match catch_unwind(AssertUnwindSafe(|| options.judge(runtime, &parts))) {
+    let (mut parts, body) = response.into_parts();
+    let verdict = match catch_unwind(AssertUnwindSafe(|| judge.verdict(runtime, &parts))) {
+        _ if keyed.context.is_guarded_twice() => Verdict::Release,
+        // A handler that was cancelled between two steps looks like one that has run all its steps.
+        // So the journal stays open, and a retry continues it.
+        Ok(_)
+            if judge.may_be_cancelled(parts.status)
+                && (request.has_steps() || request.recorded_steps() > 0) =>
+        {
+            Verdict::Release
+        }
         Ok(verdict) => steps::final_verdict(request, ending, parts.status, verdict),
         Err(panic) => {
             // The user's function `verdict` has panicked. The handler may have done its work, and
@@ -309,6 +334,9 @@ async fn finish(
             resume_unwind(panic)
         }
     };
+    let is_timeout = judge.is_timeout_without_verdict(&parts);
+    // Another handler may pass this response on, and the verdict says nothing about its effects.
+    parts.extensions.remove::<Verdict>();
     let mut response = Response::from_parts(parts, body);
     let problem = response.extensions().get::<Problem<'static>>().copied();
     if let Some(problem) = problem.filter(|problem| problem.is_unchanged(&response)) {
@@ -316,7 +344,9 @@ async fn finish(
         // runtime. So its response is written again with these settings.
         response = problem.response(Some(runtime));
     }
-    if let (Some(attempt), Some(Ending::Complete), Verdict::Release) = (attempt, ending, verdict) {
+    if let (Some(attempt), Some(Ending::Complete), Verdict::Release) = (attempt, ending, verdict)
+        && !judge.may_be_cancelled(response.status())
+    {
         attempt.report_left_open(request);
     }
     let is_unfinished = match verdict {
@@ -332,7 +362,11 @@ async fn finish(
     let completed = match verdict {
         Verdict::Release => Ok(lease.release().await),
         Verdict::Withhold => {
-            lease.record_unknown();
+            if is_timeout {
+                lease.record_timeout(response.status());
+            } else {
+                lease.record_unknown();
+            }
             lease.complete(None).await.map(|_| None)
         }
         Verdict::Store => {
@@ -343,7 +377,7 @@ async fn finish(
     };
     match completed {
         Ok(None) => response,
-        Ok(Some(record)) => replay(&record, runtime, metrics),
+        Ok(Some(record)) => replay(&record, &keyed.accept_encoding, runtime, metrics),
         Err(refusal) => refuse(refusal, runtime, metrics),
     }
 }
@@ -352,7 +386,8 @@ async fn finish(
 async fn run_without_key<F>(
     runtime: Arc<Runtime>,
     transaction: Arc<dyn TransactionStore>,
-    options: &'static Options,
+    name: &'static str,
+    judge: Judge,
     handler: F,
 ) -> Response
 where
@@ -360,18 +395,18 @@ where
 {
     let token = runtime.engine.uncounted_runs.token();
     if let Err(error) = transaction.begin().await {
-        engine::transaction_failed(None, options.handler, &error, Refusal::StoreUnavailable);
+        engine::transaction_failed(None, name, &error, Refusal::StoreUnavailable);
         return refuse(Refusal::StoreUnavailable, &runtime, RouteMetrics::unknown());
     }
     let run = async move {
         let _token = token;
         let (parts, body) = handler.await.into_response().into_parts();
-        if options.judge(&runtime, &parts) == Verdict::Release {
+        if judge.verdict(&runtime, &parts) == Verdict::Release {
             transaction.roll_back().await;
         } else if let Err(error) = transaction.commit().await {
             // The transaction may have been committed. The request has no key, so a retry would
             // write everything again. So the client never gets a 503, after which it would retry.
-            engine::transaction_failed(None, options.handler, &error, Refusal::TransactionFailed);
+            engine::transaction_failed(None, name, &error, Refusal::TransactionFailed);
             return refuse(
                 Refusal::TransactionFailed,
                 &runtime,

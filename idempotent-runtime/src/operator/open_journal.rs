@@ -156,7 +156,8 @@ fn time(millis: Option<UnixMillis>) -> SystemTime {
 }
 
 /// Returns the open journal in an entry. A store without journals keeps an unknown outcome as a
-/// claim or a record, which is shown as a journal too.
+/// claim or a record, which is shown as a journal too. Every store keeps a timeout below the layer
+/// as such a record.
 pub(super) fn open_journal(entry: &Entry) -> Result<Option<Journal>, StoreError> {
     let ended = match entry {
         Entry::Journal(entry) => return Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
@@ -178,8 +179,8 @@ impl IdempotencyRuntime {
     /// Reads the open journal with this id. Returns `None` if the request has finished, or has had
     /// no effect.
     ///
-    /// This also finds an unknown outcome in a store without journals. Its label is empty, and
-    /// after a crash its times are those of this call.
+    /// This also finds an unknown outcome in a store without journals, or after a timeout below the
+    /// layer. Its label is empty, and after a crash its times are those of this call.
     ///
     /// # Errors
     ///

@@ -9,6 +9,8 @@ use serde::{
 };
 use serde_json::Value;
 
+use crate::error::{Error, ErrorKind};
+
 /// Defines a struct of settings from a table: name, type, default, and the range of allowed values
 /// if there is one.
 ///
@@ -117,6 +119,9 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(7 * 24);
 const HOUR: Duration = Duration::from_hours(1);
 const MIB: usize = 1024 * 1024;
+pub(crate) const RETENTION_BOUNDS: RangeInclusive<Duration> = HOUR..=MAX_RETENTION;
+pub(crate) const LEASE_BOUNDS: RangeInclusive<Duration> = SECOND..=HOUR;
+pub(crate) const WAIT_BOUNDS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_mins(1);
 
 settings! {
     /// The settings of a runtime. Each one has a default. If values are out of their bounds,
@@ -158,9 +163,9 @@ settings! {
     /// # Ok::<(), serde_json::Error>(())
     /// ```
     Settings {
-        retention: Duration = 24 * HOUR, HOUR..=MAX_RETENTION;
-        lease: Duration = 30 * SECOND, SECOND..=HOUR;
-        wait: Duration = 5 * SECOND, Duration::ZERO..=Duration::from_mins(1);
+        retention: Duration = 24 * HOUR, RETENTION_BOUNDS;
+        lease: Duration = 30 * SECOND, LEASE_BOUNDS;
+        wait: Duration = 5 * SECOND, WAIT_BOUNDS;
         store_timeout: Duration = SECOND, Duration::from_millis(1)..=Duration::from_mins(1);
         store_grace_period: Duration = 2 * SECOND, Duration::from_millis(100)..=Duration::from_mins(1);
         max_request_bytes: usize = 16 * MIB, 1..=1024 * MIB;
@@ -270,7 +275,7 @@ impl Settings {
 }
 
 /// A type that a setting can have.
-trait Setting: Debug + Sized {
+pub(crate) trait Setting: Debug + Sized {
     fn parse(text: &str) -> Result<Self, String>;
 
     fn to_text(&self) -> String {
@@ -323,6 +328,18 @@ fn read<T: Setting>(
     match T::parse(&text) {
         Ok(parsed) => *setting = parsed,
         Err(reason) => unreadable.push(format!("`{name}` is {value}: {reason}")),
+    }
+}
+
+/// Returns `value`, or an error that names the option and its bounds.
+pub(crate) fn in_bounds<T: Setting + PartialOrd>(
+    name: &str,
+    value: T,
+    bounds: RangeInclusive<T>,
+) -> Result<T, Error> {
+    match check_range(name, &value, &bounds) {
+        Some(problem) => Err(Error::new(ErrorKind::Configuration, problem)),
+        None => Ok(value),
     }
 }
 

@@ -1,9 +1,6 @@
 //! One replica of the service, with its own runtime.
 
-use std::{
-    sync::{Arc, LazyLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use axum::{Extension, Router, extract::State, response::Response, routing::post};
 use idempotent_runtime::{
@@ -24,9 +21,6 @@ const FAULTS: &[Fault] = &[
     Fault::LateCommand,
     Fault::LateReply,
 ];
-
-static UNKNOWN_IF_LOST: LazyLock<IdempotencyLayer> =
-    LazyLock::new(|| IdempotencyLayer::new().on_lost_run(OnLostRun::Unknown));
 
 #[derive(Debug, Clone, Copy)]
 enum Protection {
@@ -78,16 +72,15 @@ impl Replica {
             .caller(Caller::shared())
             .settings(settings)
             .store(Connection::new(&process, FAULTS));
+        let runtime = runtime.build().unwrap();
         let route = match service.protection {
-            Protection::Attribute => post(pay_with_attribute),
-            Protection::Layer => post(pay).route_layer(IdempotencyLayer::new()),
-            Protection::LayerWithUnknownOutcomes => post(pay).route_layer(*UNKNOWN_IF_LOST),
+            Protection::Attribute => post(pay_with_attribute).route_layer(Extension(runtime)),
+            Protection::Layer => post(pay).route_layer(IdempotencyLayer::new(runtime)),
+            Protection::LayerWithUnknownOutcomes => post(pay)
+                .route_layer(IdempotencyLayer::new(runtime).on_lost_run(OnLostRun::Unknown)),
         };
         let app = Router::new()
-            .route(
-                "/pay",
-                route.route_layer(Extension(runtime.build().unwrap())),
-            )
+            .route("/pay", route)
             .with_state((service.handler, Arc::clone(&process)));
         Self { process, app }
     }

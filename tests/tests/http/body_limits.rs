@@ -250,7 +250,7 @@ async fn the_limit_of_the_service_applies_if_the_extractor_leaves_the_body_unrea
             .route("/unread", post(unread))
             .route(
                 "/layer",
-                post(async |_: Bytes| ()).layer(IdempotencyLayer::new()),
+                post(async |_: Bytes| ()).layer(IdempotencyLayer::default()),
             )
             .layer(DefaultBodyLimit::max(limit));
         let app = Embedded::shared().on(routes.with_state(Runs::default()));

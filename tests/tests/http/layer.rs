@@ -1,18 +1,28 @@
 //! `IdempotencyLayer` protects routes without the attribute.
 
+use std::{convert::Infallible, future::pending, time::Duration};
+
 use axum::{
-    Extension, Json, Router,
+    Extension, Router,
     body::Body,
     extract::Request,
-    http::{HeaderMap, StatusCode},
+    http::StatusCode,
     middleware::map_response,
     response::Response,
-    routing::{any, get, post as on_post},
+    routing::{any, post as on_post},
 };
-use idempotent_runtime::{IdempotencyContext, IdempotencyLayer, Verdict, idempotent};
+use idempotent_runtime::{
+    Caller, ErrorKind, IdempotencyContext, IdempotencyLayer, IdempotencyRuntime, OnLostRun,
+    Verdict, idempotent,
+};
 use idempotent_tests::{
     http::{Embedded, Runs, keyed, post, send},
     log::Log,
+};
+use tokio::time::advance;
+use tower::{ServiceBuilder, ServiceExt};
+use tower_http::{
+    compression::CompressionLayer, limit::RequestBodyLimitLayer, timeout::TimeoutLayer,
 };
 
 /// A closure, with a layer inside that adds a header.
@@ -41,7 +51,7 @@ fn app(layer: IdempotencyLayer) -> Router {
 
 #[tokio::test]
 async fn a_closure_runs_once() {
-    let app = app(IdempotencyLayer::new());
+    let app = app(IdempotencyLayer::default());
     let first = send(&app, keyed("/sales/1", "k", "tea")).await;
     assert_eq!(
         (first.outcome(), &*first.text()),
@@ -66,10 +76,11 @@ async fn a_closure_runs_once() {
 
 #[tokio::test]
 async fn the_options_of_the_layer_are_those_of_the_attribute() {
-    let app = app(IdempotencyLayer::new()
+    let app = app(IdempotencyLayer::default()
         .required()
         .name("orders")
-        .ignore(&["/sentAt"])
+        .ignore(["/sentAt"])
+        .unwrap()
         .verdict(|_| Verdict::Store));
     let missing = send(&app, post("/sales/1").body("tea".into()).unwrap()).await;
     assert_eq!(missing.problem(), "urn:idempotency:key-missing");
@@ -95,62 +106,176 @@ async fn the_options_of_the_layer_are_those_of_the_attribute() {
     );
 }
 
-#[idempotent]
-async fn plain(context: IdempotencyContext, Extension(runs): Extension<Runs>) -> String {
-    format!(
-        "run {} of {:?}",
-        runs.add(),
-        context.key().map(|key| key.as_str().to_owned()),
-    )
+fn layer() -> IdempotencyLayer {
+    IdempotencyLayer::new(Embedded::shared().runtime)
 }
 
-#[idempotent(required, subject = headers.len())]
-async fn with_options(headers: HeaderMap, Json(()): Json<()>) {}
+#[tokio::test]
+async fn an_attribute_or_a_second_layer_below_the_layer_is_a_500_that_is_never_stored() {
+    #[idempotent]
+    async fn plain() {}
+
+    let (log, _guard) = Log::begin();
+    let error_page = map_response(async |response: Response| (response.status(), "sorry"));
+    let app = Router::new()
+        .route("/plain", on_post(plain))
+        .route("/replaced", on_post(plain).layer(error_page))
+        .route("/twice", on_post(async || ()).layer(layer()))
+        .route_layer(layer().verdict(|_| Verdict::Store));
+    for path in ["/plain", "/replaced", "/twice"] {
+        let without_key = post(path).body(Body::empty()).unwrap();
+        for request in [keyed(path, "k", ""), keyed(path, "k", ""), without_key] {
+            assert_eq!(send(&app, request).await.outcome(), (500, false), "{path}");
+        }
+    }
+    let logged = log.with("take the route out of the layer");
+    assert!(logged[0].contains("safe only if authentication runs outside"));
+    assert_eq!(log.with("below two `IdempotencyLayer`s").len(), 3);
+}
+
+#[test]
+fn an_option_out_of_bounds_is_an_error() {
+    for (option, result) in [
+        (
+            "retention",
+            layer().retention(Duration::from_hours(30 * 24)),
+        ),
+        ("retention", layer().retention(Duration::from_mins(59))),
+        ("wait", layer().wait(Duration::from_secs(61))),
+        ("lease", layer().lease(Duration::ZERO)),
+        ("ignore", layer().ignore([""])),
+        ("ignore", layer().ignore(["/a~b"])),
+    ] {
+        let error = result.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Configuration);
+        assert!(error.to_string().contains(option), "{error}");
+    }
+}
+
+/// The handler never returns, and a timeout below `layer` cancels it.
+fn with_timeout(layer: IdempotencyLayer, status: u16) -> Router {
+    let status = StatusCode::from_u16(status).unwrap();
+    Router::new()
+        .route("/", on_post(pending::<()>))
+        .layer(TimeoutLayer::with_status_code(
+            status,
+            Duration::from_secs(1),
+        ))
+        .layer(layer)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_below_the_layer_is_unknown_until_the_retention_ends() {
+    for status in [408, 504] {
+        let runtime = IdempotencyRuntime::builder()
+            .caller(Caller::shared())
+            .verdict(|_| Verdict::Release);
+        let layer = IdempotencyLayer::new(runtime.build().unwrap());
+        let app = with_timeout(layer.retention(Duration::from_hours(2)).unwrap(), status);
+        assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
+        advance(Duration::from_mins(119)).await;
+        let retry = send(&app, keyed("/", "k", "")).await;
+        assert_eq!(retry.problem(), "urn:idempotency:outcome-unknown");
+        advance(Duration::from_mins(2)).await;
+        assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_layer_can_keep_a_timeout_unknown_beyond_the_retention() {
+    for layer in [
+        layer().verdict(|_| Verdict::Withhold),
+        layer().on_lost_run(OnLostRun::Unknown),
+    ] {
+        let app = with_timeout(layer, 408);
+        assert_eq!(send(&app, keyed("/", "k", "")).await.status, 408);
+        advance(Duration::from_hours(8 * 24)).await;
+        assert_eq!(send(&app, keyed("/", "k", "")).await.status, 409);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_verdict_release_frees_the_key_after_a_timeout() {
+    let carried = on_post(async || (Verdict::Release, StatusCode::GATEWAY_TIMEOUT));
+    for app in [
+        with_timeout(layer().verdict(|_| Verdict::Release), 504),
+        Router::new().route("/", carried).layer(layer()),
+    ] {
+        for _ in 0..2 {
+            assert_eq!(
+                send(&app, keyed("/", "k", "")).await.outcome(),
+                (504, false)
+            );
+        }
+    }
+}
 
 #[tokio::test]
-async fn an_attribute_below_the_layer_does_nothing_without_options() {
+async fn a_compressed_response_is_replayed_only_to_clients_that_accept_it() {
+    // Both neighbours change the type of a body.
+    let layers = ServiceBuilder::new()
+        .layer(RequestBodyLimitLayer::new(100))
+        .layer(layer())
+        .layer(CompressionLayer::new());
+    let handler = async |context: IdempotencyContext| context.key().unwrap().as_str().repeat(99);
+    let app = Router::new().route("/", on_post(handler)).layer(layers);
+    let accepting = |encodings| {
+        let request = post("/")
+            .header("idempotency-key", "k")
+            .header("accept-encoding", encodings);
+        send(&app, request.body(Body::empty()).unwrap())
+    };
+    let first = accepting("gzip").await;
+    assert_eq!(first.headers["content-encoding"], "gzip");
+    assert_eq!(send(&app, keyed("/", "k", "")).await.status, 409);
+    for encodings in ["", "identity", "br", "gzip;q=0", "*, gzip; q=0.0", "*;q=0"] {
+        let problem = accepting(encodings).await.problem();
+        assert_eq!(
+            problem, "urn:idempotency:response-unavailable",
+            "{encodings}"
+        );
+    }
+    for encodings in ["gzip", "br, GZIP ; q=0.5", "*", "*;q=0, gzip"] {
+        let retry = accepting(encodings).await;
+        assert!(retry.is_replay(), "{encodings}");
+        assert_eq!(retry.body, first.body);
+    }
+}
+
+#[tokio::test]
+async fn a_grpc_request_with_a_key_is_rejected_before_its_body_is_read() {
     let (log, _guard) = Log::begin();
-    let routes = Router::new()
-        .route("/plain", on_post(plain))
-        .route("/options", on_post(with_options))
-        .route("/read", get(async || "read"))
-        .route_layer(IdempotencyLayer::new());
-    let app = Embedded::shared()
-        .on(routes)
-        .layer(Extension(Runs::default()));
-    let first = send(&app, keyed("/plain", "k", "")).await;
-    assert_eq!(first.text(), r#"run 1 of Some("k")"#);
-    let again = send(&app, keyed("/plain", "k", "")).await;
-    assert_eq!((again.outcome(), again.text()), ((200, true), first.text()));
+    let service = ServiceBuilder::new()
+        .layer(layer())
+        .service_fn(async |_: Request| Ok::<_, Infallible>(Response::new(String::new())));
+    let endless =
+        || Body::from_stream(futures_util::stream::pending::<Result<String, Infallible>>());
+    for content_type in ["application/grpc", "application/grpc-web+proto"] {
+        let call = || post("/shop.Orders/Create").header("content-type", content_type);
+        let request = call()
+            .header("idempotency-key", "k")
+            .body(endless())
+            .unwrap();
+        let rejected = service.clone().oneshot(request).await.unwrap();
+        assert_eq!(rejected.status(), 415);
+        assert_eq!(rejected.headers()["grpc-status"], "12");
+        let without_key = service.clone().oneshot(call().body(endless()).unwrap());
+        assert_eq!(without_key.await.unwrap().status(), 200);
+    }
+    assert_eq!(log.with("take gRPC routes out of").len(), 2);
+}
 
-    let refused = send(&app, keyed("/options", "k", "null")).await;
-    assert_eq!(refused.status, 500);
-    let logged = log.with("below an `IdempotencyLayer`");
-    assert!(logged[0].contains("required, subject"), "{logged:?}");
-    assert_eq!(
-        send(
-            &app,
-            post("/options")
-                .header("content-type", "application/json")
-                .body("null".into())
-                .unwrap()
-        )
-        .await
-        .status,
-        500
-    );
-
-    let required = Router::new()
-        .route("/", on_post(plain))
-        .route_layer(IdempotencyLayer::new().required());
-    let twice = Embedded::shared().on(required.route_layer(IdempotencyLayer::new()));
-    assert_eq!(send(&twice, keyed("/", "k", "")).await.status, 500);
+#[test]
+fn a_dropped_layer_frees_its_options() {
+    let left =
+        allocation_counter::measure(|| drop(IdempotencyLayer::default().required().name("a")));
+    assert_eq!(left.bytes_current, 0);
 }
 
 #[test]
 fn a_connection_leaves_no_memory_behind() {
     let routes = Router::new().route("/", on_post(async || "tea"));
-    let app: Router = routes.route_layer(IdempotencyLayer::new().required());
+    let app: Router = routes.route_layer(IdempotencyLayer::default().required());
     // `axum::serve` does this for each connection.
     let left = allocation_counter::measure(|| drop(app.clone().with_state::<()>(())));
     assert_eq!(left.bytes_current, 0);
@@ -159,7 +284,7 @@ fn a_connection_leaves_no_memory_behind() {
 #[tokio::test]
 async fn a_web_socket_over_http_2_needs_no_key() {
     let routes = Router::new().route("/ws", any(async || "open"));
-    let app = Embedded::shared().on(routes.route_layer(IdempotencyLayer::new().required()));
+    let app = Embedded::shared().on(routes.route_layer(IdempotencyLayer::default().required()));
     let connect = Request::builder()
         .method("CONNECT")
         .uri("/ws")

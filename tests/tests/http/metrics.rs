@@ -23,7 +23,10 @@ async fn create(State(runs): State<Runs>, body: String) -> Response {
         "fail" => (StatusCode::BAD_GATEWAY, Body::empty()),
         "stream" => (
             StatusCode::OK,
-            Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>("x")])),
+            Body::from_stream(futures_util::stream::once(async {
+                tokio::time::sleep(Duration::from_millis(300)).await;
+                Ok::<_, std::io::Error>("x")
+            })),
         ),
         "large" => (StatusCode::OK, Body::from(vec![b'x'; 1000])),
         "slow" => {

@@ -6,10 +6,10 @@ use axum::{
     Extension, Json, Router,
     extract::State,
     http::{StatusCode, response::Parts},
-    response::{IntoResponse, Response},
+    response::{IntoResponse, Redirect, Response},
     routing::post,
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict, idempotent};
+use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict, idempotent};
 use idempotent_tests::http::{Embedded, Runs, keyed, send};
 use serde::Deserialize;
 use tower_http::catch_panic::CatchPanicLayer;
@@ -189,5 +189,76 @@ async fn the_verdict_decides_what_is_stored() {
         ("/judged", "303", false),
     ] {
         assert_eq!(kept(&app, path, status).await, stored, "{path} {status}");
+    }
+}
+
+#[tokio::test]
+async fn the_verdict_of_a_response_comes_before_every_function() {
+    async fn fail() -> (Verdict, Json<&'static str>) {
+        (Verdict::Release, Json("out of stock"))
+    }
+    fn store(_: &Parts) -> Verdict {
+        Verdict::Store
+    }
+    #[idempotent(verdict = store)]
+    async fn guarded() -> (Verdict, Json<&'static str>) {
+        fail().await
+    }
+
+    for route in [
+        post(guarded),
+        post(fail).layer(IdempotencyLayer::default().verdict(store)),
+    ] {
+        let app = Embedded::shared().on(Router::new().route("/", route));
+        for _ in 0..2 {
+            assert_eq!(
+                send(&app, keyed("/", "k", "")).await.outcome(),
+                (200, false)
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_redirect_with_a_verdict_is_replayed() {
+    type Stored = (Verdict, Redirect);
+    type OrStored<T> = Result<T, Stored>;
+    fn stored() -> Stored {
+        (Verdict::Store, Redirect::to("/done"))
+    }
+    #[idempotent]
+    async fn named() -> Result<(Verdict, Redirect), StatusCode> {
+        Ok(stored())
+    }
+    #[idempotent]
+    async fn on_both_sides() -> OrStored<Stored> {
+        Ok(stored())
+    }
+    #[idempotent]
+    async fn as_error() -> OrStored<String> {
+        Err(stored())
+    }
+    #[idempotent]
+    async fn opaque() -> impl IntoResponse {
+        (
+            StatusCode::SEE_OTHER,
+            Verdict::Store,
+            [("x-order", "1")],
+            Redirect::to("/done"),
+        )
+    }
+
+    for route in [
+        post(named),
+        post(on_both_sides),
+        post(as_error),
+        post(opaque),
+    ] {
+        let app = Embedded::shared().on(Router::new().route("/", route));
+        for is_replay in [false, true] {
+            let reply = send(&app, keyed("/", "k", "")).await;
+            assert_eq!(reply.outcome(), (303, is_replay));
+            assert_eq!(reply.headers["location"], "/done");
+        }
     }
 }

@@ -21,12 +21,13 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
+use futures_util::StreamExt as _;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use idempotent_runtime::{Caller, Settings, idempotent};
-use idempotent_tests::http::{Embedded, Runs, keyed, send};
+use idempotent_tests::http::{Embedded, Runs, chunked, keyed, send};
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
 use crate::body_limits::WrongLength;
@@ -35,7 +36,10 @@ use crate::body_limits::WrongLength;
 async fn stream(State(runs): State<Runs>) -> Response {
     let _ = runs.add();
     let chunks = (0..5).map(|n| Ok::<_, io::Error>(Bytes::from(n.to_string())));
-    let body = Body::from_stream(futures_util::stream::iter(chunks));
+    let body = Body::from_stream(futures_util::stream::iter(chunks).then(|chunk| async {
+        sleep(Duration::from_millis(40)).await;
+        chunk
+    }));
     (StatusCode::CREATED, [(header::LOCATION, "/orders/1")], body).into_response()
 }
 
@@ -45,8 +49,8 @@ async fn huge(State(runs): State<Runs>) -> (StatusCode, Vec<u8>) {
     (StatusCode::OK, vec![b'x'; 65])
 }
 
-#[tokio::test]
-async fn a_stream_or_a_large_response_is_not_replayed() {
+#[tokio::test(start_paused = true)]
+async fn a_slow_stream_or_a_large_response_is_not_replayed() {
     let runs = Runs::default();
     let settings = Settings::default().max_response_bytes(64);
     let embedded = Embedded::with(Caller::shared(), settings);
@@ -242,4 +246,47 @@ async fn a_response_that_is_longer_than_it_says_is_not_replayed() {
     drop(send(&app, keyed("/", "k", "")).await);
     let again = send(&app, keyed("/", "k", "")).await;
     assert_eq!(again.status, 409, "{} bytes replayed", again.body.len());
+}
+
+#[tokio::test]
+async fn a_body_of_unknown_length_is_recorded_up_to_the_size_limit() {
+    #[idempotent]
+    async fn download(length: String) -> Response {
+        Response::new(chunked(vec![b'x'; length.parse().unwrap()]))
+    }
+
+    for (length, retry) in [(1 << 20, (200, true)), ((1 << 20) + 1, (409, false))] {
+        let app = app(download, &Runs::default());
+        let request = || keyed("/", "k", format!("{length}"));
+        let unread = app.clone().oneshot(request()).await.unwrap();
+        assert_eq!(send(&app, request()).await.outcome(), retry);
+        assert_eq!(unread.collect().await.unwrap().to_bytes().len(), length);
+    }
+}
+
+#[tokio::test]
+async fn an_event_stream_is_not_read_and_empty_frames_are_not_read_for_ever() {
+    #[idempotent]
+    async fn endless(State(frames): State<Runs>, content_type: String) -> Response {
+        let body = Body::from_stream(futures_util::stream::repeat_with(move || {
+            let _ = frames.add();
+            Ok::<_, Infallible>("")
+        }));
+        ([(header::CONTENT_TYPE, content_type)], body).into_response()
+    }
+
+    for (content_type, is_read) in [
+        ("Text/Event-Stream; charset=utf-8", false),
+        ("text/plain", true),
+    ] {
+        let frames = Runs::default();
+        let app = app(endless, &frames);
+        let request = || keyed("/", "k", content_type);
+        assert_eq!(app.clone().oneshot(request()).await.unwrap().status(), 200);
+        assert_eq!(frames.count() > 0, is_read);
+        assert_eq!(
+            send(&app, request()).await.problem(),
+            "urn:idempotency:response-unavailable"
+        );
+    }
 }

@@ -19,7 +19,7 @@ fn shop() -> (Embedded, Router) {
         .route("/checkout", post(checkout))
         .route(
             "/layer",
-            post(async || ()).layer(IdempotencyLayer::new().shared_scope()),
+            post(async || ()).layer(IdempotencyLayer::default().shared_scope()),
         )
         .route("/account", post(account));
     let app = embedded.on(routes);

@@ -1,14 +1,14 @@
 //! Which responses close a journal, and how long they are replayed.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, future::pending, time::Duration};
 
-use axum::routing::post;
+use axum::{http::StatusCode, middleware::map_response, response::Response, routing::post};
 use idempotent_runtime::{
     IdempotencyLayer, Verdict,
     testing::{Fault, Operation},
 };
 use tokio::time::advance;
-use tower_http::catch_panic::CatchPanicLayer;
+use tower_http::{catch_panic::CatchPanicLayer, timeout::TimeoutLayer};
 
 use crate::{
     provider::Plan,
@@ -130,7 +130,7 @@ pub(crate) async fn no_success_is_sent_while_an_operator_can_still_cancel(shop: 
 pub(crate) async fn a_panic_that_is_caught_below_the_layer_is_not_final(shop: Shop) {
     let route = post(unguarded)
         .layer::<_, Infallible>(CatchPanicLayer::new())
-        .layer(IdempotencyLayer::new().verdict(|_| Verdict::Store));
+        .layer(IdempotencyLayer::default().verdict(|_| Verdict::Store));
     let shop = shop.with_route(route);
     let replica = shop.replica_with(|mut attempt| async move {
         attempt.call("charge").await?;
@@ -140,4 +140,54 @@ pub(crate) async fn a_panic_that_is_caught_below_the_layer_is_not_final(shop: Sh
     assert_eq!(replica.steps().await, "charge: 5");
     assert_eq!(shop.replica().pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn a_timeout_between_two_steps_is_never_final(shop: Shop) {
+    let layer = IdempotencyLayer::default;
+    for (key, layer) in [
+        ("default", layer()),
+        ("store", layer().verdict(|_| Verdict::Store)),
+        (
+            "withhold",
+            layer().verdict(|response| match response.status {
+                StatusCode::REQUEST_TIMEOUT => Verdict::Withhold,
+                _ => Verdict::Store,
+            }),
+        ),
+    ] {
+        let timeout =
+            TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, Duration::from_secs(5));
+        let route = post(unguarded).layer::<_, Infallible>(timeout).layer(layer);
+        let shop = shop.clone().with_route(route);
+        let hangs = shop.replica_with(|mut attempt| async move {
+            attempt.call("charge").await?;
+            pending().await
+        });
+        let hangs_after_finish = shop.replica_with(|mut attempt| async move {
+            attempt.call("charge").await?;
+            attempt.steps.finish();
+            pending().await
+        });
+        for replica in [hangs, hangs_after_finish] {
+            assert_eq!(replica.pay_with(key, 5).await, "408 unfinished");
+            assert_eq!(replica.steps().await, "charge: 5");
+        }
+        assert_eq!(shop.replica().pay_with(key, 5).await, "201");
+    }
+    assert_eq!(shop.provider.effects(), ["charge 5, ship 5"; 3].join(", "));
+}
+
+pub(crate) async fn the_verdict_of_a_response_closes_only_a_complete_journal(shop: Shop) {
+    let store = map_response(async |response: Response| (Verdict::Store, response.status()));
+    let route = post(unguarded)
+        .layer::<_, Infallible>(store)
+        .layer(IdempotencyLayer::default());
+    let shop = shop.with_route(route);
+    let replica = shop.replica_with(charge_then_404);
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(replica.pay().await, "502 unfinished");
+    let returns_at_once = shop.replica_with(|_| async { Ok(200) });
+    assert_eq!(returns_at_once.pay().await, "200 unfinished");
+    assert_eq!(replica.pay().await, "404");
+    assert_eq!(replica.pay().await, "404 replay");
 }

@@ -39,7 +39,7 @@ async fn a_correct_handler_survives_three_crashes_for_each_call() {
     assert_eq!(run(|shop| shop.replica_with(pay_for_cart)).await, Ok(6));
     let below_layer = |shop: &Shop| {
         shop.clone()
-            .with_route(post(unguarded).layer(IdempotencyLayer::new()))
+            .with_route(post(unguarded).layer(IdempotencyLayer::default()))
             .replica()
     };
     assert_eq!(run(below_layer).await, Ok(6));

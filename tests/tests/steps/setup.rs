@@ -30,7 +30,7 @@ fn below(layer: IdempotencyLayer, shop: Shop) -> Shop {
 fn with_attribute_and_with_layer(shop: &Shop) -> [Replica; 2] {
     [
         shop.replica(),
-        below(IdempotencyLayer::new(), shop.clone()).replica(),
+        below(IdempotencyLayer::default(), shop.clone()).replica(),
     ]
 }
 
@@ -56,7 +56,7 @@ pub(crate) async fn steps_can_be_the_last_argument(shop: Shop) {
 }
 
 pub(crate) async fn steps_work_below_the_layer(shop: Shop) {
-    let replica = below(IdempotencyLayer::new(), shop.clone()).replica();
+    let replica = below(IdempotencyLayer::default(), shop.clone()).replica();
     replica.fail_at("ship", Plan::LoseReply).await;
     assert_eq!(replica.pay_with("k", 9).await, "422 key-reused");
     assert_eq!(replica.pay().await, "201");
@@ -189,7 +189,7 @@ pub(crate) async fn on_lost_run_does_nothing_beside_steps(shop: Shop) {
 
 pub(crate) async fn below_the_layer_the_first_step_replaces_the_whole_run(shop: Shop) {
     let shop = below(
-        IdempotencyLayer::new().on_lost_run(OnLostRun::Unknown),
+        IdempotencyLayer::default().on_lost_run(OnLostRun::Unknown),
         shop,
     );
     shop.replica().crash_during_charge().await;
@@ -203,7 +203,7 @@ pub(crate) async fn below_the_layer_the_first_step_replaces_the_whole_run(shop: 
 
 pub(crate) async fn below_the_layer_a_first_value_replaces_the_whole_run(shop: Shop) {
     let shop = below(
-        IdempotencyLayer::new().on_lost_run(OnLostRun::Unknown),
+        IdempotencyLayer::default().on_lost_run(OnLostRun::Unknown),
         shop,
     );
     let crashed = shop.replica_with(|mut attempt| async move {

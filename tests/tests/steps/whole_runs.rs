@@ -7,7 +7,7 @@ use axum::{
 };
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    IdempotencyRuntime, OnLostRun, OnceError, Verdict, idempotent,
+    IdempotencyLayer, IdempotencyRuntime, OnLostRun, OnceError, Verdict, idempotent,
     operator::{Decision, StepKind},
 };
 use idempotent_tests::redis::RedisServer;
@@ -148,6 +148,22 @@ async fn without_journals_an_unknown_outcome_is_decided_by_id_but_not_listed() {
             .unwrap()
             .unwrap();
         let journal = replica.runtime.journal(id).await.unwrap().unwrap();
+        replica.try_decide(&journal, decision).await.unwrap();
+    }
+    assert_eq!(replica.pay().await, "410 replay");
+}
+
+pub(crate) async fn a_timeout_below_the_layer_is_decided_by_its_id(shop: Shop) {
+    let route = post(async || StatusCode::GATEWAY_TIMEOUT).layer(IdempotencyLayer::default());
+    let shop = shop.with_route(route);
+    let replica = shop.replica();
+    for decision in [Decision::NoEffect, cancel()] {
+        assert_eq!(replica.pay().await, "504 unfinished");
+        replica.runtime.drain(DAY).await.unwrap();
+        assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
+        assert_eq!(replica.journals().await, []);
+        let id = replica.runtime.id_of(None, ROUTE, "k").await.unwrap();
+        let journal = replica.runtime.journal(id.unwrap()).await.unwrap().unwrap();
         replica.try_decide(&journal, decision).await.unwrap();
     }
     assert_eq!(replica.pay().await, "410 replay");

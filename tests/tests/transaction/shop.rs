@@ -86,6 +86,7 @@ macro_rules! handler {
                 }
                 Then::Stream => {
                     let held = futures_util::stream::once(async move {
+                        tokio::time::sleep(Duration::from_mins(1)).await;
                         drop(tx);
                         Ok::<_, std::io::Error>("done")
                     });

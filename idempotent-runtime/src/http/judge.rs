@@ -1,0 +1,71 @@
+//! Finds the [`Verdict`] on a response.
+
+use std::{convert::Infallible, fmt, sync::Arc};
+
+use axum::{
+    http::{StatusCode, response::Parts},
+    response::{IntoResponseParts, ResponseParts},
+};
+
+use super::problem::Problem;
+use crate::{
+    record::is_timeout,
+    runtime::{Runtime, Verdict, VerdictFn},
+};
+
+/// What guards a route, with its option `verdict`.
+#[derive(Clone)]
+pub enum Judge {
+    /// `#[idempotent]`, which sees the response of the handler itself.
+    Attribute(Option<fn(&Parts) -> Verdict>),
+    /// The layer, which may also see the response of another layer.
+    Layer(Option<Arc<VerdictFn>>),
+}
+
+impl Judge {
+    /// Decides whether a response is stored. The journal of the request can overrule this.
+    pub(super) fn verdict(&self, runtime: &Runtime, response: &Parts) -> Verdict {
+        if response.extensions.get::<Problem<'static>>().is_some() {
+            // The response of a `StepError` is never stored.
+            return Verdict::Release;
+        }
+        if let Some(verdict) = response.extensions.get::<Verdict>() {
+            return *verdict;
+        }
+        match self {
+            Self::Attribute(Some(verdict)) => verdict(response),
+            Self::Layer(Some(verdict)) => verdict(response),
+            // The function of the runtime is written for responses of handlers. It would take a
+            // timeout for an ordinary error, and free the key.
+            _ if self.may_be_cancelled(response.status) => Verdict::Withhold,
+            _ => runtime.judge(response),
+        }
+    }
+
+    /// True if a timeout below the layer may have cancelled the handler.
+    pub(super) fn may_be_cancelled(&self, status: StatusCode) -> bool {
+        matches!(self, Self::Layer(_)) && is_timeout(status)
+    }
+
+    /// True for a timeout below the layer, if neither the response nor the layer has a verdict.
+    pub(super) fn is_timeout_without_verdict(&self, response: &Parts) -> bool {
+        matches!(self, Self::Layer(None))
+            && is_timeout(response.status)
+            && response.extensions.get::<Verdict>().is_none()
+    }
+}
+
+impl fmt::Debug for Judge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Judge").finish_non_exhaustive()
+    }
+}
+
+impl IntoResponseParts for Verdict {
+    type Error = Infallible;
+
+    fn into_response_parts(self, mut parts: ResponseParts) -> Result<ResponseParts, Infallible> {
+        parts.extensions_mut().insert(self);
+        Ok(parts)
+    }
+}
