@@ -14,9 +14,9 @@ use crate::{
     storage_key::{Part, Scope, StorageKey},
 };
 
-/// Without [`RunOnce::wait`], other calls wait until the work ends, however long it takes. One year
-/// stands for no limit.
-const NO_LIMIT: Duration = Duration::from_hours(365 * 24);
+/// Without [`RunOnce::wait`], other calls wait until the work ends, however long it takes. 100
+/// years stand for no limit.
+const NO_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// Work that runs once for its key: see
 /// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once). It begins when you `.await` this
@@ -49,12 +49,12 @@ impl<F> RunOnce<F> {
     /// 100 years means 100 years. Default: the setting [`retention`](crate::Settings::retention) of
     /// the runtime.
     pub fn retention(mut self, retention: Duration) -> Self {
-        self.policy.retention = retention.min(100 * NO_LIMIT);
+        self.policy.retention = retention.min(NO_LIMIT);
         self
     }
 
     /// How long to wait while another call runs the work. After that, the result is
-    /// [`OnceError::StillRunning`]. Default: until the work ends.
+    /// [`OnceError::StillRunning`]. Any duration is allowed. Default: until the work ends.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.policy.wait = wait.min(NO_LIMIT);
         self

@@ -456,6 +456,7 @@ impl Builder {
         if store.is_in_process() {
             warn_of_process_local();
         } else {
+            self.settings.warn_of_short_timeout(store.timeout());
             self.settings.warn_of_short_leases(store.timeout());
         }
         metrics::describe();

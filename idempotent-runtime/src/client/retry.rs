@@ -16,6 +16,7 @@ use crate::{
     clock::{self, Instant},
     error::{self, ErrorKind},
     idempotency_key::{self, IdempotencyKey},
+    settings::in_bounds,
 };
 
 /// The header with the key, unless [`Retry::header`] names another one.
@@ -32,8 +33,6 @@ pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 
 /// A middleware for `reqwest` that sends a request until it has a final answer, always with the
 /// same key and the same body. See the [module](super).
-///
-/// If a setting is too small or too large, the nearest allowed value is used.
 ///
 /// ```
 /// use std::time::Duration;
@@ -78,9 +77,13 @@ impl Retry {
 
     /// The maximum number of attempts, including the first. Default: no limit before the
     /// [deadline](Self::deadline).
-    pub fn attempts(mut self, attempts: u32) -> Self {
-        self.attempts = attempts;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if `attempts` is 0.
+    pub fn attempts(mut self, attempts: u32) -> Result<Self, error::Error> {
+        self.attempts = in_bounds("Retry::attempts", attempts, 1..=u32::MAX)?;
+        Ok(self)
     }
 
     /// How long one attempt may take, including the body of the answer. Default 30 s. If the
@@ -103,10 +106,16 @@ impl Retry {
     }
 
     /// The pause after the first attempt, and the longest pause. Each pause is twice as long as the
-    /// one before, and shortened at random. Default 200 ms and 10 s. Both can be 1 ms to 1 h.
-    pub fn backoff(mut self, first: Duration, longest: Duration) -> Self {
+    /// one before, and shortened at random. Default 200 ms and 10 s.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless 1 ms ≤ `first` ≤ `longest` ≤ 1 h.
+    pub fn backoff(mut self, first: Duration, longest: Duration) -> Result<Self, error::Error> {
+        let first = in_bounds("Retry::backoff(first, _)", first, MIN_PAUSE..=MAX_PAUSE)?;
+        let longest = in_bounds("Retry::backoff(_, longest)", longest, first..=MAX_PAUSE)?;
         self.backoff = backoff(first, longest);
-        self
+        Ok(self)
     }
 
     /// The longest pause that a server can ask for by `Retry-After`. If the server asks for a
@@ -180,9 +189,8 @@ impl Retry {
 }
 
 fn backoff(first: Duration, longest: Duration) -> ExponentialBackoff {
-    let first = first.clamp(MIN_PAUSE, MAX_PAUSE);
     ExponentialBackoff::builder()
-        .retry_bounds(first, longest.clamp(first, MAX_PAUSE))
+        .retry_bounds(first, longest)
         .jitter(Jitter::Bounded)
         .build_with_max_retries(u32::MAX)
 }
@@ -332,14 +340,11 @@ mod tests {
     #[test]
     fn pauses_grow_and_never_overflow() {
         let (first, longest) = (Duration::from_millis(100), Duration::from_secs(1));
-        let retry = Retry::new().backoff(first, longest);
+        let retry = Retry::new().backoff(first, longest).unwrap();
         assert!(retry.random_pause(0) <= first);
         assert!((0..100).any(|_| retry.random_pause(2) > first));
-        for (first, longest) in [
-            (Duration::MAX, Duration::ZERO),
-            (Duration::ZERO, Duration::MAX),
-        ] {
-            let retry = Retry::new().backoff(first, longest);
+        for (first, longest) in [(MAX_PAUSE, MAX_PAUSE), (MIN_PAUSE, MAX_PAUSE)] {
+            let retry = Retry::new().backoff(first, longest).unwrap();
             for retries in [0, 1, 31, 32, 33, u32::MAX - 1] {
                 let pause = retry.random_pause(retries);
                 assert!(pause > Duration::ZERO && pause <= MAX_PAUSE, "{pause:?}");

@@ -122,7 +122,14 @@ impl<DB: SqlDatabase> Consumer<DB> {
         }
         metrics::describe_inbox();
         inbox.handler_timeout = settings.handler_timeout;
-        settings.prefetch = settings.prefetch.min(inbox.max_concurrency());
+        let limit = inbox.max_concurrency();
+        if settings.prefetch > limit {
+            tracing::warn!(
+                "`prefetch` is {}, but the consumer handles only {limit} messages at a time, because its database pool is too small: lower `prefetch`, or give the pool more connections than `prefetch`",
+                settings.prefetch
+            );
+            settings.prefetch = limit;
+        }
         Ok(Self {
             permits: Semaphore::new(settings.prefetch.into()),
             inbox,

@@ -27,7 +27,7 @@ use super::{
     outbox::Outbox,
     outcome::{Failure, Outcome},
 };
-use crate::{clock, metrics, store::SqlDatabase};
+use crate::{clock, error::Error, metrics, settings::in_bounds, store::SqlDatabase};
 
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the lease, `$4` the
@@ -102,6 +102,7 @@ const MAX_BATCH_SIZE: i64 = 8 << 20;
 /// message yet, so it looks again after this time.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MIN_LEASE: Duration = Duration::from_millis(100);
+const DAY: Duration = Duration::from_hours(24);
 /// The pause after the first failure. It becomes longer with each further failure.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// The longest pause of the relay while the broker or the database cannot be reached.
@@ -238,21 +239,28 @@ impl<DB: SqlDatabase> Relay<DB> {
         }
     }
 
-    /// How many messages are published together. Default 200, at least 1. A batch of large messages
+    /// How many messages are published together. Default 200. A batch of large messages
     /// is smaller: it ends at about 8 MiB.
-    #[must_use]
-    pub fn batch(mut self, messages: u16) -> Self {
-        self.batch = messages.max(1);
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if `messages` is 0.
+    pub fn batch(mut self, messages: u16) -> Result<Self, Error> {
+        self.batch = in_bounds("Relay::batch", messages, 1..=u16::MAX)?;
+        Ok(self)
     }
 
     /// How long a relay reserves the messages that it is publishing. If the relay dies, other
     /// relays publish them after this time. If the broker takes longer, the relay renews the lease.
-    /// Default 30 s, at least 100 ms.
-    #[must_use]
-    pub fn lease(mut self, lease: Duration) -> Self {
-        self.lease = lease.max(MIN_LEASE);
-        self
+    /// Default 30 s.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the lease is between 100 ms and 24
+    /// h.
+    pub fn lease(mut self, lease: Duration) -> Result<Self, Error> {
+        self.lease = in_bounds("Relay::lease", lease, MIN_LEASE..=DAY)?;
+        Ok(self)
     }
 
     /// How often the relay looks for messages that other processes have stored, and for messages
@@ -260,10 +268,14 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// [`Outbox`] or a clone of it is usually published immediately after its commit. If the
     /// transaction stays open for long after it has stored the message, the relay finds the message
     /// at the next interval.
-    #[must_use]
-    pub fn poll(mut self, interval: Duration) -> Self {
-        self.poll = interval.max(MIN_POLL_INTERVAL);
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the interval is between 2 ms and
+    /// 24 h.
+    pub fn poll(mut self, interval: Duration) -> Result<Self, Error> {
+        self.poll = in_bounds("Relay::poll", interval, MIN_POLL_INTERVAL..=DAY)?;
+        Ok(self)
     }
 
     /// How long dead letters stay in the table. Default: until somebody deletes them.

@@ -72,7 +72,7 @@ impl MessageBusSettings {
         unhandled_timeout: Duration,
         /// How many messages are handled at the same time. Default 10, from 1 to 1000. Each of them
         /// uses a connection of the database pool, so the pool must have more connections than this
-        /// number.
+        /// number. With a smaller pool, the consumer handles fewer messages and logs a warning.
         prefetch: u16,
         /// How long a handler may take for one message. Default 5 min, from 1 s to 25 min. After
         /// that the handler is stopped, and the message has failed.

@@ -260,6 +260,16 @@ impl Settings {
         is_same.then(|| format!("`header` and `replay_header` are both `{}`", self.header))
     }
 
+    /// Warns if the application has chosen a `store_timeout` below the time that the store needs.
+    pub(crate) fn warn_of_short_timeout(&self, needed: Duration) {
+        if self.store_timeout < needed && self.store_timeout != Self::default().store_timeout {
+            tracing::warn!(
+                "`store_timeout` is {:?}, but this store needs {needed:?}, which applies instead: raise or remove the setting",
+                self.store_timeout
+            );
+        }
+    }
+
     /// Warns if a single slow renewal can let a claim expire. `needed` is the time that the store
     /// needs for one command.
     pub(crate) fn warn_of_short_leases(&self, needed: Duration) {

@@ -133,9 +133,7 @@ impl MemoryStore {
                  again: raise `max_bytes`"
             );
         }
-        // No store can need more than half of the address space. With a larger limit, a later
-        // addition could overflow.
-        self.max_bytes = bytes.min(usize::MAX / 2);
+        self.max_bytes = bytes;
         self
     }
 
@@ -198,9 +196,10 @@ impl MemoryStore {
                     .saturating_sub(self.pinned_bytes.load(Relaxed))
                     / 2
             }
-            WhenFull::Refuse => {
-                (self.max_bytes + self.max_bytes / 8).saturating_sub(self.stored_bytes())
-            }
+            WhenFull::Refuse => self
+                .max_bytes
+                .saturating_add(self.max_bytes / 8)
+                .saturating_sub(self.stored_bytes()),
         };
         fit_into(room, record)
     }

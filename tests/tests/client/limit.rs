@@ -15,7 +15,7 @@ use crate::{
 #[tokio::test]
 async fn the_answer_to_the_last_attempt_is_returned() {
     let server = Server::new([status(500), status(502), status(503), status(201)]).await;
-    let response = client(quick().attempts(3))
+    let response = client(quick().attempts(3).unwrap())
         .post(server.url())
         .send()
         .await
@@ -89,10 +89,6 @@ async fn extreme_settings_do_no_harm() {
     let retry = quick().deadline(Duration::MAX).timeout(Duration::MAX);
     let response = client(retry).post(server.url()).send().await.unwrap();
     assert_eq!(response.attempts(), 2);
-
-    server.follow([status(503)]);
-    let response = client(quick().attempts(0)).post(server.url()).send().await;
-    assert_eq!(response.unwrap().attempts(), 1);
 }
 
 #[tokio::test]
@@ -109,4 +105,16 @@ async fn a_server_that_cannot_be_reached_is_retried() {
     let (response, ()) = tokio::join!(client.post(url).send(), back);
     assert!(response.unwrap().attempts() > 1);
     assert_eq!(proxy.connections(), 1, "the others were refused");
+}
+
+#[test]
+fn a_setting_out_of_bounds_is_an_error() {
+    for (name, result) in [
+        ("attempts", quick().attempts(0)),
+        ("first", quick().backoff(Duration::ZERO, millis(5))),
+        ("longest", quick().backoff(millis(5), millis(4))),
+        ("longest", quick().backoff(millis(5), Duration::MAX)),
+    ] {
+        assert!(result.unwrap_err().to_string().contains(name));
+    }
 }

@@ -51,7 +51,7 @@ async fn a_plain_409_is_retried_while_the_server_may_work_on_a_lost_attempt() {
         assert_eq!((response.status().as_u16(), response.attempts()), (201, 4));
     }
     let server = Server::new([Act::Close, status(409)]).await;
-    let client = client(quick().attempts(3));
+    let client = client(quick().attempts(3).unwrap());
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 3));
     assert!(!response.settled(), "the server may still work");

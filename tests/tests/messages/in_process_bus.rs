@@ -86,7 +86,11 @@ async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>
     let bus = InProcessBus::new()
         .subscribe(consumer(&shop, "billing", 0).await)
         .subscribe(consumer(&shop, "mail", 2).await);
-    let relay = start(Relay::new(&shop.outbox, bus).poll(Duration::from_millis(50)));
+    let relay = start(
+        Relay::new(&shop.outbox, bus)
+            .poll(Duration::from_millis(50))
+            .unwrap(),
+    );
     place(&shop, "tea").await;
     shop.until_left(0).await;
     relay.stop().await;
@@ -99,7 +103,11 @@ const DEAD: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 A
 
 async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
     let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 3).await);
-    let relay = start(Relay::new(&shop.outbox, bus).poll(Duration::from_millis(50)));
+    let relay = start(
+        Relay::new(&shop.outbox, bus)
+            .poll(Duration::from_millis(50))
+            .unwrap(),
+    );
     place(&shop, "tea").await;
     shop.until(DEAD, 1).await;
     place(&shop, "milk").await;
@@ -137,7 +145,11 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(shop: Sho
 
     let hour = Duration::from_hours(1);
     let bus = InProcessBus::new().subscribe(outdated_consumer(&shop, hour).await);
-    let relay = start(Relay::new(&shop.outbox, bus).poll(Duration::from_millis(50)));
+    let relay = start(
+        Relay::new(&shop.outbox, bus)
+            .poll(Duration::from_millis(50))
+            .unwrap(),
+    );
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND attempts > 3 AND failures = 0";
     shop.until(waits, 1).await;
     relay.stop().await;
@@ -182,7 +194,7 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
         .subscribe(archive);
     let shipped = |id: usize| Message::new(id.to_string(), Shipped::TYPE, "null");
     shop.enqueue((0..100).map(shipped)).await;
-    let relay = start(Relay::new(&shop.outbox, bus).batch(10));
+    let relay = start(Relay::new(&shop.outbox, bus).batch(10).unwrap());
     sleep(Duration::from_secs(2)).await;
     place(&shop, "tea").await;
     shop.until_left(0).await;

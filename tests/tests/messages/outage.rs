@@ -39,7 +39,7 @@ fn down_for(time: Duration) -> Broker {
 async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = down_for(Duration::from_secs(3));
     shop.enqueue(numbered(100)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(10));
+    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(10).unwrap());
     sleep(Duration::from_secs(2)).await;
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures > 0";
     assert_eq!(shop.messages(failed).await, 0);
@@ -57,7 +57,11 @@ async fn an_outage_is_logged_once() {
     let (log, _guard) = Log::begin();
     let shop = Shop::sqlite().await;
     shop.enqueue(numbered(20)).await;
-    let relay = start(Relay::new(&shop.outbox, down_for(Duration::from_secs(2))).batch(5));
+    let relay = start(
+        Relay::new(&shop.outbox, down_for(Duration::from_secs(2)))
+            .batch(5)
+            .unwrap(),
+    );
     shop.until_left(0).await;
     relay.stop().await;
     let logged = log.with("the relay");
@@ -172,7 +176,9 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     // one more event.
     let relay = Relay::new(&shop.outbox, broker.clone())
         .batch(1)
-        .lease(Duration::from_secs(1));
+        .unwrap()
+        .lease(Duration::from_secs(1))
+        .unwrap();
     let relay = start(relay);
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures = 1";
     shop.until(failed, 1).await;
@@ -220,7 +226,11 @@ async fn a_lease_counts_while_the_clock_is_right<DB: TestDatabase>(shop: Shop<DB
     let first = start(Relay::new(&shop.outbox, slow.clone()));
     until(|| slow.sent().len() == 10).await;
     let outbox = shop.outbox_elsewhere().await;
-    let second = start(Relay::new(&outbox, idle.clone()).poll(Duration::from_millis(2)));
+    let second = start(
+        Relay::new(&outbox, idle.clone())
+            .poll(Duration::from_millis(2))
+            .unwrap(),
+    );
     shop.until_left(0).await;
     first.stop().await;
     second.stop().await;

@@ -47,7 +47,9 @@ async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>
     let mut relays = Vec::new();
     for _ in 0..3 {
         let outbox = shop.outbox_elsewhere().await;
-        relays.push(start(Relay::new(&outbox, broker.clone()).batch(20)));
+        relays.push(start(
+            Relay::new(&outbox, broker.clone()).batch(20).unwrap(),
+        ));
     }
     shop.until_left(0).await;
     for relay in relays {
@@ -67,7 +69,9 @@ async fn each_message_is_published_once_with_serializable_transactions() {
 }
 
 async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Shop<DB>) {
-    let relay = Relay::new(&shop.outbox, Broker::new()).poll(Duration::from_mins(10));
+    let relay = Relay::new(&shop.outbox, Broker::new())
+        .poll(Duration::from_mins(10))
+        .unwrap();
     let relay = start(relay);
     // The relay waits for new messages now.
     sleep(Duration::from_millis(200)).await;
@@ -88,7 +92,11 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Sh
     relay.stop().await;
     // A relay also finds the messages of other processes.
     let elsewhere = shop.outbox_elsewhere().await;
-    let relay = start(Relay::new(&elsewhere, Broker::new()).poll(Duration::from_millis(100)));
+    let relay = start(
+        Relay::new(&elsewhere, Broker::new())
+            .poll(Duration::from_millis(100))
+            .unwrap(),
+    );
     sleep(Duration::from_millis(500)).await;
     shop.enqueue([message("tea")]).await;
     shop.until_left(0).await;
@@ -99,7 +107,11 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Sh
 async fn a_relay_publishes_only_the_messages_of_its_namespace<DB: TestDatabase>(shop: Shop<DB>) {
     let others = Outbox::new(shop.pool.clone(), "others").await.unwrap();
     let broker = Broker::new();
-    let relay = start(Relay::new(&others, broker.clone()).poll(Duration::from_millis(10)));
+    let relay = start(
+        Relay::new(&others, broker.clone())
+            .poll(Duration::from_millis(10))
+            .unwrap(),
+    );
     shop.enqueue([message("tea")]).await;
     sleep(Duration::from_millis(500)).await;
     relay.stop().await;
@@ -110,7 +122,7 @@ async fn slow_messages_do_not_delay_the_others<DB: TestDatabase>(shop: Shop<DB>)
     let broker = Broker::new().slow(Duration::from_secs(5)).only_for("slow");
     let messages = ["slow", "slow", "slow", "slow", "slow", "slow", "quick"].map(message);
     shop.enqueue(messages).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(1));
+    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(1).unwrap());
     until(|| !broker.accepted().is_empty()).await;
     assert_eq!(broker.accepted(), ["quick"]);
     relay.stop().await;
@@ -185,7 +197,11 @@ async fn a_publisher_that_panics_delays_only_the_message_that_it_panics_at<DB: T
         Ok(())
     });
     shop.enqueue(numbered(10)).await;
-    let relay = start(Relay::new(&shop.outbox, broker).poll(Duration::from_millis(10)));
+    let relay = start(
+        Relay::new(&shop.outbox, broker)
+            .poll(Duration::from_millis(10))
+            .unwrap(),
+    );
     shop.until_left(1).await;
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND leased_by IS NULL AND last_error LIKE '%panicked%'";
     shop.until(waits, 1).await;
@@ -223,8 +239,10 @@ async fn a_lease_lasts_as_long_as_the_broker_needs<DB: TestDatabase>(shop: Shop<
     let mut relays = Vec::new();
     for _ in 0..2 {
         let outbox = shop.outbox_elsewhere().await;
-        let relay = Relay::new(&outbox, broker.clone()).lease(Duration::from_millis(1500));
-        relays.push(start(relay.poll(Duration::from_millis(50))));
+        let relay = Relay::new(&outbox, broker.clone())
+            .lease(Duration::from_millis(1500))
+            .unwrap();
+        relays.push(start(relay.poll(Duration::from_millis(50)).unwrap()));
     }
     shop.until_left(0).await;
     for relay in relays {
@@ -248,7 +266,9 @@ async fn a_relay_deletes_nothing_after_its_lease<DB: TestDatabase>(shop: Shop<DB
 async fn another_relay_publishes_what_a_dead_one_was_publishing<DB: TestDatabase>(shop: Shop<DB>) {
     let hangs = Broker::new().slow(Duration::from_mins(10));
     shop.enqueue([message("tea")]).await;
-    let relay = Relay::new(&shop.outbox, hangs.clone()).lease(Duration::from_millis(300));
+    let relay = Relay::new(&shop.outbox, hangs.clone())
+        .lease(Duration::from_millis(300))
+        .unwrap();
     let relay = start(relay);
     until(|| !hangs.sent().is_empty()).await;
     relay.abort().await;
@@ -260,7 +280,7 @@ async fn another_relay_publishes_what_a_dead_one_was_publishing<DB: TestDatabase
 async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = Broker::new().slow(Duration::from_millis(500));
     shop.enqueue(numbered(200)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(5));
+    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(5).unwrap());
     until(|| !broker.sent().is_empty()).await;
     relay.stop().await;
     let sent = broker.sent().len();
@@ -274,7 +294,11 @@ async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
 
 /// The relay was woken before the commit, and looks for messages only rarely now.
 async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(shop: Shop<DB>) {
-    let relay = start(Relay::new(&shop.outbox, Broker::new()).poll(Duration::from_mins(10)));
+    let relay = start(
+        Relay::new(&shop.outbox, Broker::new())
+            .poll(Duration::from_mins(10))
+            .unwrap(),
+    );
     let mut transaction = shop.begin().await;
     shop.outbox
         .send(&mut transaction, &message("tea"))

@@ -1,13 +1,15 @@
 //! The settings of a message bus.
 
+use std::time::Duration;
+
 use idempotent_runtime::{
     MessageBusSettings, Transport,
-    messages::{Consumer, Inbox},
+    messages::{Consumer, Inbox, Relay},
 };
 use idempotent_tests::log::Log;
 use sqlx::Sqlite;
 
-use crate::shop::Shop;
+use crate::{broker::Broker, shop::Shop};
 
 async fn consumer(shop: &Shop<Sqlite>, settings: MessageBusSettings) -> Result<(), String> {
     let consumer = Consumer::new(shop.inbox().await, settings);
@@ -25,9 +27,9 @@ async fn settings_can_be_read_from_a_file() {
     let expected = MessageBusSettings::default()
         .enable_inbox(true)
         .retry_limit(3)
-        .retry_min_interval(std::time::Duration::from_millis(100))
-        .retry_max_interval(std::time::Duration::from_mins(2))
-        .unhandled_timeout(std::time::Duration::from_hours(2))
+        .retry_min_interval(Duration::from_millis(100))
+        .retry_max_interval(Duration::from_mins(2))
+        .unhandled_timeout(Duration::from_hours(2))
         .prefetch(20)
         .endpoint_prefix("staging.");
     assert_eq!(settings, expected);
@@ -92,4 +94,28 @@ async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
         );
     }
     assert!(log.with("WARN")[0].contains("the inbox is off"));
+}
+
+#[tokio::test]
+async fn a_relay_setting_out_of_bounds_is_an_error() {
+    let shop = Shop::sqlite().await;
+    let relay = || Relay::new(&shop.outbox, Broker::new());
+    for (name, result) in [
+        ("batch", relay().batch(0)),
+        ("lease", relay().lease(Duration::from_millis(99))),
+        ("poll", relay().poll(Duration::ZERO)),
+    ] {
+        assert!(result.is_err_and(|error| error.to_string().contains(name)));
+    }
+}
+
+#[tokio::test]
+async fn a_pool_that_is_too_small_for_the_prefetch_is_logged() {
+    let shop = Shop::sqlite().await;
+    let (log, _guard) = Log::begin();
+    for (prefetch, warnings) in [(19, 0), (20, 1)] {
+        let settings = MessageBusSettings::default().prefetch(prefetch);
+        consumer(&shop, settings).await.unwrap();
+        assert_eq!(log.with("handles only 19 messages").len(), warnings);
+    }
 }

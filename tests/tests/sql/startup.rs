@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    Error, ErrorKind, PostgresStore, SqliteStore,
+    Caller, Error, ErrorKind, IdempotencyRuntime, PostgresStore, Settings, SqliteStore,
     store::{Store as _, StoreErrorKind, Table, Token, claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
@@ -20,6 +20,29 @@ fn must_advise<T: std::fmt::Debug>(made: Result<T, Error>, advice: &str) {
     let error = made.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
     assert!(error.to_string().contains(advice), "{error}");
+}
+
+#[tokio::test]
+async fn a_timeout_that_the_store_cannot_use_is_reported() {
+    let database = PostgresDatabase::new().await;
+    let store = stores::postgres(database.pool(1)).await;
+    for timeout in [Duration::ZERO, Duration::MAX] {
+        let error = store.clone().idle_timeout(timeout).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Configuration);
+    }
+    let (log, _guard) = Log::begin();
+    let short = Settings::default().store_timeout(Duration::from_millis(5));
+    for (settings, warnings) in [(Settings::default(), 0), (short, 1)] {
+        let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+        drop(
+            builder
+                .settings(settings)
+                .store(store.clone())
+                .build()
+                .unwrap(),
+        );
+        assert_eq!(log.with("but this store needs").len(), warnings);
+    }
 }
 
 #[tokio::test]

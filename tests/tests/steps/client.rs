@@ -24,7 +24,11 @@ async fn pay(replica: &Replica, amount: u32) -> (u16, bool) {
     let request = http.post(url).json(&amount).build().unwrap();
     let intent = Intent::new(&request).unwrap().keyed("k".parse().unwrap());
     let backoff = Duration::from_millis(2);
-    let retry = Retry::new().attempts(2).backoff(backoff, backoff);
+    let retry = Retry::new()
+        .attempts(2)
+        .unwrap()
+        .backoff(backoff, backoff)
+        .unwrap();
     let client = reqwest_middleware::ClientBuilder::new(http)
         .with(retry)
         .build();

@@ -119,9 +119,7 @@ impl Dialect for sqlx::Postgres {
     fn begin(idle_timeout: Duration) -> String {
         format!(
             "BEGIN; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL idempotent.open = 'yes'",
-            // For PostgreSQL, zero means "no limit". It refuses numbers that do not fit into an
-            // `i32`.
-            i32::try_from(idle_timeout.as_millis()).map_or(i32::MAX, |millis| millis.max(1))
+            idle_timeout.as_millis()
         )
     }
 

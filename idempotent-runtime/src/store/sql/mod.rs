@@ -292,12 +292,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 #[cfg(feature = "postgres")]
 impl PostgresStore {
     /// The server ends the transaction of a handler after this time without a statement, so that a
-    /// process that hangs does not block its key forever. Default: one minute. Range: one
-    /// millisecond to 24 days.
-    #[must_use]
-    pub fn idle_timeout(mut self, timeout: Duration) -> Self {
-        self.idle_timeout = timeout;
-        self
+    /// process that hangs does not block its key forever. Default: one minute.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the timeout is between 1 ms and 24
+    /// days.
+    pub fn idle_timeout(mut self, timeout: Duration) -> Result<Self, Error> {
+        // PostgreSQL takes milliseconds in an `i32`, and zero turns the timeout off.
+        let bounds = Duration::from_millis(1)..=Duration::from_hours(24 * 24);
+        self.idle_timeout =
+            crate::settings::in_bounds("PostgresStore::idle_timeout", timeout, bounds)?;
+        Ok(self)
     }
 }
 

@@ -96,7 +96,8 @@ async fn place_orders(url: &str, orders: u64) -> u64 {
     let retry = Retry::new()
         .timeout(Duration::from_secs(10))
         .deadline(DEADLINE)
-        .backoff(Duration::from_millis(50), Duration::from_secs(1));
+        .backoff(Duration::from_millis(50), Duration::from_secs(1))
+        .unwrap();
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     let client = ClientBuilder::new(http).with(retry).build();
     let clients = Arc::new(Semaphore::new(CLIENTS));
