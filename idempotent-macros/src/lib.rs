@@ -44,7 +44,7 @@ use proc_macro::TokenStream;
 ///
 /// | option | effect |
 /// |---|---|
-/// | `required` | A POST, PUT, PATCH or DELETE request without a key gets a 400. While the store cannot be reached, requests get a 503, unless the attribute also has `on_store_failure = "open"`. |
+/// | `required` | A POST, PUT, PATCH or DELETE request without a key gets a 400, and with the option `key` also a GET or HEAD request. While the store cannot be reached, requests get a 503, unless the attribute also has `on_store_failure = "open"`. |
 /// | [`transaction`](#transaction) | The handler writes in a transaction, which also stores the response. Not even a crash makes the handler write twice. |
 /// | [`subject = user.id`](#subject) | Identifies the caller by an expression over the handler's arguments, instead of the runtime's `Caller`. |
 /// | [`shared_scope`](#shared_scope) | For guests: all callers share one scope, and each key must be a random UUID. |
