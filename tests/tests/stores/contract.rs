@@ -1,11 +1,12 @@
 //! Every store keeps the rules of its trait.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use idempotent_runtime::{
     MemoryStore, PostgresStore, RedisStore, SqliteStore,
     lock::{InProcessLock, StripedLock},
-    store::{LockedStore, RedisCache, Store, WhenFull},
+    store::{Cache, LockedStore, RedisCache, Store, StoreError, WhenFull},
     testing::{self, Faulty, LeasedStore},
 };
 use idempotent_tests::{postgres::PostgresDatabase, redis::RedisServer, sqlite::SqliteFile};
@@ -72,4 +73,30 @@ async fn sqlite() {
     SqliteStore::migrate(&file.pool()).await.unwrap();
     let store = SqliteStore::new(file.pool(), "tests").await.unwrap();
     testing::contract(async || store.clone()).await;
+}
+
+/// A write of a long-lived entry holds the lock for longer than other commands wait for it.
+struct SlowCache(MapCache);
+
+impl Cache for SlowCache {
+    async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
+        self.0.get(key).await
+    }
+
+    async fn set(&self, key: &str, value: Bytes, expiry: Duration) -> Result<(), StoreError> {
+        if expiry >= Duration::from_hours(1) {
+            tokio::time::sleep(Duration::from_millis(80)).await;
+        }
+        self.0.set(key, value, expiry).await
+    }
+
+    async fn remove(&self, key: &str) -> Result<(), StoreError> {
+        self.0.remove(key).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_store_may_be_busy_for_a_moment() {
+    let cache = || SlowCache(MapCache::default());
+    testing::contract(async || LockedStore::new(cache()).lock(InProcessLock::new())).await;
 }

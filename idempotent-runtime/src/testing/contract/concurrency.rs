@@ -11,8 +11,9 @@ use tokio::{
 
 use super::requests::{
     COMMAND_TIMEOUT, LONG, PAUSE, TestRequest, TestRequests, WRITTEN, compare, in_time, new_key,
+    retry_if_busy,
 };
-use crate::store::{Entry, Put};
+use crate::store::{Entry, Put, StoreError};
 
 const ROUNDS: usize = 10;
 const RACING_REQUESTS: usize = 50;
@@ -49,7 +50,15 @@ async fn race(
     for _ in 0..RACING_REQUESTS {
         let store = Arc::clone(&requests.store);
         let entry = new_entry(&TestRequest::new("a request", "a body"));
-        puts.spawn(async move { (entry.token(), in_time(store.put(&key, entry, LONG)).await) });
+        puts.spawn(async move {
+            let put = || async {
+                match store.put(&key, entry.clone(), LONG).await? {
+                    Put::Locked => Err(StoreError::busy("the key stays locked")),
+                    put => Ok(put),
+                }
+            };
+            (entry.token(), retry_if_busy(put).await)
+        });
     }
     let (mut written, mut stored) = (Vec::new(), Vec::new());
     for (token, answer) in puts.join_all().await {

@@ -149,8 +149,8 @@ impl TestRequests {
         request: &TestRequest,
         entry: Option<Entry>,
     ) -> Result<String, String> {
-        let answer = async {
-            Ok(match entry {
+        let command = || async {
+            Ok(match entry.clone() {
                 Some(entry) => {
                     let lifetime = lifetime(&entry);
                     self.describe_put(&self.store.put(key, entry, lifetime).await?)
@@ -158,7 +158,7 @@ impl TestRequests {
                 None => self.describe(self.store.remove(key, request.token).await?.as_ref()),
             })
         };
-        in_time(answer).await
+        retry_if_busy(command).await
     }
 
     pub(super) async fn swap(
@@ -168,7 +168,7 @@ impl TestRequests {
         new: Option<Entry>,
     ) -> Result<Swap, String> {
         let lifetime = new.as_ref().map_or(Duration::ZERO, lifetime);
-        in_time(self.store.swap(key, expected, new, lifetime)).await
+        retry_if_busy(|| self.store.swap(key, expected, new.clone(), lifetime)).await
     }
 
     pub(super) async fn has_swap(&self) -> bool {
@@ -245,6 +245,27 @@ pub(super) async fn in_time<T>(
              request"
         )),
     }
+}
+
+/// Like [`in_time`], but repeats the command while the store is busy. On a slow machine, a correct
+/// store may give up waiting for the lock of a key.
+pub(super) async fn retry_if_busy<T, F>(command: impl Fn() -> F) -> Result<T, String>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    let start = time::Instant::now();
+    let may_retry = |error: &StoreError| {
+        error.kind() == StoreErrorKind::Busy && start.elapsed() < COMMAND_TIMEOUT / 2
+    };
+    in_time(async {
+        loop {
+            match command().await {
+                Err(error) if may_retry(&error) => time::sleep(PAUSE).await,
+                answer => return answer,
+            }
+        }
+    })
+    .await
 }
 
 /// Compares what the store did with what the rule wants.

@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{task::JoinSet, time::sleep};
 
-use super::requests::{PAUSE, TestRequest, TestRequests, compare, in_time, lifetime, new_key};
+use super::requests::{
+    PAUSE, TestRequest, TestRequests, compare, in_time, lifetime, new_key, retry_if_busy,
+};
 use crate::store::{Entry, EntryVersion, JournalState, StorageKey, Swap};
 
 const ROUNDS: usize = 3;
@@ -114,8 +116,8 @@ async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result
             request.record()
         };
         swaps.spawn(async move {
-            let swap = store.swap(&key, expected, Some(new.clone()), lifetime(&new));
-            (request.token, in_time(swap).await)
+            let swap = || store.swap(&key, expected, Some(new.clone()), lifetime(&new));
+            (request.token, retry_if_busy(swap).await)
         });
     }
     let (mut written, mut seen) = (Vec::new(), Vec::new());
