@@ -1,6 +1,11 @@
 //! The errors of this library and of stores.
 
-use std::{borrow::Cow, error::Error as StdError, fmt, io};
+use std::{
+    borrow::Cow,
+    error::Error as StdError,
+    fmt, io,
+    net::{Ipv4Addr, UdpSocket},
+};
 
 /// A failed set-up, a failed call of the [operator API](crate::operator), a request that the module
 /// `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain) that took too long.
@@ -129,9 +134,9 @@ impl StoreError {
     /// Classifies a network error for a [probe](crate::store::Store::probe).
     ///
     /// A refused connection, a missing route and an unknown host name are
-    /// [`unavailable`](Self::unavailable). A timeout and a closed connection are
-    /// [`no_answer`](Self::no_answer). All other errors, such as a lack of local sockets, are
-    /// [`busy`](Self::busy).
+    /// [`unavailable`](Self::unavailable). A timeout, a closed connection and a temporary DNS
+    /// failure are [`no_answer`](Self::no_answer). All other errors, such as a lack of local
+    /// sockets, are [`busy`](Self::busy).
     pub fn from_io(error: &io::Error, message: impl Into<Cow<'static, str>>) -> Self {
         use io::ErrorKind as Io;
         match error.kind() {
@@ -148,9 +153,27 @@ impl StoreError {
             | Io::UnexpectedEof => Self::no_answer(message),
             // The standard library has no error kind for a failed DNS lookup.
             _ if error.to_string().contains("failed to lookup address") => {
-                Self::unavailable(message)
+                Self::from_lookup(&error.to_string(), message)
             }
             _ => Self::busy(message),
+        }
+    }
+
+    fn from_lookup(reason: &str, message: impl Into<Cow<'static, str>>) -> Self {
+        // The messages of glibc, musl and macOS.
+        let unknown_name = [
+            "not known",
+            "No address",
+            "does not resolve",
+            "no usable address",
+        ];
+        // Without a free file descriptor, the resolver may report any name as unknown.
+        if UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).is_err() {
+            Self::busy(message)
+        } else if unknown_name.iter().any(|words| reason.contains(words)) {
+            Self::unavailable(message)
+        } else {
+            Self::no_answer(message)
         }
     }
 

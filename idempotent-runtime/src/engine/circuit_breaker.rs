@@ -83,7 +83,7 @@ enum Circuit {
 }
 
 impl CircuitBreaker {
-    /// `store_timeout` is the time limit of a command, unless the store asks for more.
+    /// The timeout of a command comes from `settings`, unless the store asks for more.
     pub(super) fn new(store: Arc<dyn Store>, settings: &Settings) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             timeout: settings.store_timeout.max(store.timeout()),
@@ -271,19 +271,18 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut pause: D
             // then still ends the outage within one grace period.
             limit = (limit * 9 / 10).max(this.timeout);
         }
-        let error = match clock::within(limit, this.store.probe()).await {
-            Some(Ok(())) => {
+        let error = match store::probe::within(limit, &*this.store).await {
+            Ok(()) => {
                 if this.logged_failure.lock().take().is_some() {
                     let down = is_down.then(|| tracing::field::debug(since.elapsed()));
                     tracing::info!(down, "the idempotency store works again");
                 }
                 break this;
             }
-            Some(Err(error)) => error,
-            None => StoreError::no_answer("no answer to a probe within `store_grace_period`"),
+            Err(error) => error,
         };
         let has_answered = this.answers.load(Ordering::Relaxed) != answers;
-        if error.kind() != StoreErrorKind::Unavailable || error.is_no_answer() && has_answered {
+        if error.kind() != StoreErrorKind::Unavailable || has_answered {
             // The circuit closes, because existing connections may still work.
             this.log_failure("is not down, but a probe has failed: requests get a 503 if their commands fail too", &error);
             break this;

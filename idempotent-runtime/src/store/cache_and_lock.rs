@@ -387,6 +387,8 @@ impl<C: Cache> Store for LockedStore<C> {
             .await
             .map_err(|error| error.with_message("the cache does not work"))?;
         if let Some(lock) = &self.lock {
+            // The lock may use another server than the cache.
+            store::probe::set_reachable(false);
             lock.probe()
                 .await
                 .map_err(|error| error.with_message("the lock does not work"))?;

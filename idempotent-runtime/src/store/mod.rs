@@ -103,6 +103,7 @@ mod format;
 pub mod claim_rules;
 pub(crate) mod journal;
 mod journal_entry;
+pub(crate) mod probe;
 
 use std::{any::Any, future::pending, sync::Arc, time::Duration};
 

@@ -12,6 +12,7 @@ mod waiting;
 mod lease_renewal;
 mod lost_run;
 mod circuit_breaker;
+mod failed_lookups;
 mod unanswered_claims;
 mod outage;
 mod retry_queue;

@@ -1,10 +1,20 @@
 //! A server that is distant, slow or full is not down, so a finished request never runs again.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
 
 use axum::{Extension, Router, extract::State, routing::post};
 use futures_util::future::join_all;
-use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, Settings, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, RedisStore, Settings, idempotent,
+    store::{Store as _, StoreErrorKind},
+};
 use idempotent_tests::{
     http::{Runs, keyed, send},
     log::Log,
@@ -14,7 +24,10 @@ use idempotent_tests::{
 use redis::aio::ConnectionManager;
 use tokio::time::Instant;
 
-use super::client::{NAMESPACE, proxied, store, store_at};
+use super::{
+    client::{NAMESPACE, proxied, store, store_at},
+    fake_server::{Fake, bulk},
+};
 
 /// A replica with the default settings that has stored the record of the key `k`.
 async fn with_record(store: RedisStore) -> Replica {
@@ -146,4 +159,70 @@ async fn a_flood_of_large_replays_repeats_no_request() {
     }))
     .await;
     assert_eq!(runs.count(), 50);
+}
+
+#[tokio::test]
+async fn a_slow_sentinel_names_its_master() {
+    let master = RedisServer::start();
+    let address = format!(
+        "*2\r\n{}{}",
+        bulk("127.0.0.1"),
+        bulk(&master.port().to_string())
+    );
+    let sentinel = Fake::start(move |command| {
+        (command[0] == "SENTINEL").then(|| {
+            thread::sleep(Duration::from_millis(700));
+            address.clone()
+        })
+    });
+    let store = RedisStore::connect_sentinel([sentinel.url()], "master", NAMESPACE).await;
+    store.unwrap().probe().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_slow_cluster_node_is_busy() {
+    let node = Fake::start(|command| {
+        if command[0] == "HELLO" {
+            thread::sleep(Duration::from_millis(1200));
+        }
+        None
+    });
+    let store = RedisStore::connect_cluster([node.url()], NAMESPACE).await;
+    let error = store.unwrap().probe().await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Busy, "{error}");
+}
+
+#[tokio::test]
+async fn a_sentinel_that_hangs_does_not_hide_a_full_one() {
+    let hung = RedisServer::start();
+    hung.freeze();
+    let full = Fake::start(|_| Some("-ERR max number of clients reached\r\n".to_owned()));
+    let store = RedisStore::connect_sentinel([hung.url(), full.url()], "master", NAMESPACE).await;
+    let replica = Service::on([store.unwrap()]).replica_with(Settings::default());
+    assert_eq!(replica.send("/", "x").await.status, 503);
+    hung.thaw();
+}
+
+/// `INFO` takes longer than the grace period. If the probe connects, the claim succeeds.
+#[tokio::test]
+async fn a_server_that_answers_the_handshake_is_not_down() {
+    for (info_millis, path, status) in [(60_000, "/", 503), (2100, "/closed", 201)] {
+        let is_started = Arc::new(AtomicBool::new(false));
+        let server = Fake::start({
+            let is_started = Arc::clone(&is_started);
+            move |command| match &*command[0] {
+                _ if !is_started.load(Ordering::SeqCst) => Some(String::new()),
+                "INFO" => {
+                    thread::sleep(Duration::from_millis(info_millis));
+                    None
+                }
+                "SET" => Some("_\r\n".to_owned()),
+                _ => None,
+            }
+        });
+        let store = store_at(&server.url()).await;
+        let replica = Service::on([store]).replica_with(Settings::default());
+        is_started.store(true, Ordering::SeqCst);
+        assert_eq!(replica.send(path, "x").await.status, status);
+    }
 }

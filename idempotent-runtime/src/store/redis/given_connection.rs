@@ -8,6 +8,8 @@ use std::{
 use redis::{Cmd, RedisResult, Value, aio::ConnectionLike, cmd};
 use tokio::time::timeout;
 
+use crate::store::probe;
+
 /// How long a probe waits on a connection that is not lost.
 const INFO_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -50,6 +52,7 @@ impl GivenConnection {
         if self.is_lost.load(Ordering::Relaxed) {
             return self.send(&info).await;
         }
+        probe::set_reachable(true);
         match timeout(INFO_TIMEOUT, self.send(&info)).await {
             Ok(Err(error)) if error.is_timeout() => Ok(Value::Nil),
             answer => answer.unwrap_or(Ok(Value::Nil)),

@@ -7,12 +7,14 @@ use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError,
     RedisResult, aio::MultiplexedConnection, cmd,
 };
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::timeout};
 
 use super::errors::{busy, connect_failed, is_closed, is_refusal, unusable};
-use crate::error::StoreErrorKind;
+use crate::{error::StoreErrorKind, store::probe};
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// After one server has rejected the client, the next server must answer in this time.
+const NEXT_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn handshake(
     server: ConnectionInfo,
@@ -67,11 +69,18 @@ pub(super) async fn first_success<T>(
 ) -> RedisResult<T> {
     let mut attempts = FuturesUnordered::from_iter(attempts);
     let mut errors = Vec::new();
-    while let Some(attempt) = attempts.next().await {
-        match attempt {
+    let mut limit = Duration::MAX;
+    while let Ok(Some(attempt)) = timeout(limit, attempts.next()).await {
+        let error = match attempt {
             Ok(success) => return Ok(success),
-            Err(error) => errors.push(error),
+            Err(error) => error,
+        };
+        if connect_failed(&error).kind() == StoreErrorKind::Busy {
+            // A server that hangs must not hide this error.
+            probe::set_reachable(true);
+            limit = NEXT_ANSWER_TIMEOUT;
         }
+        errors.push(error);
     }
     let reachability = |error: &RedisError| {
         let error = connect_failed(error);

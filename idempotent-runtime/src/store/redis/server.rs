@@ -1,7 +1,8 @@
 //! Opens connections: to one server, to the master that the sentinels name, or to a cluster.
 
-use std::{fmt, io, sync::Arc, time::Duration};
+use std::{fmt, future::pending, io, pin::pin, sync::Arc, time::Duration};
 
+use futures_util::future::select;
 use redis::{
     AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo,
     ProtocolVersion, PushInfo, RedisConnectionInfo, RedisResult, Value,
@@ -13,7 +14,7 @@ use redis::{
     io::tcp::{TcpSettings, socket2::TcpKeepalive},
     pipe,
 };
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{
     errors::{busy, is_refusal},
@@ -22,10 +23,16 @@ use super::{
     startup_check::check,
     wake_waiters::Waiters,
 };
-use crate::error::{Error, ErrorKind};
+use crate::{
+    error::{Error, ErrorKind},
+    store::probe,
+};
 
 /// An existing connection is only kept if it answers in this time.
 const REUSE_TIMEOUT: Duration = Duration::from_millis(200);
+/// If a new connection takes longer, an old connection that works is kept. A cluster with a hung
+/// node needs about half of this time.
+const REPLACE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub(super) enum Server {
     Single(Box<ConnectionInfo>),
@@ -84,15 +91,25 @@ async fn ask_masters(
 }
 
 impl Server {
-    /// Opens a connection that replaces `old`, and tells the server to close `old`. If this fails,
-    /// keeps `old` if it still works: for example, only DNS or the sentinels may be down.
+    /// Opens a connection that replaces `old`, and tells the server to close `old`. If this fails
+    /// or hangs, keeps `old` if it still works: for example, only DNS or the sentinels may be down.
     pub(super) async fn open(&self, old: Option<&Link>) -> RedisResult<Link> {
-        let opened = self.open_new(old).await;
-        if opened.is_err()
-            && let Some(old) = old
-            && let Ok(info) = timeout(REUSE_TIMEOUT, old.info()).await
-            && check(self, info, false).is_ok()
-        {
+        let new = pin!(self.open_new(old));
+        let Some(old) = old else {
+            return new.await;
+        };
+        let old_works = || async { check(self, old.info().await, false).is_ok() };
+        let keep_old = pin!(async {
+            let deadline = sleep(REPLACE_TIMEOUT);
+            if !old_works().await {
+                return pending().await;
+            }
+            probe::set_reachable(true);
+            deadline.await;
+            Ok(old.clone())
+        });
+        let (opened, _) = select(new, keep_old).await.factor_first();
+        if opened.is_err() && timeout(REUSE_TIMEOUT, old_works()).await == Ok(true) {
             return Ok(old.clone());
         }
         opened
@@ -123,15 +140,13 @@ impl Server {
     async fn open_single(&self, server: ConnectionInfo, old: Option<&Link>) -> RedisResult<Link> {
         let waiters = Arc::<Waiters>::default();
         let woken = Arc::clone(&waiters);
-        // The callers limit the time of each command, so redis-rs must not limit it too.
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(None)
-            .set_response_timeout(None)
-            .set_push_sender(move |message: PushInfo| -> Result<(), SendError> {
+        let config =
+            without_timeouts().set_push_sender(move |message: PushInfo| -> Result<(), SendError> {
                 woken.handle(&message);
                 Ok(())
             });
         let mut connection = Box::pin(handshake(server, &config)).await?;
+        probe::set_reachable(true);
 
         // These commands check the version of the server, turn on its messages about changed keys,
         // and close the old connection. The Redis user may have no rights for them, so their errors
@@ -209,6 +224,7 @@ impl Server {
                 )));
             }
         };
+        probe::set_reachable(true);
         check(self, link.info().await, old.is_none())?;
         Ok(link)
     }
@@ -254,7 +270,14 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
 }
 
 async fn connect(server: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
-    Box::pin(handshake(server, &AsyncConnectionConfig::new())).await
+    Box::pin(handshake(server, &without_timeouts())).await
+}
+
+/// The callers set the timeouts. With those of redis-rs, a slow server would count as silent.
+fn without_timeouts() -> AsyncConnectionConfig {
+    AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
 }
 
 pub(super) fn parse_all<U: AsRef<str>>(

@@ -1,0 +1,46 @@
+//! The timeout of a probe. A probe has several round trips, so a late probe does not always mean a
+//! silent server.
+
+use std::{cell::Cell, time::Duration};
+
+use super::{Result, Store, StoreError};
+use crate::clock;
+
+tokio::task_local! {
+    /// A task-local value also reaches a store that is wrapped in other stores.
+    static IS_REACHABLE: Cell<bool>;
+}
+
+/// Probes `store`. If its server is known to be reachable after `limit`, the probe gets this time
+/// once more, so that a slow link can connect. After that the store is busy.
+pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
+    let probe = async {
+        let mut probe = store.probe();
+        if let Some(answer) = clock::within(limit, &mut probe).await {
+            return answer;
+        }
+        if !IS_REACHABLE.with(Cell::get) {
+            return Err(StoreError::no_answer(
+                "no answer to a probe within `store_grace_period`",
+            ));
+        }
+        match clock::within(limit, probe).await {
+            Some(Err(error)) if error.is_no_answer() => Err(too_slow().because(error)),
+            Some(answer) => answer,
+            None => Err(too_slow()),
+        }
+    };
+    IS_REACHABLE.scope(Cell::new(false), probe).await
+}
+
+fn too_slow() -> StoreError {
+    StoreError::busy("the store is reachable, but too slow for `store_grace_period`")
+}
+
+/// Tells the running probe whether its server is known to be reachable. Does nothing outside a
+/// probe.
+pub(super) fn set_reachable(is_reachable: bool) {
+    IS_REACHABLE
+        .try_with(|cell| cell.set(is_reachable))
+        .unwrap_or_default();
+}
