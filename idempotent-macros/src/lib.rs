@@ -44,7 +44,7 @@ use proc_macro::TokenStream;
 ///
 /// | option | effect |
 /// |---|---|
-/// | `required` | A POST, PUT, PATCH or DELETE request without a key gets a 400, and with the option `key` also a GET or HEAD request. While the store cannot be reached, requests get a 503, unless the attribute also has `on_store_failure = "open"`. |
+/// | `required` | A POST, PUT, PATCH or DELETE request without a key gets a 400, and with the option `key` a request with any method. While the store cannot be reached, requests get a 503, unless the attribute also has `on_store_failure = "open"`. |
 /// | [`transaction`](#transaction) | The handler writes in a transaction, which also stores the response. Not even a crash makes the handler write twice. |
 /// | [`subject = user.id`](#subject) | Identifies the caller by an expression over the handler's arguments, instead of the runtime's `Caller`. |
 /// | [`shared_scope`](#shared_scope) | For guests: all callers share one scope, and each key must be a random UUID. |
@@ -185,7 +185,8 @@ use proc_macro::TokenStream;
 ///   `compare`. If they differ, the retry gets a 422.
 /// - The defaults are `retention = "1week"` and `on_store_failure = "closed"`, whatever the
 ///   settings of the runtime say.
-/// - GET is guarded too, because some providers call back with it. HEAD shares the key of GET.
+/// - GET is guarded too, because some providers call back with it. HEAD, OPTIONS, TRACE and CONNECT
+///   share its key.
 /// - The sender is the [`subject`](#subject), or what the runtime's `Caller` finds by `subject()`,
 ///   `authorization()` or `from_fn(..)`. `peer()` and `shared()` do not count, because another
 ///   sender could use the same id.

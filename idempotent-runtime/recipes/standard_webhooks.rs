@@ -37,7 +37,7 @@ pub(crate) fn route(secret: &str, tolerance: Duration) -> Result<MethodRouter, B
 
 /// The constant subject is safe only because the extractor has verified the signature. While the
 /// store is down, the provider gets a 503 and retries later.
-#[idempotent(key = message.id, subject = "provider")]
+#[idempotent(key = message.id, subject = "webhook:provider")]
 async fn handle_message(message: Message) -> String {
     // Do the work here. Answer with a 2xx also for the types that you ignore.
     format!("handled {}\n", message.payload["type"])

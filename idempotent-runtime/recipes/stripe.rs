@@ -29,7 +29,7 @@ pub(crate) fn route(secret: &str, tolerance: Duration) -> Result<MethodRouter, B
 
 /// The constant subject is safe only because the extractor has verified the signature. While the
 /// store is down, Stripe gets a 503 and retries later.
-#[idempotent(key = event.id, subject = "stripe")]
+#[idempotent(key = event.id, subject = "webhook:stripe")]
 async fn handle_event(event: Event) -> String {
     // Do the work here. Answer with a 2xx also for the types that you ignore, or Stripe retries.
     format!("handled {}\n", event.r#type)

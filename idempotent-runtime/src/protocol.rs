@@ -44,7 +44,8 @@ pub struct Protocol {
     /// numbers do not matter: `1.0` is `1`. `null` and a missing member differ.
     pub compares_json: bool,
     /// If this is true, `/orders/1` and `/orders/2` have keys of their own. Otherwise a key that
-    /// was used on one of them is refused on the other.
+    /// was used on one of them is refused on the other. Does not apply to a handler with the option
+    /// `key`.
     pub has_keys_per_path: bool,
     /// The status if a key was used for another request. Default 422.
     pub reused_status: Option<StatusCode>,

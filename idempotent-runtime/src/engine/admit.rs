@@ -49,7 +49,7 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     let mut was_woken = false;
     loop {
         let (fingerprint, lease_left) = match lease.claim().await {
-            Ok(ClaimOutcome::Claimed) => return start(request, lease, leader),
+            Ok(ClaimOutcome::Claimed) => return start(request, lease, leader).await,
             Ok(ClaimOutcome::Completed(record)) => {
                 leader.publish(Arc::clone(&record));
                 return request.answer(record);
@@ -67,7 +67,7 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
             Err(error) => {
                 let refusal = refusal_after_error(request, &error, saw_other_claim);
                 let Some(refusal) = refusal else {
-                    return start(request, lease, leader);
+                    return start(request, lease, leader).await;
                 };
                 if refusal == Refusal::StoreUnavailable {
                     leader.report_unavailable_store();
@@ -98,13 +98,16 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     }
 }
 
-fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
+async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
     let engine = &request.engine;
     if engine.retry_queue.is_full() {
         events::retry_queue_full(request);
         return Admission::Refuse(Refusal::StoreUnavailable);
     }
     let Some(run) = RunPermit::try_acquire(request) else {
+        // The caller waits for its own release. Otherwise a flood would fill the retry queue, which
+        // all callers share.
+        Box::pin(lease.release()).await;
         return Admission::Refuse(Refusal::Overloaded);
     };
     lease.start(leader, run);

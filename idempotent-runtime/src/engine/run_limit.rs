@@ -33,7 +33,11 @@ impl RunPermit {
     /// Returns `None` if no slot is free, or if the caller has used up its share.
     pub(super) fn try_acquire(request: &Request) -> Option<Self> {
         let engine = &request.engine;
-        let caller = request.scope.individual_caller();
+        // All work of `once` has one share, so that a caller cannot use it to take further slots.
+        let caller = match request.scope.method() {
+            Some(_) => request.scope.individual_caller(),
+            None => Some(&[][..]),
+        };
         let caller = caller.map(|caller| engine.run_limit.hasher.hash_one(caller));
         // The lock is held until the run is counted, so two requests cannot take the same slot.
         let mut running = engine.run_limit.running.lock();

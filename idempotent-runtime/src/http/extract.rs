@@ -188,15 +188,15 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
         return Some(Key::UsedByLayer(request.extensions().get().cloned()));
     }
     let context = || IdempotencyContext::requested(request.extensions());
-    // Some providers call back with GET.
-    if key_is_argument && matches!(*request.method(), Method::GET | Method::HEAD) {
+    // Some providers call back with GET, and a route may accept any method.
+    if key_is_argument {
         return None;
     }
     // A WebSocket over HTTP/2 begins with `CONNECT`.
     if request.method().is_safe() || request.method() == Method::CONNECT {
         return Some(Key::NotNeeded(context()));
     }
-    if key_is_argument || request.headers().contains_key(header) {
+    if request.headers().contains_key(header) {
         return None;
     }
     Some(Key::Absent(request.extensions().get().cloned(), context()))

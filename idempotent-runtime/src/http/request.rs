@@ -58,9 +58,10 @@ impl KeyedRequest {
         key_is_argument: bool,
     ) -> Result<Box<Self>, Response> {
         let mut scope = Scope::new();
-        // Axum runs the GET handler for a HEAD request.
+        // Axum runs the GET handler for a HEAD request. The other methods here are only guarded
+        // with the option `key`, and must not repeat a GET either.
         let method = match parts.method {
-            Method::HEAD => "GET",
+            Method::HEAD | Method::OPTIONS | Method::TRACE | Method::CONNECT => "GET",
             _ => parts.method.as_str(),
         };
         scope.push(Part::Method, method.as_bytes());
@@ -88,7 +89,8 @@ impl KeyedRequest {
         let route = parts.extensions.get::<MatchedPath>().cloned();
         let target = Target::of(parts);
         let metrics = if let Some(route) = route {
-            if runtime.protocol.has_keys_per_path {
+            // Another spelling of the path must not repeat an event.
+            if runtime.protocol.has_keys_per_path && !key_is_argument {
                 scope.place(Part::Path, &target.paths());
             } else {
                 scope.place(Part::Route, &without_names(route.as_str()));

@@ -230,7 +230,10 @@ where
         loop {
             let (start, handler) = match state.as_mut().project() {
                 Projected::Plain { handler } => {
-                    return handler.poll(cx).map(IntoResponse::into_response);
+                    return handler
+                        .poll(cx)
+                        .map(IntoResponse::into_response)
+                        .map(without_release);
                 }
                 Projected::Running { response } => return response.as_mut().poll(cx),
                 Projected::Ready { start, handler } => (start.take(), handler.take()),
@@ -413,7 +416,16 @@ where
                 RouteMetrics::unknown(),
             );
         }
-        Response::from_parts(parts, body)
+        without_release(Response::from_parts(parts, body))
     };
     Detached::new(run).await
+}
+
+/// Another handler may pass this response on. That this handler had no effect must not free the key
+/// of the other one.
+fn without_release(mut response: Response) -> Response {
+    if response.extensions().get() == Some(&Verdict::Release) {
+        response.extensions_mut().remove::<Verdict>();
+    }
+    response
 }

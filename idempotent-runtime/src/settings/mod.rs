@@ -221,8 +221,8 @@ impl Settings {
         max_response_bytes: usize,
         /// How many handlers of requests with a key run at the same time. Default 4096. Further
         /// requests get a 503. A caller also gets a 503 if it already uses as many slots as are
-        /// still free, so one caller gets at most half of them. This does not apply to a shared
-        /// scope.
+        /// still free, so one caller gets at most half of them. All work of `once` counts as one
+        /// caller. This does not apply to a shared scope.
         max_in_flight: usize,
         /// How many duplicates wait for the same key at the same time. Default 1000. Further
         /// duplicates get a 409 at once.

@@ -6,6 +6,9 @@ use std::{cell::Cell, time::Duration};
 use super::{Result, Store, StoreError};
 use crate::clock;
 
+/// If the timers of a probe fire later than this, its timeout says nothing about the store.
+const MAX_EXECUTOR_DELAY: Duration = Duration::from_millis(250);
+
 tokio::task_local! {
     /// A task-local value also reaches a store that is wrapped in other stores.
     static IS_REACHABLE: Cell<bool>;
@@ -15,9 +18,16 @@ tokio::task_local! {
 /// once more, so that a slow link can connect. After that the store is busy.
 pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
     let probe = async {
+        let began = clock::now();
         let mut probe = store.probe();
         if let Some(answer) = clock::within(limit, &mut probe).await {
             return answer;
+        }
+        // `clock::within` waits twice if its first timer fires late.
+        if began.elapsed() > limit * 2 + MAX_EXECUTOR_DELAY {
+            return Err(StoreError::busy(
+                "this process is too overloaded to probe the store: look for tasks that block their thread",
+            ));
         }
         if !IS_REACHABLE.with(Cell::get) {
             return Err(StoreError::no_answer(

@@ -255,3 +255,18 @@ async fn failing_renewals_and_their_probes_back_off() {
         "{renewals} renewals, {probes} probes"
     );
 }
+
+/// Every timer fires late, as it does while other tasks block the executor.
+#[tokio::test(start_paused = true)]
+async fn an_overloaded_process_does_not_take_its_store_for_dead() {
+    let service = Service::default();
+    let replica = service.replica();
+    assert_eq!(replica.send("/", "x").await.status, 201);
+    replica.link.down(Fault::Hang);
+    let retry = replica.spawn("/", "x");
+    while !retry.is_finished() {
+        advance(millis(1500)).await;
+    }
+    assert_eq!(retry.await.unwrap().status, 503);
+    assert_eq!(service.runs.count(), 1);
+}

@@ -16,6 +16,7 @@ mod layer;
 mod protocol;
 mod caller;
 mod shared_scope;
+mod hostile_client;
 mod route;
 mod extractors;
 mod body_limits;
