@@ -92,7 +92,8 @@ async fn by_hand(
     let key = Sha256::digest(&headers["idempotency-key"]);
     let fingerprint = Sha256::digest(&body);
     let order: Order = serde_json::from_slice(&body).expect("an order");
-    let mut tx = pool.begin().await.expect("a transaction");
+    let begin = pool.begin_with("BEGIN; SET LOCAL idempotent.open = 'yes'");
+    let mut tx = begin.await.expect("a transaction");
     let claim = sqlx::query(CLAIM)
         .bind("by hand")
         .bind(&key[..])
