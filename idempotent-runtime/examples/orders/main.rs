@@ -83,6 +83,7 @@ async fn serve(args: Args) -> Result<(), Box<dyn Error>> {
     let metrics = PrometheusBuilder::new().install_recorder()?;
 
     let builder = IdempotencyRuntime::builder()
+        // `peer` fits only because no proxy is in front of this example.
         .caller(Caller::subject().or(Caller::peer()))
         .settings(args.settings());
     let (builder, orders) = with_store(builder, &args.store, args.rows.as_deref()).await?;

@@ -31,7 +31,11 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 const MAX_BYTES: usize = 80 << 20;
 /// The measured size of a pending write without its response, in bytes.
 const WRITE_OVERHEAD: usize = 1400;
-/// This many writes are sent at the same time, so that a store is not overloaded after an outage.
+/// With this many pending writes, the claim of a request that never ran is left to expire. Clients
+/// that disconnect can cause any number of such claims, and must not fill the queue.
+const MAX_UNUSED_CLAIMS: usize = 10_000;
+/// This many records and this many releases are sent at the same time, so that a store is not
+/// overloaded after an outage.
 const MAX_CONCURRENT_WRITES: usize = 32;
 /// The first pause before a write is sent again. Each further pause is twice as long.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -110,7 +114,7 @@ impl LastWrite {
 pub(super) struct PendingWrite {
     pub(super) request: Arc<Request>,
     pub(super) last_write: LastWrite,
-    /// Gives the record to duplicates in this process.
+    /// Gives the record to duplicates in this process. `None` if the handler never began.
     pub(super) leader: Option<Leader>,
     /// The renewal is stopped before the claim is released. Otherwise a late renewal would write
     /// the claim again.
@@ -122,7 +126,9 @@ pub(super) struct PendingWrite {
 /// Sends each pending write in a task of its own.
 pub(super) struct RetryQueue {
     pub(super) tasks: TaskTracker,
-    permits: Semaphore,
+    /// A record never waits behind releases, because its claim could expire meanwhile.
+    record_permits: Semaphore,
+    release_permits: Semaphore,
     bytes: AtomicUsize,
 }
 
@@ -130,7 +136,8 @@ impl Default for RetryQueue {
     fn default() -> Self {
         Self {
             tasks: TaskTracker::new(),
-            permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            release_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -142,6 +149,10 @@ impl RetryQueue {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
+        let is_unused_claim = write.leader.is_none() && write.request.leased_store().is_some();
+        if is_unused_claim && self.tasks.len() >= MAX_UNUSED_CLAIMS {
+            return;
+        }
         let mut bytes = WRITE_OVERHEAD;
         if let LastWrite::Complete(record) = &mut write.last_write {
             let has_body = record.body.is_some();
@@ -193,9 +204,14 @@ impl PendingWrite {
             // The claim was in a transaction, which has ended. So there is nothing to renew.
             None => (MAX_RETRY_PAUSE, began + lifetime),
         };
+        let permits = if is_release {
+            &queue.release_permits
+        } else {
+            &queue.record_permits
+        };
         let mut pause = MIN_RETRY_PAUSE;
         loop {
-            let permit = queue.permits.acquire().await;
+            let permit = permits.acquire().await;
             let now = clock::now();
             let age = now - began;
             if age >= lifetime {

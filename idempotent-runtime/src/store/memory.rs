@@ -13,7 +13,7 @@ use std::{
 
 use async_trait::async_trait;
 use hashbrown::HashMap;
-use hashlink::LinkedHashMap;
+use hashlink::{LinkedHashMap, LinkedHashSet};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::task;
 
@@ -39,6 +39,8 @@ const MIN_USEFUL_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD: usize = 350;
 /// The measured size of a header without its name and its value, in bytes.
 const HEADER_OVERHEAD: usize = 80;
+/// A full store drops the responses of records above this size before it evicts a record.
+const LARGE_RECORD_BYTES: usize = 4 << 10;
 /// Each write also removes up to this many expired records. The limit keeps writes fast.
 const MAX_EXPIRED_PER_WRITE: usize = 2;
 
@@ -66,6 +68,8 @@ pub struct MemoryStore {
     stored_bytes: Arc<AtomicUsize>,
     /// The part of `stored_bytes` that cannot be evicted.
     pinned_bytes: Arc<AtomicUsize>,
+    /// The part of `stored_bytes` that the records in [`Shard::large`] need.
+    large_bytes: Arc<AtomicUsize>,
     clock: StoreClock,
     namespace: Option<Namespace>,
     max_bytes: usize,
@@ -81,8 +85,9 @@ pub enum WhenFull {
     /// whose record was removed, the handler runs again. The metric `idempotency.evicted` counts
     /// the removed records, and `idempotency.effective_retention` shows how old they were.
     ///
-    /// A record that needs more than half of `max_bytes` is stored without its response. A retry is
-    /// then refused, and the handler does not run.
+    /// Records above 4 KiB get at most half of a full store, so a few large responses cannot evict
+    /// all other records. Beyond that, the oldest of them lose their response. A retry of such a
+    /// request gets a 409, and the handler does not run.
     #[default]
     Evict,
     /// Requests with new keys get a 503 until records have expired, even with
@@ -102,6 +107,7 @@ impl MemoryStore {
             shards: Arc::default(),
             stored_bytes: Arc::default(),
             pinned_bytes: Arc::default(),
+            large_bytes: Arc::default(),
             clock: StoreClock::default(),
             namespace: None,
             max_bytes: DEFAULT_MAX_BYTES,
@@ -191,11 +197,7 @@ impl MemoryStore {
     /// and the handler does not run.
     fn fit(&self, record: Arc<Record>) -> Arc<Record> {
         let room = match self.when_full {
-            WhenFull::Evict => {
-                self.max_bytes
-                    .saturating_sub(self.pinned_bytes.load(Relaxed))
-                    / 2
-            }
+            WhenFull::Evict => self.room_for_large_records(),
             WhenFull::Refuse => self
                 .max_bytes
                 .saturating_add(self.max_bytes / 8)
@@ -204,10 +206,45 @@ impl MemoryStore {
         fit_into(room, record)
     }
 
+    fn room_for_large_records(&self) -> usize {
+        self.max_bytes
+            .saturating_sub(self.pinned_bytes.load(Relaxed))
+            / 2
+    }
+
+    /// Drops the oldest large response if large records use more than their room. Returns false if
+    /// they do not.
+    fn drop_large_response(&self) -> bool {
+        if self.large_bytes.load(Relaxed) <= self.room_for_large_records() {
+            return false;
+        }
+        let oldest = self.shards.iter().filter_map(|shard| {
+            let locked = shard.lock();
+            Some((locked.records.get(locked.large.front()?)?.written, shard))
+        });
+        let Some((_, shard)) = oldest.min_by_key(|(written, _)| *written) else {
+            return false;
+        };
+        let mut shard = shard.lock();
+        if let Some(key) = shard.large.pop_front()
+            && let Some(stored) = shard.records.get_mut(&key)
+        {
+            let bytes = size(&stored.record);
+            stored.record = without_response(&stored.record);
+            self.large_bytes.fetch_sub(bytes, Relaxed);
+            self.stored_bytes
+                .fetch_sub(bytes - size(&stored.record), Relaxed);
+        }
+        true
+    }
+
     /// Removes the oldest records while the store is full. With [`WhenFull::Refuse`], removes only
     /// expired records.
     fn make_room(&self, now: Instant) {
         while self.is_full() {
+            if self.when_full == WhenFull::Evict && self.drop_large_response() {
+                continue;
+            }
             let oldest = self.shards.iter().filter_map(|shard| {
                 let written = shard.lock().records.front()?.1.written;
                 Some((written, shard))
@@ -303,7 +340,12 @@ impl MemoryStore {
                     }
                 }
                 let record = self.fit(record);
-                self.stored_bytes.fetch_add(size(&record), Relaxed);
+                let bytes = size(&record);
+                self.stored_bytes.fetch_add(bytes, Relaxed);
+                if bytes > LARGE_RECORD_BYTES {
+                    shard.large.insert(key);
+                    self.large_bytes.fetch_add(bytes, Relaxed);
+                }
                 shard.records.insert(
                     key,
                     StoredRecord {
@@ -350,9 +392,9 @@ impl MemoryStore {
             return;
         }
         if let Some(stored) = shard.records.remove(key) {
-            self.stored_bytes.fetch_sub(size(&stored.record), Relaxed);
+            self.uncount_record(&mut shard.large, key, &stored);
         } else if let Some(pinned) = shard.pinned.remove(key) {
-            self.uncount(&pinned);
+            self.uncount_pinned(&pinned);
             if let Entry::Journal(journal) = pinned.entry
                 && let Some(position) = journal.position(*key)
             {
@@ -361,14 +403,50 @@ impl MemoryStore {
         }
     }
 
-    fn uncount(&self, pinned: &PinnedEntry) {
+    fn uncount_pinned(&self, pinned: &PinnedEntry) {
         self.stored_bytes.fetch_sub(pinned.bytes, Relaxed);
         self.pinned_bytes.fetch_sub(pinned.bytes, Relaxed);
     }
 
+    fn uncount_record(
+        &self,
+        large: &mut LinkedHashSet<StorageKey>,
+        key: &StorageKey,
+        stored: &StoredRecord,
+    ) {
+        let bytes = size(&stored.record);
+        self.stored_bytes.fetch_sub(bytes, Relaxed);
+        if large.remove(key) {
+            self.large_bytes.fetch_sub(bytes, Relaxed);
+        }
+    }
+
+    /// Returns the number of expired entries that it has removed.
+    fn purge_shard(&self, shard: &mut Shard) -> u64 {
+        let now = clock::now();
+        let mut purged = 0;
+        shard.records.retain(|key, stored| {
+            let is_expired = stored.is_expired(now);
+            if is_expired {
+                purged += 1;
+                self.uncount_record(&mut shard.large, key, stored);
+            }
+            !is_expired
+        });
+        for (_, expired) in shard.pinned.extract_if(|_, pinned| pinned.is_expired(now)) {
+            purged += 1;
+            self.uncount_pinned(&expired);
+        }
+        shard.pinned.shrink_to_fit();
+        shard.claims.shrink_to_fit();
+        shard.records.shrink_to_fit();
+        shard.large.shrink_to_fit();
+        purged
+    }
+
     fn remove_oldest(&self, shard: &mut Shard) {
-        if let Some((_, oldest)) = shard.records.pop_front() {
-            self.stored_bytes.fetch_sub(size(&oldest.record), Relaxed);
+        if let Some((key, oldest)) = shard.records.pop_front() {
+            self.uncount_record(&mut shard.large, &key, &oldest);
         }
     }
 }
@@ -502,26 +580,7 @@ impl Store for MemoryStore {
     async fn purge(&self) -> Result<u64, StoreError> {
         let mut purged = 0;
         for shard in &*self.shards {
-            let now = clock::now();
-            shard.lock().records.retain(|_, stored| {
-                let is_expired = stored.is_expired(now);
-                if is_expired {
-                    purged += 1;
-                    self.stored_bytes.fetch_sub(size(&stored.record), Relaxed);
-                }
-                !is_expired
-            });
-            for (_, expired) in shard
-                .lock()
-                .pinned
-                .extract_if(|_, pinned| pinned.is_expired(now))
-            {
-                purged += 1;
-                self.uncount(&expired);
-            }
-            shard.lock().pinned.shrink_to_fit();
-            shard.lock().claims.shrink_to_fit();
-            shard.lock().records.shrink_to_fit();
+            purged += self.purge_shard(&mut shard.lock());
             task::yield_now().await;
         }
         metrics::stored_bytes(self.stored_bytes());
@@ -539,6 +598,8 @@ struct Shard {
     claims: HashMap<StorageKey, Claim>,
     /// The oldest record comes first.
     records: LinkedHashMap<StorageKey, StoredRecord>,
+    /// The records above `LARGE_RECORD_BYTES` that still have their response, oldest first.
+    large: LinkedHashSet<StorageKey>,
     /// Journals, and the records that have closed them. They are never evicted.
     pinned: HashMap<StorageKey, PinnedEntry>,
     open_journals: BTreeSet<ListPosition>,
@@ -591,6 +652,10 @@ fn fit_into(room: usize, record: Arc<Record>) -> Arc<Record> {
     if size(&record) <= room {
         return record;
     }
+    without_response(&record)
+}
+
+fn without_response(record: &Record) -> Arc<Record> {
     RouteMetrics::unknown().unreplayable("too_large");
     Arc::new(record.without_response())
 }

@@ -3,10 +3,12 @@
 
 use std::{cell::Cell, time::Duration};
 
+use tokio::{task::spawn_blocking, time::timeout};
+
 use super::{Result, Store, StoreError};
 use crate::clock;
 
-/// If the timers of a probe fire later than this, its timeout says nothing about the store.
+/// If timers or blocking tasks start later than this, a timeout says nothing about the store.
 const MAX_EXECUTOR_DELAY: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
@@ -19,14 +21,20 @@ tokio::task_local! {
 pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
     let probe = async {
         let began = clock::now();
+        // Name resolution waits in the same queue as this task.
+        let blocking_delay = spawn_blocking(move || began.elapsed());
         let mut probe = store.probe();
         if let Some(answer) = clock::within(limit, &mut probe).await {
             return answer;
         }
         // `clock::within` waits twice if its first timer fires late.
-        if began.elapsed() > limit * 2 + MAX_EXECUTOR_DELAY {
+        let is_executor_late = began.elapsed() > limit * 2 + MAX_EXECUTOR_DELAY;
+        let blocking_delay = timeout(MAX_EXECUTOR_DELAY, blocking_delay).await;
+        if is_executor_late
+            || !matches!(blocking_delay, Ok(Ok(delay)) if delay <= MAX_EXECUTOR_DELAY)
+        {
             return Err(StoreError::busy(
-                "this process is too overloaded to probe the store: look for tasks that block their thread",
+                "this process is too overloaded to probe the store: look for tasks that block their thread, and for a full blocking pool",
             ));
         }
         if !IS_REACHABLE.with(Cell::get) {

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use axum::{Extension, Router, http::StatusCode, routing::post};
+use futures_util::FutureExt;
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, Settings, idempotent,
     testing::{Fault, Faulty, LeasedStore, Operation},
@@ -12,7 +13,7 @@ use idempotent_tests::{
     http::{keyed, send, until},
     service::Service,
 };
-use tokio::time::sleep;
+use tokio::{task::unconstrained, time::sleep};
 
 use super::millis;
 
@@ -157,4 +158,24 @@ async fn requests_are_refused_when_their_response_would_not_fit() {
 #[idempotent]
 async fn sized(size: String) -> (StatusCode, Vec<u8>) {
     (StatusCode::CREATED, vec![b'x'; size.parse().unwrap_or(0)])
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
+    let service = Service::default();
+    let replica = service.replica();
+    replica
+        .link
+        .always(Operation::Claim, Fault::DelayReply(millis(1)));
+    replica
+        .link
+        .always(Operation::Release, Fault::Delay(millis(80)));
+    for n in 0..65_000 {
+        let request = send(&replica.app, keyed("/", &n.to_string(), "x"));
+        assert!(unconstrained(request).now_or_never().is_none());
+    }
+    replica.link.next(Operation::Complete, Fault::Fail);
+    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    sleep(Duration::from_secs(5)).await;
+    assert!(service.replica().send("/", "x").await.is_replay());
 }

@@ -226,3 +226,26 @@ async fn a_server_that_answers_the_handshake_is_not_down() {
         assert_eq!(replica.send(path, "x").await.status, status);
     }
 }
+
+#[tokio::test]
+async fn a_webhook_does_not_run_again_while_the_server_pauses_or_hangs() {
+    #[idempotent(key = event_id, subject = "provider")]
+    async fn webhook(State(runs): State<Runs>, event_id: String) -> String {
+        format!("run {} of {event_id}", runs.add())
+    }
+    let server = RedisServer::start();
+    let replica = Service::on([store(&server).await]).replica_with(Settings::default());
+    let runs = Runs::default();
+    let app = Router::new()
+        .route("/", post(webhook))
+        .with_state(runs.clone())
+        .layer(Extension(replica.runtime));
+    let deliver = || send(&app, keyed("/", "unused", "evt_1"));
+    assert_eq!(deliver().await.status, 200);
+    server.cli(&["CLIENT", "PAUSE", "250", "ALL"]);
+    assert!(deliver().await.is_replay());
+    server.freeze();
+    assert_eq!(deliver().await.status, 503);
+    server.thaw();
+    assert_eq!(runs.count(), 1);
+}

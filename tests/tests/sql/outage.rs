@@ -1,6 +1,6 @@
 //! A database that fails, hangs or is busy.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::mpsc, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
@@ -17,7 +17,11 @@ use idempotent_tests::{
     wait::eventually,
 };
 use sqlx::{AssertSqlSafe, sqlite::SqlitePoolOptions};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::{
+    runtime::Builder,
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
 
 use super::stores;
 
@@ -303,4 +307,32 @@ async fn a_locked_table_is_no_outage_over_a_slow_network() {
     let lock = sqlx::raw_sql("LOCK TABLE idempotency_records IN ACCESS EXCLUSIVE MODE");
     lock.execute(&mut *other).await.unwrap();
     assert_eq!(replica.send("/", "x").await.status, 503);
+}
+
+/// A new connection resolves the name of the server in the blocking pool.
+#[test]
+fn a_full_blocking_pool_is_no_outage() {
+    let executor = Builder::new_current_thread()
+        .max_blocking_threads(1)
+        .enable_all()
+        .build();
+    executor.unwrap().block_on(async {
+        let database = PostgresDatabase::new().await;
+        let pool = database.pool(1);
+        let service = Service::on([stores::postgres(pool.clone()).await]);
+        let replica = service.replica();
+        assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+
+        pool.set_connect_options(pool.connect_options().as_ref().clone().host("localhost"));
+        // The store is new, so it has no spare connection yet.
+        let restarted = Service::on([stores::postgres(pool.clone()).await]);
+        let _only_connection = pool.acquire().await.unwrap();
+        let (_unblock, blocked) = mpsc::channel::<()>();
+        spawn_blocking(move || blocked.recv());
+        let replica = restarted.replica();
+        for _ in 0..3 {
+            replica.send("/", "x").await;
+        }
+        assert_eq!(restarted.runs.count(), 0);
+    });
 }

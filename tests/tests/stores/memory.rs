@@ -244,3 +244,25 @@ async fn a_store_may_have_no_limit() {
         assert_eq!(replica.send("/", "tea").await.outcome(), (201, is_replay));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn large_responses_do_not_evict_the_records_of_others() {
+    let store = MemoryStore::new().max_bytes(8 * MIB);
+    put_record(&store, 0, 200, HOUR).await;
+    for n in 1..=100 {
+        advance(Duration::from_millis(1)).await;
+        put_record(&store, n, MIB, HOUR).await;
+        assert!(store.stored_bytes() <= 8 * MIB);
+    }
+    assert_eq!(store.len(), 101);
+    for (n, has_body) in [(0, true), (1, false), (100, true)] {
+        assert_eq!(
+            read(&store, n).await.unwrap().body.is_some(),
+            has_body,
+            "{n}"
+        );
+    }
+    advance(HOUR).await;
+    store.purge().await.unwrap();
+    assert_eq!(store.stored_bytes(), 0);
+}
