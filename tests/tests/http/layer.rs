@@ -256,7 +256,9 @@ async fn a_grpc_request_with_a_key_is_rejected_before_its_body_is_read() {
             .header("idempotency-key", "k")
             .body(endless())
             .unwrap();
-        let rejected = service.clone().oneshot(request).await.unwrap();
+        let rejected =
+            tokio::time::timeout(Duration::from_secs(10), service.clone().oneshot(request));
+        let rejected = rejected.await.unwrap().unwrap();
         assert_eq!(rejected.status(), 415);
         assert_eq!(rejected.headers()["grpc-status"], "12");
         let without_key = service.clone().oneshot(call().body(endless()).unwrap());
