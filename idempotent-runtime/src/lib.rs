@@ -102,6 +102,7 @@
 //! | `redis` | `RedisStore`, `RedisLock` and `RedisCache`: Redis or Valkey, on one server, with Sentinel or in a cluster |
 //! | `redis-rustls` | TLS for Redis, with rustls and the certificates of the operating system |
 //! | `postgres` | `PostgresStore`, transactional handlers, and the module `messages` |
+//! | `postgres-rustls` | TLS for PostgreSQL, with rustls and the certificates of the operating system |
 //! | `sqlite` | `SqliteStore`, transactional handlers, and the module `messages`. SQLite itself is compiled into the program |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
@@ -156,6 +157,11 @@ pub use idempotent_macros::{idempotent, non_idempotent};
 /// this version.
 #[cfg(feature = "redis")]
 pub use redis;
+
+/// The SQL client of this crate. Use it to write `Tx<sqlx::Postgres>` or to configure a pool if
+/// your application depends on another version of `sqlx`, or on none.
+#[cfg(feature = "_sql")]
+pub use sqlx;
 
 #[cfg(feature = "_sql")]
 pub use self::settings::{MessageBusSettings, Transport};

@@ -2,7 +2,10 @@
 
 use std::{
     fs,
-    os::unix::{fs::chown, process::CommandExt as _},
+    os::unix::{
+        fs::{PermissionsExt as _, chown},
+        process::CommandExt as _,
+    },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
@@ -40,6 +43,10 @@ impl PostgresServer {
     /// As [`start`](Self::start).
     #[must_use]
     pub fn with(config: &[&str]) -> Self {
+        Self::with_files(config, &[])
+    }
+
+    fn with_files(config: &[&str], files: &[(&str, &str)]) -> Self {
         let programs = Programs::find();
         let dir = tempfile::tempdir().expect("a directory for the server");
         if let Some((user, group)) = programs.user {
@@ -52,6 +59,9 @@ impl PostgresServer {
             port: 0,
         };
         server.create();
+        for (name, content) in files {
+            server.write_private(name, content);
+        }
         // Another process may take the port before the server does.
         for _ in 0..10 {
             server.port = free_port();
@@ -61,6 +71,22 @@ impl PostgresServer {
             }
         }
         panic!("postgres found no free port");
+    }
+
+    /// Starts a server that accepts only TLS connections. The certificate and its key are PEM.
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    #[must_use]
+    pub fn with_tls(certificate: &str, key: &str) -> Self {
+        let rules = "hostssl all all 127.0.0.1/32 trust\n";
+        let files = [
+            ("server.crt", certificate),
+            ("server.key", key),
+            ("pg_hba.conf", rules),
+        ];
+        Self::with_files(&["fsync = off", "ssl = on"], &files)
     }
 
     fn data(&self) -> PathBuf {
@@ -81,6 +107,16 @@ impl PostgresServer {
             .expect("a child process");
         let errors = String::from_utf8_lossy(&created.stderr);
         assert!(created.status.success(), "initdb failed:\n{errors}");
+    }
+
+    /// PostgreSQL rejects a key that other users can read.
+    fn write_private(&self, name: &str, content: &str) {
+        let path = self.data().join(name);
+        fs::write(&path, content).expect("the file can be written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("the file exists");
+        if let Some((user, group)) = self.programs.user {
+            chown(&path, Some(user), Some(group)).expect("root may change the owner");
+        }
     }
 
     fn configure(&self, config: &[&str]) {

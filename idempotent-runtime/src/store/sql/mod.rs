@@ -3,6 +3,7 @@
 //! The SQL statements decide which entry may be written: `put.sql` claims, renews and completes,
 //! `remove.sql` releases, and `swap.sql` changes journals.
 
+mod connect;
 mod entries;
 mod table;
 mod pool;
@@ -72,7 +73,7 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 ///
 /// A first request sends two statements, and a replay sends one. A duplicate uses no connection
 /// while it waits. A handler uses a connection only if it runs in a [transaction](crate::Tx).
-/// Clones share one pool.
+/// Clones share one pool. If you have no pool of `sqlx` 0.9, use [`connect`](Self::connect).
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
@@ -135,6 +136,56 @@ pub struct SqlStore<DB: SqlDatabase> {
 impl<DB: SqlDatabase> SqlStore<DB> {
     /// The statements that create the table, to paste into migrations of your own.
     pub const SCHEMA: &'static str = DB::SCHEMA;
+
+    /// Opens a pool of up to 10 connections, and creates the table `idempotency_records` if it is
+    /// missing. The application can use any data layer, and needs no dependency on `sqlx`.
+    ///
+    /// `namespace` is as in [`new`](Self::new). If the table exists, the database user needs no
+    /// right to create tables.
+    ///
+    /// - PostgreSQL: `postgres://USER:PASSWORD@HOST:5432/DATABASE`. TLS needs the feature
+    ///   `postgres-rustls`. Add `?sslmode=verify-full` to require TLS and verify the server, and
+    ///   `&sslrootcert=FILE` for a private certificate authority.
+    /// - SQLite: `sqlite://app.db`. Add `?mode=rwc` to create a missing file. The journal mode of
+    ///   the file is not changed.
+    ///
+    /// The database must be reachable, because the table may be missing. To start while it is down,
+    /// or to configure the pool, build a pool with the re-exported [`sqlx`] and call
+    /// [`new`](Self::new).
+    ///
+    /// ```no_run
+    /// # #[cfg(feature = "postgres")]
+    /// # async fn start() -> Result<(), idempotent_runtime::Error> {
+    /// use idempotent_runtime::{PostgresStore, messages::Outbox};
+    ///
+    /// let store = PostgresStore::connect("postgres://orders@localhost/shop", "orders-api").await?;
+    ///
+    /// Outbox::migrate(store.pool()).await?;
+    /// let outbox = Outbox::new(store.pool().clone(), "orders-api").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration): the URL or the namespace is malformed.
+    /// [`Store`](crate::ErrorKind::Store): the login fails or takes more than five seconds, or the
+    /// table cannot be created or used. Errors never quote the URL, which may contain a password.
+    pub async fn connect(url: &str, namespace: &str) -> Result<Self, Error> {
+        // Checked first, so that an invalid call creates nothing.
+        Namespace::new(namespace)?;
+        // `Box::pin`, so that the future that starts the service stays small.
+        let pool = Box::pin(connect::open_pool(url)).await?;
+        Self::migrate(&pool).await?;
+        Self::new(pool, namespace).await
+    }
+
+    /// The pool of this store, to share with an [`Outbox`](crate::messages::Outbox) or an
+    /// [`Inbox`](crate::messages::Inbox).
+    #[must_use]
+    pub fn pool(&self) -> &Pool<DB> {
+        &self.pool.pool
+    }
 
     /// Creates the table if it is missing.
     ///

@@ -44,7 +44,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct SqlPool<DB: SqlDatabase> {
-    pool: Pool<DB>,
+    pub(super) pool: Pool<DB>,
     /// Locked while this process writes to SQLite, which allows one writer at a time. Others wait
     /// here without a connection, and do not get the error "database is locked".
     writer: Arc<Mutex<()>>,

@@ -1,0 +1,58 @@
+//! Opens a pool for an application that has none of this `sqlx` version.
+
+use sqlx::{Connection, Pool, pool::PoolOptions};
+
+use super::{
+    dialect::SqlDatabase,
+    pool::{TIMEOUT, within},
+};
+use crate::error::{Error, ErrorKind};
+
+const MAX_CONNECTIONS: u32 = 10;
+
+pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Error> {
+    let options = parse_url::<DB>(url)?;
+    // A pool would retry a refused connection, and then report only its own timeout.
+    let login = async { DB::Connection::connect_with(&options).await?.close().await };
+    within(TIMEOUT, login).await.map_err(|error| {
+        let advice = match error {
+            _ if DB::ONE_WRITER => "Check the path. With `?mode=rwc`, a missing file is created",
+            sqlx::Error::Tls(_) if !cfg!(feature = "postgres-rustls") => {
+                "For TLS, turn on the feature `postgres-rustls` of `idempotent-runtime`"
+            }
+            _ => "Check the URL, and that the server is running",
+        };
+        let message = format!(
+            "the idempotency store cannot connect to {}: {error}. {advice}",
+            DB::NAME
+        );
+        Error::new(ErrorKind::Store, message)
+    })?;
+
+    let mut pool = PoolOptions::new().max_connections(MAX_CONNECTIONS);
+    if DB::ONE_WRITER {
+        // A database in memory would be lost with its last connection.
+        pool = pool.idle_timeout(None).max_lifetime(None);
+    }
+    Ok(pool.connect_lazy_with(options))
+}
+
+fn parse_url<DB: SqlDatabase>(url: &str) -> Result<<DB::Connection as Connection>::Options, Error> {
+    // `sqlx` ignores the scheme, so SQLite would take the URL of a server for the name of a file.
+    let has_scheme = url
+        .split_once(':')
+        .is_some_and(|(scheme, _)| DB::URL_SCHEMES.contains(&scheme));
+    // The error of the parser is discarded, because it can quote a password.
+    if has_scheme && let Ok(options) = url.parse() {
+        return Ok(options);
+    }
+    let example = if DB::ONE_WRITER {
+        "sqlite://app.db?mode=rwc"
+    } else {
+        "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full"
+    };
+    let message = format!(
+        "the URL of the idempotency store is malformed or has an invalid parameter: write it like `{example}`, and percent-encode special characters"
+    );
+    Err(Error::new(ErrorKind::Configuration, message))
+}

@@ -1,0 +1,118 @@
+//! SQL stores that open their own pool.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use axum::{Extension, Router, routing::post};
+use futures_util::future::try_join_all;
+use idempotent_runtime::{
+    Caller, ErrorKind, IdempotencyRuntime, PostgresStore, SqliteStore, idempotent, sqlx,
+    store::Store,
+};
+use idempotent_tests::{
+    http::{keyed, send},
+    postgres::{PostgresDatabase, PostgresServer},
+    sqlite::SqliteFile,
+};
+
+#[idempotent(on_store_failure = "closed")]
+async fn order() {}
+
+/// Sends the same request to a new service on each store.
+async fn assert_shared_records(stores: impl IntoIterator<Item = impl Store>) {
+    for (replica, store) in stores.into_iter().enumerate() {
+        let runtime = IdempotencyRuntime::builder()
+            .caller(Caller::shared())
+            .store(store);
+        let app = Router::new()
+            .route("/", post(order))
+            .layer(Extension(runtime.build().unwrap()));
+        let reply = send(&app, keyed("/", "\"k\"", "{}")).await;
+        assert_eq!(reply.outcome(), (200, replica > 0));
+    }
+}
+
+#[tokio::test]
+async fn replicas_that_start_together_create_one_table() {
+    let database = PostgresDatabase::new().await;
+    let stores = (0..3).map(|_| PostgresStore::connect(database.url(), "shop"));
+    assert_shared_records(try_join_all(stores).await.unwrap()).await;
+
+    let file = SqliteFile::new();
+    let url = format!("{}?mode=rwc", file.url());
+    let stores = (0..3).map(|_| SqliteStore::connect(&url, "shop"));
+    assert_shared_records(try_join_all(stores).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_database_in_memory_keeps_its_records() {
+    let store = SqliteStore::connect("sqlite::memory:", "shop")
+        .await
+        .unwrap();
+    assert_shared_records([store.clone(), store]).await;
+}
+
+#[tokio::test]
+async fn an_existing_table_needs_no_right_to_create_tables() {
+    let database = PostgresDatabase::new().await;
+    let owner = PostgresStore::connect(database.url(), "shop")
+        .await
+        .unwrap();
+    let grant =
+        "CREATE ROLE app LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON idempotency_records TO app";
+    sqlx::raw_sql(grant).execute(owner.pool()).await.unwrap();
+    let url = database.url().replace("postgres@", "app:secret@");
+    let store = PostgresStore::connect(&url, "shop").await.unwrap();
+    assert!(!format!("{store:?}").contains("secret"));
+    assert_shared_records([store, owner]).await;
+}
+
+#[tokio::test]
+async fn errors_name_the_cause_but_not_the_password() {
+    use ErrorKind::{Configuration, Store};
+    let database = PostgresDatabase::new().await;
+    let stranger = database.url().replace("postgres@", "stranger:secret@");
+    for (url, kind, cause) in [
+        ("postgres://u:secret@127.0.0.1:1/d", Store, "refused"),
+        (&stranger, Store, "does not exist"),
+        ("mysql://u:secret@h/d", Configuration, "malformed"),
+        ("postgres://u:secret/@h/d", Configuration, "malformed"),
+        (
+            "postgres://h?sslmode=require;password=secret",
+            Configuration,
+            "malformed",
+        ),
+        ("host=h password=secret", Configuration, "malformed"),
+    ] {
+        let error = PostgresStore::connect(url, "shop").await.unwrap_err();
+        assert_eq!(error.kind(), kind, "{error}");
+        let message = error.to_string();
+        assert!(
+            message.contains(cause) && !message.contains("secret"),
+            "{message}"
+        );
+    }
+    let error = SqliteStore::connect(&stranger, "shop").await.unwrap_err();
+    assert_eq!(error.kind(), Configuration, "{error}");
+}
+
+#[tokio::test]
+async fn a_missing_file_is_an_error_that_says_how_to_create_it() {
+    let file = SqliteFile::new();
+    let error = SqliteStore::connect(&file.url(), "shop").await.unwrap_err();
+    assert!(error.to_string().contains("mode=rwc"), "{error}");
+}
+
+#[tokio::test]
+async fn tls_works_with_a_trusted_certificate_only() {
+    let server = PostgresServer::with_tls(
+        include_str!("redis/tls/server.pem"),
+        include_str!("redis/tls/server-key.pem"),
+    );
+    let url = format!("{}?sslmode=verify-full", server.url());
+    let error = PostgresStore::connect(&url, "shop").await.unwrap_err();
+    assert!(error.to_string().contains("certificate"), "{error}");
+
+    let url = format!("{url}&sslrootcert=tests/redis/tls/authority.pem");
+    let store = PostgresStore::connect(&url, "shop").await.unwrap();
+    assert_shared_records([store.clone(), store]).await;
+}
