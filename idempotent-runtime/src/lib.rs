@@ -104,6 +104,7 @@
 //! | `postgres` | `PostgresStore`, transactional handlers, and the module `messages` |
 //! | `postgres-rustls` | TLS for PostgreSQL, with rustls and the certificates of the operating system |
 //! | `sqlite` | `SqliteStore`, transactional handlers, and the module `messages`. SQLite itself is compiled into the program |
+//! | `sea-orm` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer. Needs `postgres` or `sqlite` |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
@@ -173,6 +174,8 @@ pub use self::store::SqliteStore;
 pub use self::store::{RedisLock, RedisStore};
 #[cfg(feature = "_sql")]
 pub use self::transaction::{Lent, Tx};
+#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+pub use self::transaction::{SeaOrmSavepoint, SeaOrmTx};
 pub use self::{
     caller::{Caller, Subject},
     engine::{Health, StoreHealth},

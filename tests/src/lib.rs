@@ -31,6 +31,11 @@ pub mod random;
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
+/// Compiles the example of the guide's page about SeaORM.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/sea_orm.md")]
+struct SeaOrm;
+
 /// Runs the example of the guide's page about layers.
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]

@@ -7,6 +7,7 @@
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
 //! | [`transactions`] | How does a handler write exactly once? |
+//! | [`sea_orm`] | How do I write with SeaORM in that transaction? Where does it go in a Loco application? |
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
 //! | [`steps`] | How do I charge a card, refund it, and find unfinished payments? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
@@ -75,6 +76,16 @@ pub mod guarantees {}
 /// [steps]: steps
 #[cfg_attr(any(not(doctest), feature = "sqlite"), doc = include_str!("transactions.md"))]
 pub mod transactions {}
+
+/// SeaORM 2 in the transaction of a handler, a step or a consumer, and the set-up for Loco.
+///
+/// [messages]: messages
+/// [steps]: steps
+/// [stores]: stores
+/// [transactions]: transactions
+// The example needs the macros of SeaORM, so the package `idempotent-tests` compiles it.
+#[cfg_attr(not(doctest), doc = include_str!("sea_orm.md"))]
+pub mod sea_orm {}
 
 /// Webhooks, nightly jobs, payments in steps, and unknown outcomes.
 ///

@@ -96,7 +96,22 @@ pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    successors(Some(error), |&error| error.source())
+    successors(Some(error), |&error| source(error))
+}
+
+fn source<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    // These errors of SeaORM report no source, which would hide an outage.
+    #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+    {
+        use sea_orm::TransactionError::{Connection, Transaction};
+        if let Some(Connection(error) | Transaction(error)) = error.downcast_ref() {
+            return Some(error);
+        }
+        if let Some(sea_orm::RuntimeErr::SqlxError(error)) = error.downcast_ref() {
+            return Some(&**error);
+        }
+    }
+    error.source()
 }
 
 /// True if SQLite has refused a write because another connection is writing.

@@ -335,7 +335,7 @@ async fn check_savepoints<DB: SqlDatabase>(
         return Ok(());
     }
     Err(StoreError::rolled_back(
-        "the transaction of a handler cannot be committed, because one of its savepoints is still open or has failed to begin: commit or drop each savepoint, and return an error if `savepoint` fails",
+        "the transaction of a handler cannot be committed, because one of its savepoints is still open, has failed or was cancelled: commit or drop each savepoint, and return an error if `savepoint` fails",
     ))
 }
 

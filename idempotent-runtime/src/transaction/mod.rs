@@ -9,11 +9,15 @@
 
 #[cfg(feature = "_sql")]
 mod commit;
+#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+mod orm;
 #[cfg(feature = "_sql")]
 mod tx;
 
 use async_trait::async_trait;
 
+#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+pub use self::orm::{SeaOrmSavepoint, SeaOrmTx};
 #[cfg(feature = "_sql")]
 pub use self::tx::{EndedByHand, Lent, Tx};
 #[cfg(feature = "_sql")]

@@ -66,7 +66,7 @@ pub struct Tx<DB: Database> {
     has_ended: bool,
 }
 
-const ENDED: &str = "the `Tx` cannot be used any more, because an earlier `tx.savepoint()` has failed or was cancelled: return an error from the handler";
+pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has failed or was cancelled: return an error from the handler";
 const DROPPED: &str = "the `Tx` was used after it was dropped";
 
 impl<DB: Database> Tx<DB> {
@@ -126,9 +126,22 @@ impl<DB: Database> Tx<DB> {
     }
 
     /// True if the transaction has ended, so that each statement would be committed at once.
-    fn has_ended(&self) -> bool {
+    pub(super) fn has_ended(&self) -> bool {
         let transaction = self.transaction.as_ref();
         self.has_ended || transaction.is_some_and(|transaction| depth::<DB>(transaction) == 0)
+    }
+
+    /// Starts to roll back the transaction and all its savepoints, and rejects any further use.
+    #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+    pub(super) fn abort(&mut self) {
+        self.has_ended = true;
+        if let Some(transaction) = &mut self.transaction {
+            // Once more than the depth, because `sqlx` skips one rollback on SQLite after a
+            // cancelled commit or rollback.
+            for _ in 0..=depth::<DB>(transaction) {
+                DB::TransactionManager::start_rollback(transaction);
+            }
+        }
     }
 
     /// A `Tx` for a unit test. After the handler has returned, the test can read what it wrote
