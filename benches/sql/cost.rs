@@ -26,9 +26,11 @@ pub(crate) async fn on_postgres(url: &str) {
     }
     println!("RATIO tx_vs_by_hand {:.2}", median(&mut ratios));
     for in_flight in [1, 8] {
-        let [within, leased] = compare(&app, ["/within", "/leased"], in_flight).await;
+        let [within, leased] = compare(&app, "/bare", ["/within", "/leased"], in_flight).await;
         println!("RATIO tx_vs_bare_c{in_flight} {within:.2}");
         println!("RATIO leased_vs_bare_c{in_flight} {leased:.2}");
+        let [orm] = compare(&app, "/orm_bare", ["/orm_within"], in_flight).await;
+        println!("RATIO sea_orm_tx_vs_bare_c{in_flight} {orm:.2}");
     }
 }
 
@@ -44,19 +46,22 @@ pub(crate) async fn on_sqlite() {
         .connect_with(options)
         .await;
     let app = service::sqlite(pool.expect("a database")).await;
-    let [within] = compare(&app, ["/within"], 1).await;
+    let [within] = compare(&app, "/bare", ["/within"], 1).await;
     println!("RATIO sqlite_tx_vs_bare {within:.2}");
+    let [orm] = compare(&app, "/orm_bare", ["/orm_within"], 1).await;
+    println!("RATIO sqlite_sea_orm_tx_vs_bare {orm:.2}");
 }
 
-/// The time of each way over that of the bare one: the median of the rounds.
+/// The time of each way over that of the baseline: the median of the rounds.
 async fn compare<const N: usize>(
     app: &Router,
+    baseline: &'static str,
     ways: [&'static str; N],
     in_flight: usize,
 ) -> [f64; N] {
     let mut ratios = [(); N].map(|()| Vec::new());
     for round in 0..=ROUNDS {
-        let bare = measure(app, "/bare", in_flight).await;
+        let bare = measure(app, baseline, in_flight).await;
         for (way, ratios) in ways.iter().zip(&mut ratios) {
             let ratio = measure(app, way, in_flight).await / bare;
             // The first round warms up.

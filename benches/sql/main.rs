@@ -9,6 +9,7 @@
 //! | `RATIO tx_vs_by_hand` | the same over a plain transaction in which `sqlx` sends the same claim, write and record, 1 at a time |
 //! | `RATIO leased_vs_bare_c1`, `_c8` | the same of a handler whose claim and record are writes of their own |
 //! | `RATIO sqlite_tx_vs_bare` | transactional, on SQLite |
+//! | `RATIO sea_orm_tx_vs_bare_c1`, `_c8`, `sqlite_sea_orm_tx_vs_bare` | SeaORM in a transactional handler over SeaORM in its own transaction: compare with the same lines without `sea_orm` |
 //! | `MS unrelated_request_p99` | a query of somebody else while 50 duplicates wait, with a pool of 10 |
 //! | `ROWS purge_rows_per_s` | how fast expired records are removed |
 //! | `RATIO claim_5m_vs_10k` | time of a claim beside 5 million stored keys over that beside 10 thousand |
@@ -28,6 +29,7 @@ mod cost;
 mod size;
 mod waiting;
 mod service;
+mod order;
 mod server;
 
 use self::server::Server;

@@ -1,4 +1,4 @@
-//! One write in three ways, and the requests for it.
+//! One write in several ways, and the requests for it.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -15,10 +15,13 @@ use axum::{
 };
 use bytes::Bytes;
 use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, SqliteStore, Tx, idempotent};
+use sea_orm::{DatabaseConnection, TransactionTrait as _};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use sqlx::{PgPool, Postgres, Sqlite, SqlitePool, postgres::PgPoolOptions};
 use tower::ServiceExt as _;
+
+use super::order;
 
 #[derive(Serialize, Deserialize)]
 struct Order {
@@ -60,6 +63,19 @@ macro_rules! handlers {
                 (StatusCode::CREATED, Json(order))
             }
 
+            async fn orm_bare(db: State<DatabaseConnection>, Json(order): Json<Order>) -> Answer {
+                let tx = db.begin().await.expect("a transaction");
+                order::insert(&tx, &order.item).await;
+                tx.commit().await.expect("a commit");
+                (StatusCode::CREATED, Json(order))
+            }
+
+            #[idempotent(transaction)]
+            async fn orm_within(mut tx: Tx<$database>, Json(order): Json<Order>) -> Answer {
+                order::insert(&tx.sea_orm(), &order.item).await;
+                (StatusCode::CREATED, Json(order))
+            }
+
             /// Takes this many milliseconds.
             #[idempotent(transaction)]
             pub(super) async fn slow(Path(millis): Path<u64>, tx: Tx<$database>) -> StatusCode {
@@ -73,6 +89,8 @@ macro_rules! handlers {
                     .route("/bare", post(bare))
                     .route("/leased", post(leased))
                     .route("/within", post(within))
+                    .route("/orm_bare", post(orm_bare).with_state(pool.clone().into()))
+                    .route("/orm_within", post(orm_within))
                     .route("/slow/{millis}", post(slow))
                     .layer(Extension(runtime))
                     .with_state(pool)
