@@ -140,6 +140,8 @@ where
         request: Request,
         state: &S,
     ) -> impl Future<Output = Result<Self, Response>> + Send {
+        #[cfg(feature = "testing")]
+        super::observer::RouteObserver::notify(&request, K);
         let extract = move |request, key| {
             let is_key_absent = matches!(key, Key::Absent(..));
             let extraction = IS_KEY_ABSENT.scope(is_key_absent, L::from_request(request, state));

@@ -16,6 +16,8 @@ mod upload;
 mod response;
 mod body;
 mod context;
+#[cfg(feature = "testing")]
+mod observer;
 
 mod options;
 mod judge;
@@ -23,6 +25,8 @@ mod problem;
 #[doc(hidden)]
 pub mod handler_bounds;
 
+#[cfg(feature = "testing")]
+pub(crate) use self::observer::RouteObserver;
 #[cfg(feature = "_sql")]
 pub use self::transaction::{IsTx, PendingTx};
 pub use self::{

@@ -1,0 +1,287 @@
+//! Sends duplicates of a request to a router, and explains why they are not replayed.
+
+use std::fmt;
+
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+    extract::Request,
+    http::{HeaderName, StatusCode, header, request, response},
+    response::Response,
+};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use serde_json::Value;
+use tower_service::Service as _;
+
+use crate::http::RouteObserver;
+
+const CONCURRENT_REQUESTS: usize = 8;
+const MAX_SHOWN_CHARACTERS: usize = 400;
+const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after its routes";
+
+/// Checks that a route replays the duplicates of a request. Returns the first response.
+///
+/// The `request` must succeed, so it needs credentials and an idempotency key that the store has
+/// not seen. This function sends:
+///
+/// 1. the request eight times at once. The handler must run once. The other requests must get its
+///    response, or a 409 if the handler is slow;
+/// 2. the request again, which must get a replay with the same status and body;
+/// 3. the same key with a different body, which must get a 4xx. This is skipped for a handler with
+///    the option `key`, because such a handler does not compare bodies.
+///
+/// It uses the header names of the route's runtime. It cannot see your database, so also assert
+/// that the write has happened once.
+///
+/// ```
+/// use axum::{Extension, Router, body::Body, extract::Request, routing::post};
+/// use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent, testing::assert_idempotent};
+///
+/// #[idempotent]
+/// async fn create_order(item: String) -> String {
+///     item
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// let runtime = IdempotencyRuntime::embedded(Caller::shared());
+/// let app = Router::new().route("/orders", post(create_order)).layer(Extension(runtime));
+/// let request = Request::post("/orders").header("Idempotency-Key", "k").body(Body::from("tea"));
+/// let response = assert_idempotent(app, request.unwrap()).await;
+/// assert_eq!(response.status(), 200);
+/// # }
+/// ```
+///
+/// # Panics
+///
+/// If a check fails. The message says what to change, for example if the attribute or the runtime
+/// is missing, or if the caller is unidentified.
+#[expect(clippy::panic, reason = "this is an assertion")]
+pub async fn assert_idempotent(app: Router, request: Request) -> Response {
+    let route = format!("{} {}", request.method(), request.uri().path());
+    match check(app, request).await {
+        Ok(first) => Response::from_parts(first.head, first.body.into()),
+        Err(reason) => panic!("`{route}` has failed the idempotency check: {reason}"),
+    }
+}
+
+async fn check(app: Router, request: Request) -> Result<Reply, String> {
+    let (mut head, body) = request.into_parts();
+    let body = read(body).await?;
+    let observer = RouteObserver::default();
+    head.extensions.insert(observer.clone());
+    let client = Client { app, head };
+    let concurrent = (0..CONCURRENT_REQUESTS).map(|_| client.send(body.clone()));
+    let concurrent = try_join_all(concurrent).await?;
+    let retry = client.send(body.clone()).await?;
+
+    let Some(route) = observer.route() else {
+        // An unguarded handler may succeed once, and then fail on a unique constraint.
+        let success = concurrent.iter().find(|reply| !reply.is_error());
+        return Err(explain_unguarded(success.unwrap_or(&retry)));
+    };
+    let Some(runtime) = &route.runtime else {
+        return Err(format!("the route has no runtime: {ADD_RUNTIME}"));
+    };
+    let replay_header = &runtime.settings.replay_header;
+    if !retry.has_header(replay_header) {
+        if !route.key_is_argument {
+            client.check_key(&runtime.settings.header)?;
+        }
+        return Err(explain_missing_replay(&concurrent, &retry));
+    }
+    let first = check_replays(concurrent, retry, replay_header)?;
+    if !route.key_is_argument {
+        client.check_different_body(&body, replay_header).await?;
+    }
+    Ok(first)
+}
+
+fn explain_unguarded(reply: &Reply) -> String {
+    if reply.is_problem("runtime-missing") {
+        // The extractor of a `Tx` rejects the request before the observer sees it.
+        format!(
+            "the route has no runtime, or its setup does not fit the handler: {ADD_RUNTIME}, and read the log of `idempotent_runtime`"
+        )
+    } else if reply.is_error() {
+        format!(
+            "the request has reached no handler with `#[idempotent]`: check its path and its credentials. It got {reply}"
+        )
+    } else {
+        "the handler runs for every duplicate: add `#[idempotent]` to it".to_owned()
+    }
+}
+
+fn explain_missing_replay(concurrent: &[Reply], retry: &Reply) -> String {
+    let reason = if retry.is_problem("caller-unidentified") {
+        "the caller is unidentified: add the option `subject = ..` to the attribute, or insert a `Subject` in your authentication middleware"
+    } else if retry.is_problem("response-unavailable") {
+        "the response cannot be replayed: check that it is no stream, and fits into `max_response_bytes`"
+    } else if retry.head.status.is_redirection() {
+        "a redirect is not recorded, so the handler runs again: return `(Verdict::Store, redirect)`"
+    } else if !retry.is_error() {
+        "the handler runs again for a retry: check that the store is up, that the caller and the key stay the same, and that the verdict is `Store`"
+    } else if concurrent.iter().all(Reply::is_error) {
+        "the request does not succeed, so there is nothing to replay: send a valid request with a new key"
+    } else {
+        "a retry of a successful request fails: check that the response is recorded, and that no extractor or middleware rejects duplicates"
+    };
+    format!("{reason}. The retry got {retry}")
+}
+
+/// Returns the only response that is not a replay.
+fn check_replays(
+    concurrent: Vec<Reply>,
+    retry: Reply,
+    replay_header: &HeaderName,
+) -> Result<Reply, String> {
+    let (replays, mut others): (Vec<_>, Vec<_>) = concurrent
+        .into_iter()
+        .chain([retry])
+        .filter(|reply| !reply.is_in_flight())
+        .partition(|reply| reply.has_header(replay_header));
+    let Some(first) = others.pop() else {
+        return Err("the store has seen this key before: use a new key for each test run".into());
+    };
+    if let Some(other) = others.first() {
+        return Err(format!(
+            "concurrent duplicates do not share one response: check that the handler succeeds at its first run, and that no middleware rejects duplicates. One got {other}, and another got {first}"
+        ));
+    }
+    let differs =
+        |replay: &&Reply| replay.head.status != first.head.status || replay.body != first.body;
+    if let Some(replay) = replays.iter().find(differs) {
+        return Err(format!(
+            "a middleware changes the response after it is recorded: move that work into the handler. The request got {first}, but its replay was {replay}"
+        ));
+    }
+    Ok(first)
+}
+
+/// Sends requests that differ only in their body.
+struct Client {
+    app: Router,
+    head: request::Parts,
+}
+
+impl Client {
+    async fn send(&self, body: Bytes) -> Result<Reply, String> {
+        let mut head = self.head.clone();
+        if let Some(length) = head.headers.get_mut(header::CONTENT_LENGTH) {
+            *length = body.len().into();
+        }
+        let request = Request::from_parts(head, Body::from(body));
+        let Ok(response) = self.app.clone().call(request).await;
+        let (head, body) = response.into_parts();
+        let body = read(body).await?;
+        Ok(Reply { head, body })
+    }
+
+    fn check_key(&self, key_header: &HeaderName) -> Result<(), String> {
+        if self.head.method.is_safe() {
+            return Err("this method is not guarded: use POST, PUT, PATCH or DELETE".into());
+        }
+        if !self.head.headers.contains_key(key_header) {
+            return Err(format!(
+                "the request has no key: add the header `{key_header}`"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Most extractors accept a trailing space, so that change comes first. A route that compares
+    /// JSON values replays it, and then gets one changed value after another.
+    async fn check_different_body(
+        &self,
+        body: &[u8],
+        replay_header: &HeaderName,
+    ) -> Result<(), String> {
+        let changed = with_one_change(&serde_json::from_slice(body).unwrap_or_default());
+        let changed_bodies = changed.iter().map(|json| json.to_string().into_bytes());
+        let bodies: Vec<_> = [[body, b" "].concat()]
+            .into_iter()
+            .chain(changed_bodies)
+            .collect();
+        for body in bodies {
+            let reply = self.send(body.into()).await?;
+            if reply.has_header(replay_header) {
+                continue;
+            }
+            if reply.head.status.is_client_error() {
+                return Ok(());
+            }
+            return Err(format!(
+                "the same key with a different payload is not rejected: check that the caller does not depend on the body. It got {reply}"
+            ));
+        }
+        if changed.is_empty() {
+            return Ok(());
+        }
+        Err("the same key with a different payload is replayed: check that the option `ignore` does not cover every field".into())
+    }
+}
+
+/// Returns a copy of `json` for each of its strings, numbers and booleans, with that value changed.
+fn with_one_change(json: &Value) -> Vec<Value> {
+    fn change_child(parent: &Value, index: &impl serde_json::value::Index) -> Vec<Value> {
+        let children = parent.get(index).map(with_one_change).unwrap_or_default();
+        let parents = children.into_iter().filter_map(|child| {
+            let mut parent = parent.clone();
+            *parent.get_mut(index)? = child;
+            Some(parent)
+        });
+        parents.collect()
+    }
+    match json {
+        Value::Null => Vec::new(),
+        Value::Bool(value) => vec![(!value).into()],
+        Value::Number(number) if number.as_f64() == Some(1.0) => vec![2.into()],
+        Value::Number(_) => vec![1.into()],
+        Value::String(text) => vec![format!("{text}x").into()],
+        Value::Array(items) => (0..items.len())
+            .flat_map(|index| change_child(json, &index))
+            .collect(),
+        Value::Object(fields) => fields
+            .keys()
+            .flat_map(|name| change_child(json, name))
+            .collect(),
+    }
+}
+
+async fn read(body: Body) -> Result<Bytes, String> {
+    let body = to_bytes(body, usize::MAX).await;
+    body.map_err(|error| format!("the body of the request or a response cannot be read: {error}"))
+}
+
+struct Reply {
+    head: response::Parts,
+    body: Bytes,
+}
+
+impl Reply {
+    fn has_header(&self, name: &HeaderName) -> bool {
+        self.head.headers.contains_key(name)
+    }
+
+    fn is_error(&self) -> bool {
+        self.head.status >= StatusCode::BAD_REQUEST
+    }
+
+    fn is_in_flight(&self) -> bool {
+        self.head.status == StatusCode::CONFLICT && self.has_header(&header::RETRY_AFTER)
+    }
+
+    /// Only selects the explanation of a failed check. A protocol may use snake case for the name.
+    fn is_problem(&self, name: &str) -> bool {
+        let body = String::from_utf8_lossy(&self.body);
+        self.is_error() && body.replace('_', "-").contains(name)
+    }
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let body = String::from_utf8_lossy(&self.body);
+        write!(f, "{} `{body:.MAX_SHOWN_CHARACTERS$}`", self.head.status)
+    }
+}
