@@ -35,7 +35,7 @@ pub enum ErrorKind {
     /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
     /// is a stream that can be sent only once.
     Request,
-    /// An id, a version or a cursor is malformed, or a decision does not fit its journal.
+    /// An id, version, cursor or message is malformed, or a decision does not fit its journal.
     InvalidArgument,
     /// The entry has changed since the operator read it, or a request is using it. Nothing was
     /// changed: read the entry again.

@@ -96,6 +96,10 @@ mod database;
 mod message;
 mod outcome;
 
+#[cfg(feature = "postgres")]
+pub use self::outbox::PostgresOutbox;
+#[cfg(feature = "sqlite")]
+pub use self::outbox::SqliteOutbox;
 #[cfg(feature = "rabbitmq")]
 pub use self::rabbitmq::{RabbitMq, RabbitPublisher};
 pub use self::{
@@ -103,7 +107,7 @@ pub use self::{
     in_process_bus::InProcessBus,
     inbox::{Inbox, NoopInbox, Staged},
     message::{Event, Message},
-    outbox::Outbox,
+    outbox::{Outbox, OutboxStatement},
     outcome::{Failure, Outcome},
     relay::{Publisher, Relay},
 };

@@ -1,16 +1,21 @@
 //! The outbox stores an event in the same transaction as the writes that the event reports.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use serde::Serialize;
 use sqlx::{Connection as _, Pool, SqlSafeStr as _};
 use tokio::sync::Notify;
 
 use super::{
-    database::{Database, Statement, TIMEOUT, Value, migrate, within},
+    database::{Database, Statement, TIMEOUT, Value, migrate, text, within},
     message::{Event, Message},
 };
-use crate::{error::Error, storage_key::Namespace, store::SqlDatabase, transaction::depth};
+use crate::{
+    error::{Error, ErrorKind},
+    storage_key::Namespace,
+    store::SqlDatabase,
+    transaction::depth,
+};
 
 const TABLE: &str = "outbox_messages";
 const SCHEMA: Statement = [
@@ -19,6 +24,11 @@ const SCHEMA: Statement = [
 ];
 const CHECK: &str = "UPDATE outbox_messages SET namespace = namespace, message_id = message_id, event_type = event_type, body = body, headers = headers, ordering_key = ordering_key, attempts = attempts, failures = failures, due_at = due_at, leased_by = leased_by, last_error = last_error, dead_at = dead_at, paused_at = paused_at, unhandled_ms = unhandled_ms WHERE false";
 const INSERT: &str = "INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key) VALUES ($1, $2, $3, $4, $5, $6)";
+/// Like [`INSERT`], but with the body in hex, so that all parameters have one type.
+const INSERT_FROM_TEXT: Statement = [
+    include_str!("sql/postgres/insert_from_text.sql"),
+    include_str!("sql/sqlite/insert_from_text.sql"),
+];
 const COLUMNS: &[&str] = &[
     "id",
     "namespace",
@@ -37,6 +47,14 @@ const COLUMNS: &[&str] = &[
     "paused_at",
     "unhandled_ms",
 ];
+
+/// An [`Outbox`] in PostgreSQL.
+#[cfg(feature = "postgres")]
+pub type PostgresOutbox = Outbox<sqlx::Postgres>;
+
+/// An [`Outbox`] in SQLite.
+#[cfg(feature = "sqlite")]
+pub type SqliteOutbox = Outbox<sqlx::Sqlite>;
 
 /// A table of events that wait until they are published. It is in the database that the producer
 /// writes to.
@@ -187,6 +205,41 @@ impl<DB: SqlDatabase> Outbox<DB> {
         self.stored.notify_one();
         Ok(())
     }
+
+    /// Returns the statement that stores this message, for a transaction of another database
+    /// driver. [The guide](crate::guide::existing_service#the-outbox-with-any-driver) has an
+    /// example with `tokio-postgres`.
+    ///
+    /// Execute it **in the transaction of your other writes**, in the database and schema of this
+    /// outbox. Unlike [`send`](Self::send), this method cannot check that a transaction is open.
+    /// Messages with the same [ordering key](Message::ordered_by) are published in the order in
+    /// which you execute their statements.
+    ///
+    /// This call wakes the relay of this process, so make it shortly before the commit. Otherwise
+    /// the message can wait for one [poll interval](super::Relay::poll).
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message id, the event type or the name
+    /// of a header is empty, longer than 255 bytes or has control characters.
+    pub fn statement(&self, message: &Message) -> Result<OutboxStatement, Error> {
+        message
+            .check()
+            .map_err(|failure| Error::new(ErrorKind::InvalidArgument, failure.to_string()))?;
+        let values = vec![
+            Some(self.namespace.as_str().to_owned()),
+            Some(message.id.clone()),
+            Some(message.event_type.clone()),
+            Some(const_hex::encode(&message.body)),
+            Some(serde_json::json!(message.headers).to_string()),
+            message.ordering_key.clone(),
+        ];
+        self.stored.notify_one();
+        Ok(OutboxStatement {
+            sql: text::<DB>(INSERT_FROM_TEXT),
+            values,
+        })
+    }
 }
 
 impl<DB: SqlDatabase> Clone for Outbox<DB> {
@@ -196,5 +249,38 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             namespace: self.namespace.clone(),
             stored: Arc::clone(&self.stored),
         }
+    }
+}
+
+/// The SQL and the values that store one message: see [`Outbox::statement`].
+#[derive(Clone)]
+#[must_use = "the message is only stored if you execute this statement"]
+pub struct OutboxStatement {
+    sql: &'static str,
+    values: Vec<Option<String>>,
+}
+
+impl OutboxStatement {
+    /// One statement with numbered parameters. It is the same for all messages, so a driver can
+    /// prepare it once.
+    #[must_use]
+    pub fn sql(&self) -> &'static str {
+        self.sql
+    }
+
+    /// The parameters, in order. Bind each one as text, and `None` as NULL. Their number and their
+    /// meaning may change in any release.
+    #[must_use]
+    pub fn values(&self) -> &[Option<String>] {
+        &self.values
+    }
+}
+
+/// Does not show the values, because they may contain personal data.
+impl fmt::Debug for OutboxStatement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OutboxStatement")
+            .field("sql", &self.sql)
+            .finish_non_exhaustive()
     }
 }
