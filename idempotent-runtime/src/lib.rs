@@ -76,6 +76,7 @@
 //! | you want to | look at |
 //! |---|---|
 //! | protect a handler | [`#[idempotent]`](macro@idempotent) and its options, [`IdempotencyRuntime`], [`Settings`] |
+//! | add the library to a service that already runs | [`guide::existing_service`] |
 //! | tell callers apart | [`Caller`], [`Subject`] |
 //! | read the key in a handler | [`IdempotencyContext`] |
 //! | charge a card, or call another service | [`Steps`], [`guide::steps`] |

@@ -36,6 +36,11 @@ struct Readme;
 #[doc = include_str!("../../idempotent-runtime/src/guide/sea_orm.md")]
 struct SeaOrm;
 
+/// Runs the examples of the guide's page about existing services.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/existing_service.md")]
+struct ExistingService;
+
 /// Runs the example of the guide's page about layers.
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]

@@ -2,6 +2,7 @@
 //!
 //! | page | answers |
 //! |---|---|
+//! | [`existing_service`] | Does it fit my stack? What must I check in a service that already runs? |
 //! | [`settings`] | What can I set, for all handlers and for one? How are callers told apart? |
 //! | [`stores`] | Which store do I need, and how do I set it up? |
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
@@ -11,6 +12,7 @@
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
 //! | [`steps`] | How do I charge a card, refund it, and find unfinished payments? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
+//! | [`diesel`] | How do Diesel queries join the transaction of a handler? |
 //! | [`client`] | How does my program retry calls to other services? |
 //! | [`errors`] | Why was a request refused, and what must the client do? |
 //! | [`metrics`] | What is counted, and what needs an alert? |
@@ -24,6 +26,21 @@
 //
 // All pages are always shown. If the examples of a page need a feature, they are tested only with
 // this feature.
+
+/// Which stacks fit, and what to check in a service that already runs.
+///
+/// [callers]: settings#callers
+/// [diesel]: diesel
+/// [guests]: settings#guests
+/// [layers]: layers
+/// [messages]: messages
+/// [openapi]: openapi
+/// [sea_orm]: self::sea_orm
+/// [stores]: stores
+/// [transactions]: transactions
+// The examples need `tokio-postgres`, so the package `idempotent-tests` runs them.
+#[cfg_attr(not(doctest), doc = include_str!("existing_service.md"))]
+pub mod existing_service {}
 
 /// All settings, and the options of the attribute.
 ///
@@ -149,6 +166,15 @@ pub mod steps {}
 ///
 #[cfg_attr(any(not(doctest), all(feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
+
+/// Diesel queries in the transaction of a handler.
+///
+/// [existing_service]: existing_service#the-outbox-with-any-driver
+/// [stores]: stores
+/// [transactions]: transactions
+// The example needs the bridge, so the package `diesel-orders` compiles it.
+#[cfg_attr(not(doctest), doc = include_str!("diesel.md"))]
+pub mod diesel {}
 
 /// A client for calls to other services. It sends a request again with the same key.
 ///
