@@ -78,6 +78,11 @@ impl Argument {
         types::name(&self.declared.ty).is_some_and(|name| name.to_string().ends_with("Tx"))
     }
 
+    /// True if the name of the type is `Steps`.
+    pub(crate) fn is_steps(&self) -> bool {
+        types::name(&self.declared.ty).is_some_and(|name| name == "Steps")
+    }
+
     /// True if the type has the name of an extractor that reads the body.
     pub(crate) fn may_be_body(&self) -> bool {
         let ty = &self.declared.ty;
@@ -164,12 +169,9 @@ pub(crate) fn find_steps_in_transaction(
     arguments: &[Argument],
 ) -> Option<Error> {
     options.transaction?;
-    let steps = arguments
-        .iter()
-        .map(|argument| &argument.declared.ty)
-        .find(|ty| types::name(ty).is_some_and(|name| name == "Steps"))?;
+    let steps = arguments.iter().find(|argument| argument.is_steps())?;
     Some(Error::new_spanned(
-        steps,
+        &steps.declared.ty,
         "`Steps` can't be used with the option `transaction`, because no transaction may stay open during a call to another service: \
          remove the option and any `Tx` argument, and write to the database in `steps.transaction(..)`",
     ))

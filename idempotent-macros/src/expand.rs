@@ -38,7 +38,7 @@ use crate::{
     function::{Function, generated_name},
     handler::Handler,
     options::AttributeOptions,
-    subject,
+    subject, utoipa,
 };
 
 /// Expands `#[idempotent(options)] item`.
@@ -69,7 +69,7 @@ fn expand(
     if errors.is_empty() {
         let runtime = &parsed.runtime;
         let attribute = quote!(#[#runtime::idempotent(#options)]);
-        if let Some(expansion) = expand_others_first(&attribute, &function) {
+        if let Some(expansion) = expand_others_first(&attribute, &parsed, &function) {
             return Ok(expansion);
         }
     }
@@ -80,7 +80,11 @@ fn expand(
 /// Makes the compiler expand `#[utoipa::path]`, and each `#[cfg]` in the signature, before
 /// `#[idempotent]`. For a `#[cfg]`, returns the function twice: for a true and for a false
 /// condition. The compiler keeps one of the two.
-fn expand_others_first(attribute: &TokenStream, function: &Function) -> Option<TokenStream> {
+fn expand_others_first(
+    attribute: &TokenStream,
+    options: &AttributeOptions,
+    function: &Function,
+) -> Option<TokenStream> {
     let (mut when_true, mut when_false) = (function.clone(), function.clone());
     if let Some(condition) = conditions::resolve_first(&mut when_true.sig, true) {
         conditions::resolve_first(&mut when_false.sig, false);
@@ -91,8 +95,9 @@ fn expand_others_first(attribute: &TokenStream, function: &Function) -> Option<T
     }
     let index = function.attrs.iter().position(attributes::is_utoipa)?;
     let mut function = function.clone();
-    let utoipa = function.attrs.remove(index);
-    Some(quote!(#utoipa #attribute #function))
+    let mut path = function.attrs.remove(index);
+    let items = utoipa::extend(&mut path, options, &function);
+    Some(quote!(#items #path #attribute #function))
 }
 
 fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
@@ -181,7 +186,11 @@ fn outer_signature(handler: &Handler) -> TokenStream {
     closing.set_span(end);
     let at = at.located_at(end);
     let future = quote_spanned!(at=> impl ::core::future::Future<Output = #returned>);
-    let output = quote_spanned!(at=> -> #runtime::Run<#future);
+    let marker = options.openapi_marker().map(|marker| {
+        let marker = format_ident!("{marker}", span = at);
+        quote_spanned!(at=> , #runtime::openapi::#marker)
+    });
+    let output = quote_spanned!(at=> -> #runtime::Run<#future #marker);
     quote!(#vis #fn_token #ident #generics #inputs #output #closing #bounds)
 }
 

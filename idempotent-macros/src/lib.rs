@@ -4,6 +4,7 @@
 
 mod expand;
 mod non_idempotent;
+mod utoipa;
 mod checks;
 mod handler;
 mod subject;
@@ -58,6 +59,7 @@ use proc_macro::TokenStream;
 /// | [`on_lost_run = "unknown"`](#on_lost_run) | If the first run was lost in a crash or a panic, retries get a 409 until an operator decides. With `"retry"`, the default, the handler runs again. |
 /// | [`verdict = path`](#verdict) | A function that decides which responses are stored. Without it, these are the responses with a 2xx status. |
 /// | [`ignore("/sentAt", ..)`](#ignore) | JSON members that a retry may change. |
+/// | [`openapi = false`](#openapi) | Adds nothing to the OpenAPI document. |
 /// | `crate = path` | The path of the runtime, if another crate re-exports it. A renamed dependency is found without this option. |
 ///
 /// Durations are written as the crate [humantime](https://docs.rs/humantime) reads them: `90min`,
@@ -255,6 +257,16 @@ use proc_macro::TokenStream;
 /// async fn create_order(Json(order): Json<Vec<String>>) {}
 /// ```
 ///
+/// ## `openapi`
+///
+/// Above `#[utoipa::path(..)]`, or in a router of aide with the feature `aide`, the attribute adds
+/// the header `Idempotency-Key` and the responses 400, 409, 422 and 503 to the OpenAPI document.
+/// Your own description of the header or of a status wins. A handler with [`key`](#key) gets no
+/// header.
+///
+/// The attribute describes the default header and protocol. If your runtime changes either, write
+/// `openapi = false`. See `guide::openapi`.
+///
 /// # Which functions
 ///
 /// The attribute works on an `async fn` that Axum accepts as a handler, with these rules:
@@ -266,9 +278,9 @@ use proc_macro::TokenStream;
 /// - In the body of a handler `create`, the name `create` means this handler, also within an `impl`
 ///   block. To call another function `create` of the same module, write `self::create`.
 /// - An argument may have a `#[cfg]`.
-/// - Other attributes, such as `instrument` and `utoipa::path`, may stand above or below
-///   `#[idempotent]`. So may `debug_handler`, but with [`transaction`](#transaction) it must stand
-///   below.
+/// - Other attributes, such as `instrument`, may stand above or below `#[idempotent]`. So may
+///   `debug_handler`, but with [`transaction`](#transaction) it must stand below. Put
+///   `utoipa::path` below, so that it gets [the header and the errors](#openapi).
 ///
 /// A retry gets the stored response, so the handler must return a response that can be stored. The
 /// compiler rejects a `Redirect` without a [verdict](#verdict), `Sse`, a raw `Body`, streams and
@@ -305,6 +317,9 @@ use proc_macro::TokenStream;
 ///     }
 /// }
 /// ```
+///
+/// With `required`, `key` or `openapi = false`, `Run` has a second parameter from the runtime's
+/// module `openapi`, such as `Run<.., RequiredKey>`.
 ///
 /// # Calling the handler
 ///

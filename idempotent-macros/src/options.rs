@@ -7,11 +7,12 @@ use proc_macro_crate::{FoundCrate, crate_name};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, format_ident, quote};
 use syn::{
-    Error, Expr, Lit, LitStr, Meta, Path, Result, parse::Parse, parse_quote, spanned::Spanned,
+    Error, Expr, Lit, LitBool, LitStr, Meta, Path, Result, parse::Parse, parse_quote,
+    spanned::Spanned,
 };
 
 /// Each option, and an example of it for the error messages.
-const OPTIONS: [(&str, &str); 15] = [
+const OPTIONS: [(&str, &str); 16] = [
     ("required", "required"),
     ("transaction", "transaction = tx"),
     ("subject", "subject = user.id"),
@@ -26,6 +27,7 @@ const OPTIONS: [(&str, &str); 15] = [
     ("on_lost_run", "on_lost_run = \"unknown\""),
     ("verdict", "verdict = path::to::function"),
     ("ignore", "ignore(\"/pointer\")"),
+    ("openapi", "openapi = false"),
     ("crate", "crate = path::to::idempotent_runtime"),
 ];
 
@@ -36,6 +38,10 @@ pub(crate) struct AttributeOptions {
     pub(crate) transaction: Option<Span>,
     /// The name of the argument that is the transaction: `tx` in `transaction = tx`.
     pub(crate) tx: Option<Ident>,
+    /// True if the attribute has the option `required`.
+    pub(crate) is_required: bool,
+    /// False if the attribute has the option `openapi = false`.
+    pub(crate) has_openapi: bool,
     /// The options `subject`, `key` and `compare`, with their expressions over the arguments of the
     /// handler.
     pub(crate) expressions: Vec<(String, Expr)>,
@@ -70,6 +76,8 @@ impl AttributeOptions {
             runtime: runtime.map_or_else(find_runtime, Ok)?,
             transaction: find("transaction").map(Spanned::span),
             tx: None,
+            is_required: find("required").is_some(),
+            has_openapi: true,
             expressions: Vec::new(),
             fields: Vec::new(),
         };
@@ -106,6 +114,17 @@ impl AttributeOptions {
             .map(|(_, expression)| expression)
     }
 
+    /// The marker from the runtime's module `openapi` for these options. `None` for the default.
+    pub(crate) fn openapi_marker(&self) -> Option<&'static str> {
+        if !self.has_openapi {
+            Some("Undocumented")
+        } else if self.expression("key").is_some() {
+            Some("ArgumentKey")
+        } else {
+            self.is_required.then_some("RequiredKey")
+        }
+    }
+
     /// The path of the crate `idempotent-runtime`. The compiler reports errors about this path at
     /// `place`.
     pub(crate) fn runtime_at(&self, place: Span) -> TokenStream {
@@ -136,6 +155,7 @@ impl AttributeOptions {
         };
         match &*name {
             "crate" => drop(value::<Path>(meta, "a path")?),
+            "openapi" => self.has_openapi = value::<LitBool>(meta, "`true` or `false`")?.value,
             "subject" | "key" | "compare" => {
                 let expression = match value(meta, "an expression")? {
                     // For `compare = (a, b)`, mistakes in `a` and in `b` are reported separately.

@@ -82,6 +82,7 @@
 //! | charge a card, or call another service | [`Steps`], [`guide::steps`] |
 //! | handle webhooks or jobs once | [`guide::recipes`], [`IdempotencyRuntime::once`] |
 //! | protect a route without a handler of your own | [`IdempotencyLayer`], [`guide::layers`] |
+//! | show the key and the errors in an OpenAPI document | [`guide::openapi`] |
 //! | keep the promises of an API about keys | [`Protocol`] |
 //! | list unfinished requests, and decide them | the module [`operator`] |
 //! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
@@ -109,6 +110,7 @@
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
+//! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
 //! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 
 #[expect(
@@ -128,6 +130,7 @@ pub mod guide;
 pub mod testing;
 pub mod operator;
 mod http;
+pub mod openapi;
 pub mod steps;
 mod runtime;
 mod once;
@@ -181,7 +184,9 @@ pub use self::{
     caller::{Caller, Subject},
     engine::{Health, StoreHealth},
     error::{Error, ErrorKind},
-    http::{IdempotencyContext, IdempotencyLayer, IdempotencyService, Idempotent, Run},
+    http::{
+        IdempotencyContext, IdempotencyLayer, IdempotencyService, Idempotent, Run, RunResponse,
+    },
     idempotency_key::IdempotencyKey,
     once::{OnceError, RunOnce},
     protocol::{ProblemDetails, Protocol},
@@ -199,6 +204,7 @@ pub mod __private {
     pub use crate::http::{FromArguments, Judge, Options, RunIn, Via, handler_bounds};
     #[cfg(feature = "_sql")]
     pub use crate::http::{IsTx, PendingTx};
+    pub use crate::openapi::document;
     #[cfg(feature = "_sql")]
     pub use crate::transaction::EndedByHand;
 

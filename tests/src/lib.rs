@@ -41,6 +41,11 @@ struct SeaOrm;
 #[doc = include_str!("../../idempotent-runtime/src/guide/existing_service.md")]
 struct ExistingService;
 
+/// Runs the examples of the guide's page about OpenAPI.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/openapi.md")]
+struct OpenApi;
+
 /// Runs the example of the guide's page about layers.
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]

@@ -106,6 +106,12 @@ async fn beside_utoipa() {
     let (router, api) = router.split_for_parts();
     answers(router.clone(), "/above").await;
     answers(router, "/below").await;
+    assert!(
+        api.components
+            .unwrap()
+            .schemas
+            .contains_key("IdempotencyProblem")
+    );
     for path in ["/above", "/below", "/if"] {
         let body = api
             .paths

@@ -15,6 +15,7 @@
 //! | [`diesel`] | How do Diesel queries join the transaction of a handler? |
 //! | [`client`] | How does my program retry calls to other services? |
 //! | [`errors`] | Why was a request refused, and what must the client do? |
+//! | [`openapi`] | How do the key and the errors get into my OpenAPI document? |
 //! | [`metrics`] | What is counted, and what needs an alert? |
 //! | [`testing`] | How do I test handlers, and a store of my own? |
 //! | [`limits`] | What must I take care of myself? |
@@ -192,6 +193,14 @@ pub mod client {}
 /// [steps]: steps
 #[doc = include_str!("errors.md")]
 pub mod errors {}
+
+/// The key header and the errors in the documents of utoipa and aide.
+///
+/// [errors]: errors
+/// [settings]: settings
+// The examples need utoipa and aide, so the package `idempotent-tests` runs them.
+#[cfg_attr(not(doctest), doc = include_str!("openapi.md"))]
+pub mod openapi {}
 
 /// The metrics, and which of them need an alert.
 ///

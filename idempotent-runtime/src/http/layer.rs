@@ -224,12 +224,12 @@ impl IdempotencyLayer {
             layer: Some(&self.judge),
             ..self.options
         };
-        let run = Run::new(&options, request, |mut request: Request, _| {
+        let run: Run<_> = Run::new(&options, request, |mut request: Request, _| {
             request.extensions_mut().insert(BelowLayer);
             let handler = async move { inner.call(request).await.into_response() };
             (FromArguments::default(), handler)
         });
-        run.await
+        run.await.into_response()
     }
 }
 

@@ -4,6 +4,8 @@
 //! the handler. [`Run`] claims the key, runs the handler and records its response. For a retry,
 //! [`Run`] returns the recorded response, and the handler does not run.
 
+#[cfg(feature = "aide")]
+mod aide;
 mod layer;
 #[cfg(feature = "_sql")]
 mod transaction;
@@ -35,5 +37,5 @@ pub use self::{
     judge::Judge,
     layer::{IdempotencyLayer, IdempotencyService},
     options::Options,
-    run::{FromArguments, Run, RunIn},
+    run::{FromArguments, Run, RunIn, RunResponse},
 };

@@ -1,7 +1,9 @@
 //! The future that an `#[idempotent]` function returns.
 
 use std::{
+    fmt,
     future::Future,
+    marker::PhantomData,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     sync::Arc,
@@ -29,6 +31,7 @@ use crate::{
     engine::{self, Admission, Detached, Lease, Refusal, admit},
     idempotency_key::IdempotencyKey,
     metrics::RouteMetrics,
+    openapi::OptionalKey,
     protocol::UNFINISHED_HEADER,
     runtime::{self, Runtime, Verdict},
     steps::Ending,
@@ -41,10 +44,35 @@ pin_project! {
     ///
     /// If the request has no key and the handler has no transaction, this future only runs the
     /// handler.
+    ///
+    /// `D` is a marker from the module [`openapi`](crate::openapi).
     #[must_use = "futures do nothing unless you `.await` or poll them"]
-    pub struct Run<F> {
+    pub struct Run<F, D = OptionalKey> {
         #[pin]
         state: State<F>,
+        marker: PhantomData<fn() -> D>,
+    }
+}
+
+/// The output of [`Run`]: the response of the handler, a replay or a problem. Return it from a
+/// handler, or call [`into_response`](IntoResponse::into_response).
+///
+/// `T` is the declared return type of the handler, from which aide infers its responses.
+#[must_use]
+pub struct RunResponse<T, D = OptionalKey> {
+    response: Response,
+    marker: PhantomData<fn() -> (T, D)>,
+}
+
+impl<T, D> IntoResponse for RunResponse<T, D> {
+    fn into_response(self) -> Response {
+        self.response
+    }
+}
+
+impl<T, D> fmt::Debug for RunResponse<T, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.response.fmt(f)
     }
 }
 
@@ -88,7 +116,7 @@ pub struct FromArguments {
     pub compared: Vec<u8>,
 }
 
-impl<F> Run<F> {
+impl<F, D> Run<F, D> {
     /// For unit tests: returns the future of the handler itself, which has the return type that the
     /// handler declares. That future ignores the idempotency key of the request.
     ///
@@ -143,7 +171,10 @@ impl<F> Run<F> {
                 handler: Some(handler),
             },
         };
-        Self { state }
+        Self {
+            state,
+            marker: PhantomData,
+        }
     }
 }
 
@@ -219,13 +250,25 @@ fn log_guarded_twice(options: &Options<'_>) {
     }
 }
 
-impl<F> Future for Run<F>
+impl<F, D> Future for Run<F, D>
 where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
-    type Output = Response;
+    type Output = RunResponse<F::Output, D>;
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Response> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.poll_response(cx).map(|response| RunResponse {
+            response,
+            marker: PhantomData,
+        })
+    }
+}
+
+impl<F, D> Run<F, D>
+where
+    F: Future<Output: IntoResponse> + Send + 'static,
+{
+    fn poll_response(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Response> {
         let mut state = self.project().state;
         loop {
             let (start, handler) = match state.as_mut().project() {

@@ -6,7 +6,7 @@ use axum::{
     Extension, Router,
     body::Body,
     extract::{Path, Request},
-    response::Response,
+    response::{IntoResponse, Response},
     routing::{any, post},
 };
 use idempotent_runtime::{
@@ -38,7 +38,7 @@ async fn notify() -> (Verdict, &'static str) {
 #[idempotent]
 async fn pay(Extension(runs): Extension<Runs>) -> Response {
     let _ = runs.add();
-    notify(().into()).await
+    notify(().into()).await.into_response()
 }
 
 fn app(builder: Builder, runs: &Runs) -> (Router, IdempotencyRuntime) {

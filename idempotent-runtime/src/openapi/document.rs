@@ -1,0 +1,101 @@
+//! The parts that are added to a document. They are written once, as JSON, and deserialized into
+//! the types of aide or utoipa. So this crate depends on no version of utoipa.
+//!
+//! The JSON has no numbers: with the feature `arbitrary_precision` of `serde_json`, untagged enums
+//! may fail to read them.
+
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// The default name of the key header.
+pub const HEADER: &str = "Idempotency-Key";
+
+/// The name of the problem's schema among the components.
+pub const PROBLEM: &str = "IdempotencyProblem";
+
+pub(crate) const HEADER_DESCRIPTION: &str = "A unique value for this request, such as a random UUID: \
+    1 to 255 characters of printable ASCII, in double quotes if it has spaces or commas. \
+    A retry with the same key and payload gets the stored response.";
+
+/// The statuses of the problems, and their descriptions.
+pub(crate) const RESPONSES: [(u16, &str); 4] = [
+    (
+        400,
+        "The idempotency key is malformed, or a required key is missing.",
+    ),
+    (
+        409,
+        "A request with this idempotency key is in flight, its outcome is unknown, or its response cannot be replayed.",
+    ),
+    (
+        422,
+        "The idempotency key was used with a different payload.",
+    ),
+    (
+        503,
+        "The idempotency store is unavailable, or the service is overloaded. Retry with the same key.",
+    ),
+];
+
+/// The Parameter Object of the key header, which is not required.
+#[must_use]
+pub fn header<T: DeserializeOwned>() -> T {
+    // It has no example, because tools such as Swagger UI would send that key with every request.
+    convert(json!({
+        "name": HEADER,
+        "in": "header",
+        "description": HEADER_DESCRIPTION,
+        "required": false,
+        "schema": { "type": "string" },
+    }))
+}
+
+/// The Schema Object of [`ProblemDetails`](crate::ProblemDetails).
+#[must_use]
+pub fn problem<T: DeserializeOwned>() -> T {
+    convert(json!({
+        "type": "object",
+        "description": "Why a request was rejected (RFC 9457).",
+        "required": ["type", "title", "status", "detail"],
+        "properties": {
+            "type": { "type": "string", "description": "A URI that identifies the kind of problem." },
+            "title": { "type": "string", "description": "A short summary for people." },
+            "status": { "type": "integer", "description": "The status of this response." },
+            "detail": { "type": "string", "description": "An explanation for people." },
+            "retry": {
+                "type": "string",
+                "enum": ["same-key", "new-key", "never"],
+                "description": "Whether the client may send the request again, and with which key.",
+            },
+            "original_status": {
+                "type": "integer",
+                "description": "The status of the first response, if it cannot be replayed.",
+            },
+        },
+    }))
+}
+
+/// The Responses Object of the problems. It refers to the component [`PROBLEM`].
+#[must_use]
+pub fn responses<T: DeserializeOwned>() -> T {
+    let schema = json!({ "$ref": format!("#/components/schemas/{PROBLEM}") });
+    let entry = |(status, text): (u16, _)| (status.to_string(), response::<Value>(text, &schema));
+    convert(RESPONSES.into_iter().map(entry).collect())
+}
+
+pub(crate) fn response<T: DeserializeOwned>(description: &str, schema: &Value) -> T {
+    convert(json!({
+        "description": description,
+        "content": { "application/problem+json": { "schema": schema } },
+    }))
+}
+
+#[expect(
+    clippy::expect_used,
+    reason = "the JSON is constant, and tests read it with each supported library"
+)]
+fn convert<T: DeserializeOwned>(json: Value) -> T {
+    serde_json::from_value(json).expect(
+        "`#[idempotent]` does not support this version of the OpenAPI library: add the option `openapi = false`",
+    )
+}

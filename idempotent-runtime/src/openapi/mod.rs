@@ -1,0 +1,24 @@
+//! What `#[idempotent]` adds to an OpenAPI document: see [`guide::openapi`](crate::guide::openapi).
+//!
+//! aide knows a handler only by its types. So the attribute puts one of these markers into the
+//! return type of the handler, as the second parameter of [`Run`](crate::Run). A marker does not
+//! change how the handler runs. You write it only in a trait that declares a handler.
+
+#[doc(hidden)]
+pub mod document;
+
+/// The key is in a header, which is optional unless the handler has `Steps`. This is the default.
+#[derive(Debug)]
+pub enum OptionalKey {}
+
+/// The handler has the option `required`.
+#[derive(Debug)]
+pub enum RequiredKey {}
+
+/// The handler has the option `key`, with or without `required`.
+#[derive(Debug)]
+pub enum ArgumentKey {}
+
+/// The handler has the option `openapi = false`, whatever its other options are.
+#[derive(Debug)]
+pub enum Undocumented {}

@@ -1,0 +1,96 @@
+//! The promises for every library. The parent module has the handlers.
+
+use axum::{Router, routing::post};
+use idempotent_tests::http::{Embedded, keyed, send};
+use serde_json::Value;
+
+use super::document;
+use crate::document::{OWN, PROBLEMS, key_header, problems, validate};
+
+pub(super) fn operation(path: &str) -> Value {
+    document()["paths"][path]["post"].take()
+}
+
+#[test]
+fn a_handler_gets_an_optional_header_and_the_problems() {
+    for operation in ["/plain", "/empty"].map(operation) {
+        let header = key_header(&operation).unwrap();
+        assert_eq!(header["name"], "Idempotency-Key");
+        assert_eq!(header["schema"]["type"], "string");
+        assert_ne!(header["required"], true);
+        assert_eq!(problems(&operation), PROBLEMS);
+    }
+}
+
+#[test]
+fn a_handler_keeps_its_own_documentation() {
+    for operation in ["/plain", "/off"].map(operation) {
+        assert_eq!(operation["parameters"][0]["name"], "page");
+        assert_eq!(operation["parameters"][0]["in"], "query");
+        for body in [&operation["requestBody"], &operation["responses"]["200"]] {
+            assert_eq!(
+                body["content"]["application/json"]["schema"]["$ref"],
+                "#/components/schemas/Order"
+            );
+        }
+    }
+}
+
+#[test]
+fn required_and_steps_make_the_header_required() {
+    for operation in ["/required", "/steps", "/steps-last"].map(operation) {
+        assert_eq!(key_header(&operation).unwrap()["required"], true);
+    }
+}
+
+#[test]
+fn a_key_from_the_arguments_has_no_header() {
+    let operation = operation("/webhook");
+    assert_eq!(key_header(&operation), None);
+    assert_eq!(problems(&operation), PROBLEMS);
+}
+
+#[test]
+fn it_can_be_turned_off() {
+    let operation = operation("/off");
+    assert_eq!(key_header(&operation), None);
+    assert_eq!(problems(&operation), [""; 0]);
+}
+
+#[test]
+fn the_users_header_and_statuses_win() {
+    for operation in ["/own", "/own-types"].map(operation) {
+        let header = key_header(&operation).unwrap();
+        assert_eq!(header["description"], OWN);
+        assert_ne!(header["required"], true);
+        assert_eq!(operation["responses"]["400"]["description"], OWN);
+        assert_eq!(operation["responses"]["409"]["description"], OWN);
+        assert_eq!(problems(&operation), ["422", "503"]);
+    }
+}
+
+#[tokio::test]
+async fn the_schema_describes_a_real_problem() {
+    let app = Embedded::shared().on(Router::new().route("/", post(super::empty)));
+    send(&app, keyed("/", "key", "one")).await;
+    let reply = send(&app, keyed("/", "key", "two")).await;
+    assert_eq!(reply.status, 422);
+    let problem: Value = serde_json::from_slice(&reply.body).unwrap();
+
+    let schema = &document()["components"]["schemas"]["IdempotencyProblem"];
+    for (name, value) in problem.as_object().unwrap() {
+        let kind = if value.is_u64() { "integer" } else { "string" };
+        assert_eq!(schema["properties"][name]["type"], kind, "{name}");
+    }
+    for name in schema["required"].as_array().unwrap() {
+        assert!(problem.get(name.as_str().unwrap()).is_some(), "{name}");
+    }
+    let retries = schema["properties"]["retry"]["enum"].as_array().unwrap();
+    assert!(retries.contains(&problem["retry"]));
+}
+
+#[test]
+fn the_document_is_valid_openapi() {
+    let output = validate(&document());
+    assert!(output.status.success(), "{output:?}");
+}
