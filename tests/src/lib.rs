@@ -50,3 +50,9 @@ struct OpenApi;
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]
 struct Layers;
+
+/// Runs the examples of the attributes.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-macros/src/idempotent.md")]
+#[doc = include_str!("../../idempotent-macros/src/non_idempotent.md")]
+struct Attributes;
