@@ -108,6 +108,7 @@
 //! | `sqlite` | `SqliteStore`, transactional handlers, and the module `messages`. SQLite itself is compiled into the program |
 //! | `sea-orm` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer. Needs `postgres` or `sqlite` |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
+//! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
 //! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
@@ -121,7 +122,12 @@ extern crate self as idempotent_runtime;
 
 #[cfg(all(
     feature = "_sql",
-    not(any(feature = "postgres", feature = "sqlite", feature = "rabbitmq"))
+    not(any(
+        feature = "postgres",
+        feature = "sqlite",
+        feature = "rabbitmq",
+        feature = "nats"
+    ))
 ))]
 compile_error!("`_sql` is internal: turn on the feature `postgres` or `sqlite` instead");
 

@@ -165,7 +165,7 @@ pub mod steps {}
     doc = "Reference: the module [`messages`](crate::messages)."
 )]
 ///
-#[cfg_attr(any(not(doctest), all(feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
+#[cfg_attr(any(not(doctest), all(feature = "nats", feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
 
 /// Diesel queries in the transaction of a handler.

@@ -40,8 +40,9 @@ const MAX_COUNTED_MESSAGES: usize = 1024;
 /// Handles messages: calls the handler for the type of the event, and skips duplicates with an
 /// [`Inbox`].
 ///
-/// `RabbitMq` (feature `rabbitmq`) or an [`InProcessBus`](super::InProcessBus) delivers the
-/// messages. For another broker, call [`deliver`](Self::deliver) yourself.
+/// `RabbitMq` (feature `rabbitmq`), `Nats` (feature `nats`) or an
+/// [`InProcessBus`](super::InProcessBus) delivers the messages. For another broker, call
+/// [`deliver`](Self::deliver) yourself.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -143,8 +144,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// Adds the handler for events of the type `E`. The writes of the handler through its `Tx` take
     /// effect once. Other effects, such as a call to another service, can happen again.
     ///
-    /// An event type can have only one handler. If it has two, `RabbitMq::run` returns an error,
-    /// and [`deliver`](Self::deliver) fails for every message.
+    /// An event type can have only one handler. If it has two, `RabbitMq::run` and `Nats::run`
+    /// return an error, and [`deliver`](Self::deliver) fails for every message.
     #[must_use]
     pub fn on<E, H, F>(mut self, handler: H) -> Self
     where

@@ -30,7 +30,8 @@ pub(super) const MAX_NAME_LENGTH: usize = 255;
 /// To publish the event, its type needs [`Serialize`]. To handle the event, its type needs
 /// `Deserialize`.
 pub trait Event: Send + 'static {
-    /// The name of this type of event. With RabbitMQ it is also the routing key.
+    /// The name of this type of event. With RabbitMQ it is also the routing key, and with NATS the
+    /// end of the subject.
     const TYPE: &'static str;
 
     /// The business fact that the event reports, such as `order-17-placed`. Set this if several

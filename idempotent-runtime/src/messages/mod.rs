@@ -21,7 +21,9 @@
 //!   delivered again.
 //!
 //! With the feature `rabbitmq`, `RabbitPublisher` publishes the events to RabbitMQ, and `RabbitMq`
-//! delivers the messages of a queue to a consumer.
+//! delivers the messages of a queue to a consumer. With the feature `nats`, `NatsPublisher` and
+//! `Nats` do the same with NATS JetStream. [The guide](crate::guide::messages#another-broker) shows
+//! how to use another broker, such as Kafka.
 //!
 //! # Message ids
 //!
@@ -29,64 +31,14 @@
 //! this id for you. Most clients of RabbitMQ do not set it (pika, kombu, celery, dramatiq, amqplib
 //! and `rabbitmq-client` among them), so set the property `message_id` there. Do not use the
 //! delivery tag as the id, because it changes with each delivery. Do not use the correlation id,
-//! because several messages share it.
-//!
-//! # A loop of your own
-//!
-//! For another broker, call [`Consumer::deliver`] or [`Inbox::process`] for each message, and
-//! acknowledge the message after that. A record of Kafka has no id, so use its topic, partition and
-//! offset as the id:
-//!
-//! ```
-//! # struct Record { topic: String, partition: i32, offset: i64, payload: Vec<u8> }
-//! # struct Stream; impl Stream { async fn recv(&self) -> Record { loop {} } async fn commit(&self, _: &Record) {} }
-//! use idempotent_runtime::{messages::{Consumer, Message}, store::SqlDatabase};
-//!
-//! async fn consume<DB: SqlDatabase>(stream: Stream, billing: Consumer<DB>) {
-//!     loop {
-//!         let record = stream.recv().await;
-//!         let id = format!("{}/{}/{}", record.topic, record.partition, record.offset);
-//!         let mut message = Message::new(id, "order.placed", record.payload.clone());
-//!         // Retries this record before it reads the next one, so that the order of the partition is kept.
-//!         while let Err(failure) = billing.deliver(&message).await {
-//!             let Some(pause) = billing.count_failure(&mut message, &failure) else {
-//!                 // .. store the record as a dead letter, so that it does not stop the partition
-//!                 break;
-//!             };
-//!             tokio::time::sleep(pause).await;
-//!         }
-//!         stream.commit(&record).await;
-//!     }
-//! }
-//! ```
-//!
-//! NATS delivers a message again if it is not acknowledged:
-//!
-//! ```
-//! # struct Nats { id: Option<String>, payload: Vec<u8> }
-//! # enum AckKind { Nak(Option<std::time::Duration>), Term }
-//! # impl Nats { fn header(&self, _: &str) -> Option<String> { self.id.clone() } async fn double_ack(&self) {} async fn ack_with(&self, _: AckKind) {} }
-//! use std::time::Duration;
-//! use idempotent_runtime::{messages::{Failure, Inbox, Message}, store::SqlDatabase};
-//!
-//! async fn handle<DB: SqlDatabase>(nats: Nats, inbox: &Inbox<DB>) {
-//!     let id = nats.header("Nats-Msg-Id").unwrap_or_default();
-//!     let message = Message::new(id, "order.placed", nats.payload.clone());
-//!     let handled = inbox.process(&message, async |tx| {
-//!         // .. write through `tx`
-//! #       drop(tx);
-//!         Ok::<_, Failure>(())
-//!     });
-//!     match handled.await {
-//!         Ok(_) => nats.double_ack().await,
-//!         Err(Failure::Permanent(_)) => nats.ack_with(AckKind::Term).await, // for example, it has no id
-//!         Err(_) => nats.ack_with(AckKind::Nak(Some(Duration::from_secs(5)))).await,
-//!     }
-//! }
-//! ```
+//! because several messages share it. With NATS, set the header `Nats-Msg-Id`.
 
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "nats")]
+mod nats;
+#[cfg(any(feature = "nats", feature = "rabbitmq"))]
+mod broker;
 mod in_process_bus;
 mod relay;
 mod outbox;
@@ -100,6 +52,9 @@ mod outcome;
 pub use self::outbox::PostgresOutbox;
 #[cfg(feature = "sqlite")]
 pub use self::outbox::SqliteOutbox;
+
+#[cfg(feature = "nats")]
+pub use self::nats::{Nats, NatsPublisher};
 #[cfg(feature = "rabbitmq")]
 pub use self::rabbitmq::{RabbitMq, RabbitPublisher};
 pub use self::{

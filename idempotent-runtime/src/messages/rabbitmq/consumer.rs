@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt as _, StreamExt as _, future::Either};
+use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::{
     Acker, Channel, Connection, ErrorKind,
     message::Delivery,
@@ -21,36 +21,37 @@ use lapin::{
 use scopeguard::defer;
 use tokio::{
     select,
-    sync::{RwLock, Semaphore, watch},
+    sync::{Semaphore, watch},
     time::{sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     connect,
     message::{Received, earlier_deliveries},
     parse,
     publisher::RabbitPublisher,
-    topology::{DELIVERY_LIMIT, EVENTS, dead_letter_queue, declare, retry_queue, unhandled_queue},
+    topology::{dead_letter_queue, declare, retry_queue, unhandled_queue},
 };
 use crate::{
     clock,
     error::{self, Error},
-    messages::{consumer::Consumer, message::MAX_NAME_LENGTH, outcome::Failure},
-    metrics,
+    messages::{
+        broker::{
+            DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_PAUSE, MIN_PAUSE,
+            SUSPECT_DELIVERIES,
+        },
+        consumer::Consumer,
+        message::MAX_NAME_LENGTH,
+        outcome::Failure,
+    },
     store::SqlDatabase,
 };
 
-/// The shortest and the longest pause before a lost connection is opened again.
-const MIN_PAUSE: Duration = Duration::from_millis(500);
-const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// In bytes. RabbitMQ allows 255 bytes, but some queues have this name plus a suffix such as
 /// `.unhandled`.
 const MAX_QUEUE_LENGTH: usize = 240;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A message is a suspect after this many deliveries without an acknowledgement: it may be the
-/// cause of the crashes or the lost connections. One such delivery is normal after a restart.
-const SUSPECT_DELIVERIES: i32 = 2;
 /// A failed message is stuck if RabbitMQ has not stored its copy after this time.
 const STUCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// In bytes. The total size of the stuck messages that do not count towards the prefetch limit.
@@ -155,7 +156,7 @@ impl RabbitMq {
                     .as_ref()
                     .map(ToString::to_string)
             }),
-            drain: Duration::from_secs(30),
+            drain: DRAIN_TIMEOUT,
         })
     }
 
@@ -234,15 +235,13 @@ impl RabbitMq {
         self.check_names()?;
         let worker = Arc::new(Worker {
             publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
-            consumer,
+            dispatcher: Dispatcher::new(consumer),
             rabbit: self,
-            running: RwLock::new(()),
             stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
-            stop: CancellationToken::new(),
         });
         let stopping = async {
             shutdown.await;
-            worker.stop.cancel();
+            worker.dispatcher.stop.cancel();
         };
         tokio::join!(worker.run(), stopping);
         Ok(())
@@ -269,28 +268,23 @@ impl RabbitMq {
 
 struct Worker<DB: SqlDatabase> {
     rabbit: RabbitMq,
-    consumer: Consumer<DB>,
+    dispatcher: Dispatcher<DB>,
     /// Sends copies of failed messages to the retry queues and to the dead-letter queue.
     publisher: RabbitPublisher,
-    /// The handler of a suspect holds this lock exclusively. All other handlers share it.
-    running: RwLock<()>,
     /// The unused part of [`MAX_STUCK_SIZE`].
     stuck_bytes: Semaphore,
-    /// Cancelled when the shutdown begins.
-    stop: CancellationToken,
 }
 
 impl<DB: SqlDatabase> Worker<DB> {
     async fn run(self: &Arc<Self>) {
         let queue = &*self.rabbit.queue;
-        let tasks = TaskTracker::new();
         let mut failures = 0;
         let connection = loop {
-            if self.stop.is_cancelled() {
+            if self.dispatcher.stop.is_cancelled() {
                 break None;
             }
             let begun = clock::now();
-            let error = match self.consume(&tasks).await {
+            let error = match self.consume().await {
                 Ok(connection) => break Some(connection),
                 Err(error) => error,
             };
@@ -306,15 +300,9 @@ impl<DB: SqlDatabase> Worker<DB> {
             tracing::warn!(
                 "the connection to RabbitMQ has failed and is opened again in {pause:.1?}, and until then the messages of the queue `{queue}` wait: {error}"
             );
-            self.wait(pause).await;
+            self.dispatcher.wait(pause).await;
         };
-        tasks.close();
-        if timeout(self.rabbit.drain, tasks.wait()).await.is_err() {
-            tracing::warn!(
-                "the time limit of the shutdown has expired, but {} messages of the queue `{queue}` are still being handled: RabbitMQ delivers them again",
-                tasks.len()
-            );
-        }
+        self.dispatcher.drain(queue, self.rabbit.drain).await;
         if let Some((connection, _channels)) = connection {
             drop(timeout(CLOSE_TIMEOUT, connection.close(200, "OK".into())).await);
         }
@@ -322,11 +310,11 @@ impl<DB: SqlDatabase> Worker<DB> {
 
     /// Handles messages until the shutdown begins. Then returns the connection and its channels,
     /// because the running handlers need them to acknowledge their messages.
-    async fn consume(
-        self: &Arc<Self>,
-        tasks: &TaskTracker,
-    ) -> lapin::Result<(Connection, [Channel; 2])> {
-        let (queue, prefetch) = (&*self.rabbit.queue, self.consumer.settings.prefetch);
+    async fn consume(self: &Arc<Self>) -> lapin::Result<(Connection, [Channel; 2])> {
+        let (queue, prefetch) = (
+            &*self.rabbit.queue,
+            self.dispatcher.consumer.settings.prefetch,
+        );
         let connection = connect(&self.rabbit.uri, queue).await?;
         self.declare(&connection).await?;
         let first = connection.create_channel().await?;
@@ -338,15 +326,15 @@ impl<DB: SqlDatabase> Worker<DB> {
         // these messages first. They would all reach the `DELIVERY_LIMIT` together. So a new
         // connection receives one message at a time, until a message is not a suspect. Then a
         // second subscription adds the rest of the prefetch limit.
-        let isolation = self.stop.child_token();
+        let isolation = self.dispatcher.stop.child_token();
         let rest = async {
             isolation.cancelled().await;
             match prefetch - 1 {
                 0 => Ok(()),
-                rest => self.receive(&second, rest, &isolation, tasks).await,
+                rest => self.receive(&second, rest, &isolation).await,
             }
         };
-        tokio::try_join!(self.receive(&first, 1, &isolation, tasks), rest)?;
+        tokio::try_join!(self.receive(&first, 1, &isolation), rest)?;
         Ok((connection, [first, second]))
     }
 
@@ -357,24 +345,27 @@ impl<DB: SqlDatabase> Worker<DB> {
         channel: &Channel,
         prefetch: u16,
         isolation: &CancellationToken,
-        tasks: &TaskTracker,
     ) -> lapin::Result<()> {
         // RabbitMQ applies the prefetch limit to each subscription. So if stuck messages fill the
         // limit, a new subscription receives the next messages.
-        while !self.stop.is_cancelled() {
+        while !self.dispatcher.stop.is_cancelled() {
             let mut deliveries = self.subscribe(channel, prefetch).await?;
             let (stuck, mut stuck_count) = watch::channel(0);
             let spawn = |delivery| {
-                if !is_suspect(&delivery) {
+                if earlier_deliveries(&delivery) < SUSPECT_DELIVERIES {
                     isolation.cancel();
                 }
                 let is_alone = !isolation.is_cancelled();
-                tasks.spawn(Arc::clone(self).handle(delivery, is_alone, stuck.clone()));
+                self.dispatcher.tasks.spawn(Arc::clone(self).handle(
+                    delivery,
+                    is_alone,
+                    stuck.clone(),
+                ));
             };
             loop {
                 let delivery = select! {
                     biased;
-                    () = self.stop.cancelled() => break,
+                    () = self.dispatcher.stop.cancelled() => break,
                     delivery = deliveries.next() => delivery,
                     _ = stuck_count.wait_for(|count| *count >= prefetch) => break,
                 };
@@ -385,7 +376,7 @@ impl<DB: SqlDatabase> Worker<DB> {
             channel
                 .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
                 .await?;
-            while !self.stop.is_cancelled()
+            while !self.dispatcher.stop.is_cancelled()
                 && let Some(late) = deliveries.next().now_or_never().flatten()
             {
                 spawn(late?);
@@ -405,7 +396,7 @@ impl<DB: SqlDatabase> Worker<DB> {
             connection,
             queue,
             *is_classic,
-            self.consumer.settings.retry_limit,
+            self.dispatcher.consumer.settings.retry_limit,
             bindings,
         )
         .await
@@ -437,45 +428,23 @@ impl<DB: SqlDatabase> Worker<DB> {
         // the crash. A random pause lets some of the others finish before the process crashes
         // again.
         if delivery.redelivered && !is_alone {
-            self.wait(clock::jittered(MIN_PAUSE)).await;
+            self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await;
         }
-        let is_suspect = is_suspect(&delivery);
+        let deliveries = earlier_deliveries(&delivery);
         let acker = delivery.acker.clone();
         let find_id = AssertUnwindSafe(|| (self.rabbit.find_id)(&delivery));
         let id = catch_unwind(find_id).ok().flatten();
-        let has_handler = |event_type: &str| self.consumer.handles(event_type);
+        let has_handler = |event_type: &str| self.dispatcher.consumer.handles(event_type);
         let mut received = Received::new(id, delivery, &self.rabbit.queue, has_handler);
-        let mut is_waiting = false;
-        loop {
-            // A replica that is already running receives the suspects of a crashed replica
-            // together.
-            let turn = if is_suspect {
-                Either::Left(self.running.write().await)
-            } else {
-                Either::Right(self.running.read().await)
-            };
-            let Err(failure) = self.consumer.deliver(&received.message).await else {
-                return acknowledge(&acker).await;
-            };
-            drop(turn);
-            let message = &mut received.message;
-            let pause = self.consumer.count_failure(message, &failure);
-            // RabbitMQ makes a message a dead letter after too many deliveries. So after half of
-            // them the message is copied to another queue, where RabbitMQ counts from 0 again.
-            let can_wait = received.deliveries < DELIVERY_LIMIT / 2;
-            let (Failure::Outage(reason), Some(pause), true) = (&failure, pause, can_wait) else {
-                let size = received.message.body.len();
-                return select! {
-                    () = self.move_to_other_queue(received, &acker, failure, pause) => {}
-                    never = self.count_as_stuck(size, &stuck) => match never {},
-                };
-            };
-            if !is_waiting {
-                tracing::warn!("the {message:?} waits for the database: {reason}");
-                is_waiting = true;
-            }
-            if !self.wait(pause).await || !acker.usable() {
-                return;
+        let message = &mut received.message;
+        let handling = self
+            .dispatcher
+            .dispatch(message, deliveries, acknowledge(&acker), || acker.usable());
+        if let Err(failed) = handling.await {
+            let size = received.message.body.len();
+            select! {
+                () = self.move_to_other_queue(received, &acker, failed) => {}
+                never = self.count_as_stuck(size, &stuck) => match never {},
             }
         }
     }
@@ -494,43 +463,32 @@ impl<DB: SqlDatabase> Worker<DB> {
         pending().await
     }
 
-    /// Sends a copy of the message to a retry queue, or to the dead-letter queue if `pause` is
-    /// `None`. Then acknowledges the message.
+    /// Sends a copy of the message to a retry queue, or to the dead-letter queue. Then acknowledges
+    /// the message.
     async fn move_to_other_queue(
         &self,
         mut received: Received,
         acker: &Acker,
-        mut failure: Failure,
-        mut pause: Option<Duration>,
+        mut failed: FailedDelivery,
     ) {
         let queue = &*self.rabbit.queue;
-        let is_handled = self.consumer.handles(&received.message.event_type);
+        let is_handled = self
+            .dispatcher
+            .consumer
+            .handles(&received.message.event_type);
         let mut last_error = None;
         loop {
             let message = &received.message;
-            let other_queue = match pause {
+            let other_queue = match failed.pause {
                 None => dead_letter_queue(queue),
                 Some(_) if !is_handled || message.failures == 0 => unhandled_queue(queue),
                 Some(_) => retry_queue(queue, message.failures),
             };
-            let copy = received.copy(&other_queue, pause, &failure);
+            let copy = received.copy(&other_queue, &failed);
             let moved = self.publisher.send(&[copy]).await;
             match moved.and_then(|outcomes| outcomes.into_iter().collect()) {
                 Ok(()) => {
-                    match pause {
-                        None => {
-                            metrics::inbox("inbox.dead_lettered");
-                            tracing::error!("the {message:?} is now a dead letter: {failure}");
-                        }
-                        // A message without a handler is delivered again and again until a replica
-                        // has one, so only the first time is logged.
-                        Some(pause) if is_handled || message.unhandled_for == pause => {
-                            tracing::warn!(
-                                "the {message:?} is delivered again in {pause:.1?}: {failure}"
-                            );
-                        }
-                        Some(_) => {}
-                    }
+                    self.dispatcher.report_copy(message, &failed);
                     return acknowledge(acker).await;
                 }
                 // RabbitMQ has refused the copy, because its headers have become too large. So the
@@ -538,7 +496,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                 // letter.
                 Err(refusal @ Failure::Permanent(_)) => {
                     received.remove_headers();
-                    (failure, pause) = (refusal, None);
+                    (failed.failure, failed.pause) = (refusal, None);
                 }
                 Err(error) => {
                     if last_error.as_ref() != Some(&error) {
@@ -556,20 +514,11 @@ impl<DB: SqlDatabase> Worker<DB> {
                     last_error = Some(error);
                 }
             }
-            if !self.wait(clock::jittered(MIN_PAUSE)).await || !acker.usable() {
+            if !self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await || !acker.usable() {
                 return;
             }
         }
     }
-
-    /// Returns false if the shutdown begins before the pause is over.
-    async fn wait(&self, pause: Duration) -> bool {
-        self.stop.run_until_cancelled(sleep(pause)).await.is_some()
-    }
-}
-
-fn is_suspect(delivery: &Delivery) -> bool {
-    delivery.redelivered && earlier_deliveries(&delivery.properties) >= SUSPECT_DELIVERIES
 }
 
 /// If the acknowledgement fails, RabbitMQ delivers the message again, and the inbox skips it as a

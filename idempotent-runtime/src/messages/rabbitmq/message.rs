@@ -1,6 +1,6 @@
 //! Converts messages to the format of RabbitMQ, and back.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use lapin::{
@@ -9,15 +9,12 @@ use lapin::{
     types::{AMQPValue, FieldTable, ShortString},
 };
 
-use crate::messages::{message::Message, outcome::Failure};
+use crate::messages::{
+    broker::{FailedDelivery, HEADER_PREFIX, restore_counts},
+    message::Message,
+    outcome::Failure,
+};
 
-/// This header says how many failures of a message were counted.
-const ATTEMPTS: &str = "x-idempotent-attempts";
-/// This header says for how many milliseconds a message has waited for a replica that has a handler
-/// for it.
-const UNHANDLED_MS: &str = "x-idempotent-unhandled-ms";
-/// This header says why a message is a dead letter.
-const REASON: &str = "x-idempotent-reason";
 /// These headers keep the exchange and the routing key of the first publication. A copy for another
 /// queue is published with a different exchange and routing key.
 const EXCHANGE: &str = "x-idempotent-exchange";
@@ -63,8 +60,6 @@ pub(super) struct Received {
     /// The headers of the producer, and two headers that say where the message was first published.
     headers: BTreeMap<ShortString, AMQPValue>,
     properties: BasicProperties,
-    /// See [`earlier_deliveries`].
-    pub(super) deliveries: i32,
 }
 
 impl Received {
@@ -100,44 +95,26 @@ impl Received {
         message.headers = texts.flatten().collect();
         headers.insert(EXCHANGE.into(), text(&exchange));
         headers.insert(ROUTING_KEY.into(), text(&routing_key));
-        // The header `REASON` shows that the message was a dead letter, and that somebody has moved
-        // it back to the queue. It gets all its retries again, so the old counts are ignored.
-        if header(REASON).is_none() {
-            let number = |name| header(name)?.parse().ok();
-            message.failures = number(ATTEMPTS).unwrap_or_default();
-            let unhandled_ms = number(UNHANDLED_MS).unwrap_or_default();
-            message.unhandled_for = Duration::from_millis(unhandled_ms.into());
-        }
+        restore_counts(&mut message, header);
         Self {
             message,
             headers,
-            deliveries: earlier_deliveries(&properties),
             properties,
         }
     }
 
-    /// Makes a copy of the message for another queue. If there is a `pause`, the copy waits in a
+    /// Makes a copy of the message for another queue. If there is a pause, the copy waits in a
     /// retry queue for this time, and then RabbitMQ moves it back. Otherwise the copy is a dead
     /// letter, and a header contains the reason.
-    pub(super) fn copy(
-        &self,
-        queue: &str,
-        pause: Option<Duration>,
-        failure: &Failure,
-    ) -> Publishing {
+    pub(super) fn copy(&self, queue: &str, failed: &FailedDelivery) -> Publishing {
         let mut headers = self.headers.clone();
-        let mut insert = |name: &str, value: &str| drop(headers.insert(name.into(), text(value)));
-        insert(ATTEMPTS, &self.message.failures.to_string());
-        let unhandled_ms = self.message.unhandled_for.as_millis();
-        if unhandled_ms > 0 {
-            insert(UNHANDLED_MS, &unhandled_ms.to_string());
+        for (name, value) in failed.headers(&self.message) {
+            headers.insert(name.into(), text(&value));
         }
         let mut properties = copy_properties(&self.properties);
-        if let Some(pause) = pause {
+        if let Some(pause) = failed.pause {
             let expiration = pause.as_millis().max(1).to_string();
             properties = properties.with_expiration(expiration.into());
-        } else {
-            insert(REASON, &failure.short_reason());
         }
         let properties = properties.with_headers(headers.into());
         Publishing {
@@ -157,8 +134,11 @@ impl Received {
 
 /// How often RabbitMQ has delivered a message before. 0 for classic queues, which do not count
 /// deliveries.
-pub(super) fn earlier_deliveries(properties: &BasicProperties) -> i32 {
-    let headers = properties.headers().as_ref();
+pub(super) fn earlier_deliveries(delivery: &Delivery) -> i32 {
+    if !delivery.redelivered {
+        return 0;
+    }
+    let headers = delivery.properties.headers().as_ref();
     let count = headers.and_then(|headers| read_text(headers.inner().get("x-delivery-count")?));
     count
         .and_then(|count| count.parse().ok())
@@ -212,7 +192,7 @@ fn first_death(headers: &FieldTable, queue: &str) -> Option<(String, String)> {
 /// library. Also true for `CC` and `BCC`, which would send a copy of the message to more queues.
 fn is_about_delivery(name: &str) -> bool {
     let prefixes = [
-        "x-idempotent-",
+        HEADER_PREFIX,
         "x-death",
         "x-first-death-",
         "x-last-death-",

@@ -16,16 +16,12 @@ use lapin::{
 use parking_lot::Mutex;
 use tokio::time::{error::Elapsed, timeout_at};
 
-use super::{
-    connect,
-    message::Publishing,
-    parse,
-    topology::{EVENTS, declare_exchange},
-};
+use super::{connect, message::Publishing, parse, topology::declare_exchange};
 use crate::{
     clock,
     error::{self, Error},
     messages::{
+        broker::{CONFIRM_TIMEOUT, EVENTS},
         message::{MAX_NAME_LENGTH, Message},
         outcome::{Failure, Outcome},
         relay::Publisher,
@@ -76,7 +72,7 @@ impl RabbitPublisher {
         Self {
             uri,
             exchange,
-            confirm_timeout: Duration::from_secs(10),
+            confirm_timeout: CONFIRM_TIMEOUT,
             connection: tokio::sync::Mutex::default(),
             idle_channels: Mutex::default(),
         }

@@ -8,13 +8,7 @@ use lapin::{
 };
 
 use super::message::text;
-
-/// The exchange that events are published to by default.
-pub(super) const EVENTS: &str = "events";
-/// After this many deliveries without an acknowledgement, RabbitMQ makes a message a dead letter.
-/// Without this limit, a message that crashes the process, or that lapin cannot read, would be
-/// delivered for ever.
-pub(super) const DELIVERY_LIMIT: i32 = 20;
+use crate::messages::broker::DELIVERY_LIMIT;
 
 pub(super) fn dead_letter_queue(queue: &str) -> String {
     format!("{queue}.dead")

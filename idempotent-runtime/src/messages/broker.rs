@@ -1,0 +1,174 @@
+//! What the consumers of RabbitMQ and NATS have in common.
+//!
+//! A broker counts deliveries, but cannot tell a failed handler from a restart. So a consumer
+//! publishes a copy of a failed message with the counts in its headers, and then acknowledges the
+//! original.
+
+use std::time::Duration;
+
+use futures_util::future::Either;
+use tokio::{
+    sync::RwLock,
+    time::{sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{consumer::Consumer, message::Message, outcome::Failure};
+use crate::{metrics, store::SqlDatabase};
+
+/// The exchange or the subject prefix that events are published to by default.
+pub(super) const EVENTS: &str = "events";
+pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The shortest and the longest backoff before a lost connection is opened again.
+pub(super) const MIN_PAUSE: Duration = Duration::from_millis(500);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(10);
+/// After this many deliveries without an acknowledgement, a message becomes a dead letter. Without
+/// this limit, a message that crashes the process would be delivered for ever.
+pub(super) const DELIVERY_LIMIT: i32 = 20;
+/// A message is a suspect after this many deliveries without an acknowledgement: it may be the
+/// cause of the crashes or the lost connections. One such delivery is normal after a restart.
+pub(super) const SUSPECT_DELIVERIES: i32 = 2;
+
+/// The names of all headers that this library adds to a copy begin with this prefix.
+pub(super) const HEADER_PREFIX: &str = "x-idempotent-";
+/// This header says how many failures of a message were counted.
+const ATTEMPTS: &str = "x-idempotent-attempts";
+/// This header says for how many milliseconds a message has waited for a replica that has a handler
+/// for it.
+const UNHANDLED_MS: &str = "x-idempotent-unhandled-ms";
+/// This header says why a message is a dead letter.
+const REASON: &str = "x-idempotent-reason";
+
+/// Passes the messages of a broker to a consumer, until the shutdown.
+pub(super) struct Dispatcher<DB: SqlDatabase> {
+    pub(super) consumer: Consumer<DB>,
+    /// One task for each message that this process holds.
+    pub(super) tasks: TaskTracker,
+    /// Cancelled when the shutdown begins.
+    pub(super) stop: CancellationToken,
+    /// The handler of a suspect holds this lock exclusively. All other handlers share it.
+    running: RwLock<()>,
+}
+
+/// A delivery has failed. The broker must store a copy before the message is acknowledged.
+pub(super) struct FailedDelivery {
+    pub(super) failure: Failure,
+    /// The backoff before the next delivery. `None` for a dead letter.
+    pub(super) pause: Option<Duration>,
+}
+
+impl<DB: SqlDatabase> Dispatcher<DB> {
+    pub(super) fn new(consumer: Consumer<DB>) -> Self {
+        Self {
+            consumer,
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
+            running: RwLock::new(()),
+        }
+    }
+
+    /// Handles the message, and then acknowledges it.
+    ///
+    /// While the database is down, the message waits here. If the shutdown begins meanwhile, or
+    /// `can_acknowledge` returns false, this returns `Ok` without an acknowledgement. Then the
+    /// broker delivers the message again.
+    pub(super) async fn dispatch(
+        &self,
+        message: &mut Message,
+        earlier_deliveries: i32,
+        acknowledge: impl Future<Output = ()>,
+        can_acknowledge: impl Fn() -> bool,
+    ) -> Result<(), FailedDelivery> {
+        let mut is_waiting = false;
+        loop {
+            // A replica that is already running receives the suspects of a crashed replica
+            // together.
+            let turn = if earlier_deliveries >= SUSPECT_DELIVERIES {
+                Either::Left(self.running.write().await)
+            } else {
+                Either::Right(self.running.read().await)
+            };
+            let Err(failure) = self.consumer.deliver(message).await else {
+                acknowledge.await;
+                return Ok(());
+            };
+            drop(turn);
+            let pause = self.consumer.count_failure(message, &failure);
+            // Restarts during an outage must not make a dead letter. So after half of its
+            // deliveries the message is copied, and the broker counts from 0 again.
+            let can_wait = earlier_deliveries < DELIVERY_LIMIT / 2;
+            let (Failure::Outage(reason), Some(pause), true) = (&failure, pause, can_wait) else {
+                return Err(FailedDelivery { failure, pause });
+            };
+            if !is_waiting {
+                tracing::warn!("the {message:?} waits for the database: {reason}");
+                is_waiting = true;
+            }
+            if !self.wait(pause).await || !can_acknowledge() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Reports that the broker has stored the copy of a failed message.
+    pub(super) fn report_copy(&self, message: &Message, failed: &FailedDelivery) {
+        let failure = &failed.failure;
+        let Some(pause) = failed.pause else {
+            metrics::inbox("inbox.dead_lettered");
+            tracing::error!("the {message:?} is now a dead letter: {failure}");
+            return;
+        };
+        // A message without a handler is delivered again and again until a replica has one, so only
+        // the first time is logged.
+        if self.consumer.handles(&message.event_type) || message.unhandled_for == pause {
+            tracing::warn!("the {message:?} is delivered again in {pause:.1?}: {failure}");
+        }
+    }
+
+    /// Returns false if the shutdown begins before the pause is over.
+    pub(super) async fn wait(&self, pause: Duration) -> bool {
+        self.stop.run_until_cancelled(sleep(pause)).await.is_some()
+    }
+
+    /// Waits for the running handlers.
+    pub(super) async fn drain(&self, name: &str, limit: Duration) {
+        self.tasks.close();
+        if timeout(limit, self.tasks.wait()).await.is_err() {
+            tracing::warn!(
+                "the drain timeout has expired, but {} messages of `{name}` are still being handled: the broker delivers them again",
+                self.tasks.len()
+            );
+        }
+    }
+}
+
+impl FailedDelivery {
+    /// The headers for the copy of the message: its counts, and the reason of a dead letter.
+    pub(super) fn headers(&self, message: &Message) -> Vec<(&'static str, String)> {
+        let mut headers = vec![(ATTEMPTS, message.failures.to_string())];
+        let unhandled_ms = message.unhandled_for.as_millis();
+        if unhandled_ms > 0 {
+            headers.push((UNHANDLED_MS, unhandled_ms.to_string()));
+        }
+        if self.pause.is_none() {
+            headers.push((REASON, self.failure.short_reason()));
+        }
+        headers
+    }
+}
+
+/// Reads the counts that [`FailedDelivery::headers`] has written.
+pub(super) fn restore_counts(
+    message: &mut Message,
+    header: impl Fn(&'static str) -> Option<String>,
+) {
+    // The header `REASON` shows that the message was a dead letter, and that somebody has moved it
+    // back. It gets all its retries again, so the old counts are ignored.
+    if header(REASON).is_none() {
+        let number = |name| header(name)?.parse().ok();
+        message.failures = number(ATTEMPTS).unwrap_or_default();
+        let unhandled_ms = number(UNHANDLED_MS).unwrap_or_default();
+        message.unhandled_for = Duration::from_millis(unhandled_ms.into());
+    }
+}

@@ -1,0 +1,71 @@
+//! A connection to NATS that is opened at its first use, and again after a failure.
+
+use std::fmt;
+
+use async_nats::{
+    ConnectOptions, ServerAddr,
+    connection::State,
+    jetstream::{self, Context},
+};
+use tokio::sync::Mutex;
+
+use crate::{
+    error::{Error, ErrorKind},
+    messages::outcome::Failure,
+};
+
+pub(super) struct Connection {
+    servers: Vec<ServerAddr>,
+    pub(super) options: ConnectOptions,
+    open: Mutex<Option<Context>>,
+}
+
+impl Connection {
+    pub(super) fn new(url: &str) -> Result<Self, Error> {
+        let parse = |url: &str| {
+            let server: ServerAddr = url.trim().parse().ok()?;
+            // The client would ignore credentials in the address.
+            let has_credentials = server.has_user_pass() || server.password().is_some();
+            (url.contains("://") && !server.host().is_empty() && !has_credentials).then_some(server)
+        };
+        // The error does not quote the address, which may contain a password.
+        let reason = "the address of NATS is not valid: it must look like `nats://host:4222`, with commas between several servers. Pass credentials to `options`, not in the address";
+        let servers: Option<_> = url.split(',').map(parse).collect();
+        Ok(Self {
+            servers: servers.ok_or_else(|| Error::new(ErrorKind::Configuration, reason))?,
+            options: ConnectOptions::new(),
+            open: Mutex::default(),
+        })
+    }
+
+    /// Returns the open connection, or opens a new one. A disconnected client is not used, because
+    /// it would buffer messages instead of reporting the outage.
+    pub(super) async fn jetstream(&self) -> Result<Context, Failure> {
+        let mut open = self.open.lock().await;
+        if let Some(open) = &*open
+            && open.client().connection_state() == State::Connected
+        {
+            return Ok(open.clone());
+        }
+        let client = Box::pin(self.options.clone().connect(self.servers.clone()))
+            .await
+            .map_err(|error| Failure::Outage(format!("NATS cannot be reached: {error}")))?;
+        Ok(open.insert(jetstream::new(client)).clone())
+    }
+
+    /// Makes the next use open a new connection. The client needs minutes to detect a dead one.
+    pub(super) fn discard(&self) {
+        // The lock is held for long only while a new connection is being opened.
+        if let Ok(mut open) = self.open.try_lock() {
+            *open = None;
+        }
+    }
+}
+
+/// Does not show the options, because they contain credentials.
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let servers = self.servers.iter().map(ServerAddr::as_url_str);
+        f.debug_list().entries(servers).finish()
+    }
+}

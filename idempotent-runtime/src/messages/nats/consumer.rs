@@ -1,0 +1,405 @@
+//! Pulls messages from NATS JetStream, and passes them to a consumer.
+
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    fmt,
+    panic::{AssertUnwindSafe, catch_unwind},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use async_nats::{
+    ConnectOptions,
+    header::NATS_MESSAGE_ID,
+    jetstream::{AckKind, Message as Delivery, consumer::PullConsumer},
+};
+use futures_util::{StreamExt as _, future::join_all};
+use tokio::{select, sync::Semaphore, time::sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    connection::Connection,
+    message::Received,
+    publisher::send,
+    topology::{Subscription, check_name, declare_failure_streams},
+};
+use crate::{
+    clock,
+    error::Error,
+    messages::{
+        broker::{
+            DELIVERY_LIMIT, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_PAUSE, MIN_PAUSE,
+        },
+        consumer::Consumer,
+        outcome::{Failure, Outcome},
+    },
+    settings::in_bounds,
+    store::SqlDatabase,
+};
+
+/// NATS answers a pull request after this time, even if it has no messages.
+const PULL_EXPIRY: Duration = Duration::from_secs(2);
+/// Without an answer after this time, the connection or the durable consumer is gone.
+const PULL_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// A subscription to NATS JetStream whose messages a [`Consumer`] handles. Needs NATS 2.9 or later.
+///
+/// ```no_run
+/// # #[cfg(feature = "sqlite")]
+/// # async fn consume(billing: idempotent_runtime::messages::Consumer<sqlx::Sqlite>) -> Result<(), Box<dyn std::error::Error>> {
+/// use idempotent_runtime::messages::Nats;
+///
+/// let nats = Nats::new("nats://127.0.0.1:4222", "billing")?;
+/// nats.run(billing, tokio::signal::ctrl_c()).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Streams
+///
+/// | stream | subject | contents |
+/// |---|---|---|
+/// | `events`, or an existing stream with the subject | `events.>` | the events, for all consumers |
+/// | `billing_retry`, a work queue | `idempotent.billing.retry` | failed messages during their backoff |
+/// | `billing_dead` | `idempotent.billing.dead` | dead letters |
+///
+/// Each [binding](Self::bind) has a durable pull consumer with a name such as
+/// `billing@events~order~placed`. A new one begins at the oldest event of the stream. The
+/// [`endpoint_prefix`](crate::MessageBusSettings::endpoint_prefix) comes before `billing` in all
+/// names.
+///
+/// Missing streams are created on disk, with one replica and no limits. Existing streams and
+/// durable consumers are not changed. [The guide](crate::guide::messages#nats) says what to set in
+/// production.
+///
+/// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
+/// counted (`x-idempotent-attempts`), and which message it was (`x-idempotent-id`,
+/// `x-idempotent-event-type` and `x-idempotent-subject`). When you have fixed the cause, publish
+/// its body and headers to `idempotent.billing.retry`. Then it gets as many retries as a new
+/// message.
+///
+/// # What happens to a message
+///
+/// A message is acknowledged after the transaction of its handler has committed. The setting
+/// [`prefetch`](crate::MessageBusSettings::prefetch) says how many messages are handled at the same
+/// time. The process holds up to this many messages for each binding, and for the retry stream.
+/// [The guide](crate::guide::messages#what-happens-to-a-message) describes retries, events without
+/// a handler, and outages of the database. In addition:
+///
+/// * **The handler takes long:** the process reports progress, so NATS does not deliver the message
+///   to another replica.
+/// * **The message has no [id](Self::message_id):** it becomes a dead letter at once.
+/// * **The process dies:** NATS delivers the message again after the [`ack_wait`](Self::ack_wait).
+///   This does not count as a failure. After two such deliveries the message is handled alone, and
+///   after 20 it becomes a dead letter.
+/// * **NATS does not store the retry or the dead letter,** for example because the additional
+///   headers make it too large: the process logs an error and does not acknowledge the message. So
+///   NATS delivers it again after the `ack_wait`.
+pub struct Nats {
+    connection: Connection,
+    name: String,
+    bindings: BTreeSet<(String, String)>,
+    find_id: Box<FindId>,
+    ack_wait: Duration,
+    drain: Duration,
+}
+
+type FindId = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
+
+impl Nats {
+    /// The subscription with this name, on the server at `nats://host:port` or `tls://host:port`.
+    /// For a cluster, list all servers with commas between them. Processes that use the same name
+    /// share the messages.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid, or contains
+    /// credentials. Pass them to [`options`](Self::options).
+    pub fn new(url: &str, name: impl Into<String>) -> Result<Self, Error> {
+        Ok(Self {
+            connection: Connection::new(url)?,
+            name: name.into(),
+            bindings: BTreeSet::new(),
+            find_id: Box::new(|delivery| {
+                Some(delivery.headers.as_ref()?.get(NATS_MESSAGE_ID)?.to_string())
+            }),
+            ack_wait: Duration::from_secs(30),
+            drain: DRAIN_TIMEOUT,
+        })
+    }
+
+    /// Connects with these options of `async-nats`, such as credentials and certificates.
+    ///
+    /// ```
+    /// # fn login(nats: idempotent_runtime::messages::Nats, token: String) -> idempotent_runtime::messages::Nats {
+    /// nats.options(async_nats::ConnectOptions::with_token(token))
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn options(mut self, options: ConnectOptions) -> Self {
+        self.connection.options = options;
+        self
+    }
+
+    /// Receives the subjects `<prefix>.<pattern>`. The part of a subject after the prefix is the
+    /// event type. In the pattern, `*` stands for one word, and a final `>` for one or more words.
+    /// If no stream stores these subjects, a stream for `<prefix>.>` is created.
+    ///
+    /// Without a call of `bind`, each event type that has a handler gets its own binding, with the
+    /// prefix `events`. The messages of different bindings arrive in no particular order.
+    #[must_use]
+    pub fn bind(mut self, prefix: impl Into<String>, pattern: impl Into<String>) -> Self {
+        self.bindings.insert((prefix.into(), pattern.into()));
+        self
+    }
+
+    /// Sets a function that finds the id of a message. This is needed if the id is not in the
+    /// header `Nats-Msg-Id`. The function gets the message of `async-nats`. It must return the same
+    /// id for each delivery of a message, and different ids for different messages. An id with
+    /// whitespace around it counts as missing.
+    ///
+    /// ```
+    /// # fn id(nats: idempotent_runtime::messages::Nats) -> idempotent_runtime::messages::Nats {
+    /// nats.message_id(|message| Some(message.headers.as_ref()?.get("ce-id")?.to_string()))
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn message_id(
+        mut self,
+        find: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        self.find_id = Box::new(find);
+        self
+    }
+
+    /// How long NATS waits before it delivers the messages of a dead process again. Default 30 s.
+    /// Handlers may take longer. A durable consumer that already exists keeps its own value.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the time is between 1 s and 1 h.
+    pub fn ack_wait(mut self, wait: Duration) -> Result<Self, Error> {
+        let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
+        self.ack_wait = in_bounds("Nats::ack_wait", wait, bounds)?;
+        Ok(self)
+    }
+
+    /// How long handlers may take to finish after the shutdown has begun. Default 30 s. Slower
+    /// handlers are cancelled, and their messages are delivered again.
+    #[must_use]
+    pub fn drain(mut self, limit: Duration) -> Self {
+        self.drain = limit;
+        self
+    }
+
+    /// Handles messages until the future `shutdown` ends, for example `tokio::signal::ctrl_c()`.
+    /// Then waits for the running handlers. If the connection to NATS is lost, a new one is opened.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
+    /// consumer has two handlers for one type of event, or NATS would not accept the name or a
+    /// binding.
+    pub async fn run<DB: SqlDatabase>(
+        mut self,
+        consumer: Consumer<DB>,
+        shutdown: impl Future,
+    ) -> Result<(), Error> {
+        consumer.check()?;
+        self.name.insert_str(0, &consumer.settings.endpoint_prefix);
+        check_name("consumer name", &self.name)?;
+        if self.bindings.is_empty() {
+            self = consumer
+                .event_types()
+                .fold(self, |nats, event| nats.bind(EVENTS, event));
+        }
+        let mut subscriptions = vec![Subscription::retries(&self.name)];
+        for (prefix, pattern) in &self.bindings {
+            subscriptions.push(Subscription::events(&self.name, prefix, pattern)?);
+        }
+        let worker = Arc::new(Worker {
+            nats: self,
+            dispatcher: Dispatcher::new(consumer),
+            abort: CancellationToken::new(),
+        });
+        let _abort = worker.abort.clone().drop_guard();
+        select! {
+            _ = join_all(subscriptions.iter().map(|subscription| worker.run(subscription))) => {}
+            _ = shutdown => {}
+        }
+        let Worker {
+            nats, dispatcher, ..
+        } = &*worker;
+        dispatcher.stop.cancel();
+        dispatcher.drain(&nats.name, nats.drain).await;
+        Ok(())
+    }
+}
+
+struct Worker<DB: SqlDatabase> {
+    nats: Nats,
+    dispatcher: Dispatcher<DB>,
+    /// Cancels the handlers when [`Nats::run`] ends or is dropped. Otherwise their progress reports
+    /// would keep the messages from other replicas.
+    abort: CancellationToken,
+}
+
+impl<DB: SqlDatabase> Worker<DB> {
+    async fn run(self: &Arc<Self>, subscription: &Subscription) -> Infallible {
+        let (name, filter) = (&self.nats.name, &subscription.filter);
+        let prefetch = self.dispatcher.consumer.settings.prefetch;
+        let permits = Arc::new(Semaphore::new(prefetch.into()));
+        let mut failures = 0;
+        loop {
+            let begun = clock::now();
+            let Err(error) = self.consume(subscription, &permits).await;
+            self.nats.connection.discard();
+            failures = if begun.elapsed() > MAX_PAUSE {
+                1
+            } else {
+                failures + 1
+            };
+            let pause = clock::backoff(MIN_PAUSE, MAX_PAUSE, failures);
+            tracing::warn!(
+                "the consumer `{name}` cannot receive `{filter}` from NATS JetStream, and tries again in {pause:.1?}: {error}"
+            );
+            sleep(pause).await;
+        }
+    }
+
+    async fn consume(
+        self: &Arc<Self>,
+        subscription: &Subscription,
+        permits: &Arc<Semaphore>,
+    ) -> Result<Infallible, Failure> {
+        let (name, filter) = (&self.nats.name, &subscription.filter);
+        let jetstream = self.nats.connection.jetstream().await?;
+        declare_failure_streams(&jetstream, name).await?;
+        let durable = subscription.declare(&jetstream, self.nats.ack_wait).await?;
+        tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
+        loop {
+            // Waits until the process has room for a message.
+            drop(permits.acquire().await);
+            let pull = pin!(self.pull(&durable, &subscription.prefix, permits));
+            let pulled = clock::within(PULL_TIMEOUT, pull).await;
+            pulled.ok_or("NATS has not answered a pull request")??;
+        }
+    }
+
+    /// Requests one message for each free permit, and starts a task for each message. Further
+    /// messages would wait in the buffer of the client, where nothing reports their progress.
+    async fn pull(
+        self: &Arc<Self>,
+        durable: &PullConsumer,
+        prefix: &str,
+        permits: &Arc<Semaphore>,
+    ) -> Outcome {
+        let progress_interval = durable.cached_info().config.ack_wait / 3;
+        let request = durable.batch().max_messages(permits.available_permits());
+        let mut batch = request.expires(PULL_EXPIRY).messages().await?;
+        while let Some(delivery) = batch.next().await {
+            let delivery = delivery?;
+            let permit = Arc::clone(permits).acquire_owned().await?;
+            let find_id = AssertUnwindSafe(|| (self.nats.find_id)(&delivery));
+            let received = Received::new(&delivery, prefix, || catch_unwind(find_id).ok()?);
+            let worker = Arc::clone(self);
+            self.dispatcher.tasks.spawn(async move {
+                if let Some(backoff) = received.backoff {
+                    // A progress report after this answer would replace the backoff.
+                    return answer(&delivery, AckKind::Nak(Some(backoff))).await;
+                }
+                select! {
+                    () = worker.handle(&delivery, received) => {}
+                    () = worker.abort.cancelled() => {}
+                    never = report_progress(&delivery, progress_interval) => match never {},
+                }
+                drop(permit);
+            });
+        }
+        Ok(())
+    }
+
+    /// Handles the message, and then acknowledges it. If the handler fails, another stream first
+    /// stores a copy, for a retry or as a dead letter.
+    async fn handle(&self, delivery: &Delivery, mut received: Received) {
+        let Err(failed) = self.dispatch(delivery, &mut received).await else {
+            return;
+        };
+        let message = &received.message;
+        match self.store_copy(&received, &failed).await {
+            Ok(()) => {
+                self.dispatcher.report_copy(message, &failed);
+                answer(delivery, AckKind::Ack).await;
+            }
+            Err(error) => tracing::error!(
+                "the {message:?} has failed ({}), and is delivered again because NATS has not stored its retry or dead letter: {error}",
+                failed.failure
+            ),
+        }
+    }
+
+    async fn dispatch(
+        &self,
+        delivery: &Delivery,
+        received: &mut Received,
+    ) -> Result<(), FailedDelivery> {
+        let deliveries = received.earlier_deliveries;
+        // The setting `max_deliver` of NATS would skip the message without making a dead letter.
+        if deliveries >= DELIVERY_LIMIT {
+            let failure = Failure::Permanent(format!(
+                "the message was delivered {deliveries} times without an acknowledgement: its handler may crash the process"
+            ));
+            return Err(FailedDelivery {
+                failure,
+                pause: None,
+            });
+        }
+        // After a crash NATS delivers several messages again, and one of them may have caused the
+        // crash. A random order lets the others finish before they reach the limit with it.
+        if deliveries > 0 {
+            self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await;
+        }
+        let acknowledge = answer(delivery, AckKind::Ack);
+        // NATS also accepts an acknowledgement after the client has reconnected.
+        self.dispatcher
+            .dispatch(&mut received.message, deliveries, acknowledge, || true)
+            .await
+    }
+
+    async fn store_copy(&self, received: &Received, failed: &FailedDelivery) -> Outcome {
+        let Nats {
+            connection, name, ..
+        } = &self.nats;
+        let jetstream = connection.jetstream().await?;
+        let stored = send(connection, &jetstream, received.copy(name, failed)).await;
+        if let Err(Failure::Temporary(_)) = stored {
+            // Somebody may have deleted the stream. The next delivery needs it.
+            drop(declare_failure_streams(&jetstream, name).await);
+        }
+        stored
+    }
+}
+
+/// Waits until NATS has received the answer, so that a shutdown does not lose it. If the answer is
+/// lost, NATS delivers the message again, and the inbox skips a duplicate.
+async fn answer(delivery: &Delivery, kind: AckKind) {
+    if let Err(error) = delivery.double_ack_with(kind).await {
+        tracing::debug!("a message was not acknowledged, and is delivered again: {error}");
+    }
+}
+
+/// Keeps NATS from delivering the message again, until this future is dropped.
+async fn report_progress(delivery: &Delivery, interval: Duration) -> Infallible {
+    loop {
+        sleep(interval).await;
+        drop(delivery.ack_with(AckKind::Progress).await);
+    }
+}
+
+impl fmt::Debug for Nats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Nats consumer `{}` at {:?}", self.name, self.connection)
+    }
+}

@@ -1,0 +1,156 @@
+//! Converts messages to the format of NATS, and back.
+
+use std::time::Duration;
+
+use async_nats::{HeaderMap, HeaderName, header::NATS_MESSAGE_ID, jetstream};
+use bytes::Bytes;
+
+use super::topology::{dead_letter_subject, is_subject, retry_subject};
+use crate::messages::{
+    broker::{FailedDelivery, HEADER_PREFIX, restore_counts},
+    message::Message,
+    outcome::Failure,
+};
+
+/// A copy has the message id in this header. With `Nats-Msg-Id`, a stream would drop the second
+/// retry as a duplicate, and also a dead letter that is moved back.
+const ID: &str = "x-idempotent-id";
+/// These headers keep the event type and the subject of the first publication.
+const EVENT_TYPE: &str = "x-idempotent-event-type";
+const SUBJECT: &str = "x-idempotent-subject";
+/// This header says for how many milliseconds a copy must wait after its first delivery.
+const BACKOFF_MS: &str = "x-idempotent-backoff-ms";
+
+/// A message in the form in which it is sent to NATS.
+pub(super) struct Publishing {
+    pub(super) subject: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+impl Publishing {
+    /// # Errors
+    ///
+    /// NATS cannot carry the message id, the event type or a header without changes.
+    pub(super) fn event(prefix: &str, message: &Message) -> Result<Self, Failure> {
+        message.check()?;
+        let reject =
+            |problem: &str| Err(Failure::Permanent(format!("NATS cannot carry {problem}")));
+        if !is_subject(&message.event_type) {
+            return reject(
+                "the event type: use words between dots, without whitespace, `*` and `>`",
+            );
+        }
+        if !is_header_value(&message.id) {
+            return reject("the message id: remove the whitespace around it");
+        }
+        let mut headers = HeaderMap::new();
+        headers.insert(NATS_MESSAGE_ID, message.id.as_str());
+        for (name, value) in &message.headers {
+            match name.parse::<HeaderName>() {
+                Ok(parsed) if !is_reserved(name) && is_header_value(value) => {
+                    headers.append(parsed, value.as_str());
+                }
+                _ => {
+                    return reject(&format!(
+                        "the header {name:?}: use an ASCII name without spaces and colons that does not begin with `Nats-` or `{HEADER_PREFIX}`, and a value of one line without whitespace around it"
+                    ));
+                }
+            }
+        }
+        Ok(Self {
+            subject: format!("{prefix}.{}", message.event_type),
+            headers,
+            body: message.body.clone(),
+        })
+    }
+}
+
+/// A message that a stream has delivered.
+pub(super) struct Received {
+    pub(super) message: Message,
+    /// The backoff that must pass before the message is handled.
+    pub(super) backoff: Option<Duration>,
+    /// How many earlier deliveries got no answer.
+    pub(super) earlier_deliveries: i32,
+    first_subject: String,
+}
+
+impl Received {
+    pub(super) fn new(
+        delivery: &jetstream::Message,
+        prefix: &str,
+        find_id: impl FnOnce() -> Option<String>,
+    ) -> Self {
+        let header = |name: &str| Some(delivery.headers.as_ref()?.get(name)?.to_string());
+        let subject = delivery.subject.as_str();
+        // A copy must have exactly the same id, or the inbox would not recognise a duplicate.
+        let id = header(ID).or_else(find_id).filter(|id| is_header_value(id));
+        let event_type = header(EVENT_TYPE)
+            .unwrap_or_else(|| subject.strip_prefix(prefix).unwrap_or(subject).to_owned());
+        let mut message =
+            Message::new(id.unwrap_or_default(), event_type, delivery.payload.clone());
+        for (name, values) in delivery.headers.iter().flat_map(HeaderMap::iter) {
+            if !is_reserved(name.as_ref()) {
+                let pairs = values
+                    .iter()
+                    .map(|value| (name.to_string(), value.to_string()));
+                message.headers.extend(pairs);
+            }
+        }
+        // The client returns the headers in a random order.
+        message.headers.sort_by(|a, b| a.0.cmp(&b.0));
+        restore_counts(&mut message, header);
+
+        let delivered = delivery.info().map_or(1, |info| info.delivered);
+        let backoff = header(BACKOFF_MS).and_then(|millis| millis.parse().ok());
+        let unanswered = delivered.saturating_sub(if backoff.is_some() { 2 } else { 1 });
+        Self {
+            message,
+            backoff: backoff
+                .filter(|_| delivered == 1)
+                .map(Duration::from_millis),
+            earlier_deliveries: unanswered.try_into().unwrap_or(i32::MAX),
+            first_subject: header(SUBJECT).unwrap_or_else(|| subject.to_owned()),
+        }
+    }
+
+    /// Makes a copy for the retry stream or the dead-letter stream of the consumer `name`.
+    pub(super) fn copy(&self, name: &str, failed: &FailedDelivery) -> Publishing {
+        let message = &self.message;
+        let mut headers = HeaderMap::new();
+        for (name, value) in &message.headers {
+            headers.append(name.as_str(), value.as_str());
+        }
+        for (name, value) in failed.headers(message) {
+            headers.insert(name, value);
+        }
+        if !message.id.is_empty() {
+            headers.insert(ID, message.id.as_str());
+        }
+        headers.insert(EVENT_TYPE, message.event_type.as_str());
+        headers.insert(SUBJECT, self.first_subject.as_str());
+        let subject = if let Some(pause) = failed.pause {
+            headers.insert(BACKOFF_MS, pause.as_millis().max(1).to_string());
+            retry_subject(name)
+        } else {
+            dead_letter_subject(name)
+        };
+        Publishing {
+            subject,
+            headers,
+            body: message.body.clone(),
+        }
+    }
+}
+
+/// True for the headers of this library, and for instructions to the server. For example,
+/// `Nats-Expected-Stream` would make another stream reject a copy.
+fn is_reserved(name: &str) -> bool {
+    name.starts_with("Nats-") || name.starts_with(HEADER_PREFIX)
+}
+
+/// The client replaces line breaks, and removes the whitespace around a value.
+fn is_header_value(value: &str) -> bool {
+    value == value.trim() && !value.contains(['\r', '\n'])
+}

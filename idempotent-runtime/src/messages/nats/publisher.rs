@@ -1,0 +1,167 @@
+//! Publishes messages, and waits until a stream has stored them.
+
+use std::{error::Error as _, time::Duration};
+
+use async_nats::{
+    ConnectOptions,
+    jetstream::{
+        self, Context, ErrorCode,
+        context::{PublishError, PublishErrorKind},
+    },
+};
+use async_trait::async_trait;
+use futures_util::future::join_all;
+
+use super::{connection::Connection, message::Publishing, topology::check_name};
+use crate::{
+    error::Error,
+    messages::{
+        broker::{CONFIRM_TIMEOUT, EVENTS},
+        message::Message,
+        outcome::{Failure, Outcome},
+        relay::Publisher,
+    },
+};
+
+/// Publishes events to NATS JetStream. An event of the type `order.placed` has the subject
+/// `events.order.placed`.
+///
+/// A message counts as published when a stream has confirmed that it has stored it. The message id
+/// is in the header `Nats-Msg-Id`, so the stream drops duplicates within its duplicate window.
+///
+/// ```no_run
+/// # async fn publish() -> Result<(), Box<dyn std::error::Error>> {
+/// use idempotent_runtime::messages::{Message, NatsPublisher, Publisher};
+///
+/// let events = NatsPublisher::new("nats://127.0.0.1:4222")?;
+/// let message = Message::new("payment-17", "order.placed", r#"{"order":17}"#);
+/// assert_eq!(events.publish(&[message]).await, Ok(vec![Ok(())])); // an error without a stream
+/// # Ok(())
+/// # }
+/// ```
+///
+/// A message fails [permanently](Failure::Permanent) if NATS cannot carry it without changes:
+///
+/// * It is larger than the server or the stream allows. The default of NATS is 1 MiB.
+/// * Its event type contains whitespace, `*`, `>` or an empty word.
+/// * The name of a header is not ASCII, contains a space or a colon, or begins with `Nats-` or
+///   `x-idempotent-`.
+/// * Its id or the value of a header contains a line break, or has whitespace around it.
+#[derive(Debug)]
+pub struct NatsPublisher {
+    connection: Connection,
+    prefix: String,
+    confirm_timeout: Duration,
+}
+
+impl NatsPublisher {
+    /// Publishes to the server at `nats://host:port` or `tls://host:port`. For a cluster, list all
+    /// servers with commas between them.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid, or contains
+    /// credentials. Pass them to [`options`](Self::options).
+    pub fn new(url: &str) -> Result<Self, Error> {
+        Ok(Self {
+            connection: Connection::new(url)?,
+            prefix: EVENTS.to_owned(),
+            confirm_timeout: CONFIRM_TIMEOUT,
+        })
+    }
+
+    /// Connects with these options of `async-nats`, such as credentials and certificates.
+    #[must_use]
+    pub fn options(mut self, options: ConnectOptions) -> Self {
+        self.connection.options = options;
+        self
+    }
+
+    /// Begins the subjects with this prefix instead of `events`.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the prefix has 1 to 200 letters,
+    /// digits, `-` and `_`, with dots only between words.
+    pub fn prefix(mut self, prefix: &str) -> Result<Self, Error> {
+        check_name("subject prefix", prefix)?;
+        prefix.clone_into(&mut self.prefix);
+        Ok(self)
+    }
+
+    /// How long NATS may take to confirm a message. Default 10 s. After that the message counts as
+    /// failed and is published again, although NATS may have stored it.
+    #[must_use]
+    pub fn confirm_timeout(mut self, limit: Duration) -> Self {
+        self.confirm_timeout = limit;
+        self
+    }
+}
+
+#[async_trait]
+impl Publisher for NatsPublisher {
+    async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
+        let mut jetstream = self.connection.jetstream().await?;
+        jetstream.set_timeout(self.confirm_timeout);
+        let outcomes = messages.iter().map(|message| async {
+            let event = Publishing::event(&self.prefix, message)?;
+            send(&self.connection, &jetstream, event).await
+        });
+        Ok(join_all(outcomes).await)
+    }
+}
+
+/// Publishes one message, and waits for its confirmation.
+pub(super) async fn send(
+    connection: &Connection,
+    jetstream: &Context,
+    message: Publishing,
+) -> Outcome {
+    let Publishing {
+        subject,
+        headers,
+        body,
+    } = message;
+    let sent = jetstream.publish_with_headers(subject.clone(), headers, body);
+    let confirmation = async { sent.await?.await };
+    let error = match confirmation.await {
+        // Sequences begin at 1. A cluster may report a duplicate before it has stored the original.
+        Ok(confirmation) if confirmation.sequence == 0 => {
+            return Err("NATS has not stored the first copy of the message yet".into());
+        }
+        Ok(_) => return Ok(()),
+        Err(error) => error,
+    };
+    Err(match error.kind() {
+        PublishErrorKind::StreamNotFound => Failure::Temporary(format!(
+            "NATS has no stream for the subject `{subject}`: start a consumer, or create the stream"
+        )),
+        PublishErrorKind::TimedOut => {
+            connection.discard();
+            Failure::Temporary(format!(
+                "NATS has not confirmed the message in time: the connection may be lost, or this user may not publish to `{subject}`"
+            ))
+        }
+        PublishErrorKind::BrokenPipe => {
+            Failure::Outage(format!("the connection to NATS is closed: {error}"))
+        }
+        _ if is_too_large(&error) => {
+            Failure::Permanent(format!("the message is too large for NATS: {error}"))
+        }
+        _ => Failure::Temporary(format!(
+            "NATS has rejected the message for `{subject}`: {error}"
+        )),
+    })
+}
+
+fn is_too_large(error: &PublishError) -> bool {
+    let rejection = error.source().and_then(|source| source.downcast_ref());
+    error.kind() == PublishErrorKind::MaxPayloadExceeded
+        || matches!(
+            rejection.map(jetstream::Error::error_code),
+            Some(
+                ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM
+                    | ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM
+            )
+        )
+}
