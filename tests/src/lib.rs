@@ -20,6 +20,7 @@ pub mod postgres;
 pub mod sqlite;
 pub mod redis;
 pub mod rabbitmq;
+pub mod nats;
 mod server;
 pub mod proxy;
 pub mod process;

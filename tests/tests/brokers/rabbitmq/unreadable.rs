@@ -9,9 +9,10 @@ use std::{
 use idempotent_runtime::MessageBusSettings;
 use idempotent_tests::wait::eventually;
 
+use super::TestExchange;
 use crate::{
-    exchange::{PAID, Running, TestExchange},
-    payments::{Payments, paid},
+    broker::{Broker as _, Running},
+    payments::{PAID, Payments, paid},
 };
 
 #[tokio::test]
@@ -32,7 +33,7 @@ async fn a_message_whose_id_is_not_utf8_is_a_dead_letter() {
             .await;
     }
     let consumer = payments.consumer("billing", settings).await;
-    let running = Running::start(exchange.rabbit("billing"), consumer);
+    let running = Running::start(exchange.source("billing"), consumer);
     eventually("all other messages are handled", async || {
         payments.handled().await == 20
     })
@@ -55,7 +56,7 @@ async fn a_message_with_a_nul_in_its_id_is_a_dead_letter() {
     exchange.create_queues("billing", consumer).await;
     send(&exchange, b"order-17\0").await;
     let consumer = payments.consumer("billing", settings).await;
-    let running = Running::start(exchange.rabbit("billing"), consumer);
+    let running = Running::start(exchange.source("billing"), consumer);
     eventually("the message is a dead letter", async || {
         exchange.len("billing.dead").await == Some(1)
     })

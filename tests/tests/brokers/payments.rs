@@ -6,13 +6,21 @@ use idempotent_runtime::{
     MessageBusSettings,
     messages::{Consumer, Delivery, Event, Failure, Inbox},
 };
-use idempotent_tests::sqlite::SqliteFile;
+use idempotent_tests::{sqlite::SqliteFile, wait::eventually};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sqlx::{Database, PgPool, Pool, Postgres, Sqlite};
 use tokio::time::{Instant, sleep};
 
-use crate::exchange::PAID;
+/// The type of most events.
+pub(crate) const PAID: &str = "paid";
+pub(crate) const SHORT: Duration = Duration::from_millis(100);
+
+/// Three retries, after at most 100, 200 and 400 ms.
+pub(crate) fn settings(prefetch: u16) -> MessageBusSettings {
+    let settings = MessageBusSettings::default().prefetch(prefetch);
+    settings.retry_limit(3).retry_min_interval(SHORT)
+}
 
 /// A payment, and what its handler does before it returns.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -79,6 +87,13 @@ impl Payments<Sqlite> {
     pub(crate) async fn new() -> Self {
         let file = SqliteFile::new();
         Self::open(file.pool(), Some(file)).await
+    }
+
+    pub(crate) async fn until_handled(&self, count: usize) {
+        eventually("the messages are handled", async || {
+            self.handled().await == count
+        })
+        .await;
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use idempotent_runtime::{
     MessageBusSettings,
-    messages::{Consumer, Delivery, Inbox, RabbitMq},
+    messages::{Consumer, Delivery, Inbox, Nats, Outbox, RabbitMq},
 };
 use idempotent_tests::{
     postgres::PostgresDatabase,
@@ -19,11 +19,18 @@ use sqlx::{PgPool, postgres::PgPoolOptions};
 use tokio::time::sleep;
 
 use crate::{
-    exchange::TestExchange,
-    payments::{Paid, Payments, paid},
+    broker::{Broker, Ending, Running, Source},
+    nats::TestStream,
+    payments::{Paid, Payments},
 };
 
-/// RabbitMQ makes a message a dead letter after 20 deliveries.
+on_each_broker! {
+    each_message_has_one_effect_when_its_consumers_are_killed
+    a_message_that_ends_its_consumer_does_not_stop_the_others
+    a_message_that_ends_its_consumer_is_the_only_dead_letter
+}
+
+/// A message becomes a dead letter after 20 deliveries.
 const KILLS: u64 = 18;
 const MESSAGES: usize = 100;
 /// The handler of this item aborts the process.
@@ -33,23 +40,24 @@ const SLOW: &str = "slow";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Arguments {
-    broker: String,
-    exchange: String,
+    url: String,
+    origin: String,
     queue: String,
     database: String,
 }
 
 impl Arguments {
     /// Also creates the table `attempts`.
-    async fn new(database: &PostgresDatabase, exchange: &mut TestExchange, pool: &PgPool) -> Self {
+    async fn new(database: &PostgresDatabase, broker: &mut impl Broker, pool: &PgPool) -> Self {
         let create = "CREATE TABLE attempts (item TEXT NOT NULL)";
         sqlx::query(create).execute(pool).await.unwrap();
-        // The exchange deletes the queues in the end.
-        drop(exchange.rabbit("billing"));
+        broker.redeliver_soon();
+        // The broker deletes the queues in the end.
+        drop(broker.source("billing"));
         Self {
-            broker: exchange.url().to_owned(),
-            exchange: exchange.name().to_owned(),
-            queue: exchange.queue("billing"),
+            url: broker.url().to_owned(),
+            origin: broker.name().to_owned(),
+            queue: broker.queue("billing"),
             database: database.url().to_owned(),
         }
     }
@@ -63,6 +71,14 @@ impl Arguments {
 #[ignore = "other tests run it in a process of its own"]
 async fn consume_until_the_process_is_killed() {
     let arguments: Arguments = arguments();
+    if arguments.url.starts_with("nats:") {
+        Box::pin(consume::<Nats>(arguments)).await;
+    } else {
+        Box::pin(consume::<RabbitMq>(arguments)).await;
+    }
+}
+
+async fn consume<S: Source>(arguments: Arguments) {
     let pool = PgPoolOptions::new().max_connections(10);
     let pool = pool.connect(&arguments.database).await.unwrap();
     let inbox = Inbox::new(pool.clone(), "billing").await.unwrap();
@@ -79,35 +95,35 @@ async fn consume_until_the_process_is_killed() {
             if paid.item == FATAL {
                 std::process::abort();
             }
-            let millis = if paid.item == SLOW { 1000 } else { 50 };
-            sleep(Duration::from_millis(millis)).await;
+            if paid.fails > 0 {
+                let calls = sqlx::query_scalar("SELECT count(*) FROM attempts WHERE item = $1");
+                let calls: i64 = calls.bind(&paid.item).fetch_one(&mut *tx).await?;
+                if usize::try_from(calls)? <= paid.fails {
+                    return Err("the handler fails at first".into());
+                }
+            }
+            sleep(Duration::from_millis(paid.takes)).await;
             Ok(())
         }
     });
-    let rabbit = RabbitMq::new(&arguments.broker, arguments.queue).unwrap();
-    let rabbit = rabbit.bind(arguments.exchange, "#");
+    let source = S::new(&arguments.url, &arguments.queue).unwrap();
+    let source = source.bind_all(&arguments.origin);
     // Nobody connects to this address.
     is_listening(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
-    rabbit
+    source
         .run(consumer, std::future::pending::<()>())
         .await
         .unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_message_has_one_effect_when_its_consumers_are_killed() {
+async fn each_message_has_one_effect_when_its_consumers_are_killed<B: Broker>() {
     let database = PostgresDatabase::new().await;
-    let (mut exchange, payments) = (
-        TestExchange::new().await,
-        Payments::on(database.pool(5)).await,
-    );
-    let arguments = Arguments::new(&database, &mut exchange, &payments.pool).await;
+    let (mut broker, payments) = (B::new().await, Payments::on(database.pool(5)).await);
+    let arguments = Arguments::new(&database, &mut broker, &payments.pool).await;
 
     let mut running = arguments.start_consumer().await;
     for n in 0..MESSAGES {
-        exchange
-            .publish(&n.to_string(), &paid(&n.to_string()))
-            .await;
+        broker.publish(&n.to_string(), &paid(&n.to_string())).await;
     }
     for kill in 0..KILLS {
         let before = attempts(&payments.pool).await;
@@ -124,7 +140,7 @@ async fn each_message_has_one_effect_when_its_consumers_are_killed() {
     })
     .await;
     eventually("all messages are acknowledged", async || {
-        exchange.len("billing").await == Some(0)
+        broker.len("billing").await == Some(0)
     })
     .await;
     drop(running);
@@ -141,21 +157,15 @@ async fn each_message_has_one_effect_when_its_consumers_are_killed() {
 }
 
 /// For example, a handler needs more memory than the machine has.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_ends_its_consumer_does_not_stop_the_others() {
+async fn a_message_that_ends_its_consumer_does_not_stop_the_others<B: Broker>() {
     let database = PostgresDatabase::new().await;
-    let (mut exchange, payments) = (
-        TestExchange::new().await,
-        Payments::on(database.pool(5)).await,
-    );
-    let arguments = Arguments::new(&database, &mut exchange, &payments.pool).await;
+    let (mut broker, payments) = (B::new().await, Payments::on(database.pool(5)).await);
+    let arguments = Arguments::new(&database, &mut broker, &payments.pool).await;
 
     let mut running = arguments.start_consumer().await;
-    exchange.publish(FATAL, &paid(FATAL)).await;
+    broker.publish(FATAL, &paid(FATAL)).await;
     for n in 0..20 {
-        exchange
-            .publish(&n.to_string(), &paid(&n.to_string()))
-            .await;
+        broker.publish(&n.to_string(), &paid(&n.to_string())).await;
     }
     let mut deaths = 0;
     while payments.handled().await < 20 {
@@ -173,22 +183,21 @@ async fn a_message_that_ends_its_consumer_does_not_stop_the_others() {
     assert_eq!(payments.items().await.len(), 20);
 }
 
-/// RabbitMQ counts a delivery for all messages that the process had when it ended.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_that_ends_its_consumer_is_the_only_dead_letter() {
+/// The broker counts a delivery for all messages that the process had when it ended.
+async fn a_message_that_ends_its_consumer_is_the_only_dead_letter<B: Broker>() {
     let database = PostgresDatabase::new().await;
-    let mut exchange = TestExchange::new().await;
+    let mut broker = B::new().await;
     let payments = Payments::on(database.pool(5)).await;
-    let arguments = Arguments::new(&database, &mut exchange, &payments.pool).await;
+    let arguments = Arguments::new(&database, &mut broker, &payments.pool).await;
     let consumer = payments
         .consumer("billing", MessageBusSettings::default())
         .await;
-    exchange.create_queues("billing", consumer).await;
+    broker.create_queues("billing", consumer).await;
     for (id, item) in [("1", SLOW), ("2", FATAL), ("3", SLOW), ("4", SLOW)] {
-        exchange.publish(id, &paid(item)).await;
+        broker.publish(id, &paid(item)).await;
     }
 
-    let dead = async || exchange.len("billing.dead").await.unwrap() as usize;
+    let dead = async || broker.len("billing.dead").await.unwrap() as usize;
     let is_finished = async || payments.handled().await + dead().await >= 4;
     while !is_finished().await {
         let deaths = fatal(&payments.pool).await;
@@ -201,6 +210,75 @@ async fn a_message_that_ends_its_consumer_is_the_only_dead_letter() {
     }
     assert_eq!(payments.items().await, [SLOW; 3]);
     assert_eq!(dead().await, 1);
+}
+
+/// Each hundredth event fails once, so the kills also hit the retry stream.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ten_thousand_events_have_one_effect_each_when_nats_and_the_consumer_are_killed() {
+    let database = PostgresDatabase::new().await;
+    let mut broker = TestStream::with_own_server().await;
+    let payments = Payments::on(database.pool(5)).await;
+    let arguments = Arguments::new(&database, &mut broker, &payments.pool).await;
+    Outbox::migrate(&payments.pool).await.unwrap();
+    let outbox = Outbox::new(payments.pool.clone(), "shop").await.unwrap();
+    let mut running = arguments.start_consumer().await;
+    broker.until_consumed("billing").await;
+    let relay = Running::relay(&outbox, &broker, broker.url());
+
+    let items: Vec<_> = (0..10_000).map(|n| format!("{n:04}")).collect();
+    for (round, items) in items.chunks(1000).enumerate() {
+        let mut orders = payments.pool.begin().await.unwrap();
+        for item in items {
+            let paid = Paid {
+                item: item.clone(),
+                fails: item.ends_with("00").into(),
+                ..Paid::default()
+            };
+            outbox.publish(&mut orders, &paid).await.unwrap();
+        }
+        orders.commit().await.unwrap();
+        if round % 2 == 0 {
+            eventually("the relay publishes these events", async || {
+                broker.len("shop").await.unwrap() as usize > round * 1000
+            })
+            .await;
+            broker.restart(Ending::Kill).await;
+        }
+        eventually("the consumer handles these events", async || {
+            payments.handled().await > round * 1000
+        })
+        .await;
+        running.kill().await;
+        running = arguments.start_consumer().await;
+    }
+    eventually("all events are handled", async || {
+        payments.handled().await == items.len()
+    })
+    .await;
+    eventually("all events are acknowledged", async || {
+        broker.len("billing").await == Some(0)
+    })
+    .await;
+    relay.end().await;
+    assert!(
+        payments.items().await == items,
+        "an event had no effect or two"
+    );
+    assert_eq!(broker.len("billing.dead").await, Some(0));
+    assert!(
+        attempts(&payments.pool).await > 10_100,
+        "no handler was running when its process was killed"
+    );
+}
+
+fn paid(item: &str) -> String {
+    let takes = if item == SLOW { 1000 } else { 50 };
+    let paid = Paid {
+        item: item.to_owned(),
+        takes,
+        ..Paid::default()
+    };
+    paid.json()
 }
 
 async fn fatal(pool: &PgPool) -> i64 {

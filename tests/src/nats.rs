@@ -1,0 +1,119 @@
+//! NATS servers with JetStream on free ports.
+
+use std::{
+    env,
+    fs::{self, File},
+    process::{Child, Command, Stdio},
+};
+
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::server::{free_port, kill, signal, spawn, wait_until};
+
+/// A server that ends with this value. It keeps its data when it is killed.
+#[derive(Debug)]
+pub struct NatsServer {
+    child: Option<Child>,
+    dir: TempDir,
+    port: u16,
+    arguments: &'static [&'static str],
+}
+
+impl NatsServer {
+    /// Starts the first `nats-server` in `PATH`, with these additional arguments.
+    ///
+    /// # Panics
+    ///
+    /// NATS is not installed or does not start.
+    #[must_use]
+    pub fn start(arguments: &'static [&'static str]) -> Self {
+        let mut server = Self {
+            child: None,
+            dir: tempfile::tempdir().expect("a directory for the server"),
+            port: 0,
+            arguments,
+        };
+        wait_until("NATS has a free port", || {
+            server.port = free_port();
+            server.run()
+        });
+        server
+    }
+
+    /// Starts the process. Returns false if the port is in use.
+    fn run(&mut self) -> bool {
+        let path = self.dir.path().join("log");
+        let mut command = Command::new("nats-server");
+        command
+            // Debian installs the program in a directory that only root has in its path.
+            .env("PATH", env::var("PATH").unwrap_or_default() + ":/usr/sbin")
+            .args(["--addr", "127.0.0.1", "--port", &self.port.to_string()])
+            .args(["--jetstream", "--store_dir"])
+            .arg(self.dir.path())
+            .args(self.arguments)
+            .stdin(Stdio::null())
+            .stderr(File::create(&path).expect("the log can be written"));
+        let mut child = spawn(&mut command, "nats-server");
+        let log = || fs::read_to_string(&path).unwrap_or_default();
+        let mut ended = None;
+        wait_until("NATS is ready", || {
+            ended = child.try_wait().expect("a child process");
+            ended.is_some() || log().contains("Server is ready")
+        });
+        if let Some(status) = ended {
+            let log = log();
+            assert!(
+                log.contains("already in use"),
+                "nats-server ended with {status}:\n{log}"
+            );
+            return false;
+        }
+        self.child = Some(child);
+        true
+    }
+
+    /// `nats://127.0.0.1:<port>`. It stays the same after a restart.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("nats://127.0.0.1:{}", self.port)
+    }
+
+    /// Kills the server.
+    ///
+    /// # Panics
+    ///
+    /// The server is not running.
+    pub fn kill(&mut self) {
+        kill(&mut self.child);
+    }
+
+    /// Stops the server as an administrator does.
+    ///
+    /// # Panics
+    ///
+    /// The server is not running.
+    pub fn stop(&mut self) {
+        let mut child = self.child.take().expect("the server is running");
+        signal(&child, Signal::INT);
+        child.wait().expect("the server ends");
+    }
+
+    /// Starts a killed or stopped server again.
+    ///
+    /// # Panics
+    ///
+    /// The server is running or does not start.
+    pub fn start_again(&mut self) {
+        assert!(self.child.is_none(), "the server is running");
+        wait_until("the port of NATS is free again", || self.run());
+    }
+}
+
+impl Drop for NatsServer {
+    fn drop(&mut self) {
+        if self.child.is_some() {
+            self.kill();
+        }
+    }
+}

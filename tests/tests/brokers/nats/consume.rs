@@ -1,0 +1,151 @@
+//! Durable consumers, progress reports and copies of failed messages.
+
+use std::future::pending;
+
+use async_nats::{ConnectOptions, jetstream::consumer::pull};
+use idempotent_runtime::{
+    ErrorKind,
+    messages::{Failure, Message, Nats, NatsPublisher, Publisher as _},
+};
+use idempotent_tests::{log::Log, nats::NatsServer, wait::eventually};
+
+use super::TestStream;
+use crate::{
+    broker::{Broker as _, Running, new_message, publish},
+    payments::{PAID, Payments, paid, settings},
+};
+
+#[tokio::test]
+async fn a_message_is_delivered_once_although_its_handler_outlasts_the_ack_wait() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    broker
+        .publish("one", r#"{"item": "tea", "takes": 8000}"#)
+        .await;
+    payments.until_handled(1).await;
+    running.end().await;
+    let durable = broker.durable("billing").await.unwrap();
+    assert_eq!(durable.delivered.consumer_sequence, 1);
+    assert_eq!(durable.num_ack_pending, 0);
+}
+
+#[tokio::test]
+async fn by_default_a_consumer_receives_only_the_events_that_it_handles() {
+    let (broker, payments) = (TestStream::new().await, Payments::new().await);
+    let consumer = payments
+        .consumer("billing", settings(1).endpoint_prefix("eu."))
+        .await;
+    let running = Running::start(Nats::new(broker.url(), "billing").unwrap(), consumer);
+    let publisher = NatsPublisher::new(broker.url()).unwrap();
+    eventually("the stream exists", async || {
+        publish(&publisher, ["cancelled"]).await == [Ok(())]
+    })
+    .await;
+    assert_eq!(publish(&publisher, [PAID]).await, [Ok(())]);
+    payments.until_handled(1).await;
+    running.end().await;
+    assert_eq!(broker.len("eu~billing_retry").await, Some(0));
+}
+
+/// The retry stream would reject a copy with the header `Nats-Expected-Stream`.
+#[tokio::test]
+async fn a_message_for_an_existing_stream_is_retried() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    broker.bind("PAYMENTS", ">", None).await;
+    let message = Message::new("one", PAID, r#"{"item": "tea", "fails": 9}"#);
+    broker
+        .send(&message.header("Nats-Expected-Stream", "PAYMENTS"))
+        .await;
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    assert_eq!(
+        broker.dead_letter().await.headers["x-idempotent-attempts"],
+        "4"
+    );
+    running.end().await;
+}
+
+#[tokio::test]
+async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    let body = " ".repeat((1 << 20) - 100) + r#"{"item": "tea", "fails": 1}"#;
+    broker.publish("one", &body).await;
+    payments.until_handled(1).await;
+    running.end().await;
+    assert_eq!(log.with("too large for NATS").len(), 1);
+}
+
+#[tokio::test]
+async fn a_setup_that_could_lose_messages_is_not_used() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let (log, _guard) = Log::begin();
+    broker.bind("first", PAID, None).await;
+    broker.bind("second", "cancelled", None).await;
+    let limited = pull::Config {
+        durable_name: Some("billing@shop~paid".to_owned()),
+        filter_subject: "shop.paid".to_owned(),
+        max_deliver: 3,
+        ..Default::default()
+    };
+    broker
+        .jetstream
+        .create_consumer_on_stream(limited, "first")
+        .await
+        .unwrap();
+    broker.publish("one", &paid("tea")).await;
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing").bind("shop", PAID), consumer);
+    for advice in ["no `max_deliver`", "once for each stream"] {
+        eventually(advice, async || !log.with(advice).is_empty()).await;
+    }
+    running.end().await;
+    assert_eq!(payments.handled().await, 0);
+}
+
+#[tokio::test]
+async fn credentials_come_from_the_options_and_are_not_shown() {
+    let (server, payments) = (
+        NatsServer::start(&["--auth", "secret"]),
+        Payments::new().await,
+    );
+    let url = format!("nats://127.0.0.1:1, {}", server.url());
+    let publisher = NatsPublisher::new(&url).unwrap();
+    let rejected = publisher.publish(&[new_message(PAID)]).await;
+    assert!(matches!(rejected, Err(Failure::Outage(_))), "{rejected:?}");
+
+    let options = ConnectOptions::with_token("secret".to_owned());
+    let publisher = publisher.options(options.clone());
+    let nats = Nats::new(&url, "billing").unwrap().options(options);
+    let error = Nats::new("nats://user:secret@host", "billing").unwrap_err();
+    assert!(!format!("{publisher:?} {nats:?} {error:?}").contains("secret"));
+    let running = Running::start(nats, payments.consumer("billing", settings(1)).await);
+    eventually("the stream exists", async || {
+        publish(&publisher, [PAID]).await == [Ok(())]
+    })
+    .await;
+    payments.until_handled(1).await;
+    running.end().await;
+}
+
+#[tokio::test]
+async fn an_invalid_name_ends_the_consumer_at_once() {
+    let payments = Payments::new().await;
+    let nats = |name: &str| Nats::new(TestStream::UNREACHABLE, name).unwrap();
+    for nats in [
+        nats(""),
+        nats("two words"),
+        nats(&"long".repeat(51)),
+        nats("billing").bind("*", PAID),
+        nats("billing").bind("events", ">.paid"),
+        nats("billing").bind("events", "order..paid"),
+        nats("billing").bind("events", "long".repeat(64)),
+    ] {
+        let consumer = payments.consumer("billing", settings(1)).await;
+        let rejected = nats.run(consumer, pending::<()>()).await;
+        assert_eq!(rejected.unwrap_err().kind(), ErrorKind::Configuration);
+    }
+}

@@ -1,0 +1,7 @@
+//! Behaviour that only NATS has.
+
+mod consume;
+mod publish;
+mod stream;
+
+pub(crate) use self::stream::TestStream;

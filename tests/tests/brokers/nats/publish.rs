@@ -1,0 +1,70 @@
+//! What a stream stores of a published message.
+
+use std::{slice, time::Duration};
+
+use idempotent_runtime::messages::{Failure, Message, Publisher as _};
+
+use super::TestStream;
+use crate::{
+    broker::{Broker as _, is_temporary, new_message, publish},
+    payments::PAID,
+};
+
+#[tokio::test]
+async fn a_message_that_is_published_twice_is_stored_once() {
+    let mut broker = TestStream::new().await;
+    broker.bind("billing", PAID, None).await;
+    let publisher = broker.publisher(broker.url(), Duration::MAX);
+    let paid = new_message(PAID).header("tenant", "a");
+    for _ in 0..2 {
+        assert_eq!(
+            publisher.publish(slice::from_ref(&paid)).await,
+            Ok(vec![Ok(())])
+        );
+    }
+    assert_eq!(broker.len("billing").await, Some(1));
+    let stream = broker.jetstream.get_stream("billing").await.unwrap();
+    let stored = stream.get_raw_message(1).await.unwrap();
+    assert_eq!(stored.headers.get("Nats-Msg-Id").unwrap().as_str(), paid.id);
+    assert_eq!(stored.headers.get("tenant").unwrap().as_str(), "a");
+    assert_eq!(stored.payload, "{}");
+}
+
+#[tokio::test]
+async fn a_rejected_message_is_not_confirmed_as_a_duplicate() {
+    let mut broker = TestStream::new().await;
+    broker.bind("small", PAID, Some(1)).await;
+    let publisher = broker.publisher(broker.url(), Duration::MAX);
+    assert_eq!(publish(&publisher, [PAID]).await, [Ok(())]);
+    let second = [new_message(PAID)];
+    for _ in 0..2 {
+        assert!(is_temporary(&publisher.publish(&second).await.unwrap()[0]));
+    }
+}
+
+#[tokio::test]
+async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
+    let mut broker = TestStream::new().await;
+    broker.bind("billing", ">", None).await;
+    let publisher = broker.publisher(broker.url(), Duration::from_secs(10));
+    for message in [
+        Message::new("", PAID, "{}"),
+        Message::new("one ", PAID, "{}"),
+        new_message("two words"),
+        new_message("order.*"),
+        new_message(PAID).header("a:b", "c"),
+        new_message(PAID).header("a", "b\r\nNats-Rollup: all"),
+        new_message(PAID).header("Nats-Msg-Id", "other"),
+        new_message(PAID).header("x-idempotent-id", "other"),
+        new_message(PAID).header("large", "x".repeat(1 << 16)),
+    ] {
+        let outcomes = publisher
+            .publish(&[message, new_message(PAID)])
+            .await
+            .unwrap();
+        assert!(
+            matches!(&*outcomes, [Err(Failure::Permanent(_)), Ok(())]),
+            "{outcomes:?}"
+        );
+    }
+}

@@ -1,0 +1,255 @@
+//! A NATS server for one test, and its streams.
+
+use std::time::Duration;
+
+use async_nats::{
+    HeaderMap,
+    jetstream::{
+        self, Context,
+        consumer::Info,
+        message::StreamMessage,
+        stream::{Config, DiscardPolicy},
+    },
+};
+use idempotent_runtime::{
+    Error,
+    messages::{Consumer, Message, Nats, NatsPublisher},
+    store::SqlDatabase,
+};
+use idempotent_tests::{nats::NatsServer, wait::eventually};
+use tokio::task::block_in_place;
+
+use crate::broker::{Broker, DeadLetter, Ending, Headers, Source};
+
+pub(crate) struct TestStream {
+    server: NatsServer,
+    url: String,
+    ack_wait: Duration,
+    pub(super) jetstream: Context,
+}
+
+impl TestStream {
+    /// The state of the durable consumer that receives all events.
+    pub(super) async fn durable(&self, name: &str) -> Option<Info> {
+        let stream = self.jetstream.get_stream_no_info("shop").await.unwrap();
+        stream.consumer_info(durable_name(name)).await.ok()
+    }
+}
+
+impl Broker for TestStream {
+    type Source = Nats;
+    type Publisher = NatsPublisher;
+    type Raw = StreamMessage;
+
+    const UNREACHABLE: &str = "nats://127.0.0.1:1";
+    const SUBSCRIBE: &[u8] = b"MSG.NEXT.shop";
+    const UNROUTABLE: &str = "has no stream";
+
+    async fn new() -> Self {
+        let server = NatsServer::start(&[]);
+        let url = server.url();
+        Self {
+            jetstream: connect(&url).await,
+            server,
+            url,
+            ack_wait: Duration::from_secs(5),
+        }
+    }
+
+    async fn with_own_server() -> Self {
+        Self::new().await
+    }
+
+    async fn restart(&mut self, ending: Ending) {
+        block_in_place(|| {
+            match ending {
+                Ending::Stop => self.server.stop(),
+                Ending::Kill => self.server.kill(),
+            }
+            self.server.start_again();
+        });
+        self.jetstream = connect(&self.url).await;
+    }
+
+    fn redeliver_soon(&mut self) {
+        self.ack_wait = Duration::from_secs(1);
+    }
+
+    fn url(&self) -> &str {
+        &self.url
+    }
+
+    fn name(&self) -> &'static str {
+        "shop"
+    }
+
+    fn queue(&self, name: &str) -> String {
+        name.to_owned()
+    }
+
+    fn source_at(&mut self, url: &str, name: &str) -> Nats {
+        let nats = Nats::new(url, name).unwrap().bind_all(self.name());
+        nats.ack_wait(self.ack_wait).unwrap()
+    }
+
+    fn publisher(&self, url: &str, confirm_timeout: Duration) -> NatsPublisher {
+        let publisher = NatsPublisher::new(url).unwrap().prefix(self.name());
+        publisher.unwrap().confirm_timeout(confirm_timeout)
+    }
+
+    async fn send(&self, message: &Message) {
+        let mut headers = HeaderMap::new();
+        for (name, value) in &message.headers {
+            headers.append(name.as_str(), value.as_str());
+        }
+        if !message.id.is_empty() {
+            headers.insert("Nats-Msg-Id", message.id.as_str());
+        }
+        eventually("a stream stores the message", async || {
+            let subject = format!("shop.{}", message.event_type);
+            let sent =
+                self.jetstream
+                    .publish_with_headers(subject, headers.clone(), message.body.clone());
+            let Ok(confirmation) = sent.await.unwrap().await else {
+                return false;
+            };
+            if confirmation.duplicate {
+                // The test wants the duplicate to reach the consumer, as it does after the window.
+                let stream = self
+                    .jetstream
+                    .get_stream(confirmation.stream)
+                    .await
+                    .unwrap();
+                let mut config = stream.cached_info().config.clone();
+                config.duplicate_window = Duration::from_millis(100);
+                self.jetstream.update_stream(config).await.unwrap();
+            }
+            !confirmation.duplicate
+        })
+        .await;
+    }
+
+    async fn len(&self, name: &str) -> Option<u32> {
+        let len = if let Ok(stream) = self.jetstream.get_stream(stream_name(name)).await {
+            stream.cached_info().state.messages
+        } else {
+            let durable = self.durable(name).await?;
+            durable.num_pending + durable.num_ack_pending as u64
+        };
+        Some(len.try_into().unwrap())
+    }
+
+    async fn undelivered(&self, name: &str) -> Option<u32> {
+        Some(self.durable(name).await?.num_pending.try_into().unwrap())
+    }
+
+    async fn until_consumed(&self, name: &str) {
+        eventually("a consumer pulls messages", async || {
+            let durable = self.durable(name).await;
+            durable.is_some_and(|durable| durable.num_waiting + durable.num_ack_pending > 0)
+        })
+        .await;
+    }
+
+    async fn bind(&mut self, name: &str, event_type: &str, capacity: Option<i32>) {
+        let config = Config {
+            name: name.to_owned(),
+            subjects: vec![format!("shop.{event_type}")],
+            max_messages: capacity.map_or(-1, i64::from),
+            discard: DiscardPolicy::New,
+            ..Config::default()
+        };
+        self.jetstream.create_stream(config).await.unwrap();
+    }
+
+    async fn delete(&self, name: &str) {
+        if self
+            .jetstream
+            .delete_stream(stream_name(name))
+            .await
+            .is_err()
+        {
+            let stream = self.jetstream.get_stream("shop").await.unwrap();
+            stream.delete_consumer(&durable_name(name)).await.unwrap();
+        }
+    }
+
+    async fn dead_letter(&self) -> DeadLetter<StreamMessage> {
+        eventually("a dead letter arrives", async || {
+            self.len("billing.dead").await > Some(0)
+        })
+        .await;
+        let stream = self.jetstream.get_stream("billing_dead").await.unwrap();
+        let first = stream.cached_info().state.first_sequence;
+        let raw = stream.get_raw_message(first).await.unwrap();
+        stream.purge().sequence(first + 1).await.unwrap();
+        let headers = strings(&raw.headers);
+        let (origin, event_type) = headers["x-idempotent-subject"].split_once('.').unwrap();
+        DeadLetter {
+            id: headers.get("x-idempotent-id").cloned(),
+            origin: origin.to_owned(),
+            event_type: event_type.to_owned(),
+            data: raw.payload.to_vec(),
+            headers,
+            raw,
+        }
+    }
+
+    async fn move_back(&self, dead: &DeadLetter<StreamMessage>) {
+        let (headers, body) = (dead.raw.headers.clone(), dead.raw.payload.clone());
+        let sent = self
+            .jetstream
+            .publish_with_headers("idempotent.billing.retry", headers, body);
+        sent.await.unwrap().await.unwrap();
+    }
+}
+
+impl Source for Nats {
+    fn new(url: &str, name: &str) -> Result<Self, Error> {
+        Self::new(url, name)?.ack_wait(Duration::from_secs(1))
+    }
+
+    fn bind_all(self, origin: &str) -> Self {
+        self.bind(origin, ">")
+    }
+
+    fn drain(self, limit: Duration) -> Self {
+        self.drain(limit)
+    }
+
+    fn message_id(self, find: fn(Headers) -> Option<String>) -> Self {
+        self.message_id(move |message| find(strings(message.headers.as_ref()?)))
+    }
+
+    fn run<DB: SqlDatabase>(
+        self,
+        consumer: Consumer<DB>,
+        shutdown: impl Future<Output: Send> + Send + 'static,
+    ) -> impl Future<Output = Result<(), Error>> + Send + 'static {
+        self.run(consumer, shutdown)
+    }
+}
+
+async fn connect(url: &str) -> Context {
+    jetstream::new(async_nats::connect(url).await.unwrap())
+}
+
+fn durable_name(name: &str) -> String {
+    format!("{name}@shop~#")
+}
+
+/// One stream does the work of the queues `billing.retry.1` and `billing.unhandled`.
+fn stream_name(queue: &str) -> String {
+    match queue.split_once('.') {
+        Some((name, "dead")) => format!("{name}_dead"),
+        Some((name, _)) => format!("{name}_retry"),
+        None => queue.to_owned(),
+    }
+}
+
+fn strings(headers: &HeaderMap) -> Headers {
+    headers
+        .iter()
+        .map(|(name, values)| (name.to_string(), values[0].to_string()))
+        .collect()
+}

@@ -1,0 +1,250 @@
+//! The properties of messages, the queues of a consumer, and memory alarms.
+
+use std::time::Duration;
+
+use idempotent_runtime::{
+    ErrorKind, MessageBusSettings,
+    messages::{Failure, Publisher as _, RabbitMq, RabbitPublisher},
+};
+use idempotent_tests::{rabbitmq::RabbitServer, wait::eventually};
+use lapin::{
+    BasicProperties,
+    options::{BasicPublishOptions, QueueDeclareOptions},
+    types::{AMQPValue, FieldArray, FieldTable},
+};
+use tokio::{task::block_in_place, time::sleep};
+
+use super::exchange::{TestExchange, header, headers, text};
+use crate::{
+    broker::{Broker as _, Running, new_message},
+    payments::{PAID, Payments, paid, settings},
+};
+
+#[tokio::test]
+async fn a_dead_letter_keeps_its_properties_and_the_types_of_its_headers() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(10)).await;
+    let running = Running::start(exchange.source("billing"), consumer);
+    let fails_five_times = r#"{"item": "tea", "fails": 5}"#;
+    // The copy must not contain the last two properties, but the others.
+    let properties = headers([("tenant", AMQPValue::LongInt(7))])
+        .with_message_id("one".into())
+        .with_priority(3)
+        .with_user_id("guest".into())
+        .with_expiration("60000".into());
+    exchange.publish_with(properties, fails_five_times).await;
+    let dead = exchange.receive("billing.dead").await;
+    assert_eq!(header(&dead.properties, "x-idempotent-attempts"), "4");
+    assert_eq!(*dead.properties.priority(), Some(3));
+    let tenant = dead.properties.headers().as_ref().unwrap().inner()["tenant"].clone();
+    assert_eq!(tenant, AMQPValue::LongInt(7));
+    running.end().await;
+}
+
+/// RabbitMQ makes a dead letter when a queue is too long, for example. This message has no property
+/// with its event type.
+#[tokio::test]
+async fn the_event_type_of_a_dead_letter_of_rabbitmq_is_found_in_its_history() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
+    let running = Running::start(exchange.source("billing"), consumer);
+    exchange.until_consumed("billing").await;
+    let queue = exchange.queue("billing");
+    let mut death = FieldTable::default();
+    death.insert("queue".into(), text(&queue));
+    death.insert("exchange".into(), text(exchange.name()));
+    let keys = FieldArray::from(vec![text(PAID)]);
+    death.insert("routing-keys".into(), AMQPValue::FieldArray(keys));
+    let deaths = FieldArray::from(vec![AMQPValue::FieldTable(death)]);
+    let moved = headers([("x-death", AMQPValue::FieldArray(deaths))]).with_message_id("one".into());
+    let (options, body) = (BasicPublishOptions::default(), paid("tea"));
+    let channel = exchange.channel();
+    let sent = channel.basic_publish("".into(), queue.into(), options, body.as_bytes(), moved);
+    sent.await.unwrap().await.unwrap();
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
+    running.end().await;
+}
+
+/// Other producers may use the property `type` for something else.
+#[tokio::test]
+async fn the_routing_key_names_the_event_if_the_type_is_unknown() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(exchange.source("billing"), consumer);
+    let properties = BasicProperties::default().with_message_id("one".into());
+    exchange
+        .publish_with(properties.with_type("Dto.PaidV1".into()), &paid("tea"))
+        .await;
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
+    running.end().await;
+}
+
+/// There is no space for the header that counts the failures.
+#[tokio::test]
+async fn a_message_whose_headers_are_full_is_a_dead_letter_without_them() {
+    /// The maximum size of all headers.
+    const FRAME: usize = 131_064;
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(10)).await;
+    let running = Running::start(exchange.source("billing"), consumer);
+    let full = headers([("x", text(&"x".repeat(FRAME - 100)))]).with_message_id("full".into());
+    let fails = r#"{"item": "full", "fails": 9}"#;
+    exchange.publish_with(full, fails).await;
+    exchange.publish("next", &paid("next")).await;
+    let dead = exchange.receive("billing.dead").await;
+    assert_eq!(dead.data, fails.as_bytes());
+    assert_eq!(
+        dead.properties.message_id().as_ref().unwrap().as_str(),
+        "full"
+    );
+    eventually("the next one is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
+    running.end().await;
+}
+
+/// An administrator may have created the queue with other options. A service can also ask for
+/// classic queues.
+#[tokio::test]
+async fn existing_queues_are_used_as_they_are() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let rabbit = exchange.source("billing");
+    let name = exchange.queue("billing").into();
+    let options = QueueDeclareOptions::durable();
+    let declared = exchange
+        .channel()
+        .queue_declare(name, options, FieldTable::default());
+    declared.await.unwrap();
+    for (rabbit, id) in [
+        (rabbit, "one"),
+        (exchange.source("classic").classic(), "two"),
+    ] {
+        let consumer = payments.consumer(id, settings(10)).await;
+        let running = Running::start(rabbit, consumer);
+        exchange
+            .publish(id, &format!(r#"{{"item": "{id}", "fails": 2}}"#))
+            .await;
+        eventually("the message is handled", async || {
+            payments.items().await.contains(&id.to_owned())
+        })
+        .await;
+        running.end().await;
+        assert_eq!(payments.calls.of(id).len(), 3);
+        exchange.delete("billing").await;
+    }
+}
+
+/// Without the queue for retries, a failed message would run again at once, for ever.
+#[tokio::test]
+async fn nothing_is_consumed_while_a_queue_is_missing_that_the_user_cannot_create() {
+    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
+    let settings = || MessageBusSettings::default().retry_min_interval(Duration::from_millis(50));
+    let before = payments
+        .consumer("billing", settings().retry_limit(1))
+        .await;
+    exchange.create_queues("billing", before).await;
+    let user = exchange.server.as_ref().unwrap().url_of_a_user();
+    let consumer = payments
+        .consumer("billing", settings().retry_limit(2))
+        .await;
+    let running = Running::start(exchange.source_at(&user, "billing"), consumer);
+    exchange
+        .publish("one", r#"{"item": "tea", "fails": 2}"#)
+        .await;
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(payments.calls.of("tea").len(), 0);
+
+    let (name, options) = (
+        exchange.queue("billing.retry.2"),
+        QueueDeclareOptions::durable(),
+    );
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-dead-letter-exchange".into(), text(""));
+    arguments.insert(
+        "x-dead-letter-routing-key".into(),
+        text(&exchange.queue("billing")),
+    );
+    let created = exchange
+        .channel()
+        .queue_declare(name.into(), options, arguments);
+    created.await.unwrap();
+    eventually("the message is handled", async || {
+        payments.handled().await == 1
+    })
+    .await;
+    running.end().await;
+    assert_eq!(payments.calls.of("tea").len(), 3);
+}
+
+/// RabbitMQ does not accept messages then. A consumer publishes a failed message again, so this
+/// message has to wait. More messages fail than the prefetch limit allows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
+    let server = block_in_place(RabbitServer::start);
+    let payments = Payments::new().await;
+    let mut exchange = TestExchange::at(&server.url()).await;
+    let settings = MessageBusSettings::default().prefetch(2);
+    let consumer = payments.consumer("billing", settings.clone()).await;
+    exchange.create_queues("billing", consumer).await;
+    for n in 21..=30 {
+        let failing = format!(r#"{{"item": "{n}", "fails": 1}}"#);
+        exchange.publish(&n.to_string(), &failing).await;
+    }
+    for n in 1..=20 {
+        exchange
+            .publish(&n.to_string(), &paid(&n.to_string()))
+            .await;
+    }
+
+    server.set_memory_alarm(true);
+    let consumer = payments.consumer("billing", settings).await;
+    let running = Running::start(exchange.source("billing"), consumer);
+    eventually("the other messages are handled", async || {
+        payments.handled().await == 20
+    })
+    .await;
+    let publisher = RabbitPublisher::new(&server.url()).unwrap();
+    let publisher = publisher.confirm_timeout(Duration::from_secs(1));
+    eventually("the publisher reports an outage", async || {
+        let outcome = publisher.publish(&[new_message("paid")]).await;
+        matches!(outcome, Err(Failure::Outage(_)))
+    })
+    .await;
+
+    server.set_memory_alarm(false);
+    eventually("the failed messages are handled", async || {
+        payments.handled().await == 30
+    })
+    .await;
+    running.end().await;
+    assert_eq!(payments.items().await.len(), 30);
+    assert_eq!(exchange.len("billing.dead").await, Some(0));
+}
+
+#[tokio::test]
+async fn an_invalid_name_ends_the_consumer_at_once() {
+    let payments = Payments::new().await;
+    let rabbit = |queue: &str| RabbitMq::new("amqp://127.0.0.1:1", queue).unwrap();
+    for rabbit in [
+        rabbit(""),
+        rabbit("amq.queue"),
+        rabbit(&"long".repeat(61)),
+        rabbit("billing").bind("", "paid"),
+        rabbit("billing").bind("events", "long".repeat(64)),
+    ] {
+        let consumer = payments
+            .consumer("billing", MessageBusSettings::default())
+            .await;
+        let refused = rabbit.run(consumer, std::future::pending::<()>()).await;
+        assert_eq!(refused.unwrap_err().kind(), ErrorKind::Configuration);
+    }
+}

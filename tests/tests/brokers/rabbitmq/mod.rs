@@ -1,0 +1,8 @@
+//! Behaviour that only RabbitMQ has.
+
+mod consume;
+mod publish;
+mod unreadable;
+mod exchange;
+
+pub(crate) use self::exchange::TestExchange;

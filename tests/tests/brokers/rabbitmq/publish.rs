@@ -1,0 +1,128 @@
+//! What a queue stores of a published message, and the failures of queues and exchanges.
+
+use std::time::Duration;
+
+use idempotent_runtime::messages::{Failure, Message, Publisher as _, RabbitPublisher};
+use idempotent_tests::wait::eventually;
+use lapin::{
+    ExchangeKind,
+    options::{ExchangeDeclareOptions, ExchangeDeleteOptions},
+    types::{FieldTable, ShortString},
+};
+
+use super::exchange::{TestExchange, header};
+use crate::broker::{Broker as _, is_temporary, new_message, publish};
+
+fn publisher(exchange: &TestExchange, url: &str) -> RabbitPublisher {
+    let publisher = RabbitPublisher::new(url).unwrap();
+    publisher.exchange(exchange.name()).unwrap()
+}
+
+#[tokio::test]
+async fn a_message_is_published_when_a_queue_has_stored_it() {
+    let mut exchange = TestExchange::new().await;
+    // An address can end with a slash.
+    let publisher = publisher(&exchange, &format!("{}/", exchange.url()));
+    let publisher = publisher.confirm_timeout(Duration::MAX);
+    let [Err(Failure::Temporary(reason))] = &*publish(&publisher, ["paid"]).await else {
+        panic!("no queue receives the message");
+    };
+    assert!(
+        reason.contains("`paid`") && reason.contains(exchange.name()),
+        "{reason}"
+    );
+
+    exchange.bind("billing", "paid", None).await;
+    let paid = new_message("paid").header("tenant", "a");
+    assert_eq!(
+        publisher.publish(std::slice::from_ref(&paid)).await,
+        Ok(vec![Ok(())])
+    );
+    let received = exchange.receive("billing").await;
+    let properties = &received.properties;
+    let text = |value: &Option<ShortString>| value.as_ref().map(ToString::to_string);
+    assert_eq!(text(properties.message_id()), Some(paid.id));
+    assert_eq!(text(properties.kind()).as_deref(), Some("paid"));
+    assert_eq!(
+        text(properties.content_type()).as_deref(),
+        Some("application/json")
+    );
+    assert_eq!(*properties.delivery_mode(), Some(2));
+    assert_eq!(header(properties, "tenant"), "a");
+    assert_eq!(received.data, b"{}");
+}
+
+/// An administrator can add the permission later.
+#[tokio::test]
+async fn a_message_without_permission_is_a_temporary_failure() {
+    let exchange = TestExchange::new().await;
+    let name = format!("{}.internal", exchange.name());
+    let options = ExchangeDeclareOptions {
+        internal: true,
+        auto_delete: true,
+        ..Default::default()
+    };
+    let (channel, none) = (exchange.channel(), FieldTable::default());
+    let declared =
+        channel.exchange_declare(name.as_str().into(), ExchangeKind::Topic, options, none);
+    declared.await.unwrap();
+    let publisher = RabbitPublisher::new(exchange.url())
+        .unwrap()
+        .exchange(&name)
+        .unwrap();
+    let outcomes = publish(&publisher, ["paid", "paid"]).await;
+    assert!(outcomes.iter().all(is_temporary), "{outcomes:?}");
+    let deleted = channel.exchange_delete(name.as_str().into(), ExchangeDeleteOptions::default());
+    deleted.await.unwrap();
+}
+
+/// For example, most replicas of the queue are down.
+#[tokio::test]
+async fn a_queue_without_confirmations_does_not_delay_others() {
+    let mut exchange = TestExchange::new().await;
+    exchange.bind("stuck", "few", None).await;
+    exchange.bind("billing", "paid", None).await;
+    let publisher = publisher(&exchange, exchange.url()).confirm_timeout(Duration::from_secs(2));
+    assert_eq!(publish(&publisher, ["few"]).await, [Ok(())]);
+    exchange
+        .server
+        .as_ref()
+        .unwrap()
+        .suspend(&exchange.queue("stuck"));
+    eventually("the queue stores nothing", async || {
+        is_temporary(&publish(&publisher, ["few"]).await[0])
+    })
+    .await;
+    let outcomes = publish(&publisher, ["few", "paid"]).await;
+    assert!(
+        is_temporary(&outcomes[0]) && outcomes[1].is_ok(),
+        "{outcomes:?}"
+    );
+}
+
+/// The password would be readable on the network.
+#[tokio::test]
+async fn an_address_with_tls_is_refused_without_tls_support() {
+    let exchange = TestExchange::new().await;
+    for (url, reason) in [
+        (exchange.url().replace("amqp://", "amqps://"), "TLS"),
+        // The client must not replace this address by `localhost`.
+        ("amqp://guest:guest@[::1]:1".to_owned(), "refused"),
+    ] {
+        match publisher(&exchange, &url)
+            .publish(&[new_message("paid")])
+            .await
+        {
+            Err(Failure::Outage(error)) => assert!(error.contains(reason), "{error}"),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_message_without_an_id_fails_permanently() {
+    let publisher = RabbitPublisher::new(TestExchange::UNREACHABLE).unwrap();
+    let nameless = Message::new("", "paid", "{}");
+    let refused = publisher.publish(&[nameless]).await;
+    assert!(matches!(refused, Err(Failure::Permanent(_))), "{refused:?}");
+}
