@@ -101,6 +101,11 @@ impl RabbitServer {
             // An Erlang shell reads the input. When the input ends, the shell and the server end
             // too.
             .env("RABBITMQ_ALLOW_INPUT", "1")
+            // Many servers run at once, so they must not spin while they wait.
+            .env(
+                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+                "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none",
+            )
             .env("HOME", dir)
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("ERL_EPMD_PORT", self.ports.epmd.to_string())
