@@ -11,9 +11,11 @@ use axum::{BoxError, Extension, Json, Router, http::StatusCode, routing::post};
 use diesel::{ExpressionMethods as _, Insertable, QueryDsl as _, Queryable};
 use diesel_async::RunQueryDsl as _;
 use diesel_orders::bridge::DieselTx;
-use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, Tx, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, PostgresStore, Tx, idempotent,
+    sqlx::{Executor as _, Postgres},
+};
 use serde::{Deserialize, Serialize};
-use sqlx::{Executor as _, Postgres};
 use tokio::net::TcpListener;
 
 use crate::schema::{orders, stock};

@@ -12,13 +12,12 @@ use diesel::{
 };
 use diesel_async::{RunQueryDsl as _, SimpleAsyncConnection as _};
 use diesel_orders::bridge::DieselTx;
-use idempotent_runtime::{Tx, testing::assert_idempotent};
+use idempotent_runtime::{Tx, sqlx::Postgres, testing::assert_idempotent};
 use idempotent_tests::{
     http::{keyed, send},
     postgres::PostgresDatabase,
     process::{Kill, Process, arguments, is_listening},
 };
-use sqlx::Postgres;
 use tokio::net::TcpListener;
 
 use crate::{

@@ -1,7 +1,10 @@
 //! Converts an error of sqlx to the error that a connection of Diesel would return.
 
 use diesel::result::{DatabaseErrorInformation, DatabaseErrorKind as Kind, Error, SqlState};
-use sqlx::postgres::{PgDatabaseError, PgErrorPosition};
+use idempotent_runtime::sqlx::{
+    self,
+    postgres::{PgDatabaseError, PgErrorPosition},
+};
 
 pub(super) fn to_diesel(error: sqlx::Error) -> Error {
     let (kind, message) = match error {

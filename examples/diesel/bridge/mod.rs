@@ -19,7 +19,7 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
-use sqlx::{AssertSqlSafe, PgConnection};
+use idempotent_runtime::sqlx::{self, AssertSqlSafe, PgConnection};
 
 pub use self::row::{DieselField, DieselRow};
 

@@ -6,8 +6,8 @@ use diesel::{
     query_builder::{QueryBuilder as _, QueryFragment, bind_collector::RawBytesBindCollector},
     result::Error,
 };
-use sqlx::{
-    AssertSqlSafe, Encode, Postgres, Type,
+use idempotent_runtime::sqlx::{
+    self, AssertSqlSafe, Encode, Postgres, Type,
     encode::IsNull,
     error::BoxDynError,
     postgres::{PgArgumentBuffer, PgArguments, PgTypeInfo, types::Oid},

@@ -6,7 +6,7 @@ use diesel::{
     pg::{Pg, PgValue},
     row::{Field, PartialRow, Row, RowIndex, RowSealed},
 };
-use sqlx::{Column as _, Row as _, postgres::PgRow};
+use idempotent_runtime::sqlx::{Column as _, Row as _, postgres::PgRow};
 
 /// A row of a result.
 #[derive(Debug)]

@@ -4,6 +4,7 @@ use std::{
     fmt,
     future::Future,
     marker::PhantomData,
+    ops::Deref,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     pin::Pin,
     sync::Arc,
@@ -67,6 +68,14 @@ pub struct RunResponse<T, D = OptionalKey> {
 impl<T, D> IntoResponse for RunResponse<T, D> {
     fn into_response(self) -> Response {
         self.response
+    }
+}
+
+impl<T, D> Deref for RunResponse<T, D> {
+    type Target = Response;
+
+    fn deref(&self) -> &Response {
+        &self.response
     }
 }
 

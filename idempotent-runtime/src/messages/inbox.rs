@@ -99,7 +99,7 @@ pub struct Inbox<DB: SqlDatabase> {
     /// PostgreSQL rolls back a transaction that gets no statement for this time, because its
     /// process may have lost the connection. For a `Consumer` this is its `handler_timeout`.
     pub(super) handler_timeout: Duration,
-    retention: Duration,
+    pub(super) retention: Duration,
     next_purge: Mutex<Instant>,
 }
 

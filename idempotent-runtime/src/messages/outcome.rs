@@ -16,7 +16,7 @@ pub type Outcome = Result<(), Failure>;
 ///
 /// The operator `?` turns any error into a `Failure`: an [`Outage`](Self::Outage) if a
 /// `sqlx::Error` says that the database could not be reached, [`Temporary`](Self::Temporary)
-/// otherwise. An `anyhow::Error` hides the `sqlx::Error`, so it is always temporary.
+/// otherwise. An error that hides the `sqlx::Error`, such as `anyhow::Error`, is always temporary.
 ///
 /// ```
 /// use idempotent_runtime::messages::{Failure, Outcome};

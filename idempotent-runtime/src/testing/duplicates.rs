@@ -28,8 +28,8 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 /// 1. the request eight times at once. The handler must run once. The other requests must get its
 ///    response, or a 409 if the handler is slow;
 /// 2. the request again, which must get a replay with the same status and body;
-/// 3. the same key with a different body, which must get a 4xx. This is skipped for a handler with
-///    the option `key`, because such a handler does not compare bodies.
+/// 3. the same key with a different body, which must get a 4xx other than 401 and 403. This is
+///    skipped for a handler with the option `key`, because such a handler does not compare bodies.
 ///
 /// It uses the header names of the route's runtime. It cannot see your database, so also assert
 /// that the write has happened once.
@@ -108,6 +108,9 @@ fn explain_unguarded(reply: &Reply) -> String {
         format!(
             "the request has reached no handler with `#[idempotent]`: check its path and its credentials. It got {reply}"
         )
+    } else if reply.head.status.is_redirection() {
+        "the request is redirected: check its credentials, or add `#[idempotent]` to the handler"
+            .to_owned()
     } else {
         "the handler runs for every duplicate: add `#[idempotent]` to it".to_owned()
     }
@@ -207,6 +210,14 @@ impl Client {
             let reply = self.send(body.into()).await?;
             if reply.has_header(replay_header) {
                 continue;
+            }
+            if matches!(
+                reply.head.status,
+                StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+            ) {
+                return Err(format!(
+                    "authentication rejects a different payload before it is compared: test the route without its signature check. It got {reply}"
+                ));
             }
             if reply.head.status.is_client_error() {
                 return Ok(());

@@ -47,6 +47,9 @@ impl Connection {
         {
             return Ok(open.clone());
         }
+        // rustls panics if the program contains two providers and has installed neither. This call
+        // fails, and changes nothing, if the application has installed one.
+        drop(rustls::crypto::ring::default_provider().install_default());
         let client = Box::pin(self.options.clone().connect(self.servers.clone()))
             .await
             .map_err(|error| Failure::Outage(format!("NATS cannot be reached: {error}")))?;

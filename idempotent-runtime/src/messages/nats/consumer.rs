@@ -15,7 +15,7 @@ use async_nats::{
     header::NATS_MESSAGE_ID,
     jetstream::{AckKind, Message as Delivery, consumer::PullConsumer},
 };
-use futures_util::{StreamExt as _, future::join_all};
+use futures_util::{StreamExt as _, future::try_join_all};
 use tokio::{select, sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     clock,
-    error::Error,
+    error::{Error, ErrorKind},
     messages::{
         broker::{
             DELIVERY_LIMIT, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_PAUSE, MIN_PAUSE,
@@ -66,7 +66,8 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 /// | `billing_dead` | `idempotent.billing.dead` | dead letters |
 ///
 /// Each [binding](Self::bind) has a durable pull consumer with a name such as
-/// `billing@events~order~placed`. A new one begins at the oldest event of the stream. The
+/// `billing@events~order~placed`. A new one begins with the oldest event within 90 % of the
+/// [retention](crate::messages::Inbox::retention) of the inbox, so it repeats no event. The
 /// [`endpoint_prefix`](crate::MessageBusSettings::endpoint_prefix) comes before `billing` in all
 /// names.
 ///
@@ -115,7 +116,7 @@ impl Nats {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid, or contains
+    /// [`Configuration`](ErrorKind::Configuration): the address is not valid, or contains
     /// credentials. Pass them to [`options`](Self::options).
     pub fn new(url: &str, name: impl Into<String>) -> Result<Self, Error> {
         Ok(Self {
@@ -179,7 +180,7 @@ impl Nats {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) unless the time is between 1 s and 1 h.
+    /// [`Configuration`](ErrorKind::Configuration) unless the time is between 1 s and 1 h.
     pub fn ack_wait(mut self, wait: Duration) -> Result<Self, Error> {
         let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
         self.ack_wait = in_bounds("Nats::ack_wait", wait, bounds)?;
@@ -199,9 +200,9 @@ impl Nats {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
-    /// consumer has two handlers for one type of event, or NATS would not accept the name or a
-    /// binding.
+    /// [`Configuration`](ErrorKind::Configuration): the consumer has two handlers for one type of
+    /// event, NATS would not accept the name or a binding, or an existing stream or durable
+    /// consumer could lose messages.
     pub async fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
@@ -217,37 +218,48 @@ impl Nats {
         }
         let mut subscriptions = vec![Subscription::retries(&self.name)];
         for (prefix, pattern) in &self.bindings {
-            subscriptions.push(Subscription::events(&self.name, prefix, pattern)?);
+            subscriptions.push(Subscription::events(
+                &self.name,
+                prefix,
+                pattern,
+                consumer.inbox.retention,
+            )?);
         }
         let worker = Arc::new(Worker {
             nats: self,
+            handlers: Semaphore::new(consumer.settings.prefetch.into()),
             dispatcher: Dispatcher::new(consumer),
             abort: CancellationToken::new(),
         });
         let _abort = worker.abort.clone().drop_guard();
-        select! {
-            _ = join_all(subscriptions.iter().map(|subscription| worker.run(subscription))) => {}
-            _ = shutdown => {}
-        }
+        let running = subscriptions
+            .iter()
+            .map(|subscription| worker.run(subscription));
+        let ended = select! {
+            Err(error) = try_join_all(running) => Err(error),
+            _ = shutdown => Ok(()),
+        };
         let Worker {
             nats, dispatcher, ..
         } = &*worker;
         dispatcher.stop.cancel();
         dispatcher.drain(&nats.name, nats.drain).await;
-        Ok(())
+        ended
     }
 }
 
 struct Worker<DB: SqlDatabase> {
     nats: Nats,
     dispatcher: Dispatcher<DB>,
+    /// The messages of all bindings wait here, where a shutdown can still return them.
+    handlers: Semaphore,
     /// Cancels the handlers when [`Nats::run`] ends or is dropped. Otherwise their progress reports
     /// would keep the messages from other replicas.
     abort: CancellationToken,
 }
 
 impl<DB: SqlDatabase> Worker<DB> {
-    async fn run(self: &Arc<Self>, subscription: &Subscription) -> Infallible {
+    async fn run(self: &Arc<Self>, subscription: &Subscription) -> Result<Infallible, Error> {
         let (name, filter) = (&self.nats.name, &subscription.filter);
         let prefetch = self.dispatcher.consumer.settings.prefetch;
         let permits = Arc::new(Semaphore::new(prefetch.into()));
@@ -255,6 +267,9 @@ impl<DB: SqlDatabase> Worker<DB> {
         loop {
             let begun = clock::now();
             let Err(error) = self.consume(subscription, &permits).await;
+            if let Failure::Permanent(reason) = error {
+                return Err(Error::new(ErrorKind::Configuration, reason));
+            }
             self.nats.connection.discard();
             failures = if begun.elapsed() > MAX_PAUSE {
                 1
@@ -361,6 +376,15 @@ impl<DB: SqlDatabase> Worker<DB> {
         if deliveries > 0 {
             self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await;
         }
+        let _turn = select! {
+            biased;
+            () = self.dispatcher.stop.cancelled() => {
+                // The delay outlasts the pull requests of this process.
+                answer(delivery, AckKind::Nak(Some(PULL_EXPIRY))).await;
+                return Ok(());
+            }
+            turn = self.handlers.acquire() => turn,
+        };
         let acknowledge = answer(delivery, AckKind::Ack);
         // NATS also accepts an acknowledgement after the client has reconnected.
         self.dispatcher

@@ -1,10 +1,10 @@
 //! Names the subjects, streams and durable consumers, and creates the missing ones.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use async_nats::jetstream::{
     Context,
-    consumer::{AckPolicy, PullConsumer, pull},
+    consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull},
     response::Response,
     stream::{Config, RetentionPolicy},
 };
@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::{
+    clock,
     error::{Error, ErrorKind},
     messages::{message::MAX_NAME_LENGTH, outcome::Failure},
 };
@@ -23,12 +24,19 @@ pub(super) struct Subscription {
     /// The part of a subject before the event type, with its final dot.
     pub(super) prefix: String,
     durable_name: String,
+    /// Where the durable consumer begins if it is new.
+    start: DeliverPolicy,
     /// Created if no stream stores the subjects.
     stream: Config,
 }
 
 impl Subscription {
-    pub(super) fn events(name: &str, prefix: &str, pattern: &str) -> Result<Self, Error> {
+    pub(super) fn events(
+        name: &str,
+        prefix: &str,
+        pattern: &str,
+        inbox_retention: Duration,
+    ) -> Result<Self, Error> {
         check_name("subject prefix", prefix)?;
         let filter = format!("{prefix}.{pattern}");
         let durable_name = escape(&format!("{name}@{filter}"));
@@ -41,8 +49,18 @@ impl Subscription {
             );
             return Err(Error::new(ErrorKind::Configuration, reason));
         }
+        // An earlier binding may have handled older events, which the inbox has forgotten. The
+        // last tenth of the retention is the time to catch up.
+        let oldest = clock::system_time().checked_sub(inbox_retention / 10 * 9);
+        let start = match oldest {
+            Some(time) if time > UNIX_EPOCH => DeliverPolicy::ByStartTime {
+                start_time: time.into(),
+            },
+            _ => DeliverPolicy::All,
+        };
         Ok(Self {
             filter,
+            start,
             prefix: format!("{prefix}."),
             durable_name,
             // With the policy `Interest`, NATS would confirm and drop an event that has no durable
@@ -56,6 +74,7 @@ impl Subscription {
             filter: retry_subject(name),
             prefix: String::new(),
             durable_name: escape(name),
+            start: DeliverPolicy::All,
             stream: retry_stream(name),
         }
     }
@@ -75,12 +94,15 @@ impl Subscription {
             [] => jetstream.create_stream(&self.stream).await?,
             [name] => jetstream.get_stream(name).await?,
             several => {
-                return Err(format!("the streams {several:?} all store subjects of `{filter}`: call `bind` once for each stream").into());
+                return Err(Failure::Permanent(format!(
+                    "the streams {several:?} all store subjects of `{filter}`: call `bind` once for each stream"
+                )));
             }
         };
         let config = pull::Config {
             durable_name: Some(durable_name.clone()),
             filter_subject: filter.clone(),
+            deliver_policy: self.start,
             ack_policy: AckPolicy::Explicit,
             ack_wait,
             // Messages count as pending during their backoff. A limit would block the others.
@@ -93,9 +115,9 @@ impl Subscription {
             || found.ack_policy != AckPolicy::Explicit
             || found.max_deliver > 0
         {
-            return Err(format!(
+            return Err(Failure::Permanent(format!(
                 "the durable consumer `{durable_name}` could lose messages: give it the filter `{filter}`, explicit acknowledgements and no `max_deliver`"
-            ).into());
+            )));
         }
         Ok(durable)
     }

@@ -8,7 +8,8 @@ use super::{
 };
 use crate::error::{Error, ErrorKind};
 
-const MAX_CONNECTIONS: u32 = 10;
+/// Leaves room for requests beside a consumer with the default `prefetch` of 10.
+const MAX_CONNECTIONS: u32 = 16;
 
 pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Error> {
     let options = parse_url::<DB>(url)?;

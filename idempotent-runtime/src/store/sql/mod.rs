@@ -137,7 +137,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// The statements that create the table, to paste into migrations of your own.
     pub const SCHEMA: &'static str = DB::SCHEMA;
 
-    /// Opens a pool of up to 10 connections, and creates the table `idempotency_records` if it is
+    /// Opens a pool of up to 16 connections, and creates the table `idempotency_records` if it is
     /// missing. The application can use any data layer, and needs no dependency on `sqlx`.
     ///
     /// `namespace` is as in [`new`](Self::new). If the table exists, the database user needs no

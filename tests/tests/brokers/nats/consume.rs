@@ -1,13 +1,17 @@
 //! Durable consumers, progress reports and copies of failed messages.
 
-use std::future::pending;
+use std::{future::pending, time::Duration};
 
-use async_nats::{ConnectOptions, jetstream::consumer::pull};
+use async_nats::{
+    ConnectOptions,
+    jetstream::consumer::{DeliverPolicy, pull},
+};
 use idempotent_runtime::{
     ErrorKind,
     messages::{Failure, Message, Nats, NatsPublisher, Publisher as _},
 };
 use idempotent_tests::{log::Log, nats::NatsServer, wait::eventually};
+use tokio::time::sleep;
 
 use super::TestStream;
 use crate::{
@@ -82,7 +86,6 @@ async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
 #[tokio::test]
 async fn a_setup_that_could_lose_messages_is_not_used() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
-    let (log, _guard) = Log::begin();
     broker.bind("first", PAID, None).await;
     broker.bind("second", "cancelled", None).await;
     let limited = pull::Config {
@@ -97,12 +100,17 @@ async fn a_setup_that_could_lose_messages_is_not_used() {
         .await
         .unwrap();
     broker.publish("one", &paid("tea")).await;
-    let consumer = payments.consumer("billing", settings(1)).await;
-    let running = Running::start(broker.source("billing").bind("shop", PAID), consumer);
-    for advice in ["no `max_deliver`", "once for each stream"] {
-        eventually(advice, async || !log.with(advice).is_empty()).await;
+    for (pattern, advice) in [(PAID, "no `max_deliver`"), (">", "once for each stream")] {
+        let consumer = payments.consumer("billing", settings(1)).await;
+        let nats = Nats::new(broker.url(), "billing")
+            .unwrap()
+            .bind("shop", pattern);
+        let error = nats
+            .run(consumer, sleep(Duration::from_mins(1)))
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains(advice), "{error}");
     }
-    running.end().await;
     assert_eq!(payments.handled().await, 0);
 }
 
@@ -148,4 +156,49 @@ async fn an_invalid_name_ends_the_consumer_at_once() {
         let rejected = nats.run(consumer, pending::<()>()).await;
         assert_eq!(rejected.unwrap_err().kind(), ErrorKind::Configuration);
     }
+}
+
+#[tokio::test]
+async fn a_new_binding_skips_the_events_that_the_inbox_may_have_forgotten() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    broker.publish("one", &paid("tea")).await;
+    payments.until_handled(1).await;
+    running.end().await;
+    let durable = broker.durable("billing").await.unwrap();
+    let DeliverPolicy::ByStartTime { start_time } = durable.config.deliver_policy else {
+        panic!("the durable consumer begins at the oldest event");
+    };
+    assert_eq!((durable.created - start_time).whole_days(), 6);
+}
+
+#[tokio::test]
+async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let nats = broker.source("billing").bind("outlet", PAID);
+    let running = Running::start(
+        nats,
+        payments.consumer("billing", settings(1).prefetch(1)).await,
+    );
+    eventually("the stream exists", async || {
+        broker.jetstream.get_stream("outlet").await.is_ok()
+    })
+    .await;
+    broker
+        .publish("one", r#"{"item": "tea", "takes": 6000}"#)
+        .await;
+    eventually("the handler is running", async || {
+        !payments.calls.of("tea").is_empty()
+    })
+    .await;
+    let mut headers = async_nats::HeaderMap::new();
+    headers.insert("Nats-Msg-Id", "two");
+    let sent = broker
+        .jetstream
+        .publish_with_headers("outlet.paid", headers, paid("cake").into());
+    sent.await.unwrap().await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    running.end().await;
+    assert_eq!(payments.items().await, ["tea"]);
 }
