@@ -104,10 +104,7 @@ async fn a_missing_file_is_an_error_that_says_how_to_create_it() {
 
 #[tokio::test]
 async fn tls_works_with_a_trusted_certificate_only() {
-    let server = PostgresServer::with_tls(
-        include_str!("redis/tls/server.pem"),
-        include_str!("redis/tls/server-key.pem"),
-    );
+    let server = tls_server();
     let url = format!("{}?sslmode=verify-full", server.url());
     let error = PostgresStore::connect(&url, "shop").await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
@@ -115,4 +112,48 @@ async fn tls_works_with_a_trusted_certificate_only() {
     let url = format!("{url}&sslrootcert=tests/redis/tls/authority.pem");
     let store = PostgresStore::connect(&url, "shop").await.unwrap();
     assert_shared_records([store.clone(), store]).await;
+}
+
+fn tls_server() -> PostgresServer {
+    PostgresServer::with_tls(
+        include_str!("redis/tls/server.pem"),
+        include_str!("redis/tls/server-key.pem"),
+    )
+}
+
+#[tokio::test]
+async fn a_tls_misconfiguration_stops_the_start() {
+    let server = tls_server();
+    for parameter in ["", "&sslrootcert=missing.pem"] {
+        let url = format!("{}?sslmode=verify-full{parameter}", server.url());
+        let pool = sqlx::PgPool::connect_lazy(&url).unwrap();
+        let error = PostgresStore::new(pool, "shop").await.unwrap_err();
+        assert!(error.to_string().contains("sslmode"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_missing_socket_fails_open_but_a_missing_certificate_does_not() {
+    #[idempotent(on_store_failure = "open")]
+    async fn charge() {}
+
+    let server = tls_server();
+    let stopped = "postgres:///shop?host=/missing";
+    let misconfigured = format!(
+        "{}?sslmode=verify-full&sslrootcert=missing.pem",
+        server.url()
+    );
+    for (url, status) in [(stopped, 200), (&misconfigured, 503)] {
+        let pool = sqlx::PgPool::connect_lazy(stopped).unwrap();
+        let store = PostgresStore::new(pool, "shop").await.unwrap();
+        store.pool().set_connect_options(url.parse().unwrap());
+        let runtime = IdempotencyRuntime::builder()
+            .caller(Caller::shared())
+            .store(store);
+        let app = Router::new()
+            .route("/", post(charge))
+            .layer(Extension(runtime.build().unwrap()));
+        let reply = send(&app, keyed("/", "k", "{}")).await;
+        assert_eq!(reply.outcome(), (status, false), "{url}");
+    }
 }

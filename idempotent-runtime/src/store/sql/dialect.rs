@@ -66,6 +66,11 @@ pub(crate) trait Dialect: Database {
         None
     }
 
+    /// False for a file and for a Unix socket.
+    fn uses_tcp(_: &Pool<Self>) -> bool {
+        false
+    }
+
     fn rows_affected(result: &Self::QueryResult) -> u64;
 }
 
@@ -121,6 +126,11 @@ impl Dialect for sqlx::Postgres {
             "BEGIN; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL idempotent.open = 'yes'",
             idle_timeout.as_millis()
         )
+    }
+
+    fn uses_tcp(pool: &Pool<Self>) -> bool {
+        let options = pool.connect_options();
+        options.get_socket().is_none() && !options.get_host().starts_with('/')
     }
 
     fn rows_affected(result: &Self::QueryResult) -> u64 {

@@ -221,8 +221,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
-    /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, or the database
-    /// refuses access to it.
+    /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, the database
+    /// refuses access to it, or TLS is misconfigured.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         Self::with_table(pool, namespace, Table::default()).await
     }

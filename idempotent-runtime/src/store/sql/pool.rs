@@ -98,7 +98,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         match timeout(limit, acquired).await {
             Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => {}
             Ok(connection) => {
-                let connection = connection?;
+                let connection = connection.map_err(|error| self.identify_tls_error(error))?;
                 *self.last_acquired.lock() = Some(clock::now());
                 return Ok(connection);
             }
@@ -185,7 +185,24 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     /// full pooler accepts logins but queues statements.
     pub(crate) async fn log_in(&self) -> sqlx::Result<()> {
         let options = self.pool.connect_options();
-        DB::Connection::connect_with(&options).await.map(drop)
+        let login = DB::Connection::connect_with(&options).await;
+        login
+            .map(drop)
+            .map_err(|error| self.identify_tls_error(error))
+    }
+
+    /// `sqlx` reports a rejected certificate and a missing certificate file as I/O errors. The
+    /// missing file would look like the socket of a stopped server, so handlers would fail open.
+    fn identify_tls_error(&self, error: sqlx::Error) -> sqlx::Error {
+        use io::ErrorKind::{InvalidData, NotFound};
+        match error {
+            sqlx::Error::Io(error)
+                if matches!(error.kind(), InvalidData | NotFound) && DB::uses_tcp(&self.pool) =>
+            {
+                sqlx::Error::Tls(error.into())
+            }
+            error => error,
+        }
     }
 
     /// A connection for a command that only reads.

@@ -159,7 +159,7 @@ async fn count_columns<DB: SqlDatabase>(
 ///
 /// # Errors
 ///
-/// The database can be reached, but the table cannot be used.
+/// The database can be reached, but TLS fails or the table cannot be used.
 pub(crate) async fn is_ready(
     table: &Table,
     check: impl Future<Output = Result<(), StoreError>>,
@@ -169,6 +169,12 @@ pub(crate) async fn is_ready(
         return Ok(true);
     };
     let reason = error.source().map(ToString::to_string).unwrap_or_default();
+    if let Some(sqlx::Error::Tls(_)) = error.source().and_then(|source| source.downcast_ref()) {
+        let message = format!(
+            "the table {table} cannot be used: {reason}. Check `sslmode`, the certificate files, and the feature `postgres-rustls`"
+        );
+        return Err(Error::new(ErrorKind::Store, message));
+    }
     let reason = format!("{error} ({reason})");
     if let SqlErrorKind::Outage | SqlErrorKind::NoFreeConnection | SqlErrorKind::Busy =
         SqlErrorKind::of_source(&error)
