@@ -2,6 +2,8 @@
 
 use std::{
     fmt::{Debug, Display},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    mem::discriminant,
     sync::Arc,
 };
 
@@ -14,11 +16,12 @@ use sea_orm::{
     TransactionTrait, Values,
 };
 use sea_query_sqlx::SqlxValues;
-use sqlx::{AssertSqlSafe, Database, IntoArguments, query::Query};
+use sqlx::{AssertSqlSafe, Database, IntoArguments, SqlSafeStr as _, query::Query};
 use sqlx_core::transaction::TransactionManager as _;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::tx::{ENDED, Tx};
+use crate::store::SqlDatabase;
 
 const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its savepoints is open: use the savepoint instead, or end it first. Saving a model with its relations opens a savepoint, so do not run it concurrently with other queries";
 const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and set it on the connections of the store's pool";
@@ -164,12 +167,41 @@ async fn send<DB: Database>(tx: &mut Tx<DB>, command: SavepointCommand) -> Resul
     Ok(())
 }
 
-fn query<DB: Database>(statement: Statement) -> Query<'static, DB, SqlxValues>
+/// After some errors, such as a full disk or `RAISE(ROLLBACK)` in a trigger, SQLite rolls back the
+/// whole transaction. `sqlx` does not notice, and each later write would be committed at once.
+async fn abort_if_rolled_back<DB: SqlDatabase, T>(
+    tx: &mut Tx<DB>,
+    result: sqlx::Result<T>,
+) -> sqlx::Result<T> {
+    if DB::ONE_WRITER && result.is_err() && !tx.has_ended() {
+        let mut tx = guard(tx, Tx::abort);
+        // `BEGIN` fails inside a transaction.
+        if DB::run(&mut tx, "BEGIN; ROLLBACK".into_sql_str())
+            .await
+            .is_err()
+        {
+            ScopeGuard::into_inner(tx);
+        }
+    }
+    result
+}
+
+fn query<DB: SqlDatabase>(statement: Statement) -> Query<'static, DB, SqlxValues>
 where
     SqlxValues: IntoArguments<DB>,
 {
     let values = statement.values.unwrap_or_else(|| Values(Vec::new()));
-    sqlx::query_with(AssertSqlSafe(statement.sql), SqlxValues(values))
+    let mut sql = statement.sql;
+    if !DB::ONE_WRITER {
+        // `sqlx` caches statements by their SQL alone. Without this comment, PostgreSQL would read
+        // an integer as a float if an earlier statement with the same SQL had a float there.
+        let mut types = DefaultHasher::new();
+        for value in &values.0 {
+            discriminant(value).hash(&mut types);
+        }
+        sql = format!("{sql}\n-- parameter types: {:x}", types.finish());
+    }
+    sqlx::query_with(AssertSqlSafe(sql), SqlxValues(values))
 }
 
 fn exec_error(error: sqlx::Error) -> DbErr {
@@ -192,12 +224,14 @@ macro_rules! impl_connection {
             async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
                 let mut state = self.level.lock().await?;
                 let result = query(statement).execute(&mut **state.tx).await;
+                let result = abort_if_rolled_back(state.tx, result).await;
                 Ok(result.map_err(exec_error)?.into())
             }
 
             async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
                 let mut state = self.level.lock().await?;
                 let result = sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut **state.tx).await;
+                let result = abort_if_rolled_back(state.tx, result).await;
                 Ok(result.map_err(exec_error)?.into())
             }
 
@@ -207,12 +241,14 @@ macro_rules! impl_connection {
             ) -> Result<Option<QueryResult>, DbErr> {
                 let mut state = self.level.lock().await?;
                 let row = query(statement).fetch_optional(&mut **state.tx).await;
+                let row = abort_if_rolled_back(state.tx, row).await;
                 Ok(row.map_err(query_error)?.map(Into::into))
             }
 
             async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
                 let mut state = self.level.lock().await?;
                 let rows = query(statement).fetch_all(&mut **state.tx).await;
+                let rows = abort_if_rolled_back(state.tx, rows).await;
                 Ok(rows.map_err(query_error)?.into_iter().map(Into::into).collect())
             }
         }

@@ -25,6 +25,10 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 /// connection, such as a connection from a pool in the router's state, are not part of the
 /// transaction.
 ///
+/// SQLite rolls back the whole transaction after `RAISE(ROLLBACK)` or `ON CONFLICT ROLLBACK`, and
+/// may do so if the disk is full. Return such an error from the handler. Each further statement of
+/// sqlx would be committed at once.
+///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
 /// use axum::http::StatusCode;
@@ -66,7 +70,7 @@ pub struct Tx<DB: Database> {
     has_ended: bool,
 }
 
-pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has failed or was cancelled: return an error from the handler";
+pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has failed or was cancelled, or the database has rolled it back: return an error from the handler";
 const DROPPED: &str = "the `Tx` was used after it was dropped";
 
 impl<DB: Database> Tx<DB> {

@@ -5,7 +5,7 @@ mod shared;
 
 use idempotent_runtime::{Tx, messages::Failure, sqlx::Postgres as Db};
 use idempotent_tests::postgres::PostgresDatabase as Database;
-use sea_orm::{ConnectionTrait as _, TransactionError};
+use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionError, Value};
 
 const MODULE: &str = "postgres";
 const SLOW_QUERY: &str = "SELECT pg_sleep(0.3)";
@@ -28,5 +28,17 @@ async fn a_lost_connection_is_an_outage_and_no_failure_of_a_message() {
     let in_savepoint = TransactionError::Transaction(error.clone());
     for failure in [Failure::from(error), Failure::from(in_savepoint)] {
         assert!(matches!(failure, Failure::Outage(_)), "{failure:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_same_sql_works_with_parameters_of_different_types() {
+    let database = Database::new().await;
+    let mut tx = Tx::from(database.pool(1).begin().await.unwrap());
+    for price in [Value::from(30.0_f64), Value::from(30_i64)] {
+        let sql = "SELECT (100 - $1)::bigint";
+        let debit = Statement::from_sql_and_values(DbBackend::Postgres, sql, [price]);
+        let balance = tx.sea_orm().query_one_raw(debit).await.unwrap().unwrap();
+        assert_eq!(balance.try_get_by_index::<i64>(0).unwrap(), 70);
     }
 }

@@ -166,3 +166,21 @@ async fn nothing_is_committed_after_an_interrupted_savepoint() {
     assert_eq!(request(&app, "none").await.outcome(), (200, false));
     assert_eq!(shop.items().await, ["before", "after"]);
 }
+
+#[tokio::test]
+async fn nothing_is_committed_after_an_error_that_ends_the_transaction() {
+    #[idempotent(transaction)]
+    async fn handler(mut tx: Tx<Db>) {
+        insert(&tx.sea_orm(), "payment").await.unwrap();
+        // PostgreSQL lacks this syntax, but there any error fails the transaction.
+        let conflict = "INSERT OR ROLLBACK INTO orders SELECT * FROM orders";
+        tx.sea_orm().execute_unprepared(conflict).await.unwrap_err();
+        drop(insert(&tx.sea_orm(), "goods").await);
+    }
+    let shop = Shop::new().await;
+    let app = service(&shop.url, post(handler)).await;
+    for _ in 0..2 {
+        assert!(request(&app, "").await.status.is_server_error());
+    }
+    shop.assert_rows(0).await;
+}
