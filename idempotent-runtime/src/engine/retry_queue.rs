@@ -129,6 +129,9 @@ pub(super) struct RetryQueue {
     /// A record never waits behind releases, because its claim could expire meanwhile.
     record_permits: Semaphore,
     release_permits: Semaphore,
+    /// With `on_lost_run = "unknown"`, an unused claim would block its key for the whole retention.
+    /// So the releases of such claims have room beyond [`MAX_UNUSED_CLAIMS`].
+    reserve: Arc<Semaphore>,
     bytes: AtomicUsize,
 }
 
@@ -138,6 +141,7 @@ impl Default for RetryQueue {
             tasks: TaskTracker::new(),
             record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             release_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
+            reserve: Arc::new(Semaphore::new(MAX_UNUSED_CLAIMS)),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -150,8 +154,14 @@ impl RetryQueue {
             return;
         };
         let is_unused_claim = write.leader.is_none() && write.request.leased_store().is_some();
+        let mut reserved = None;
         if is_unused_claim && self.tasks.len() >= MAX_UNUSED_CLAIMS {
-            return;
+            if write.request.policy.on_lost_run == OnLostRun::Unknown {
+                reserved = Arc::clone(&self.reserve).try_acquire_owned().ok();
+            }
+            if reserved.is_none() {
+                return;
+            }
         }
         let mut bytes = WRITE_OVERHEAD;
         if let LastWrite::Complete(record) = &mut write.last_write {
@@ -173,6 +183,7 @@ impl RetryQueue {
         let request = Arc::clone(&write.request);
         let task = async move {
             write.send_until_accepted().await;
+            drop(reserved);
             let queue = &request.engine.retry_queue;
             queue.bytes.fetch_sub(bytes, Ordering::Relaxed);
         };

@@ -13,7 +13,10 @@ use idempotent_tests::{
     http::{keyed, send, until},
     service::Service,
 };
-use tokio::{task::unconstrained, time::sleep};
+use tokio::{
+    task::unconstrained,
+    time::{sleep, timeout},
+};
 
 use super::millis;
 
@@ -178,4 +181,22 @@ async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
     assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
     sleep(Duration::from_secs(5)).await;
     assert!(service.replica().send("/", "x").await.is_replay());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_queue_gives_no_unknown_outcome_to_a_request_that_never_ran() {
+    let replica = Service::default().replica();
+    replica
+        .link
+        .next(Operation::Claim, Fault::DelayReply(millis(10)));
+    let mut claiming = Box::pin(replica.send("/unknown", "x"));
+    timeout(millis(1), &mut claiming).await.unwrap_err();
+    for n in 0..10_000 {
+        let request = send(&replica.app, keyed("/", &n.to_string(), "x"));
+        assert!(unconstrained(request).now_or_never().is_none());
+    }
+    drop(claiming);
+    sleep(Duration::from_mins(1)).await;
+    let retry = replica.send("/unknown", "x").await;
+    assert_eq!(retry.outcome(), (201, false), "{}", retry.text());
 }
