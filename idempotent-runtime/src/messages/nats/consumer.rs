@@ -6,7 +6,7 @@ use std::{
     fmt,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -98,6 +98,9 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 /// * **NATS does not store the retry or the dead letter,** for example because the additional
 ///   headers make it too large: the process logs an error and does not acknowledge the message. So
 ///   NATS delivers it again after the `ack_wait`.
+/// * **A header is malformed,** for example not UTF-8: `async-nats` cannot read the message, so it
+///   cannot become a dead letter. After each `ack_wait`, it interrupts the consumer for several
+///   seconds and causes a warning. Delete it from the stream.
 pub struct Nats {
     connection: Connection,
     name: String,
@@ -266,7 +269,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         let mut failures = 0;
         loop {
             let begun = clock::now();
-            let Err(error) = self.consume(subscription, &permits).await;
+            let Err(error) = self.consume(subscription, &permits, failures).await;
             if let Failure::Permanent(reason) = error {
                 return Err(Error::new(ErrorKind::Configuration, reason));
             }
@@ -288,31 +291,46 @@ impl<DB: SqlDatabase> Worker<DB> {
         self: &Arc<Self>,
         subscription: &Subscription,
         permits: &Arc<Semaphore>,
+        failures: u32,
     ) -> Result<Infallible, Failure> {
         let (name, filter) = (&self.nats.name, &subscription.filter);
         let jetstream = self.nats.connection.jetstream().await?;
         declare_failure_streams(&jetstream, name).await?;
         let durable = subscription.declare(&jetstream, self.nats.ack_wait).await?;
         tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
+        let statistics = jetstream.client().statistics();
+        let (begun, connects) = (clock::now(), statistics.connects.load(Relaxed));
+        let ack_wait = durable.cached_info().config.ack_wait;
         loop {
             // Waits until the process has room for a message.
             drop(permits.acquire().await);
-            let pull = pin!(self.pull(&durable, &subscription.prefix, permits));
+            // An unreadable message closes the connection, and the rest of its batch never arrives.
+            // So after a failure, the redeliveries are pulled one at a time.
+            let count = if failures > 0 && begun.elapsed() < ack_wait * 2 {
+                1
+            } else {
+                permits.available_permits()
+            };
+            let pull = pin!(self.pull(&durable, subscription.prefix.as_deref(), permits, count));
             let pulled = clock::within(PULL_TIMEOUT, pull).await;
+            if statistics.connects.load(Relaxed) != connects {
+                return Err("the connection was interrupted. If this repeats, look for a message with a malformed header, and delete it from the stream".into());
+            }
             pulled.ok_or("NATS has not answered a pull request")??;
         }
     }
 
-    /// Requests one message for each free permit, and starts a task for each message. Further
+    /// Requests `count` messages, and starts a task for each. Each needs a free permit. Further
     /// messages would wait in the buffer of the client, where nothing reports their progress.
     async fn pull(
         self: &Arc<Self>,
         durable: &PullConsumer,
-        prefix: &str,
+        prefix: Option<&str>,
         permits: &Arc<Semaphore>,
+        count: usize,
     ) -> Outcome {
         let progress_interval = durable.cached_info().config.ack_wait / 3;
-        let request = durable.batch().max_messages(permits.available_permits());
+        let request = durable.batch().max_messages(count);
         let mut batch = request.expires(PULL_EXPIRY).messages().await?;
         while let Some(delivery) = batch.next().await {
             let delivery = delivery?;

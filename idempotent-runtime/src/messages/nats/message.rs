@@ -77,12 +77,17 @@ pub(super) struct Received {
 }
 
 impl Received {
+    /// `prefix` is `None` for a message of the retry stream.
     pub(super) fn new(
         delivery: &jetstream::Message,
-        prefix: &str,
+        prefix: Option<&str>,
         find_id: impl FnOnce() -> Option<String>,
     ) -> Self {
-        let header = |name: &str| Some(delivery.headers.as_ref()?.get(name)?.to_string());
+        // The headers of this library count only on a copy. Otherwise the right to publish one
+        // subject would be enough to forge events of any type.
+        let copy_headers = delivery.headers.as_ref().filter(|_| prefix.is_none());
+        let prefix = prefix.unwrap_or_default();
+        let header = |name: &str| Some(copy_headers?.get(name)?.to_string());
         let subject = delivery.subject.as_str();
         // A copy must have exactly the same id, or the inbox would not recognise a duplicate.
         let id = header(ID).or_else(find_id).filter(|id| is_header_value(id));

@@ -21,8 +21,8 @@ use crate::{
 /// for each durable consumer.
 pub(super) struct Subscription {
     pub(super) filter: String,
-    /// The part of a subject before the event type, with its final dot.
-    pub(super) prefix: String,
+    /// The part of a subject before the event type, with its final dot. `None` for retries.
+    pub(super) prefix: Option<String>,
     durable_name: String,
     /// Where the durable consumer begins if it is new.
     start: DeliverPolicy,
@@ -61,7 +61,7 @@ impl Subscription {
         Ok(Self {
             filter,
             start,
-            prefix: format!("{prefix}."),
+            prefix: Some(format!("{prefix}.")),
             durable_name,
             // With the policy `Interest`, NATS would confirm and drop an event that has no durable
             // consumer yet.
@@ -72,7 +72,7 @@ impl Subscription {
     pub(super) fn retries(name: &str) -> Self {
         Self {
             filter: retry_subject(name),
-            prefix: String::new(),
+            prefix: None,
             durable_name: escape(name),
             start: DeliverPolicy::All,
             stream: retry_stream(name),

@@ -11,7 +11,7 @@ use idempotent_runtime::{
     messages::{Failure, Message, Nats, NatsPublisher, Publisher as _},
 };
 use idempotent_tests::{log::Log, nats::NatsServer, wait::eventually};
-use tokio::time::sleep;
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::sleep};
 
 use super::TestStream;
 use crate::{
@@ -201,4 +201,41 @@ async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
     sleep(Duration::from_secs(1)).await;
     running.end().await;
     assert_eq!(payments.items().await, ["tea"]);
+}
+async fn a_producer_cannot_forge_the_event_type_or_the_id_with_headers() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    let forged = Message::new("one", "viewed", paid("gold"))
+        .header("x-idempotent-event-type", PAID)
+        .header("x-idempotent-id", "two");
+    broker.send(&forged).await;
+    broker.publish("two", &paid("tea")).await;
+    eventually("both are acknowledged", async || {
+        broker.len("billing").await == Some(0)
+    })
+    .await;
+    running.end().await;
+    assert_eq!(payments.items().await, ["tea"]);
+}
+
+#[tokio::test]
+async fn an_unreadable_message_does_not_block_the_rest_of_its_batch() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    broker.bind("shop", ">", None).await;
+    // The client library sends only UTF-8.
+    let address = broker.url().strip_prefix("nats://").unwrap();
+    let mut producer = TcpStream::connect(address).await.unwrap();
+    let commands =
+        b"CONNECT {\"headers\":true}\r\nHPUB shop.paid 18 18\r\nNATS/1.0\r\na: \xff\r\n\r\n\r\n";
+    producer.write_all(commands).await.unwrap();
+    eventually("the message is stored", async || {
+        broker.len("shop").await == Some(1)
+    })
+    .await;
+    broker.publish("one", &paid("tea")).await;
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    payments.until_handled(1).await;
+    running.end().await;
 }
