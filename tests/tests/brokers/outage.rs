@@ -35,6 +35,7 @@ async fn nothing_is_acknowledged_while_the_database_is_down<B: Broker>() {
     let mut server = PostgresServer::start();
     let (mut broker, payments) = (B::new().await, Payments::on(server.pool(10)).await);
     let settings = MessageBusSettings::default().prefetch(2).retry_limit(0);
+    let successor = payments.consumer("billing", settings.clone()).await;
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(broker.source("billing"), consumer);
     broker.publish("warm", &paid("0")).await;
@@ -56,6 +57,9 @@ async fn nothing_is_acknowledged_while_the_database_is_down<B: Broker>() {
         assert_eq!(broker.undelivered("billing").await, Some(3));
         sleep(Duration::from_millis(200)).await;
     }
+    // The consumer stops, so the two messages survive only if the broker still has them.
+    running.end().await;
+    let running = Running::start(broker.source("billing"), successor);
     block_in_place(|| server.restart());
     eventually("all messages are handled", async || {
         payments.handled().await == 6
