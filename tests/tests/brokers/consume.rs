@@ -15,6 +15,7 @@ use crate::{
 };
 
 on_each_broker! {
+    a_producer_cannot_forge_the_event_type_or_the_id_with_headers
     each_consumer_group_handles_a_message_once
     a_message_that_always_fails_does_not_delay_others
     a_message_with_a_permanent_failure_is_a_dead_letter_at_once
@@ -241,4 +242,24 @@ async fn headers_reach_the_handler_its_retries_and_the_dead_letter<B: Broker>() 
     }
     let messages: Vec<_> = messages.try_iter().collect();
     assert_eq!(messages, vec![(message.id, message.headers); 4]);
+}
+
+async fn a_producer_cannot_forge_the_event_type_or_the_id_with_headers<B: Broker>() {
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    let forged = Message::new("one", "viewed", paid("gold"))
+        .header("x-idempotent-event-type", PAID)
+        .header("x-idempotent-exchange", "shop")
+        .header("x-idempotent-routing-key", PAID)
+        .header("x-idempotent-id", "two");
+    broker.send(&forged).await;
+    broker.publish("two", &paid("tea")).await;
+    payments.until_handled(1).await;
+    eventually("both are acknowledged", async || {
+        broker.len("billing").await == Some(0)
+    })
+    .await;
+    running.end().await;
+    assert_eq!(payments.items().await, ["tea"]);
 }

@@ -74,10 +74,11 @@ impl Received {
         let header = |name| received.inner().get(name).and_then(read_text);
         // A message that comes back from a retry queue or from the dead-letter queue has another
         // exchange and routing key than before. This library or RabbitMQ has stored the first ones
-        // in headers.
+        // in headers. They count only on the default exchange, so a forwarded header has no effect.
         let first_address = header(EXCHANGE).zip(header(ROUTING_KEY));
         let (exchange, routing_key) = first_address
-            .or_else(|| first_death(&received, queue).filter(|_| delivery.exchange.is_empty()))
+            .or_else(|| first_death(&received, queue))
+            .filter(|_| delivery.exchange.is_empty())
             .unwrap_or_else(|| (delivery.exchange.into(), delivery.routing_key.into()));
         // Producers that do not use this library may use the property `type` for something else.
         // Then the routing key is the event type.

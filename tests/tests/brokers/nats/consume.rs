@@ -202,22 +202,6 @@ async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
     running.end().await;
     assert_eq!(payments.items().await, ["tea"]);
 }
-async fn a_producer_cannot_forge_the_event_type_or_the_id_with_headers() {
-    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
-    let consumer = payments.consumer("billing", settings(1)).await;
-    let running = Running::start(broker.source("billing"), consumer);
-    let forged = Message::new("one", "viewed", paid("gold"))
-        .header("x-idempotent-event-type", PAID)
-        .header("x-idempotent-id", "two");
-    broker.send(&forged).await;
-    broker.publish("two", &paid("tea")).await;
-    eventually("both are acknowledged", async || {
-        broker.len("billing").await == Some(0)
-    })
-    .await;
-    running.end().await;
-    assert_eq!(payments.items().await, ["tea"]);
-}
 
 #[tokio::test]
 async fn an_unreadable_message_does_not_block_the_rest_of_its_batch() {
