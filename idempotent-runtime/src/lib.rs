@@ -111,6 +111,7 @@
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
+//! | `opentelemetry` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
 //! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
 //! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 
@@ -152,6 +153,7 @@ mod transaction;
 
 pub mod store;
 pub mod lock;
+mod spans;
 mod caller;
 mod record;
 mod idempotency_key;

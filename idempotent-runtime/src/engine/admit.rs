@@ -27,7 +27,7 @@ const MAX_CLAIM_PAUSE: Duration = Duration::from_millis(250);
 pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     let engine = &request.engine;
     engine.start_background_task();
-    let mut timer = WaitTimer::new(&request.policy);
+    let mut timer = WaitTimer::new(request);
     let mut saw_other_claim = false;
 
     // The first request with a key in this process becomes the leader. The followers wait here for

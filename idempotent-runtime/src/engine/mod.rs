@@ -47,6 +47,7 @@ use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::JoinHandle, time::timeout};
 use tokio_util::task::TaskTracker;
+use tracing::Span;
 
 pub use self::health::{Health, StoreHealth};
 pub(crate) use self::{
@@ -116,6 +117,8 @@ pub(crate) struct Request {
     /// The journal of this request, as the store last confirmed it.
     journal: Mutex<Option<Box<Journal>>>,
     has_steps: AtomicBool,
+    /// Set only until the request has its response.
+    span: Mutex<Span>,
 }
 
 /// The options of one handler. If its attribute does not set an option, the setting of the runtime
@@ -294,6 +297,22 @@ impl Request {
             scope,
             journal: Mutex::default(),
             has_steps: AtomicBool::new(false),
+            span: Mutex::new(Span::none()),
+        })
+    }
+
+    pub(crate) fn span(&self) -> Span {
+        self.span.lock().clone()
+    }
+
+    /// Sets the span of this request until the guard is dropped. The queues of the engine can keep
+    /// a request for much longer, and must not keep its trace open.
+    pub(crate) fn attach_span(self: &Arc<Self>, span: Span) -> impl Send + use<> {
+        (!span.is_disabled()).then(|| {
+            *self.span.lock() = span;
+            scopeguard::guard(Arc::clone(self), |request| {
+                *request.span.lock() = Span::none();
+            })
         })
     }
 

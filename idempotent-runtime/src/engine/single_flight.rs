@@ -16,13 +16,15 @@ use std::{
 use hashbrown::{HashMap, hash_map::Entry};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout_at};
+use tracing::Span;
 
-use super::{Admission, Policy, Refusal, Request};
+use super::{Admission, Refusal, Request};
 use crate::{
     clock::{self, Instant},
     fingerprint::Fingerprint,
     metrics::RouteMetrics,
     record::Record,
+    spans,
     storage_key::StorageKey,
 };
 
@@ -188,15 +190,17 @@ impl Flight {
 pub(super) struct WaitTimer {
     limit: Duration,
     metrics: &'static RouteMetrics,
+    span: Span,
     /// When the request began to wait. `None` if it did not have to wait.
     began: Option<Instant>,
 }
 
 impl WaitTimer {
-    pub(super) fn new(policy: &Policy) -> Self {
+    pub(super) fn new(request: &Request) -> Self {
         Self {
-            limit: policy.wait,
-            metrics: policy.metrics,
+            limit: request.policy.wait,
+            metrics: request.policy.metrics,
+            span: request.span(),
             began: None,
         }
     }
@@ -210,8 +214,10 @@ impl WaitTimer {
 
 impl Drop for WaitTimer {
     fn drop(&mut self) {
-        if let Some(began) = self.began {
-            self.metrics.waited(began.elapsed());
+        let wait = self.began.map(|began| began.elapsed());
+        if let Some(wait) = wait {
+            self.metrics.waited(wait);
         }
+        spans::record_wait(&self.span, wait.unwrap_or_default());
     }
 }

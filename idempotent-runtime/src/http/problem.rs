@@ -260,6 +260,12 @@ fn describe_refusal(refusal: Refusal) -> (u16, &'static str, &'static str, &'sta
     }
 }
 
+/// The name of the problem type, such as `key-reused`.
+pub(super) fn refusal_name(refusal: Refusal) -> &'static str {
+    let (_, name, ..) = describe_refusal(refusal);
+    name
+}
+
 /// The response to a request that the engine has refused.
 pub(super) fn refuse(refusal: Refusal, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
     match refusal {

@@ -17,12 +17,13 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
+use tracing::{Instrument as _, Span};
 
 use super::{
     IdempotencyContext, Idempotent, Judge, Options,
     context::KeyedRun,
     extract::Key,
-    problem::{Problem, refuse},
+    problem::{Problem, refusal_name, refuse},
     request::KeyedRequest,
     response::{read_body, recorded_headers, replay},
     steps,
@@ -35,6 +36,7 @@ use crate::{
     openapi::OptionalKey,
     protocol::UNFINISHED_HEADER,
     runtime::{self, Runtime, Verdict},
+    spans::OutcomeSpan,
     steps::Ending,
     transaction::TransactionStore,
 };
@@ -320,15 +322,35 @@ where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
     let returned_key = keyed.returned_key(&request);
+    let span = OutcomeSpan::request(&request.key, request.policy.handler, keyed.metrics.route());
+    let attached = request.attach_span(span.handle());
     let mut response = match admit(&request).await {
-        Admission::Replay(record) => replay(
-            &record,
-            &keyed.accept_encoding,
-            &keyed.runtime,
-            keyed.metrics,
-        ),
-        Admission::Refuse(refusal) => refuse(refusal, &keyed.runtime, keyed.metrics),
+        Admission::Replay(record) => {
+            let response = replay(
+                &record,
+                &keyed.accept_encoding,
+                &keyed.runtime,
+                keyed.metrics,
+            );
+            let replay_header = &keyed.runtime.settings.replay_header;
+            if response.headers().contains_key(replay_header) {
+                span.record("replayed");
+            } else {
+                span.record_rejection("response-unavailable");
+            }
+            response
+        }
+        Admission::Refuse(refusal) => {
+            span.record_rejection(refusal_name(refusal));
+            refuse(refusal, &keyed.runtime, keyed.metrics)
+        }
         Admission::Run(lease) => {
+            span.record(if lease.is_guarded() {
+                "executed"
+            } else {
+                "unguarded"
+            });
+            let handler_span = span_for_handler(span.handle());
             let key = IdempotencyKey::from_ascii(request.scope.key());
             keyed.context.begin(key.map(|key| KeyedRun {
                 key,
@@ -337,17 +359,28 @@ where
                 claim: lease.running_claim(),
             }));
             let run = async move {
+                let _guards = (attached, span);
                 let response = handler.await.into_response();
                 finish(&request, lease, keyed, judge, response).await
             };
             // From here on, the request finishes even if its client disconnects.
-            Detached::new(run).await
+            Detached::new(run).instrument(handler_span).await
         }
     };
     if let Some((name, key)) = returned_key {
         response.headers_mut().insert(name, key);
     }
     response
+}
+
+/// A handler enters the span of its request only if it has no other span. Otherwise
+/// `Span::current().record(..)` in the handler would miss the span of the application.
+fn span_for_handler(request: Span) -> Span {
+    if !request.is_disabled() && Span::current().is_disabled() {
+        request
+    } else {
+        Span::none()
+    }
 }
 
 /// Records the response of the handler after a success, and frees the key after a failure. If the

@@ -8,6 +8,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::{sync::Semaphore, time::timeout};
+use tracing::Instrument as _;
 
 use super::{
     inbox::Inbox,
@@ -19,6 +20,7 @@ use crate::{
     error::{Error, ErrorKind},
     metrics,
     settings::MessageBusSettings,
+    spans::OutcomeSpan,
     store::SqlDatabase,
     transaction::Tx,
 };
@@ -188,8 +190,12 @@ impl<DB: SqlDatabase> Consumer<DB> {
         // messages wait until then, and they never become dead letters.
         self.check()
             .map_err(|error| Failure::Outage(error.to_string()))?;
+        let span = OutcomeSpan::delivery(&self.inbox.consumer, &message.id, &message.event_type);
+        #[cfg(feature = "opentelemetry")]
+        super::trace_context::set_parent(&span.handle(), message);
         let Some(handler) = self.handlers.get(&*message.event_type) else {
             metrics::inbox("inbox.unhandled");
+            span.record("unhandled");
             return Err(Failure::Temporary(format!(
                 "this process has no handler for `{}`: add one with `Consumer::on`, or do not subscribe to these events",
                 message.event_type
@@ -199,6 +205,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let _permit = self.permits.acquire().await;
         let handling = AssertUnwindSafe(self.handle(handler, message)).catch_unwind();
         let outcome = handling
+            .instrument(span.handle())
             .await
             .unwrap_or_else(|_| Err(Failure::Temporary("the handler has panicked".to_owned())));
         metrics::inbox(match outcome {
@@ -206,6 +213,15 @@ impl<DB: SqlDatabase> Consumer<DB> {
             Ok(None) => "inbox.duplicate",
             Err(_) => "inbox.failed",
         });
+        // The text of a failure is not recorded, because it can quote the payload.
+        match outcome {
+            Ok(Some(())) => span.record("processed"),
+            Ok(None) => span.record("duplicate"),
+            Err(Failure::Permanent(_)) => span.record_failure("Permanent"),
+            Err(Failure::Temporary(_)) => span.record_failure("Temporary"),
+            Err(Failure::Outage(_)) => span.record_failure("Outage"),
+        }
+        drop(span);
         self.inbox.purge_if_due().await;
         outcome.map(drop)
     }

@@ -45,6 +45,8 @@ mod outbox;
 mod consumer;
 mod inbox;
 mod database;
+#[cfg(feature = "opentelemetry")]
+mod trace_context;
 mod message;
 mod outcome;
 

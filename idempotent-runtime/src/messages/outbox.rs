@@ -175,8 +175,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         message
             .check()
             .map_err(|failure| sqlx::Error::Encode(failure.to_string().into()))?;
-        let headers = serde_json::to_string(&message.headers)
-            .map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let headers = stored_headers(message);
         let values = [
             Value::Text(self.namespace.as_str()),
             Value::Text(&message.id),
@@ -231,7 +230,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
             Some(message.id.clone()),
             Some(message.event_type.clone()),
             Some(const_hex::encode(&message.body)),
-            Some(serde_json::json!(message.headers).to_string()),
+            Some(stored_headers(message)),
             message.ordering_key.clone(),
         ];
         self.stored.notify_one();
@@ -250,6 +249,15 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             stored: Arc::clone(&self.stored),
         }
     }
+}
+
+/// The value of the column `headers`.
+fn stored_headers(message: &Message) -> String {
+    #[cfg(feature = "opentelemetry")]
+    let headers = super::trace_context::headers_with_context(message);
+    #[cfg(not(feature = "opentelemetry"))]
+    let headers = &message.headers;
+    serde_json::json!(headers).to_string()
 }
 
 /// The SQL and the values that store one message: see [`Outbox::statement`].

@@ -6,6 +6,7 @@ use axum::BoxError;
 use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout_at;
+use tracing::Instrument as _;
 
 use super::{
     attempt::{Attempt, StepEvent},
@@ -118,7 +119,8 @@ impl<T, E, const HAS_NO_EFFECT_IF: bool> Call<'_, T, E, HAS_NO_EFFECT_IF> {
         let deadline = clock::after(step.request.engine.settings.call_timeout);
         let key = write_ahead(&mut step, self.key_lifetime).await?;
         step.notify(StepEvent::BeforeEffect);
-        let Some(answer) = poll_until(deadline, async { (self.send)(key).await }).await else {
+        let call = async { (self.send)(key).await }.instrument(step.span.handle());
+        let Some(answer) = poll_until(deadline, call).await else {
             let message = "took longer than `call_timeout`, and may have taken effect";
             return Err(step.error(StepErrorKind::Timeout, message));
         };

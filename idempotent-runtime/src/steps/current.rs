@@ -12,6 +12,7 @@ use super::{
 use crate::{
     engine::Request,
     fingerprint::json_digest,
+    spans::OutcomeSpan,
     store::{
         self, EntryVersion, StoreError, StoreErrorKind, Swap,
         journal::{Journal, Step, StepKind},
@@ -50,6 +51,9 @@ pub(super) struct CurrentStep<'a> {
     pub(super) expected: EntryVersion,
     pub(super) position: usize,
     pub(super) step: Step,
+    pub(super) span: OutcomeSpan,
+    /// True if an earlier attempt has stored the result.
+    is_replay: bool,
 }
 
 impl<'a> CurrentStep<'a> {
@@ -81,6 +85,8 @@ impl<'a> CurrentStep<'a> {
             .get_or_insert_with(|| step.clone())
             .clone();
         let mut current = Self {
+            span: OutcomeSpan::step(&request.span(), &step.name),
+            is_replay: false,
             attempt,
             request,
             journal,
@@ -106,6 +112,7 @@ impl<'a> CurrentStep<'a> {
                 return Err(current.diverged(recorded));
             }
             current.step = recorded.clone();
+            current.is_replay = current.has_result();
         }
         Ok(current)
     }
@@ -199,6 +206,11 @@ impl<'a> CurrentStep<'a> {
     /// Returns the result to the handler, and lets the next step begin.
     pub(super) fn end<T: DeserializeOwned>(self) -> Result<T, StepError> {
         let value = self.read_result()?;
+        self.span.record(if self.is_replay {
+            "replayed"
+        } else {
+            "executed"
+        });
         let mut progress = self.attempt.progress.lock();
         progress.unfinished = None;
         progress.position += 1;
@@ -267,6 +279,7 @@ impl<'a> CurrentStep<'a> {
         } else {
             tracing::warn!(%key, handler, error = error.source(), "{error}");
         }
+        self.span.record_failure(tracing::field::debug(kind));
         self.notify(StepEvent::Error(&error));
         error
     }

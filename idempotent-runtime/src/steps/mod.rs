@@ -12,6 +12,7 @@ use std::{fmt, sync::Arc, thread};
 
 use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
+use tracing::Instrument as _;
 
 #[cfg(feature = "testing")]
 pub(crate) use self::attempt::StepEvent;
@@ -133,7 +134,12 @@ impl Steps {
     {
         let mut step = CurrentStep::begin(&self.attempt, describe(StepKind::Value, name, input))?;
         if !step.has_result() {
-            let value = read().await.map_err(|error| step.failed(error))?;
+            let span = step.span.handle();
+            let value = span
+                .in_scope(read)
+                .instrument(span)
+                .await
+                .map_err(|error| step.failed(error))?;
             step.set_result(&value)?;
             step.read_result::<T>()?;
             // Without a stored journal, the value is written together with the first effect.

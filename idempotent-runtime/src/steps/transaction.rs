@@ -3,6 +3,7 @@
 use axum::BoxError;
 use futures_util::FutureExt as _;
 use serde::{Serialize, de::DeserializeOwned};
+use tracing::Instrument as _;
 
 use super::{
     Steps,
@@ -73,6 +74,7 @@ impl Steps {
         // connection back and closes it.
         let mut tx = tx;
         let outcome = work(&mut tx)
+            .instrument(step.span.handle())
             .await
             .map_err(|error| step.failed(error))
             .and_then(|value| step.set_result(&value))

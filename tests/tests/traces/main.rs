@@ -1,0 +1,8 @@
+//! The spans that `tracing-opentelemetry` exports.
+
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod requests;
+mod steps;
+mod messages;
+mod trace;
