@@ -292,6 +292,10 @@ pub(crate) fn describe_outbox() {
     begin_counters(&[
         ("outbox.published", "Messages that the broker has accepted"),
         ("outbox.failed", "Failed attempts to publish a message"),
+        (
+            "outbox.dead_lettered",
+            "Messages that became dead letters in the outbox",
+        ),
     ]);
     describe_gauge!("outbox.pending", "Messages that are not published yet");
     describe_gauge!(
@@ -299,6 +303,11 @@ pub(crate) fn describe_outbox() {
         Unit::Seconds,
         "Age of the oldest message that is not published yet"
     );
+}
+
+#[cfg(feature = "_sql")]
+pub(crate) fn outbox_dead_letter() {
+    counter!("outbox.dead_lettered").increment(1);
 }
 
 /// Counts the published and the failed messages of a batch.

@@ -52,6 +52,11 @@ struct OpenApi;
 #[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]
 struct Layers;
 
+/// Runs the example of the guide's page about traces.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/traces.md")]
+struct Traces;
+
 /// Runs the examples of the attributes.
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-macros/src/idempotent.md")]

@@ -16,7 +16,9 @@
 //! | [`client`] | How does my program retry calls to other services? |
 //! | [`errors`] | Why was a request refused, and what must the client do? |
 //! | [`openapi`] | How do the key and the errors get into my OpenAPI document? |
-//! | [`metrics`] | What is counted, and what needs an alert? |
+//! | [`metrics`] | What is counted? |
+//! | [`traces`] | Which spans are there? How does a trace continue in a consumer? |
+//! | [`runbook`] | Which alerts do I need, and what do I do when one fires? |
 //! | [`testing`] | How do I test handlers, and a store of my own? |
 //! | [`limits`] | What must I take care of myself? |
 //! | [`how_it_works`] | What happens inside? |
@@ -202,12 +204,41 @@ pub mod errors {}
 #[cfg_attr(not(doctest), doc = include_str!("openapi.md"))]
 pub mod openapi {}
 
-/// The metrics, and which of them need an alert.
+/// The metrics, with their labels.
 ///
+/// [runbook]: runbook
 /// [decide]: recipes#unknown-outcomes
 /// [steps]: steps
 #[doc = include_str!("metrics.md")]
 pub mod metrics {}
+
+/// The spans of requests, steps and messages, and the set-up for OpenTelemetry.
+///
+/// [errors]: errors
+/// [messages]: messages
+/// [steps]: steps
+// The example needs the SDK of OpenTelemetry, so the package `idempotent-tests` runs it.
+#[cfg_attr(not(doctest), doc = include_str!("traces.md"))]
+pub mod traces {}
+
+/// Alert rules for Prometheus, and what to do when an alert fires.
+///
+/// [admin]: admin
+/// [decide]: recipes#unknown-outcomes
+/// [messages]: messages
+/// [metrics]: metrics
+/// [rules]: #the-rules
+/// [steps]: steps
+/// [stores]: stores
+/// [traces]: traces
+/// [transactions]: transactions
+#[doc = include_str!("runbook.md")]
+///
+/// ## The rules
+/// ```yaml
+#[doc = include_str!("../../prometheus/alerts.yml")]
+/// ```
+pub mod runbook {}
 
 /// Tests of handlers, and of a store of your own.
 ///

@@ -454,6 +454,7 @@ impl<DB: SqlDatabase> Relay<DB> {
         };
         let is_first = message.failures == 0 && counted.failures == 1;
         if pause.is_none() {
+            metrics::outbox_dead_letter();
             tracing::error!(
                 "the {message:?} has failed and is now a dead letter. To publish it again, set `dead_at` to NULL, and `failures` and `unhandled_ms` to 0, in `outbox_messages`: {failure}"
             );

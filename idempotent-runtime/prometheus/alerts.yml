@@ -1,0 +1,138 @@
+# Prometheus alert rules for idempotent-runtime. The runbook in the guide explains each alert.
+#
+# The metric names are the defaults of metrics-exporter-prometheus. All replicas of a service must
+# have the same `job`. They read their gauges from one store, so the rules take the maximum.
+#
+# `increase` misses an event that comes before the first scrape of its counter. So the rules for
+# single events also fire if a counter is above 0, unless it had the same value 15 minutes ago.
+groups:
+  - name: idempotent-runtime
+    rules:
+      - alert: IdempotencyDoubleEffect
+        expr: |
+          group by (job, route) (
+            increase(idempotency_double_effect[15m]) > 0
+            or (last_over_time(idempotency_double_effect[15m]) > 0
+              unless last_over_time(idempotency_double_effect[15m])
+                == last_over_time(idempotency_double_effect[1h] offset 15m))
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: Two requests with the same key may both have taken effect.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencydoubleeffect
+
+      - alert: IdempotencyLeaseLost
+        expr: |
+          group by (job, route) (
+            increase(idempotency_lease_lost[15m]) > 0
+            or (last_over_time(idempotency_lease_lost[15m]) > 0
+              unless last_over_time(idempotency_lease_lost[15m])
+                == last_over_time(idempotency_lease_lost[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: A running handler has lost its claim.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyleaselost
+
+      - alert: IdempotencyOutcomeUnknown
+        expr: |
+          group by (job, route) (
+            increase(idempotency_outcome_unknown[15m]) > 0
+            or (last_over_time(idempotency_outcome_unknown[15m]) > 0
+              unless last_over_time(idempotency_outcome_unknown[15m])
+                == last_over_time(idempotency_outcome_unknown[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: A request may have taken effect, and waits for a decision.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyoutcomeunknown
+
+      - alert: IdempotencyJournalStuck
+        expr: max by (job) (idempotency_oldest_journal_age) > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A request has been unfinished for more than an hour.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyjournalstuck
+
+      - alert: IdempotencyStoreFailing
+        expr: sum by (job) (rate(idempotency_degraded[3m])) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Commands to the idempotency store keep failing.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencystorefailing
+
+      - alert: IdempotencyRecordsEvicted
+        expr: |
+          group by (job) (
+            increase(idempotency_evicted[15m]) > 0
+            or (last_over_time(idempotency_evicted[15m]) > 0
+              unless last_over_time(idempotency_evicted[15m])
+                == last_over_time(idempotency_evicted[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: The memory store drops records before the end of their retention.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyrecordsevicted
+
+      - alert: OutboxLagging
+        expr: max by (job) (outbox_lag) > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: Events wait in the outbox for more than five minutes.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxlagging
+
+      - alert: OutboxDeadLetter
+        expr: |
+          group by (job) (
+            increase(outbox_dead_lettered[15m]) > 0
+            or (last_over_time(outbox_dead_lettered[15m]) > 0
+              unless last_over_time(outbox_dead_lettered[15m])
+                == last_over_time(outbox_dead_lettered[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: An event has become a dead letter in the outbox.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxdeadletter
+
+      - alert: InboxDeadLetter
+        expr: |
+          group by (job) (
+            increase(inbox_dead_lettered[15m]) > 0
+            or (last_over_time(inbox_dead_lettered[15m]) > 0
+              unless last_over_time(inbox_dead_lettered[15m])
+                == last_over_time(inbox_dead_lettered[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: A consumer has given up a message.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#inboxdeadletter
+
+      - alert: InboxUnhandled
+        expr: sum by (job) (rate(inbox_unhandled[3m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A consumer keeps receiving events for which it has no handler.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#inboxunhandled
+
+      - alert: IdempotencyMetricsMissing
+        expr: absent(idempotency_evicted or inbox_processed or outbox_published)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: No target exports the metrics that these rules need.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencymetricsmissing

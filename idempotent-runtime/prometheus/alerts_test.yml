@@ -1,0 +1,344 @@
+# Run with `promtool test rules alerts_test.yml`. Each job is one scenario, with one sample a minute.
+# A job that is not listed in `exp_samples` must not fire.
+rule_files:
+  - alerts.yml
+
+tests:
+  - name: IdempotencyDoubleEffect
+    interval: 1m
+    input_series:
+      - series: idempotency_double_effect{job="two-replicas", instance="a", route="/pay"}
+        values: 0x39 1x30
+      - series: idempotency_double_effect{job="two-replicas", instance="b", route="/pay"}
+        values: 0x39 2x30
+      - series: idempotency_double_effect{job="appears-at-1", instance="a", route="/pay"}
+        values: _x40 1x30
+      - series: idempotency_double_effect{job="exits-after-event", instance="a", route="/pay"}
+        values: _x40 1 stale
+      - series: idempotency_double_effect{job="returns-at-1", instance="a", route="/pay"}
+        values: 0x10 stale _x28 1x30
+      - series: idempotency_double_effect{job="same-count-after-restart", instance="a", route="/pay"}
+        values: 1x35 0x3 1x30
+      - series: idempotency_double_effect{job="restart", instance="a", route="/pay"}
+        values: 3x39 0x30
+      - series: idempotency_double_effect{job="missed-scrapes", instance="a", route="/pay"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyDoubleEffect", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyDoubleEffect", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas", route="/pay"}', value: 1 }
+          - { labels: '{job="appears-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="exits-after-event", route="/pay"}', value: 1 }
+          - { labels: '{job="returns-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="same-count-after-restart", route="/pay"}', value: 1 }
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyDoubleEffect", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: IdempotencyLeaseLost
+    interval: 1m
+    input_series:
+      - series: idempotency_lease_lost{job="two-replicas", instance="a", route="/pay"}
+        values: 0x39 1x30
+      - series: idempotency_lease_lost{job="two-replicas", instance="b", route="/pay"}
+        values: 0x39 2x30
+      - series: idempotency_lease_lost{job="appears-at-1", instance="a", route="/pay"}
+        values: _x40 1x30
+      - series: idempotency_lease_lost{job="exits-after-event", instance="a", route="/pay"}
+        values: _x40 1 stale
+      - series: idempotency_lease_lost{job="returns-at-1", instance="a", route="/pay"}
+        values: 0x10 stale _x28 1x30
+      - series: idempotency_lease_lost{job="same-count-after-restart", instance="a", route="/pay"}
+        values: 1x35 0x3 1x30
+      - series: idempotency_lease_lost{job="restart", instance="a", route="/pay"}
+        values: 3x39 0x30
+      - series: idempotency_lease_lost{job="missed-scrapes", instance="a", route="/pay"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyLeaseLost", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyLeaseLost", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas", route="/pay"}', value: 1 }
+          - { labels: '{job="appears-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="exits-after-event", route="/pay"}', value: 1 }
+          - { labels: '{job="returns-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="same-count-after-restart", route="/pay"}', value: 1 }
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyLeaseLost", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: IdempotencyOutcomeUnknown
+    interval: 1m
+    input_series:
+      - series: idempotency_outcome_unknown{job="two-replicas", instance="a", route="/pay"}
+        values: 0x39 1x30
+      - series: idempotency_outcome_unknown{job="two-replicas", instance="b", route="/pay"}
+        values: 0x39 2x30
+      - series: idempotency_outcome_unknown{job="appears-at-1", instance="a", route="/pay"}
+        values: _x40 1x30
+      - series: idempotency_outcome_unknown{job="exits-after-event", instance="a", route="/pay"}
+        values: _x40 1 stale
+      - series: idempotency_outcome_unknown{job="returns-at-1", instance="a", route="/pay"}
+        values: 0x10 stale _x28 1x30
+      - series: idempotency_outcome_unknown{job="same-count-after-restart", instance="a", route="/pay"}
+        values: 1x35 0x3 1x30
+      - series: idempotency_outcome_unknown{job="restart", instance="a", route="/pay"}
+        values: 3x39 0x30
+      - series: idempotency_outcome_unknown{job="missed-scrapes", instance="a", route="/pay"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyOutcomeUnknown", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyOutcomeUnknown", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas", route="/pay"}', value: 1 }
+          - { labels: '{job="appears-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="exits-after-event", route="/pay"}', value: 1 }
+          - { labels: '{job="returns-at-1", route="/pay"}', value: 1 }
+          - { labels: '{job="same-count-after-restart", route="/pay"}', value: 1 }
+      - expr: count by (job, route) (ALERTS{alertname="IdempotencyOutcomeUnknown", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: IdempotencyJournalStuck
+    interval: 1m
+    input_series:
+      - series: idempotency_oldest_journal_age{job="stuck", instance="a"}
+        values: 0x9 3601+60x20 0x10
+      - series: idempotency_oldest_journal_age{job="stuck", instance="b"}
+        values: 0x9 3601+60x20 0x10
+      - series: idempotency_oldest_journal_age{job="below-limit", instance="a"}
+        values: 3599x40
+      - series: idempotency_oldest_journal_age{job="below-limit", instance="b"}
+        values: 3599x40
+      - series: idempotency_oldest_journal_age{job="short-peak", instance="a"}
+        values: 0x13 3601x3 0x30
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyJournalStuck", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyJournalStuck", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{job="stuck"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyJournalStuck", alertstate="firing"})
+        eval_time: 35m
+        exp_samples: []
+
+  - name: IdempotencyStoreFailing
+    interval: 1m
+    input_series:
+      - series: idempotency_degraded{job="failing", instance="a"}
+        values: 0x9 1+1x20 21x10
+      - series: idempotency_degraded{job="failing", instance="b"}
+        values: _x10 1+1x20 21x10
+      - series: idempotency_degraded{job="failing", instance="c"}
+        values: 0x40
+      - series: idempotency_degraded{job="one-burst", instance="a"}
+        values: 0x9 50x30
+      - series: idempotency_degraded{job="restart", instance="a"}
+        values: 50x9 0x30
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyStoreFailing", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyStoreFailing", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{job="failing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyStoreFailing", alertstate="firing"})
+        eval_time: 36m
+        exp_samples: []
+
+  - name: IdempotencyRecordsEvicted
+    interval: 1m
+    input_series:
+      - series: idempotency_evicted{job="two-replicas", instance="a"}
+        values: 0x39 1x30
+      - series: idempotency_evicted{job="two-replicas", instance="b"}
+        values: 0x39 2x30
+      - series: idempotency_evicted{job="appears-at-1", instance="a"}
+        values: _x40 1x30
+      - series: idempotency_evicted{job="exits-after-event", instance="a"}
+        values: _x40 1 stale
+      - series: idempotency_evicted{job="returns-at-1", instance="a"}
+        values: 0x10 stale _x28 1x30
+      - series: idempotency_evicted{job="same-count-after-restart", instance="a"}
+        values: 1x35 0x3 1x30
+      - series: idempotency_evicted{job="restart", instance="a"}
+        values: 3x39 0x30
+      - series: idempotency_evicted{job="missed-scrapes", instance="a"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyRecordsEvicted", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyRecordsEvicted", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas"}', value: 1 }
+          - { labels: '{job="appears-at-1"}', value: 1 }
+          - { labels: '{job="exits-after-event"}', value: 1 }
+          - { labels: '{job="returns-at-1"}', value: 1 }
+          - { labels: '{job="same-count-after-restart"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyRecordsEvicted", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: OutboxLagging
+    interval: 1m
+    input_series:
+      - series: outbox_lag{job="stuck", instance="a"}
+        values: 0x9 301+60x20 0x10
+      - series: outbox_lag{job="stuck", instance="b"}
+        values: 0x9 301+60x20 0x10
+      - series: outbox_lag{job="below-limit", instance="a"}
+        values: 299x40
+      - series: outbox_lag{job="below-limit", instance="b"}
+        values: 299x40
+      - series: outbox_lag{job="short-peak", instance="a"}
+        values: 0x13 301x3 0x30
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxLagging", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="OutboxLagging", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{job="stuck"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxLagging", alertstate="firing"})
+        eval_time: 35m
+        exp_samples: []
+
+  - name: OutboxDeadLetter
+    interval: 1m
+    input_series:
+      - series: outbox_dead_lettered{job="two-replicas", instance="a"}
+        values: 0x39 1x30
+      - series: outbox_dead_lettered{job="two-replicas", instance="b"}
+        values: 0x39 2x30
+      - series: outbox_dead_lettered{job="appears-at-1", instance="a"}
+        values: _x40 1x30
+      - series: outbox_dead_lettered{job="exits-after-event", instance="a"}
+        values: _x40 1 stale
+      - series: outbox_dead_lettered{job="returns-at-1", instance="a"}
+        values: 0x10 stale _x28 1x30
+      - series: outbox_dead_lettered{job="same-count-after-restart", instance="a"}
+        values: 1x35 0x3 1x30
+      - series: outbox_dead_lettered{job="restart", instance="a"}
+        values: 3x39 0x30
+      - series: outbox_dead_lettered{job="missed-scrapes", instance="a"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxDeadLetter", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="OutboxDeadLetter", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas"}', value: 1 }
+          - { labels: '{job="appears-at-1"}', value: 1 }
+          - { labels: '{job="exits-after-event"}', value: 1 }
+          - { labels: '{job="returns-at-1"}', value: 1 }
+          - { labels: '{job="same-count-after-restart"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxDeadLetter", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: InboxDeadLetter
+    interval: 1m
+    input_series:
+      - series: inbox_dead_lettered{job="two-replicas", instance="a"}
+        values: 0x39 1x30
+      - series: inbox_dead_lettered{job="two-replicas", instance="b"}
+        values: 0x39 2x30
+      - series: inbox_dead_lettered{job="appears-at-1", instance="a"}
+        values: _x40 1x30
+      - series: inbox_dead_lettered{job="exits-after-event", instance="a"}
+        values: _x40 1 stale
+      - series: inbox_dead_lettered{job="returns-at-1", instance="a"}
+        values: 0x10 stale _x28 1x30
+      - series: inbox_dead_lettered{job="same-count-after-restart", instance="a"}
+        values: 1x35 0x3 1x30
+      - series: inbox_dead_lettered{job="restart", instance="a"}
+        values: 3x39 0x30
+      - series: inbox_dead_lettered{job="missed-scrapes", instance="a"}
+        values: 3x19 stale _x15 3x35
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="InboxDeadLetter", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="InboxDeadLetter", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="two-replicas"}', value: 1 }
+          - { labels: '{job="appears-at-1"}', value: 1 }
+          - { labels: '{job="exits-after-event"}', value: 1 }
+          - { labels: '{job="returns-at-1"}', value: 1 }
+          - { labels: '{job="same-count-after-restart"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="InboxDeadLetter", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
+  - name: InboxUnhandled
+    interval: 1m
+    input_series:
+      - series: inbox_unhandled{job="failing", instance="a"}
+        values: 0x9 1+1x20 21x10
+      - series: inbox_unhandled{job="failing", instance="b"}
+        values: _x10 1+1x20 21x10
+      - series: inbox_unhandled{job="failing", instance="c"}
+        values: 0x40
+      - series: inbox_unhandled{job="one-burst", instance="a"}
+        values: 0x9 50x30
+      - series: inbox_unhandled{job="restart", instance="a"}
+        values: 50x9 0x30
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="InboxUnhandled", alertstate="firing"})
+        eval_time: 24m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="InboxUnhandled", alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - { labels: '{job="failing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="InboxUnhandled", alertstate="firing"})
+        eval_time: 36m
+        exp_samples: []
+
+  - name: IdempotencyMetricsMissing
+    interval: 1m
+    input_series:
+      - series: idempotency_evicted
+        values: 0x19 stale
+      - series: inbox_processed
+        values: _x20 0x19 stale
+      - series: outbox_published
+        values: _x40 0x19 stale
+      - series: idempotency_evicted_total
+        values: 0x80
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="IdempotencyMetricsMissing", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="IdempotencyMetricsMissing", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="IdempotencyMetricsMissing", alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="IdempotencyMetricsMissing", alertstate="firing"})
+        eval_time: 70m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="IdempotencyMetricsMissing", alertstate="firing"})
+        eval_time: 80m
+        exp_samples:
+          - { labels: '{}', value: 1 }
