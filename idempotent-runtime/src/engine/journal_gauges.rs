@@ -15,6 +15,18 @@ use crate::{
 
 const INTERVAL: Duration = Duration::from_secs(30);
 
+/// How many journals are open, including those of running requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JournalStats {
+    /// All open journals.
+    pub open: usize,
+    /// The open journals with a step in doubt.
+    pub in_doubt: usize,
+    /// The age of the oldest open journal. Zero if there is none.
+    pub oldest_age: Duration,
+}
+
 /// Runs until the engine is dropped.
 pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
     let mut duplicates = HashSet::new();
@@ -23,14 +35,20 @@ pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
         let Some(stores) = stores.upgrade() else {
             return;
         };
-        if let Err(error) = update(&stores, &mut duplicates).await {
-            tracing::warn!(%error, "open journals were not counted, so their gauges keep the old values");
+        match count_journals(&stores, &mut duplicates).await {
+            Ok(stats) => metrics::journals(stats.open, stats.in_doubt, stats.oldest_age),
+            Err(error) => {
+                tracing::warn!(%error, "open journals were not counted, so their gauges keep the old values");
+            }
         }
     }
 }
 
 /// `duplicates` has the indexes of the stores that were seen to share the table of an earlier one.
-async fn update(stores: &[Arc<dyn Store>], duplicates: &mut HashSet<usize>) -> store::Result<()> {
+pub(crate) async fn count_journals(
+    stores: &[Arc<dyn Store>],
+    duplicates: &mut HashSet<usize>,
+) -> store::Result<JournalStats> {
     let mut open = 0;
     let mut in_doubt = 0;
     let mut oldest_age = 0;
@@ -52,6 +70,9 @@ async fn update(stores: &[Arc<dyn Store>], duplicates: &mut HashSet<usize>) -> s
         open += store.count_journals(JournalSet::Open).await?;
         in_doubt += store.count_journals(JournalSet::InDoubt).await?;
     }
-    metrics::journals(open, in_doubt, clock::from_millis(oldest_age));
-    Ok(())
+    Ok(JournalStats {
+        open,
+        in_doubt,
+        oldest_age: clock::from_millis(oldest_age),
+    })
 }

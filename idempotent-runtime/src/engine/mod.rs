@@ -28,7 +28,7 @@ mod lease_renewal;
 mod single_flight;
 mod journal;
 mod journal_limit;
-mod journal_gauges;
+pub(crate) mod journal_gauges;
 mod health;
 mod purge;
 mod circuit_breaker;

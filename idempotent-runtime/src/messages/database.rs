@@ -99,10 +99,20 @@ impl<DB: SqlDatabase> Database<DB> {
         statement: Statement,
         values: &[Value<'_>],
     ) -> Result<i64, Failure> {
+        self.read(statement, values, DB::number).await
+    }
+
+    /// Like [`write`](Self::write), for a statement that changes nothing.
+    pub(super) async fn read<T>(
+        &self,
+        statement: Statement,
+        values: &[Value<'_>],
+        send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
+    ) -> Result<T, Failure> {
         let statement = text::<DB>(statement).into_sql_str();
         let select = || async {
             let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-            within(TIMEOUT, DB::number(&mut connection.0, &statement, values)).await
+            within(TIMEOUT, send(&mut connection.0, &statement, values)).await
         };
         repeat_after_conflict(select).await
     }

@@ -41,6 +41,7 @@ mod nats;
 mod broker;
 mod in_process_bus;
 mod relay;
+mod failed_event;
 mod outbox;
 mod consumer;
 mod inbox;
@@ -61,6 +62,9 @@ pub use self::nats::{Nats, NatsPublisher};
 pub use self::rabbitmq::{RabbitMq, RabbitPublisher};
 pub use self::{
     consumer::{Consumer, Delivery},
+    failed_event::{
+        FailedEvent, FailedEventFilter, FailedEventId, FailedEventPage, FailedState, OutboxStats,
+    },
     in_process_bus::InProcessBus,
     inbox::{Inbox, NoopInbox, Staged},
     message::{Event, Message},

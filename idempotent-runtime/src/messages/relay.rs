@@ -174,8 +174,7 @@ pub trait Publisher: Send + Sync + 'static {
 /// ordering key wait for this message.
 ///
 /// If the broker will never accept a message, the message becomes a dead letter: its row stays in
-/// the table, with `dead_at` and `last_error`. To publish it again, set `dead_at` to `NULL`, and
-/// `failures` and `unhandled_ms` to 0.
+/// the table. [`Outbox::failed_events`] lists it, and [`Outbox::retry`] publishes it again.
 ///
 /// Monitor the metrics `outbox.lag` (the age of the oldest waiting message) and `outbox.failed`.
 pub struct Relay<DB: SqlDatabase> {
@@ -456,7 +455,7 @@ impl<DB: SqlDatabase> Relay<DB> {
         if pause.is_none() {
             metrics::outbox_dead_letter();
             tracing::error!(
-                "the {message:?} has failed and is now a dead letter. To publish it again, set `dead_at` to NULL, and `failures` and `unhandled_ms` to 0, in `outbox_messages`: {failure}"
+                "the {message:?} has failed and is now a dead letter. To publish it again, use the admin pages or `Outbox::retry`: {failure}"
             );
         } else if is_first || Some(counted.unhandled_for) == pause {
             tracing::warn!("the {message:?} has failed and is published again later: {failure}");

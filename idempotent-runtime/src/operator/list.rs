@@ -1,9 +1,15 @@
 //! Lists open journals.
 
-use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+use std::{
+    collections::{BTreeMap, HashSet},
+    fmt,
+    str::FromStr,
+    time::Duration,
+};
 
 use super::open_journal::OpenJournal;
 use crate::{
+    engine::journal_gauges::{JournalStats, count_journals},
     error::{Error, ErrorKind},
     runtime::IdempotencyRuntime,
     store::{
@@ -155,6 +161,15 @@ impl FromStr for Cursor {
 }
 
 impl IdempotencyRuntime {
+    /// Counts the open journals. The cost can grow with their number.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](ErrorKind::Store): a store cannot be used.
+    pub async fn journal_stats(&self) -> Result<JournalStats, Error> {
+        Ok(count_journals(&self.inner.engine.stores, &mut HashSet::new()).await?)
+    }
+
     /// Lists open journals, oldest first, including those of running requests. The list covers the
     /// store of the runtime and the stores for transactions. A store without journals adds nothing
     /// to it.

@@ -3,6 +3,7 @@
 //! | to | call |
 //! |---|---|
 //! | list open journals | [`IdempotencyRuntime::journals`] |
+//! | count them | [`IdempotencyRuntime::journal_stats`] |
 //! | read one | [`IdempotencyRuntime::journal`] |
 //! | decide one | [`IdempotencyRuntime::decide`] |
 //! | see what happened to a key | [`IdempotencyRuntime::find`], [`find_by_id`](IdempotencyRuntime::find_by_id) |
@@ -47,7 +48,10 @@ pub use self::{
     lookup::KeyState,
     open_journal::{OpenJournal, RecordedStep, Version},
 };
-pub use crate::store::journal::{Label, StepKind};
+pub use crate::{
+    engine::journal_gauges::JournalStats,
+    store::journal::{Label, StepKind},
+};
 use crate::{
     error::{Error, ErrorKind},
     runtime::IdempotencyRuntime,

@@ -255,6 +255,13 @@ pub(crate) trait Statements: Dialect {
         values: &[Value<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<Enqueued>>> + Send;
 
+    /// Returns the text column `json` of each row.
+    fn json_rows(
+        connection: &mut Self::Connection,
+        statement: &SqlStr,
+        values: &[Value<'_>],
+    ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
+
     /// Returns the number in the only row, or zero if there is no row.
     fn number(
         connection: &mut Self::Connection,
@@ -340,6 +347,15 @@ where
     ) -> sqlx::Result<Vec<Enqueued>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
         rows.iter().map(FromRow::from_row).collect()
+    }
+
+    async fn json_rows(
+        connection: &mut DB::Connection,
+        statement: &SqlStr,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<Vec<String>> {
+        let rows = Self::query(statement, values).fetch_all(connection).await?;
+        rows.iter().map(|row| row.try_get("json")).collect()
     }
 
     async fn number(
