@@ -11,19 +11,16 @@ use std::{
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    MemoryStore, SqliteStore, StorageKey,
+    MemoryStore, StorageKey,
     operator::JournalFilter,
     store::{Entry, Fingerprint, Record, Store as _, Token},
 };
 use sha2::{Digest as _, Sha256};
-use sqlx::{
-    PgPool, SqlitePool,
-    sqlite::{SqliteConnectOptions, SqliteJournalMode},
-};
+use sqlx::PgPool;
 
 use super::{
     postgres_server, redis_server,
-    service::{NAMESPACE, Service},
+    service::{NAMESPACE, Service, sqlite_pool},
 };
 
 const JOURNALS: usize = 100;
@@ -97,15 +94,11 @@ async fn on_sqlite(path: &Path, records: i64) -> Service {
         INSERT INTO idempotency_records (namespace, key, token, fingerprint, expires_at, record)
         SELECT $1, randomblob(32), zeroblob(16), zeroblob(33), (unixepoch() + 86400) * 1000, x'00'
         FROM numbers ORDER BY 2";
-    let options = SqliteConnectOptions::new()
-        .filename(path)
-        .create_if_missing(true)
-        .journal_mode(SqliteJournalMode::Wal);
-    let pool = SqlitePool::connect_with(options).await.expect("a database");
-    SqliteStore::migrate(&pool).await.expect("a table");
+    let pool = sqlite_pool(path).await;
+    let service = Service::on_sqlite(pool.clone()).await;
     let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);
     fill.execute(&pool).await.expect("rows");
-    Service::new(SqliteStore::new(pool, NAMESPACE).await.expect("a store"))
+    service
 }
 
 async fn on_redis(url: &str, records: i64) -> Service {

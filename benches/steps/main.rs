@@ -9,8 +9,11 @@
 //! | `PINGS postgres_..` | further round trips with which the pool of `sqlx` tests a connection before and after each use |
 //! | `MS .._list_1k`, `_list_1m` | median time to list 100 open journals beside a thousand and a million records |
 //! | `RATIO .._list_1m_vs_1k` | the second time over the first |
+//! | `MS .._admin_journals_1k`, `_100k`, and their `RATIO` | median time to render the first page of 1,000 and of 100,000 open journals |
+//! | the same with `_admin_overview_` | the overview, which also counts the journals |
 //!
-//! `cargo bench --features redis,sql --bench steps -- trips` runs one part: `trips`, `list`.
+//! `cargo bench --features redis,sql --bench steps -- trips` runs one part: `trips`, `list`,
+//! `admin`.
 #![expect(
     clippy::disallowed_methods,
     clippy::expect_used,
@@ -21,6 +24,7 @@
 
 mod trips;
 mod list;
+mod admin;
 mod service;
 #[path = "../sql/server.rs"]
 mod postgres_server;
@@ -39,6 +43,9 @@ async fn main() {
     }
     if asked_for("list") {
         list::report().await;
+    }
+    if asked_for("admin") {
+        admin::report().await;
     }
 }
 

@@ -10,10 +10,13 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, StepError, Steps, Subject,
-    idempotent, store::Store,
+    Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, SqliteStore, StepError, Steps,
+    Subject, idempotent, store::Store,
 };
-use sqlx::PgPool;
+use sqlx::{
+    PgPool, SqlitePool,
+    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous},
+};
 use tower::ServiceExt as _;
 
 pub(crate) const NAMESPACE: &str = "bench";
@@ -67,13 +70,32 @@ impl Service {
         Self::new(PostgresStore::new(pool, NAMESPACE).await.expect("a store"))
     }
 
+    pub(crate) async fn on_sqlite(pool: SqlitePool) -> Self {
+        SqliteStore::migrate(&pool).await.expect("a table");
+        Self::new(SqliteStore::new(pool, NAMESPACE).await.expect("a store"))
+    }
+
     pub(crate) async fn send(&self, path: &str, key: usize) -> Response {
+        self.send_as(7, path, key).await
+    }
+
+    pub(crate) async fn send_as(&self, customer: usize, path: &str, key: usize) -> Response {
         let request = Request::post(path)
             .header("idempotency-key", format!("\"{path}-{key}\""))
-            .extension(Subject::new("customer-7"))
+            .extension(Subject::new(format!("customer-{customer}")))
             .body(Body::empty())
             .expect("a valid request");
         let Ok(response) = self.app.clone().oneshot(request).await;
         response
     }
+}
+
+/// Writes do not wait for the disk, because only reads are measured.
+pub(crate) async fn sqlite_pool(path: &std::path::Path) -> SqlitePool {
+    let options = SqliteConnectOptions::new()
+        .filename(path)
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal)
+        .synchronous(SqliteSynchronous::Off);
+    SqlitePool::connect_with(options).await.expect("a database")
 }

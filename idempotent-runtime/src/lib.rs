@@ -84,7 +84,7 @@
 //! | protect a route without a handler of your own | [`IdempotencyLayer`], [`guide::layers`] |
 //! | show the key and the errors in an OpenAPI document | [`guide::openapi`] |
 //! | keep the promises of an API about keys | [`Protocol`] |
-//! | list unfinished requests, and decide them | the module [`operator`] |
+//! | list unfinished requests, and decide them | [`guide::admin`], the module [`operator`] |
 //! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
 //! | write to a database exactly once, even if the process crashes | [`guide::transactions`], `Tx` |
 //! | publish events, and handle messages once | [`guide::messages`], the module `messages` |
@@ -110,6 +110,7 @@
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
+//! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators |
 //! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
 //! | `opentelemetry` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
 //! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
@@ -135,6 +136,8 @@ compile_error!("`_sql` is internal: turn on the feature `postgres` or `sqlite` i
 pub mod guide;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[cfg(feature = "admin")]
+pub mod admin;
 pub mod operator;
 mod http;
 pub mod openapi;

@@ -12,6 +12,7 @@
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
 //! | [`steps`] | How do I charge a card, refund it, and find unfinished payments? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
+//! | [`admin`] | How does the engineer on call see and decide stuck payments and events? |
 //! | [`diesel`] | How do Diesel queries join the transaction of a handler? |
 //! | [`client`] | How does my program retry calls to other services? |
 //! | [`errors`] | Why was a request refused, and what must the client do? |
@@ -153,6 +154,7 @@ pub mod recipes {}
 ///
 /// Reference: [`Steps`](crate::Steps), the module [`operator`](crate::operator).
 ///
+/// [admin]: admin
 /// [callers]: settings#callers
 /// [messages]: messages
 /// [metrics]: metrics#alerts
@@ -169,6 +171,18 @@ pub mod steps {}
 ///
 #[cfg_attr(any(not(doctest), all(feature = "nats", feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
+
+/// Pages and a JSON API for operators.
+///
+#[cfg_attr(
+    feature = "admin",
+    doc = "Reference: the module [`admin`](crate::admin)."
+)]
+///
+/// [messages]: messages
+/// [steps]: steps
+#[cfg_attr(any(not(doctest), feature = "admin"), doc = include_str!("admin.md"))]
+pub mod admin {}
 
 /// Diesel queries in the transaction of a handler.
 ///

@@ -1,0 +1,146 @@
+//! Reads a decision from a form or from JSON, and stores it.
+
+use axum::{
+    Extension, Json,
+    extract::{State, rejection::JsonRejection},
+    http::StatusCode,
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Admin, journal_view::DecisionKind, operator::Operator, problem::Problem};
+use crate::{
+    operator::{Decision, Version},
+    runtime::IdempotencyRuntime,
+    storage_key::StorageKey,
+};
+
+/// A decision as the operator has typed it.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+pub(super) struct DecisionForm {
+    pub(super) kind: DecisionKind,
+    pub(super) version: String,
+    #[serde(default)]
+    pub(super) status: String,
+    #[serde(default)]
+    pub(super) json: String,
+    pub(super) reason: String,
+    #[serde(default)]
+    confirmed: bool,
+}
+
+impl DecisionForm {
+    pub(super) fn blank(kind: DecisionKind, version: &str) -> Self {
+        Self {
+            kind,
+            version: version.to_owned(),
+            status: String::new(),
+            json: String::new(),
+            reason: String::new(),
+            confirmed: false,
+        }
+    }
+
+    pub(super) async fn submit(
+        &self,
+        runtime: &IdempotencyRuntime,
+        operator: &Operator,
+        id: StorageKey,
+    ) -> Result<(), Problem> {
+        if !self.confirmed {
+            return Err(Problem::unconfirmed());
+        }
+        let json = || {
+            self.json.parse::<Value>().map_err(|error| {
+                Problem::invalid(format!(
+                    "this is not valid JSON: {error}. Nothing was changed"
+                ))
+            })
+        };
+        let decision = match self.kind {
+            DecisionKind::StepResult => Decision::StepResult(json()?),
+            DecisionKind::NoEffect => Decision::NoEffect,
+            DecisionKind::Close => Decision::Close {
+                status: final_status(self.status.parse().ok())?,
+                json: json()?,
+            },
+        };
+        decide(
+            runtime,
+            operator,
+            id,
+            self.version.parse()?,
+            decision,
+            &self.reason,
+        )
+        .await
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DecisionBody {
+    id: String,
+    version: String,
+    decision: JsonDecision,
+    reason: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum JsonDecision {
+    StepResult(Value),
+    NoEffect,
+    Close { status: u16, body: Value },
+}
+
+pub(super) async fn json(
+    State(admin): State<Admin>,
+    Extension(operator): Extension<Operator>,
+    body: Result<Json<DecisionBody>, JsonRejection>,
+) -> Result<StatusCode, Problem> {
+    let Json(body) = body?;
+    let decision = match body.decision {
+        JsonDecision::StepResult(result) => Decision::StepResult(result),
+        JsonDecision::NoEffect => Decision::NoEffect,
+        JsonDecision::Close { status, body } => Decision::Close {
+            status: final_status(Some(status))?,
+            json: body,
+        },
+    };
+    let (id, version) = (body.id.parse()?, body.version.parse()?);
+    decide(
+        &admin.runtime,
+        &operator,
+        id,
+        version,
+        decision,
+        &body.reason,
+    )
+    .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn final_status(code: Option<u16>) -> Result<StatusCode, Problem> {
+    code.filter(|code| (200..600).contains(code))
+        .and_then(|code| StatusCode::from_u16(code).ok())
+        .ok_or_else(|| Problem::invalid("the status must be a number from 200 to 599"))
+}
+
+async fn decide(
+    runtime: &IdempotencyRuntime,
+    operator: &Operator,
+    id: StorageKey,
+    version: Version,
+    decision: Decision,
+    reason: &str,
+) -> Result<(), Problem> {
+    // Results and bodies can contain personal data, so they are not logged.
+    let action = match &decision {
+        Decision::StepResult(_) => format!("set the last result of {id}"),
+        Decision::NoEffect => format!("record no effect for {id}"),
+        Decision::Close { status, .. } => format!("close {id} with {status}"),
+    };
+    let change = runtime.decide(id, version, decision);
+    operator.perform(&action, reason, change).await
+}

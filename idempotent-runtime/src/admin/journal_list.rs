@@ -1,0 +1,100 @@
+//! The list of open journals. It shows no total, because counting would read all journals.
+
+use askama::Template;
+use axum::{
+    Json,
+    extract::{Query, State, rejection::QueryRejection},
+    response::Response,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Admin,
+    journal_view::{JournalView, RequestState},
+    page::{Layout, filled},
+    problem::Problem,
+};
+use crate::operator::JournalFilter;
+
+const PAGE_SIZE: usize = 50;
+
+/// The filter as the operator has typed it.
+#[derive(Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ListQuery {
+    route: String,
+    last_step: String,
+    in_doubt: String,
+    older_than: String,
+    after: String,
+}
+
+impl ListQuery {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn parse(&self) -> Result<JournalFilter, Problem> {
+        let mut filter = JournalFilter::new().page_size(PAGE_SIZE);
+        if let Some(route) = filled(&self.route) {
+            filter = filter.route(route);
+        }
+        if let Some(name) = filled(&self.last_step) {
+            filter = filter.last_step(name);
+        }
+        if let Some(in_doubt) = filled(&self.in_doubt) {
+            let invalid = |_| Problem::invalid("`in_doubt` must be `true` or `false`");
+            filter = filter.in_doubt(in_doubt.parse().map_err(invalid)?);
+        }
+        if let Some(age) = filled(&self.older_than) {
+            let invalid = |_| Problem::invalid("the age must be a duration such as 15m, 2h or 3d");
+            filter = filter.older_than(humantime::parse_duration(age).map_err(invalid)?);
+        }
+        if let Some(cursor) = filled(&self.after) {
+            filter = filter.after(cursor.parse()?);
+        }
+        Ok(filter)
+    }
+}
+
+#[derive(Serialize)]
+pub(super) struct JournalList {
+    journals: Vec<JournalView>,
+    next: Option<String>,
+}
+
+#[derive(Template)]
+#[template(path = "admin/journal_list.html")]
+struct ListPage<'a> {
+    layout: &'a Layout,
+    query: ListQuery,
+    list: Option<JournalList>,
+}
+
+pub(super) async fn page(
+    State(admin): State<Admin>,
+    mut layout: Layout,
+    Query(query): Query<ListQuery>,
+) -> Response {
+    let list = layout.value_or_banner(read(&admin, &query).await);
+    layout.render(&ListPage {
+        layout: &layout,
+        query,
+        list,
+    })
+}
+
+pub(super) async fn json(
+    State(admin): State<Admin>,
+    query: Result<Query<ListQuery>, QueryRejection>,
+) -> Result<Json<JournalList>, Problem> {
+    read(&admin, &query?.0).await.map(Json)
+}
+
+async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> {
+    let page = admin.runtime.journals(&query.parse()?).await?;
+    Ok(JournalList {
+        journals: page.journals.into_iter().map(JournalView::from).collect(),
+        next: page.next.map(|cursor| cursor.to_string()),
+    })
+}

@@ -1,0 +1,142 @@
+//! Pages and a JSON API for operators: see what is stuck, and decide it.
+//!
+//! Mount an [`Admin`] in your service. [The guide](crate::guide::admin) describes the pages, the
+//! JSON API and their protection.
+
+mod access;
+mod overview;
+mod journal_list;
+mod lookup;
+mod request;
+mod decision;
+#[cfg(feature = "_sql")]
+mod outbox;
+mod journal_view;
+mod page;
+mod operator;
+mod problem;
+
+use std::{fmt, sync::Arc};
+
+use axum::{
+    Router,
+    extract::OriginalUri,
+    http::{header::CONTENT_TYPE, request::Parts},
+    middleware::{from_fn, from_fn_with_state, map_response},
+    response::{IntoResponse, Redirect},
+    routing::{get, post},
+};
+use futures_util::{FutureExt as _, TryFutureExt as _};
+
+pub use self::operator::Operator;
+use crate::runtime::IdempotencyRuntime;
+#[cfg(feature = "_sql")]
+use crate::{messages::Outbox, store::SqlDatabase};
+
+const STYLE: &str = include_str!("../../templates/admin/style.css");
+const SCRIPT: &str = include_str!("../../templates/admin/script.js");
+
+/// Builds the router with the pages and the JSON API.
+///
+/// ```
+/// use axum::{Router, http::{StatusCode, request::Parts}};
+/// use idempotent_runtime::{IdempotencyRuntime, admin::{Admin, Operator}};
+///
+/// /// Your authentication middleware inserts this value.
+/// #[derive(Clone)]
+/// struct Staff { email: String }
+///
+/// fn mount(app: Router, runtime: IdempotencyRuntime) -> Router {
+///     let admin = Admin::new(runtime, async |request: Parts| {
+///         let staff = request.extensions.get::<Staff>();
+///         staff.map(|staff| Operator::reader(&staff.email)).ok_or(StatusCode::FORBIDDEN)
+///     });
+///     app.nest_service("/admin", admin.router())
+/// }
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Admin {
+    runtime: IdempotencyRuntime,
+    authorize: access::Authorize,
+    #[cfg(feature = "_sql")]
+    outbox: Option<Arc<dyn outbox::AnyOutbox>>,
+}
+
+impl Admin {
+    /// Shows the journals and keys of this runtime, of all callers.
+    ///
+    /// `authorize` gets the head of every request, and returns the [`Operator`] who has sent it.
+    /// If it returns an error, that error is the response: for example a 403, or a redirect to your
+    /// login page.
+    pub fn new<F, Fut, Rejection>(runtime: IdempotencyRuntime, authorize: F) -> Self
+    where
+        F: Fn(Parts) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Operator, Rejection>> + Send + 'static,
+        Rejection: IntoResponse + 'static,
+    {
+        Self {
+            runtime,
+            authorize: Arc::new(move |parts| {
+                authorize(parts).map_err(Rejection::into_response).boxed()
+            }),
+            #[cfg(feature = "_sql")]
+            outbox: None,
+        }
+    }
+
+    /// Also shows this outbox, with its stuck and dead events. A second call replaces the outbox.
+    #[cfg(feature = "_sql")]
+    pub fn outbox<DB: SqlDatabase>(mut self, outbox: Outbox<DB>) -> Self {
+        self.outbox = Some(Arc::new(outbox));
+        self
+    }
+
+    /// Returns the router. Mount it at any path with [`Router::nest_service`], which serves this
+    /// path with and without a trailing slash.
+    pub fn router(self) -> Router {
+        // All pages are in one directory and use relative links. So they need not know the path of
+        // the router, which can have parameters or be rewritten by a proxy.
+        let router = Router::new()
+            .route("/", get(redirect_to_overview))
+            .route("/overview", get(overview::page))
+            .route("/journals", get(journal_list::page))
+            .route("/request", get(request::page).post(request::decide))
+            .route("/lookup", get(lookup::page).post(lookup::submit))
+            .route("/style.css", get(([(CONTENT_TYPE, "text/css")], STYLE)))
+            .route(
+                "/script.js",
+                get(([(CONTENT_TYPE, "text/javascript")], SCRIPT)),
+            )
+            .route("/api/overview", get(overview::json))
+            .route("/api/journals", get(journal_list::json))
+            .route("/api/request", get(request::json).post(decision::json))
+            .route("/api/lookup", post(lookup::json));
+        #[cfg(feature = "_sql")]
+        let router = router
+            .route("/outbox", get(outbox::page).post(outbox::submit))
+            .route("/api/outbox", get(outbox::json).post(outbox::submit_json));
+        router
+            .route_layer(from_fn(access::reject_cross_origin))
+            .route_layer(from_fn_with_state(
+                Arc::clone(&self.authorize),
+                access::require_operator,
+            ))
+            .route_layer(map_response(access::add_security_headers))
+            .with_state(self)
+    }
+}
+
+impl fmt::Debug for Admin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").finish_non_exhaustive()
+    }
+}
+
+async fn redirect_to_overview(OriginalUri(uri): OriginalUri) -> Redirect {
+    match uri.path().rsplit('/').next() {
+        None | Some("") => Redirect::to("overview"),
+        // Without `./`, a path parameter such as `https:host` would lead to another site.
+        Some(last_segment) => Redirect::to(&format!("./{last_segment}/overview")),
+    }
+}

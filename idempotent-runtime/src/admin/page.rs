@@ -1,0 +1,109 @@
+//! What all pages share: the layout, and how times are written.
+
+use std::{
+    fmt,
+    time::{Duration, SystemTime},
+};
+
+use askama::Template;
+use axum::{
+    Extension,
+    extract::{FromRequestParts, rejection::ExtensionRejection},
+    http::{StatusCode, request::Parts},
+    response::{Html, IntoResponse as _, Response},
+};
+use humantime::format_rfc3339_seconds;
+use serde::{Serialize, Serializer};
+
+use super::{Admin, operator::Operator, problem::Problem};
+
+/// The values of `layout.html`.
+pub(super) struct Layout {
+    pub(super) operator: Operator,
+    pub(super) has_outbox: bool,
+    /// Shown above the page. It also sets the status of the response.
+    pub(super) problem: Option<Problem>,
+}
+
+impl Layout {
+    /// Returns the value, or keeps the problem for the banner. The first problem stays.
+    pub(super) fn value_or_banner<T>(&mut self, result: Result<T, Problem>) -> Option<T> {
+        result
+            .map_err(|problem| self.problem.get_or_insert(problem))
+            .ok()
+    }
+
+    pub(super) fn render(&self, page: &impl Template) -> Response {
+        let status = self
+            .problem
+            .as_ref()
+            .map_or(StatusCode::OK, |problem| problem.status);
+        match page.render() {
+            Ok(html) => (status, Html(html)).into_response(),
+            Err(error) => {
+                let detail = format!("the page cannot be rendered: {error}");
+                Problem::new(StatusCode::INTERNAL_SERVER_ERROR, detail).into_response()
+            }
+        }
+    }
+}
+
+impl FromRequestParts<Admin> for Layout {
+    type Rejection = ExtensionRejection;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Self::Rejection> {
+        let Extension(operator) = Extension::from_request_parts(parts, admin).await?;
+        Ok(Self {
+            operator,
+            #[cfg(feature = "_sql")]
+            has_outbox: admin.outbox.is_some(),
+            #[cfg(not(feature = "_sql"))]
+            has_outbox: false,
+            problem: None,
+        })
+    }
+}
+
+/// A form sends an empty string for a field that was not filled in.
+pub(super) fn filled(field: &str) -> Option<&str> {
+    Some(field).filter(|text| !text.is_empty())
+}
+
+/// A duration: a number in JSON, and `3 h 12 min` on a page.
+#[derive(Serialize)]
+pub(super) struct Seconds(u64);
+
+impl From<Duration> for Seconds {
+    fn from(duration: Duration) -> Self {
+        Self(duration.as_secs())
+    }
+}
+
+impl fmt::Display for Seconds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (minutes, hours) = (self.0 / 60, self.0 / 3600);
+        match minutes {
+            0 => write!(f, "{} s", self.0),
+            1..60 => write!(f, "{minutes} min"),
+            _ if hours < 24 => write!(f, "{hours} h {} min", minutes % 60),
+            _ => write!(f, "{} d {} h", hours / 24, hours % 24),
+        }
+    }
+}
+
+/// A time: RFC 3339 in JSON, and `2026-12-24 18:00:00 UTC` on a page.
+#[derive(PartialEq, Eq)]
+pub(super) struct Timestamp(pub(super) SystemTime);
+
+impl Serialize for Timestamp {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_rfc3339_seconds(self.0))
+    }
+}
+
+impl fmt::Display for Timestamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let time = format_rfc3339_seconds(self.0).to_string();
+        write!(f, "{}UTC", time.replace(['T', 'Z'], " "))
+    }
+}

@@ -1,0 +1,262 @@
+//! Lists, lookups and decisions.
+
+use axum::http::request::Parts;
+use idempotent_runtime::{
+    admin::{Admin, Operator},
+    lock::InProcessLock,
+    store::{LockedStore, RedisCache},
+    testing::Fault,
+};
+use idempotent_tests::{
+    http::{keyed, send},
+    redis::RedisServer,
+    service::{PANIC, Service},
+    wait::eventually,
+};
+use serde_json::json;
+
+use crate::site::{FORM, Site, Stuck, assert_shows, json_of, next_page};
+
+pub(crate) async fn a_retry_continues_with_the_decided_result(site: Site) {
+    assert_shows(&site.get("overview").await, 200, &["No open journals"]);
+    let stuck = site.fail_payment("ada").await;
+    let overview = json_of(&site.get("api/overview").await);
+    assert_eq!(overview["store"]["up"], true);
+    assert_eq!(overview["journals"]["in_doubt"], 1);
+    let journal = &json_of(&site.get("api/journals").await)["journals"][0];
+    assert_eq!(journal["state"], "in_doubt");
+    let key = journal["steps"][1]["provider_key"].as_str().unwrap();
+    assert_shows(&site.get(&stuck.page()).await, 200, &[key, &stuck.version]);
+
+    assert_eq!(
+        site.submit(&stuck.page(), &stuck.form("\"ch_1\""))
+            .await
+            .status,
+        303
+    );
+    let counts = &json_of(&site.get("api/overview").await)["journals"];
+    assert_eq!([&counts["open"], &counts["in_doubt"]], [1, 0]);
+    assert_eq!(site.pay("ada").await.text(), "ch_1");
+}
+
+pub(crate) async fn of_two_operators_at_once_exactly_one_decides(site: Site) {
+    let stuck = site.fail_payment("ada").await;
+    let decide = async |name| {
+        let form = stuck.form(&format!("\"{name}\""));
+        site.post_as(name, &stuck.page(), FORM, &form)
+            .await
+            .status
+            .as_u16()
+    };
+    let statuses = tokio::join!(decide("olga"), decide("omar"));
+    let winner = site.pay("ada").await.text();
+    assert!(
+        matches!(
+            (statuses, &*winner),
+            ((303, 409), "olga") | ((409, 303), "omar")
+        ),
+        "{statuses:?} {winner}"
+    );
+}
+
+pub(crate) async fn the_next_page_keeps_the_filter(site: Site) {
+    for customer in 0..52 {
+        site.pay(&customer.to_string()).await;
+    }
+    let rows = async |path: &str| {
+        let page = site.get(path).await;
+        assert_eq!(page.status, 200);
+        page.text().matches("request?id=").count()
+    };
+    let first = "journals?route=POST+/pay&in_doubt=true&last_step=";
+    let second = next_page(&site.get(first).await).unwrap();
+    assert_eq!((rows(first).await, rows(&second).await), (50, 2));
+    let page = site.get(&second).await;
+    assert_shows(
+        &page,
+        200,
+        &[r#"value="POST /pay""#, r#"value="true" selected"#],
+    );
+    assert_eq!(next_page(&page), None);
+    for filter in [
+        "route=other",
+        "last_step=other",
+        "in_doubt=false",
+        "older_than=1h",
+    ] {
+        assert_eq!(rows(&format!("journals?{filter}")).await, 0, "{filter}");
+    }
+    assert_shows(
+        &site.get("journals?older_than=soon").await,
+        422,
+        &["duration", "soon"],
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
+    let site = Site::new();
+    let offered = async || site.look_up("ada").await["journal"]["decisions"].clone();
+    site.pay("ada").await;
+    assert_eq!(offered().await, json!([]));
+    let stuck = site.stuck("ada").await;
+    assert_eq!(offered().await, json!(["step_result", "no_effect"]));
+    let close = json!({ "close": { "status": 410, "body": "secret" } });
+    assert_shows(
+        &site.post("api/request", stuck.json(&close)).await,
+        422,
+        &["in doubt"],
+    );
+    assert_eq!(
+        site.post("api/request", stuck.json(&json!("no_effect")))
+            .await
+            .status,
+        204
+    );
+    assert_eq!(offered().await, json!(["close", "step_result"]));
+    let stuck = site.stuck("ada").await;
+    assert_eq!(
+        site.post("api/request", stuck.json(&close)).await.status,
+        204
+    );
+
+    assert_shows(&site.pay("ada").await, 410, &["secret"]);
+    for path in [stuck.page(), format!("api/{}", stuck.page())] {
+        let reply = site.get(&path).await;
+        assert_shows(&reply, 200, &["410"]);
+        assert!(!reply.text().contains("secret"));
+    }
+}
+
+#[tokio::test]
+async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
+    let server = RedisServer::start();
+    let cache = RedisCache::connect(&server.url(), "tests").await.unwrap();
+    let store = LockedStore::new(cache).lock(InProcessLock::new());
+    let replica = Service::on([store]).replica().plan(0, PANIC);
+    let app = replica.app.clone();
+    drop(tokio::spawn(async move { send(&app, keyed("/unknown", "k", "")).await }).await);
+    let olga = async |_: Parts| Ok::<_, ()>(Operator::decider("olga"));
+    let site = Site {
+        admin: Admin::new(replica.runtime.clone(), olga),
+        runtime: replica.runtime,
+        store: replica.link,
+    };
+    assert_shows(&site.get("overview").await, 200, &["No open journals"]);
+
+    let lookup = json!({ "route": "POST /unknown", "key": "k" });
+    let find = async || json_of(&site.post("api/lookup", lookup.clone()).await);
+    eventually("the run is lost", async || {
+        find().await["state"] == "outcome_unknown"
+    })
+    .await;
+    let stuck = Stuck::of(&find().await["journal"]);
+    assert_shows(
+        &site.get(&stuck.page()).await,
+        200,
+        &["The request took effect"],
+    );
+    let form = stuck.form("17").replace("step_result", "close&status=201");
+    assert_eq!(site.submit(&stuck.page(), &form).await.status, 303);
+    assert_shows(
+        &send(&replica.app, keyed("/unknown", "k", "")).await,
+        201,
+        &["17"],
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_invalid_form_changes_nothing_and_keeps_its_input() {
+    let site = Site::new();
+    let stuck = site.fail_payment("ada").await;
+    let valid = stuck.form("\"ch_1\"");
+    for (form, message) in [
+        (stuck.form("ch_1"), "not valid JSON"),
+        (valid.replace("&confirmed=true", ""), "not confirmed"),
+        (valid.replace("ticket+17", "+"), "needs a reason"),
+    ] {
+        assert_shows(
+            &site.submit(&stuck.page(), &form).await,
+            422,
+            &[message, "ch_1", &stuck.version],
+        );
+    }
+    assert_eq!(site.stuck("ada").await, stuck);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_input_is_shown_but_never_moved_to_the_new_version() {
+    let site = Site::new();
+    let stale = site.fail_payment("ada").await;
+    let current = site.fail_payment("ada").await;
+    for result in ["\"ch_1\"", "ch_1"] {
+        let reply = site.submit(&stale.page(), &stale.form(result)).await;
+        assert_shows(
+            &reply,
+            409,
+            &["since you read it", "ch_1", "ticket 17", "></textarea>"],
+        );
+    }
+    assert_eq!(site.stuck("ada").await, current);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_form_survives_an_outage_of_the_store() {
+    let site = Site::new();
+    let stuck = site.fail_payment("ada").await;
+    site.store.down(Fault::Fail);
+    let reply = site.submit(&stuck.page(), &stuck.form("42")).await;
+    assert_shows(
+        &reply,
+        503,
+        &[
+            "cannot be used",
+            "42</textarea>",
+            "ticket 17",
+            &stuck.version,
+        ],
+    );
+    assert_shows(
+        &site.get("overview").await,
+        200,
+        &["Down", "cannot be used"],
+    );
+    assert_shows(&site.get("journals").await, 503, &["cannot be used"]);
+
+    site.store.heal();
+    eventually("the store is up", async || {
+        site.runtime.health().await.is_guarded()
+    })
+    .await;
+    assert_eq!(
+        site.submit(&stuck.page(), &stuck.form("42")).await.status,
+        303
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_is_found_by_id_by_key_or_by_job() {
+    let site = Site::new();
+    let stuck = site.fail_payment("ada").await;
+    for form in [
+        &format!("id={}", stuck.id),
+        "caller=ada&route=POST+/pay&key=purchase",
+    ] {
+        assert_eq!(
+            site.submit("lookup", form).await.headers["location"],
+            stuck.page()
+        );
+    }
+    let other = site
+        .submit("lookup", "caller=ben&route=POST+/pay&key=purchase")
+        .await;
+    assert_shows(&other, 404, &["Nothing is stored", r#"value="ben""#]);
+
+    let job = async || json_of(&site.post("api/lookup", json!({ "once": "report" })).await);
+    assert_eq!(job().await["state"], "free");
+    site.runtime
+        .once("report", async { Ok::<_, std::io::Error>(1) })
+        .await
+        .unwrap();
+    assert_eq!(job().await["state"], "finished");
+}

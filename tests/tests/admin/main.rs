@@ -1,0 +1,26 @@
+//! The admin router, and the API for the failed events of an outbox.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::indexing_slicing,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking, and its tasks end with it"
+)]
+
+mod browser;
+mod webdriver;
+mod access;
+mod journals;
+mod outbox;
+mod shop;
+mod site;
+
+use idempotent_tests::{each_store, stores};
+
+stores! {
+    [memory, redis, postgres, sqlite] => {
+        journals::a_retry_continues_with_the_decided_result,
+        journals::of_two_operators_at_once_exactly_one_decides,
+        journals::the_next_page_keeps_the_filter,
+    }
+}

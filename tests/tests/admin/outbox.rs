@@ -1,0 +1,175 @@
+//! Stuck and dead events, while a relay runs.
+
+use idempotent_runtime::{
+    messages::{FailedEventFilter, Failure, Outbox, OutboxStats, Outcome},
+    store::SqlDatabase,
+};
+use idempotent_tests::{log::Log, on_both, wait::eventually};
+use serde_json::json;
+
+use crate::{
+    shop::Shop,
+    site::{FORM, JSON, SCRIPT, assert_escaped, assert_shows, json_of, next_page},
+};
+
+on_both! {
+    failed_events_are_listed_with_their_escaped_error_and_without_their_payload
+    retried_dead_letters_keep_their_order_among_themselves
+    only_a_dead_letter_gets_its_retries_again
+    discarding_a_stuck_event_releases_its_ordering_key
+    leased_healthy_and_foreign_events_are_skipped
+    a_rejected_change_keeps_the_events_and_the_input
+    the_next_page_has_the_remaining_events
+}
+
+fn temporary() -> Outcome {
+    Err(Failure::Temporary("no queue".to_owned()))
+}
+
+fn permanent() -> Outcome {
+    Err(Failure::Permanent(SCRIPT.to_owned()))
+}
+
+async fn failed_events_are_listed_with_their_escaped_error_and_without_their_payload<
+    DB: SqlDatabase,
+>(
+    mut shop: Shop<DB>,
+) {
+    shop.enqueue(&["dead", "stuck", "waiting"]).await;
+    shop.answer("dead", permanent()).await;
+    shop.answer("stuck", temporary()).await;
+    shop.failed(2).await;
+
+    let counts = &json_of(&shop.site.get("api/overview").await)["outbox"];
+    assert_eq!(
+        [&counts["backlog"], &counts["stuck"], &counts["dead"]],
+        [2, 1, 1]
+    );
+    assert!((1..600_000).contains(&shop.outbox.stats().await.unwrap().lag.as_millis()));
+    for state in ["dead", "stuck"] {
+        let events = &json_of(&shop.site.get(&format!("api/outbox?state={state}")).await)["events"];
+        assert_eq!([&events[0]["message_id"], &events[0]["state"]], [state; 2]);
+        assert!(events[1].is_null() && !events.to_string().contains("secret"));
+    }
+    assert_escaped(&shop.site.get("outbox").await);
+}
+
+async fn retried_dead_letters_keep_their_order_among_themselves<DB: SqlDatabase>(
+    mut shop: Shop<DB>,
+) {
+    shop.enqueue(&["first", "second", "third"]).await;
+    shop.answer("first", permanent()).await;
+    shop.answer("second", permanent()).await;
+    shop.answer("third", Ok(())).await;
+    let ids = shop.failed(2).await;
+    let form = format!(
+        "id={}&id={}&id=99&action=retry&reason=fixed&confirmed=true",
+        ids[1], ids[0]
+    );
+    let redirect = shop.site.submit("outbox", &form).await;
+    let page = shop
+        .site
+        .get(redirect.headers["location"].to_str().unwrap())
+        .await;
+    assert_shows(&page, 200, &["retry 2 events", "Skipped 1 event."]);
+    shop.answer("first", Ok(())).await;
+    shop.answer("second", Ok(())).await;
+}
+
+async fn only_a_dead_letter_gets_its_retries_again<DB: SqlDatabase>(mut shop: Shop<DB>) {
+    shop.enqueue(&["first"]).await;
+    for (attempts, dead) in [(1, 0), (2, 1), (3, 0)] {
+        shop.answer("first", temporary()).await;
+        let ids = shop.failed(attempts).await;
+        assert_eq!(shop.outbox.stats().await.unwrap().dead, dead);
+        assert_eq!(shop.outbox.retry(&ids).await.unwrap(), ids);
+    }
+}
+
+async fn discarding_a_stuck_event_releases_its_ordering_key<DB: SqlDatabase>(mut shop: Shop<DB>) {
+    let (log, _guard) = Log::begin();
+    shop.enqueue(&["first", "second"]).await;
+    shop.answer("first", temporary()).await;
+    let ids = shop.failed(1).await;
+    let change = json!({ "action": "discard", "ids": ids, "reason": "obsolete" });
+    let report = json_of(&shop.site.post("api/outbox", change).await);
+    assert_eq!(report, json!({ "changed": ids, "skipped": [] }));
+    shop.answer("second", Ok(())).await;
+    let audit = r#"was made operator="olga" action="discard the events [1]" reason="obsolete""#;
+    assert_eq!(log.with(audit).len(), 1);
+    assert_eq!(log.with(r#"id=1 message_id="first""#).len(), 1);
+}
+
+async fn leased_healthy_and_foreign_events_are_skipped<DB: SqlDatabase>(mut shop: Shop<DB>) {
+    shop.enqueue(&["first", "second"]).await;
+    shop.answer("first", temporary()).await;
+    let failed = shop.failed(1).await;
+    let both = [failed[0], "2".parse().unwrap()];
+    let assert_skipped = async |outbox: &Outbox<DB>| {
+        assert_eq!(outbox.retry(&both).await.unwrap(), []);
+        assert_eq!(outbox.discard(&both).await.unwrap(), []);
+    };
+
+    let foreign = Outbox::new(shop.pool.clone(), "other").await.unwrap();
+    assert_eq!(foreign.stats().await.unwrap(), OutboxStats::default());
+    assert_eq!(
+        foreign
+            .failed_events(&FailedEventFilter::new())
+            .await
+            .unwrap()
+            .events,
+        []
+    );
+    assert_skipped(&foreign).await;
+
+    shop.outbox.retry(&failed).await.unwrap();
+    let answer = shop.attempt("first").await;
+    assert_skipped(&shop.outbox).await;
+    answer.send(Ok(())).unwrap();
+    shop.answer("second", Ok(())).await;
+}
+
+async fn a_rejected_change_keeps_the_events_and_the_input<DB: SqlDatabase>(mut shop: Shop<DB>) {
+    shop.enqueue(&["first"]).await;
+    shop.answer("first", permanent()).await;
+    shop.failed(1).await;
+    let form = "id=1&action=discard&reason=obsolete&confirmed=true";
+    let json = r#"{"ids":[1],"action":"discard","reason":"obsolete"}"#;
+    for (path, content_type, body) in [("outbox", FORM, form), ("api/outbox", JSON, json)] {
+        assert_eq!(
+            shop.site
+                .post_as("reader", path, content_type, body)
+                .await
+                .status,
+            403
+        );
+    }
+    let input = [r#""1" checked"#, r#""discard" checked"#, "obsolete"];
+    let unconfirmed = form.replace("&confirmed=true", "");
+    assert_shows(&shop.site.submit("outbox", &unconfirmed).await, 422, &input);
+    assert_eq!(shop.outbox.stats().await.unwrap().dead, 1);
+
+    shop.pool.close().await;
+    assert_shows(&shop.site.submit("outbox", form).await, 503, &input);
+    assert_shows(
+        &shop.site.get("overview").await,
+        200,
+        &["outbox cannot be used", "Open journals"],
+    );
+}
+
+async fn the_next_page_has_the_remaining_events<DB: SqlDatabase>(mut shop: Shop<DB>) {
+    shop.enqueue(&["event"; 102]).await;
+    for _ in 0..102 {
+        shop.answer("event", permanent()).await;
+    }
+    eventually("all are dead", async || {
+        shop.outbox.stats().await.unwrap().dead == 102
+    })
+    .await;
+    let first = shop.site.get("outbox?state=dead").await;
+    assert_shows(&first, 200, &[">100 on this page"]);
+    let second = shop.site.get(&next_page(&first).unwrap()).await;
+    assert_shows(&second, 200, &[">2 on this page"]);
+    assert_eq!(next_page(&second), None);
+}

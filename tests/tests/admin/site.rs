@@ -1,0 +1,217 @@
+//! A service with the admin router at `/admin`, whose payment provider never answers.
+
+use std::time::Duration;
+
+use axum::{
+    Extension, Router,
+    body::Body,
+    extract::Request,
+    http::{StatusCode, request::Parts},
+    routing::post,
+};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, StepError, Steps, Subject,
+    admin::{Admin, Operator},
+    idempotent,
+    store::Store,
+    testing::Faulty,
+};
+use idempotent_tests::{
+    http::{Reply, keyed, send},
+    service::Service,
+    wait::eventually,
+};
+use serde_json::{Value, json};
+
+pub(crate) const FORM: &str = "application/x-www-form-urlencoded";
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const SCRIPT: &str = "\"></textarea><script>alert(1)</script>";
+
+#[idempotent]
+async fn pay(mut steps: Steps, reference: String) -> Result<String, StepError> {
+    steps.reference(reference.clone());
+    steps
+        .call("reserve", &(), async |_| Ok::<_, String>(reference))
+        .await?;
+    steps.call("charge", &(), async |_| Err("no answer")).await
+}
+
+async fn authorize(request: Parts) -> Result<Operator, StatusCode> {
+    let name = request
+        .headers
+        .get("operator")
+        .ok_or(StatusCode::UNAUTHORIZED)?;
+    Ok(match name.to_str().unwrap() {
+        "reader" => Operator::reader("reader"),
+        name => Operator::decider(name),
+    })
+}
+
+pub(crate) struct Site {
+    pub(crate) admin: Admin,
+    pub(crate) runtime: IdempotencyRuntime,
+    pub(crate) store: Faulty<dyn Store>,
+}
+
+/// A journal that can be decided.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Stuck {
+    pub(crate) id: String,
+    pub(crate) version: String,
+}
+
+impl Stuck {
+    pub(crate) fn of(journal: &Value) -> Self {
+        Self {
+            id: journal["id"].as_str().unwrap().to_owned(),
+            version: journal["version"].as_str().unwrap().to_owned(),
+        }
+    }
+
+    pub(crate) fn page(&self) -> String {
+        format!("request?id={}", self.id)
+    }
+
+    pub(crate) fn form(&self, result: &str) -> String {
+        format!(
+            "kind=step_result&version={}&json={result}&reason=ticket+17&confirmed=true",
+            self.version
+        )
+    }
+
+    pub(crate) fn json(&self, decision: &Value) -> Value {
+        json!({ "id": self.id, "version": self.version, "decision": decision, "reason": "ticket 17" })
+    }
+}
+
+impl From<Service> for Site {
+    fn from(service: Service) -> Self {
+        let store = Faulty::from(service.next_store());
+        let settings = service
+            .settings
+            .call_timeout(Duration::from_secs(2))
+            .call_grace_period(Duration::from_millis(1));
+        let runtime = IdempotencyRuntime::builder()
+            .caller(Caller::subject())
+            .settings(settings)
+            .store(store.clone())
+            .build()
+            .unwrap();
+        Self {
+            admin: Admin::new(runtime.clone(), authorize),
+            runtime,
+            store,
+        }
+    }
+}
+
+impl Site {
+    pub(crate) fn new() -> Self {
+        Service::default().into()
+    }
+
+    pub(crate) async fn send(&self, request: Request) -> Reply {
+        let app = Router::new()
+            .route("/pay", post(pay))
+            .nest_service("/admin", self.admin.clone().router())
+            .layer(Extension(self.runtime.clone()));
+        send(&app, request).await
+    }
+
+    /// The customer is also the reference.
+    pub(crate) async fn pay(&self, customer: &str) -> Reply {
+        let mut request = keyed("/pay", "purchase", customer.to_owned());
+        request.extensions_mut().insert(Subject::new(customer));
+        self.send(request).await
+    }
+
+    pub(crate) async fn fail_payment(&self, customer: &str) -> Stuck {
+        assert_eq!(self.pay(customer).await.status, 502);
+        self.stuck(customer).await
+    }
+
+    pub(crate) async fn stuck(&self, customer: &str) -> Stuck {
+        let has_version = async || self.look_up(customer).await["journal"]["version"].is_string();
+        eventually("the journal can be decided", has_version).await;
+        Stuck::of(&self.look_up(customer).await["journal"])
+    }
+
+    pub(crate) async fn look_up(&self, customer: &str) -> Value {
+        let lookup = json!({ "caller": customer, "route": "POST /pay", "key": "purchase" });
+        json_of(&self.post("api/lookup", lookup).await)
+    }
+
+    pub(crate) async fn request(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Reply {
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("/admin/{path}"))
+            .header("host", "shop.example");
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        self.send(request.body(Body::from(body.to_owned())).unwrap())
+            .await
+    }
+
+    pub(crate) async fn get(&self, path: &str) -> Reply {
+        self.request("GET", path, &[("operator", "olga")], "").await
+    }
+
+    pub(crate) async fn post(&self, path: &str, body: Value) -> Reply {
+        self.post_as("olga", path, JSON, &body.to_string()).await
+    }
+
+    pub(crate) async fn submit(&self, path: &str, form: &str) -> Reply {
+        self.post_as("olga", path, FORM, form).await
+    }
+
+    pub(crate) async fn post_as(
+        &self,
+        operator: &str,
+        path: &str,
+        content_type: &str,
+        body: &str,
+    ) -> Reply {
+        let mut headers = vec![("operator", operator), ("content-type", content_type)];
+        if content_type == FORM {
+            headers.push(("sec-fetch-site", "same-origin"));
+        }
+        self.request("POST", path, &headers, body).await
+    }
+}
+
+pub(crate) fn json_of(reply: &Reply) -> Value {
+    serde_json::from_slice(&reply.body).unwrap()
+}
+
+/// The target of the link to the next page.
+pub(crate) fn next_page(reply: &Reply) -> Option<String> {
+    let html = reply.text();
+    let (_, rest) = html.split_once(r#"rel="next" href=""#)?;
+    let (link, _) = rest.split_once('"')?;
+    Some(link.replace("&amp;", "&").replace("&#38;", "&"))
+}
+
+#[track_caller]
+pub(crate) fn assert_shows(reply: &Reply, status: u16, parts: &[&str]) {
+    let text = reply.text();
+    assert_eq!(reply.status, status, "{text}");
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in {text}");
+    }
+}
+
+#[track_caller]
+pub(crate) fn assert_escaped(reply: &Reply) {
+    let text = reply.text();
+    assert!(
+        text.contains("alert(1)") && !text.contains("<script>"),
+        "{text}"
+    );
+}

@@ -1,0 +1,143 @@
+//! Headless Chromium, controlled through `chromedriver`. Elements are selected by `XPath`.
+
+use std::{process::Stdio, time::Duration};
+
+use reqwest::{Client, RequestBuilder};
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
+};
+
+pub(crate) const TAB: &str = "\u{e004}";
+pub(crate) const ENTER: &str = "\u{e007}";
+
+/// The protocol uses this name for the id of an element.
+const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
+
+/// The browser ends with this value.
+pub(crate) struct Browser {
+    driver: Child,
+    client: Client,
+    session: String,
+    _profile: TempDir,
+}
+
+impl Browser {
+    #[expect(clippy::expect_used, reason = "the message says what to install")]
+    pub(crate) async fn start() -> Self {
+        let profile = tempfile::tempdir().unwrap();
+        let mut driver = Command::new("chromedriver")
+            .arg("--port=0")
+            .env("TMPDIR", profile.path())
+            .stdout(Stdio::piped())
+            .process_group(0)
+            .spawn()
+            .expect("install chromedriver, on Debian with `apt-get install chromium-driver`");
+        let mut lines = BufReader::new(driver.stdout.as_mut().unwrap()).lines();
+        let session = loop {
+            let line = lines.next_line().await.unwrap().unwrap();
+            if let Some((_, port)) = line.split_once("successfully on port ") {
+                break format!("http://127.0.0.1:{}/session", port.trim_end_matches('.'));
+            }
+        };
+        let client = Client::builder().no_proxy().timeout(Duration::from_mins(3));
+        let mut browser = Self {
+            driver,
+            client: client.build().unwrap(),
+            session,
+            _profile: profile,
+        };
+
+        let mut args = vec![
+            "--headless",
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-dev-shm-usage",
+            "--disable-gpu",
+            "--disable-quic",
+            "--disable-sync",
+            "--no-first-run",
+        ];
+        if geteuid().is_root() {
+            // Chromium does not start as root with its sandbox.
+            args.push("--no-sandbox");
+        }
+        let wanted =
+            json!({ "goog:chromeOptions": { "args": args }, "timeouts": { "implicit": 60_000 } });
+        let created = browser
+            .post("", json!({ "capabilities": { "alwaysMatch": wanted } }))
+            .await;
+        browser
+            .session
+            .extend(["/", created["sessionId"].as_str().unwrap()]);
+        browser
+    }
+
+    pub(crate) async fn open(&self, url: &str) {
+        self.post("/url", json!({ "url": url })).await;
+    }
+
+    /// Waits for the element, and returns its path in the session.
+    pub(crate) async fn find(&self, xpath: &str) -> String {
+        let found = self
+            .post("/element", json!({ "using": "xpath", "value": xpath }))
+            .await;
+        format!("/element/{}", found[ELEMENT].as_str().unwrap())
+    }
+
+    /// Focuses the element, and presses these keys.
+    pub(crate) async fn press(&self, xpath: &str, keys: &str) {
+        let element = self.find(xpath).await;
+        self.post(&format!("{element}/value"), json!({ "text": keys }))
+            .await;
+    }
+
+    pub(crate) async fn text(&self, xpath: &str) -> String {
+        let url = format!("{}{}/text", self.session, self.find(xpath).await);
+        value(self.client.get(url))
+            .await
+            .as_str()
+            .unwrap()
+            .to_owned()
+    }
+
+    /// The messages in the console, such as violations of the content security policy.
+    pub(crate) async fn console(&self) -> String {
+        self.post("/se/log", json!({ "type": "browser" }))
+            .await
+            .to_string()
+    }
+
+    async fn post(&self, path: &str, body: Value) -> Value {
+        value(
+            self.client
+                .post(format!("{}{path}", self.session))
+                .json(&body),
+        )
+        .await
+    }
+}
+
+async fn value(request: RequestBuilder) -> Value {
+    let response = request.send().await.unwrap();
+    let status = response.status();
+    let mut body: Value = response.json().await.unwrap();
+    assert!(status.is_success(), "{}", body["value"]["message"]);
+    body["value"].take()
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        // The group also has the processes of Chromium.
+        if let Some(group) = self
+            .driver
+            .id()
+            .and_then(|id| Pid::from_raw(id.cast_signed()))
+        {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
