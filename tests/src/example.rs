@@ -55,6 +55,16 @@ pub fn workspace() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
+/// The path of a program.
+///
+/// # Panics
+///
+/// The program cannot be built.
+#[must_use]
+pub fn binary(program: &str) -> &'static str {
+    &BINARIES[program]
+}
+
 /// Runs a program to its end.
 ///
 /// # Panics
@@ -62,7 +72,7 @@ pub fn workspace() -> PathBuf {
 /// The program cannot be built or started.
 #[must_use]
 pub fn run(program: &str, args: &[&str]) -> Output {
-    Command::new(&BINARIES[program])
+    Command::new(binary(program))
         .args(args)
         .output()
         .expect("the example starts")

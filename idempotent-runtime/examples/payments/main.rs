@@ -1,28 +1,35 @@
 //! Payments with a provider that declines, times out and forgets keys: `cargo run -p payments`.
 //!
-//! The program prints what happens, and ends after about ten seconds. Read the handler in `shop.rs`
-//! first, and then the job in `reconciliation.rs`.
+//! The program makes a few payments, and serves the admin pages, where you decide the stuck ones.
+//! With `-- --reconcile`, a job decides them instead. Read the handler in `shop.rs` first, and then
+//! `server.rs` or `reconciliation.rs`.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
     reason = "an example shows what it does"
 )]
 
+mod server;
 mod story;
 mod reconciliation;
 mod shop;
+mod mailer;
 mod stand_in;
 mod provider;
 
 use std::{sync::Arc, time::Duration};
 
 use axum::BoxError;
-use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, SqliteStore};
+use clap::Parser;
+use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, SqliteStore, messages::Outbox};
 use sqlx::{
     SqlitePool,
     sqlite::{SqliteConnectOptions, SqliteJournalMode},
 };
-use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::{
+    filter::{LevelFilter, Targets},
+    prelude::*,
+};
 
 use self::{provider::Provider, shop::Shop, stand_in::SharedLedger};
 
@@ -31,12 +38,21 @@ use self::{provider::Provider, shop::Shop, stand_in::SharedLedger};
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
+#[derive(Parser)]
+struct Args {
+    /// Let the reconciliation job decide the stuck payments, and exit after about ten seconds.
+    #[arg(long)]
+    reconcile: bool,
+}
+
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    // With `INFO`, the log shows each failed step and each decision.
-    tracing_subscriber::fmt()
-        .with_max_level(LevelFilter::ERROR)
-        .init();
+    let args = Args::parse();
+    // With `INFO` as the default, the log also shows each failed step.
+    let filter = Targets::new()
+        .with_default(LevelFilter::ERROR)
+        .with_target("idempotent_runtime::audit", LevelFilter::INFO);
+    tracing_subscriber::fmt().finish().with(filter).init();
 
     let directory = tempfile::tempdir()?;
     let options = SqliteConnectOptions::new()
@@ -48,6 +64,7 @@ async fn main() -> Result<(), BoxError> {
         .execute(&pool)
         .await?;
     SqliteStore::migrate(&pool).await?;
+    Outbox::migrate(&pool).await?;
 
     let settings = Settings::default()
         .call_timeout(CALL_TIMEOUT)
@@ -60,11 +77,17 @@ async fn main() -> Result<(), BoxError> {
         .build()?;
 
     let ledger = SharedLedger::default();
-    let provider = Provider::new(stand_in::start(Arc::clone(&ledger)).await?)?;
+    let provider_url = stand_in::start(Arc::clone(&ledger)).await?;
     let shop = Shop {
+        outbox: Outbox::new(pool.clone(), "payments").await?,
         pool,
         runtime,
-        provider,
+        provider: Provider::new(provider_url.clone())?,
     };
-    story::run(&shop, &ledger).await
+    story::make_payments(&shop, &ledger).await?;
+    if args.reconcile {
+        story::reconcile(&shop, &ledger).await
+    } else {
+        server::run(shop, &provider_url).await
+    }
 }

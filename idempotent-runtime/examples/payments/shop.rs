@@ -7,7 +7,10 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use idempotent_runtime::{IdempotencyRuntime, StepError, Steps, Subject, Tx, idempotent};
+use idempotent_runtime::{
+    IdempotencyRuntime, StepError, Steps, Subject, Tx, idempotent,
+    messages::{Message, Outbox},
+};
 use serde::{Deserialize, Serialize};
 use sqlx::{Sqlite, SqlitePool};
 
@@ -17,6 +20,7 @@ use crate::provider::{Charge, KEY_LIFETIME, Provider};
 pub(crate) struct Shop {
     pub(crate) pool: SqlitePool,
     pub(crate) runtime: IdempotencyRuntime,
+    pub(crate) outbox: Outbox<Sqlite>,
     pub(crate) provider: Provider,
 }
 
@@ -68,7 +72,8 @@ async fn pay(
 
     steps
         .transaction("mark-paid", &charge_id, async |tx| {
-            mark_paid(tx, order.id, &charge_id).await
+            mark_paid(tx, order.id, &charge_id).await?;
+            shop.outbox.send(tx, &receipt(&order)).await
         })
         .await?;
     Ok((StatusCode::CREATED, Json(order)).into_response())
@@ -103,4 +108,9 @@ async fn mark_paid(tx: &mut Tx<Sqlite>, order_id: i64, charge_id: &str) -> sqlx:
         .execute(&mut **tx)
         .await?;
     Ok(())
+}
+
+fn receipt(order: &Order) -> Message {
+    let id = format!("receipt-{}", order.id);
+    Message::new(id, "order.paid", order.id.to_string()).ordered_by(&order.customer)
 }

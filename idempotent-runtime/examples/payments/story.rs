@@ -29,7 +29,8 @@ const CUSTOMERS: [(&str, Option<Fault>); 6] = [
     ("Finn", Some(Fault::LoseResponse)),
 ];
 
-pub(crate) async fn run(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxError> {
+/// Leaves the payments of Dan, Eve and Finn in doubt.
+pub(crate) async fn make_payments(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxError> {
     for (customer, fault) in CUSTOMERS {
         sqlx::query("INSERT INTO carts (customer, total) VALUES ($1, 500)")
             .bind(customer)
@@ -54,8 +55,10 @@ pub(crate) async fn run(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxErr
     )?;
 
     println!("\nCleo retries at once. The provider knows the key, and returns the first charge.");
-    pay(shop, "Cleo").await?;
+    pay(shop, "Cleo").await
+}
 
+pub(crate) async fn reconcile(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxError> {
     println!("\nDan retries after the provider has forgotten the key. A call could charge twice.");
     sleep(KEY_LIFETIME.saturating_sub(CALL_TIMEOUT)).await;
     pay(shop, "Dan").await?;

@@ -1,10 +1,16 @@
 //! The example `payments`: a provider declines, times out and forgets keys.
 
-use idempotent_tests::example::run;
+use std::process::Stdio;
+
+use idempotent_tests::example::{binary, run};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Command,
+};
 
 #[test]
 fn every_charge_ends_in_a_paid_order_or_a_refund() {
-    let output = run("payments", &[]);
+    let output = run("payments", &["--reconcile"]);
     let printed = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
     assert!(
@@ -28,4 +34,31 @@ fn every_charge_ends_in_a_paid_order_or_a_refund() {
     ] {
         assert!(printed.contains(part), "no {part:?} in {printed}");
     }
+}
+
+#[tokio::test]
+async fn the_admin_pages_show_the_stuck_payments_only_on_loopback() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut shop = Command::new(binary("payments"))
+        .env("TMPDIR", directory.path())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(shop.stdout.take().unwrap()).lines();
+    let url = loop {
+        let line = lines.next_line().await.unwrap().unwrap();
+        if let Some((_, url)) = line.split_once("Admin pages: ") {
+            break url.to_owned();
+        }
+    };
+    assert!(url.starts_with("http://127.0.0.1:"));
+
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let page = client.get(&url).send().await.unwrap().text().await.unwrap();
+    for customer in ["Dan", "Eve", "Finn"] {
+        assert!(page.contains(&format!(">{customer}<")), "{page}");
+    }
+    let rebound = client.get(&url).header("host", "localhost.evil.example");
+    assert_eq!(rebound.send().await.unwrap().status(), 421);
 }
