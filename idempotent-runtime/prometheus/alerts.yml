@@ -91,6 +91,14 @@ groups:
           summary: Events wait in the outbox for more than five minutes.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxlagging
 
+      - alert: OutboxRelayStalled
+        expr: time() - max by (job) (outbox_counted_at) > 600
+        labels:
+          severity: critical
+        annotations:
+          summary: No relay has read the outbox for ten minutes.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#outboxrelaystalled
+
       - alert: OutboxDeadLetter
         expr: |
           group by (job) (

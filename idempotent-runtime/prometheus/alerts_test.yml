@@ -219,6 +219,24 @@ tests:
         eval_time: 35m
         exp_samples: []
 
+  - name: OutboxRelayStalled
+    interval: 1m
+    input_series:
+      - series: outbox_counted_at{job="stalled", instance="a"}
+        values: 0+60x5 300x30
+      - series: outbox_counted_at{job="one-relay-left", instance="a"}
+        values: 0x35
+      - series: outbox_counted_at{job="one-relay-left", instance="b"}
+        values: 0+60x35
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxRelayStalled", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="OutboxRelayStalled", alertstate="firing"})
+        eval_time: 17m
+        exp_samples:
+          - { labels: '{job="stalled"}', value: 1 }
+
   - name: OutboxDeadLetter
     interval: 1m
     input_series:

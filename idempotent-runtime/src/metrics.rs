@@ -297,6 +297,11 @@ pub(crate) fn describe_outbox() {
             "Messages that became dead letters in the outbox",
         ),
     ]);
+    describe_gauge!(
+        "outbox.counted_at",
+        Unit::Seconds,
+        "Unix time at which the relay last counted the messages"
+    );
     describe_gauge!("outbox.pending", "Messages that are not published yet");
     describe_gauge!(
         "outbox.lag",
@@ -324,6 +329,7 @@ pub(crate) fn outbox(published: usize, failed: usize) {
     reason = "a gauge is an f64, which is exact up to 2^53 messages"
 )]
 pub(crate) fn outbox_waits(pending: i64, oldest: Duration) {
+    gauge!("outbox.counted_at").set(crate::clock::unix_millis() as f64 / 1000.0);
     gauge!("outbox.pending").set(pending as f64);
     gauge!("outbox.lag").set(oldest.as_secs_f64());
 }

@@ -94,7 +94,11 @@ pub(super) async fn json(
 async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> {
     let page = admin.runtime.journals(&query.parse()?).await?;
     Ok(JournalList {
-        journals: page.journals.into_iter().map(JournalView::from).collect(),
+        journals: page
+            .journals
+            .into_iter()
+            .map(JournalView::without_results)
+            .collect(),
         next: page.next.map(|cursor| cursor.to_string()),
     })
 }

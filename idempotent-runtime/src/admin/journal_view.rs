@@ -28,8 +28,10 @@ pub(super) struct StepView {
     pub(super) first_try: Timestamp,
     pub(super) last_try: Timestamp,
     pub(super) retry_deadline: Option<Timestamp>,
+    pub(super) decidable_at: Option<Timestamp>,
     /// JSON needs this field, because `null` is a result too.
     pub(super) in_doubt: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) result: Option<Value>,
 }
 
@@ -38,7 +40,7 @@ pub(super) struct StepView {
 pub(super) enum RequestState {
     Running,
     Unfinished,
-    InDoubt,
+    Retryable,
     OutcomeUnknown,
     Finished,
     Free,
@@ -62,7 +64,7 @@ impl From<OpenJournal> for JournalView {
         };
         let state = match journal.step_in_doubt() {
             _ if journal.is_running => RequestState::Running,
-            Some(step) if may_retry(step) => RequestState::InDoubt,
+            Some(step) if may_retry(step) => RequestState::Retryable,
             Some(_) => RequestState::OutcomeUnknown,
             None => RequestState::Unfinished,
         };
@@ -87,6 +89,15 @@ impl From<OpenJournal> for JournalView {
 }
 
 impl JournalView {
+    /// For lists, which must not spread the customer data in the results of steps.
+    pub(super) fn without_results(journal: OpenJournal) -> Self {
+        let mut view = Self::from(journal);
+        for step in &mut view.steps {
+            step.result = None;
+        }
+        view
+    }
+
     pub(super) fn title(&self) -> &str {
         let reference = self.label.reference.as_deref();
         let reference = reference.filter(|reference| !reference.trim().is_empty());
@@ -103,6 +114,7 @@ impl From<RecordedStep> for StepView {
             first_try: Timestamp(step.first_try),
             last_try: Timestamp(step.last_try),
             retry_deadline: step.retry_deadline.map(Timestamp),
+            decidable_at: step.decidable_at.map(Timestamp),
             in_doubt: step.result.is_none(),
             result: step.result,
         }

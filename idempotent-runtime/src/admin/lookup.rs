@@ -30,7 +30,7 @@ pub(super) struct Lookup {
 impl Lookup {
     async fn find(&self, runtime: &IdempotencyRuntime) -> Result<StorageKey, Problem> {
         match (filled(&self.id), filled(&self.key), filled(&self.once)) {
-            (Some(id), None, None) => Ok(id.parse()?),
+            (Some(id), None, None) => Ok(id.trim().parse()?),
             (None, Some(key), None) => {
                 let caller = filled(&self.caller).map(Subject::new);
                 let id = runtime.id_of(caller.as_ref(), &self.route, key).await?;

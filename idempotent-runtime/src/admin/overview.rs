@@ -93,7 +93,10 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
         open: stats.open,
         in_doubt: stats.in_doubt,
         oldest_age_seconds: stats.oldest_age.into(),
-        oldest: oldest.into_iter().map(JournalView::from).collect(),
+        oldest: oldest
+            .into_iter()
+            .map(JournalView::without_results)
+            .collect(),
     })
 }
 

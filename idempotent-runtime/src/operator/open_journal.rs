@@ -61,6 +61,9 @@ pub struct RecordedStep {
     /// Until this time, a retry repeats a call in doubt. After it, only a decision helps. `None` if
     /// the step is not in doubt.
     pub retry_deadline: Option<SystemTime>,
+    /// Until this time the last try can still reach the provider, so no decision is accepted.
+    /// `None` if the step is not in doubt.
+    pub decidable_at: Option<SystemTime>,
     /// The result. `None` means that the step is in doubt.
     pub result: Option<Value>,
 }
@@ -125,6 +128,12 @@ impl OpenJournal {
                 .result
                 .is_none()
                 .then(|| time(Some(step.retry_deadline()))),
+            decidable_at: step.result.is_none().then(|| {
+                time(
+                    step.last_try
+                        .map(|last| last.saturating_add(step.margin_ms)),
+                )
+            }),
             // JSON that is nested too deeply for `Value` is shown as a string.
             result: step
                 .result

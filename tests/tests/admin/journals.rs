@@ -24,7 +24,12 @@ pub(crate) async fn a_retry_continues_with_the_decided_result(site: Site) {
     assert_eq!(overview["store"]["up"], true);
     assert_eq!(overview["journals"]["in_doubt"], 1);
     let journal = &json_of(&site.get("api/journals").await)["journals"][0];
-    assert_eq!(journal["state"], "in_doubt");
+    assert_eq!(journal["state"], "retryable");
+    let listed = overview["journals"]["oldest"][0]["steps"]
+        .as_array()
+        .unwrap();
+    assert!(listed.iter().all(|step| step.get("result").is_none()));
+    assert!(listed.last().unwrap()["decidable_at"].is_string());
     let key = journal["steps"][1]["provider_key"].as_str().unwrap();
     assert_shows(&site.get(&stuck.page()).await, 200, &[key, &stuck.version]);
 
