@@ -12,8 +12,6 @@ use serde_json::{Value, json};
 
 use crate::{provider::Charge, shop::Shop};
 
-/// The handler never returns this status. So a record with it proves that this job has closed the
-/// journal.
 const CANCELLED: StatusCode = StatusCode::GONE;
 
 /// Customers have the time `abandoned_after` to finish their payment with a retry.
@@ -120,16 +118,24 @@ async fn close(shop: &Shop, journal: &OpenJournal, version: Version) -> Result<(
 
 /// Close first, then refund. Until the journal is closed, a retry can still mark the order as paid.
 async fn check_refund(shop: &Shop, charge_id: &str, journal_id: &str) -> Result<(), BoxError> {
-    let statement = match shop.runtime.find_by_id(journal_id.parse()?).await? {
-        // The record expires after a week, but the refund stays due until it is paid.
-        Some(KeyState::Finished {
-            status: CANCELLED, ..
-        }) => "UPDATE planned_refunds SET is_due = true WHERE charge_id = $1",
-        // A retry was faster than the decision, so the customer gets the order.
-        Some(KeyState::Finished { .. }) => "DELETE FROM planned_refunds WHERE charge_id = $1",
+    match shop.runtime.find_by_id(journal_id.parse()?).await? {
+        Some(KeyState::Finished { .. }) => {}
         // The journal is still open, so a later run checks again.
         Some(_) => return Ok(()),
         None => return Err("its record has expired after a week: check the order by hand".into()),
+    }
+    // The status of the response proves nothing, because an operator can close with any status.
+    let is_marked_paid: bool =
+        sqlx::query_scalar("SELECT EXISTS (SELECT 1 FROM orders WHERE charge_id = $1)")
+            .bind(charge_id)
+            .fetch_one(&shop.pool)
+            .await?;
+    let statement = if is_marked_paid {
+        // A retry was faster than the decision, so the customer gets the order.
+        "DELETE FROM planned_refunds WHERE charge_id = $1"
+    } else {
+        // The record expires after a week, but the refund stays due until it is paid.
+        "UPDATE planned_refunds SET is_due = true WHERE charge_id = $1"
     };
     sqlx::query(statement)
         .bind(charge_id)

@@ -16,6 +16,6 @@ CREATE TABLE orders (
 CREATE TABLE planned_refunds (
     charge_id TEXT PRIMARY KEY,
     journal_id TEXT NOT NULL,
-    -- True once the journal is known to be closed as cancelled.
+    -- True once the journal is known to be closed without a paid order.
     is_due BOOLEAN NOT NULL
 );
