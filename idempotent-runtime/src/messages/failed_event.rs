@@ -211,6 +211,9 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// published already, and one may be on its way at the same time. The others wait for it again.
     /// Dead letters that are retried in one call keep their order among themselves.
     ///
+    /// **An old event can take effect twice.** It goes to all consumers, also to those that have
+    /// handled it. Their inbox skips it only during its [retention](super::Inbox::retention).
+    ///
     /// Returns the ids of the changed events, in ascending order. An event is skipped if it is
     /// gone, has never failed, or is being published by a relay at this moment.
     ///
