@@ -24,28 +24,29 @@ pub(crate) async fn report(postgres: &PgPool) {
         .create_if_missing(true)
         .journal_mode(SqliteJournalMode::Wal);
     let sqlite = SqlitePool::connect_with(options).await.expect("a file");
-    let on_postgres = compare("postgres", postgres).await;
-    let on_sqlite = compare("sqlite", &sqlite).await;
-    println!("RATIO hot_key_1m_vs_2k {:.2}", on_postgres.min(on_sqlite));
+    compare("postgres", postgres).await;
+    compare("sqlite", &sqlite).await;
 }
 
-async fn compare<DB: SqlDatabase>(database: &str, pool: &Pool<DB>) -> f64
+async fn compare<DB: SqlDatabase>(database: &str, pool: &Pool<DB>)
 where
     for<'c> &'c Pool<DB>: Executor<'c>,
 {
     let measure = async |name: &str, waiting, key, events| {
-        let rate = drain(&fill(pool, waiting, key).await, events).await;
-        println!("{database}, {waiting} waiting, {name}: {rate:.0} events a second");
+        let seconds = drain(&fill(pool, waiting, key).await, events).await;
+        println!("US backlog_{database}/{name} {:.3}", seconds * 1e6);
         let clear = sqlx::raw_sql("DROP TABLE outbox_messages");
         clear.execute(pool).await.expect("a table");
-        rate
+        seconds
     };
-    measure("no key", 200_000, "NULL", 50_000).await;
-    measure("5000 keys", 200_000, "n % 5000", 50_000).await;
-    let short = measure("one key", 2_000, "'hot'", 1_500).await;
-    let long = measure("one key", 1_000_000, "'hot'", 1_500).await;
-    println!("RATIO hot_key_1m_vs_2k_{database} {:.2}", long / short);
-    long / short
+    measure("no_key_200k", 200_000, "NULL", 50_000).await;
+    measure("5000_keys_200k", 200_000, "n % 5000", 50_000).await;
+    let short = measure("hot_key_2k", 2_000, "'hot'", 1_500).await;
+    let long = measure("hot_key_1m", 1_000_000, "'hot'", 1_500).await;
+    println!(
+        "RATIO backlog_{database}/hot_key_1m_vs_2k {:.3}",
+        long / short
+    );
 }
 
 /// `key` is an SQL expression for the ordering key of the event number `n`.
@@ -55,27 +56,27 @@ where
 {
     Outbox::migrate(pool).await.expect("a table");
     let insert = format!(
-        "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {waiting})
-        INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key)
-        SELECT 'bench', n, 'bench.placed', 'tea', '[]', {key} FROM numbers;
-        ANALYZE outbox_messages"
+        include_str!("fill_outbox.sql"),
+        waiting = waiting,
+        key = key
     );
     let insert = sqlx::raw_sql(AssertSqlSafe(insert));
     insert.execute(pool).await.expect("rows");
     Outbox::new(pool.clone(), "bench").await.expect("an outbox")
 }
 
-/// Publishes this many events, and returns the events a second.
+/// Publishes this many events, and returns the seconds per event.
 async fn drain<DB: SqlDatabase>(outbox: &Outbox<DB>, events: u32) -> f64 {
     let (sender, mut batches) = mpsc::unbounded_channel();
-    let (start, mut published) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut published = 0;
     let finished = async {
         while published < events && start.elapsed() < MAX_DURATION {
             published += batches.recv().await.expect("the relay runs");
         }
     };
     Relay::new(outbox, BatchSizes(sender)).run(finished).await;
-    f64::from(published) / start.elapsed().as_secs_f64()
+    start.elapsed().as_secs_f64() / f64::from(published)
 }
 
 struct BatchSizes(mpsc::UnboundedSender<u32>);

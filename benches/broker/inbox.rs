@@ -2,11 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{
-        Consumer, Delivery, Inbox, Message, NoopInbox, Publisher as _, RabbitMq, RabbitPublisher,
-    },
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Inbox, Message, MessageBusSettings, NoopInbox, Publisher as _, RabbitMq,
+    RabbitPublisher,
 };
 use lapin::{
     Channel, Connection, ConnectionProperties,
@@ -16,7 +14,7 @@ use lapin::{
 use sqlx::{PgPool, Postgres};
 use tokio::sync::oneshot;
 
-use super::{Placed, median};
+use super::{Placed, stats};
 
 const ROUNDS: usize = 9;
 const MESSAGES: i64 = 2_000;
@@ -25,33 +23,31 @@ const PREFETCH: u16 = 20;
 pub(crate) async fn report(pool: &PgPool, url: &str) {
     let queue = Queue::declare(url, "bench.inbox").await;
     let broker = RabbitPublisher::new(url).expect("an address");
-    let mut ratios = Vec::new();
+    let mut times = [Vec::new(), Vec::new()];
     for round in 0..=ROUNDS {
-        let mut took = [0.0; 2];
-        for (noted, took) in [false, true].into_iter().zip(&mut took) {
+        let noop = NoopInbox::new(pool.clone(), "bench");
+        let inbox = Inbox::new(pool.clone(), "bench").await;
+        for (inbox, times) in [noop, inbox].into_iter().zip(&mut times) {
             let messages: Vec<_> = (0..MESSAGES)
                 .map(|order| Message::of(&Placed::new(order)).expect("a message"))
                 .collect();
             let published = broker.publish(&messages).await.expect("a broker");
-            assert!(published.iter().all(Result::is_ok), "all are taken");
-            let inbox = if noted {
-                Inbox::new(pool.clone(), "bench").await
-            } else {
-                NoopInbox::new(pool.clone(), "bench")
-            };
-            *took = handle(pool, url, inbox.expect("an inbox")).await;
-        }
-        let [without, with] = took;
-        // The first round warms up.
-        if round > 0 {
-            ratios.push(with / without);
+            assert!(
+                published.iter().all(Result::is_ok),
+                "the broker confirms all messages"
+            );
+            let elapsed = handle(pool, url, inbox.expect("an inbox")).await;
+            // The first round warms up.
+            if round > 0 {
+                times.push(elapsed / MESSAGES as f64);
+            }
         }
     }
     queue.delete().await;
-    println!("RATIO inbox_vs_none {:.2}", median(&mut ratios));
+    stats::print_comparison("inbox", &["noop", "inbox"], &times);
 }
 
-/// How long it takes to handle what is in the queue.
+/// Returns the seconds to handle all messages in the queue.
 async fn handle(pool: &PgPool, url: &str, inbox: Inbox<Postgres>) -> f64 {
     let clear = sqlx::raw_sql("TRUNCATE invoices");
     clear.execute(pool).await.expect("an empty table");
@@ -91,9 +87,8 @@ pub(crate) struct Queue {
 impl Queue {
     pub(crate) async fn declare(url: &str, name: &'static str) -> Self {
         let connection = Connection::connect(url, ConnectionProperties::default()).await;
-        let connection = connection.expect(
-            "RabbitMQ answers: `apt-get install rabbitmq-server`, or say where it is by AMQP_URL",
-        );
+        let connection = connection
+            .expect("RabbitMQ answers: `apt-get install rabbitmq-server`, or set AMQP_URL");
         let channel = connection.create_channel().await.expect("a channel");
         let arguments = FieldTable::default;
         let durable = QueueDeclareOptions {
@@ -102,7 +97,7 @@ impl Queue {
         };
         let declared = channel.queue_declare(name.into(), durable, arguments());
         declared.await.expect("a queue");
-        // The exchange is made with the first message.
+        // The publisher declares the exchange with the first message.
         let broker = RabbitPublisher::new(url).expect("an address");
         let first = Message::of(&Placed::new(0)).expect("a message");
         drop(broker.publish(&[first]).await);

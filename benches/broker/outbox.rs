@@ -1,18 +1,18 @@
-//! What it costs to publish an event with the writes that it tells of.
+//! The cost of publishing an event in a transaction.
 
 use std::time::Instant;
 
 use idempotent_runtime::messages::Outbox;
 use sqlx::PgPool;
 
-use super::{Placed, median};
+use super::{Placed, stats};
 
 const ROUNDS: usize = 41;
 const TRANSACTIONS: i64 = 50;
 
 pub(crate) async fn report(pool: &PgPool) {
     let outbox = Outbox::new(pool.clone(), "bench").await.expect("an outbox");
-    let mut ratios = Vec::new();
+    let mut times = [Vec::new(), Vec::new()];
     for round in 0..=ROUNDS {
         let start = Instant::now();
         for order in 0..TRANSACTIONS {
@@ -37,10 +37,11 @@ pub(crate) async fn report(pool: &PgPool) {
         }
         // The first round warms up.
         if round > 0 {
-            ratios.push(start.elapsed().as_secs_f64() / bare);
+            times[0].push(bare / TRANSACTIONS as f64);
+            times[1].push(start.elapsed().as_secs_f64() / TRANSACTIONS as f64);
         }
     }
-    println!("RATIO outbox_vs_bare_insert {:.2}", median(&mut ratios));
+    stats::print_comparison("outbox", &["bare_insert", "publish"], &times);
     let clear = sqlx::raw_sql("TRUNCATE outbox_messages");
     clear.execute(pool).await.expect("an empty table");
 }

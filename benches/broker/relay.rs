@@ -1,4 +1,4 @@
-//! How fast a relay empties an outbox, beside publishing without one.
+//! How fast a relay empties an outbox, compared with publishing without one.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use idempotent_runtime::messages::{Message, Outbox, Publisher as _, RabbitPublis
 use sqlx::PgPool;
 use tokio::sync::oneshot;
 
-use super::{Placed, median};
+use super::{Placed, stats};
 
 const ROUNDS: usize = 7;
 const MESSAGES: i64 = 5_000;
@@ -14,19 +14,22 @@ const MESSAGES: i64 = 5_000;
 pub(crate) async fn report(pool: &PgPool, url: &str) {
     let outbox = Outbox::new(pool.clone(), "bench").await.expect("an outbox");
     let queue = super::inbox::Queue::declare(url, "bench.relay").await;
-    let mut ratios = Vec::new();
+    let mut times = [Vec::new(), Vec::new()];
     for round in 0..=ROUNDS {
         let messages: Vec<_> = (0..MESSAGES)
             .map(|order| Message::of(&Placed::new(order)).expect("a message"))
             .collect();
         let broker = RabbitPublisher::new(url).expect("an address");
-        // It connects with the first message.
+        // The publisher connects with the first message.
         let first = broker.publish(&messages[..1]).await;
         assert_eq!(first, Ok(vec![Ok(())]));
         let start = Instant::now();
         let published = broker.publish(&messages).await.expect("a broker");
         let bare = start.elapsed().as_secs_f64();
-        assert!(published.iter().all(Result::is_ok), "all are taken");
+        assert!(
+            published.iter().all(Result::is_ok),
+            "the broker confirms all messages"
+        );
 
         let mut tx = pool.begin().await.expect("a transaction");
         for order in 0..MESSAGES {
@@ -47,14 +50,12 @@ pub(crate) async fn report(pool: &PgPool, url: &str) {
         queue.purge().await;
         // The first round warms up.
         if round > 0 {
-            ratios.push(bare / relayed);
+            times[0].push(bare / MESSAGES as f64);
+            times[1].push(relayed / MESSAGES as f64);
         }
     }
     queue.delete().await;
-    println!(
-        "RATIO relay_msgs_per_s_vs_publish {:.2}",
-        median(&mut ratios)
-    );
+    stats::print_comparison("relay", &["direct", "relayed"], &times);
 }
 
 async fn left(pool: &PgPool) -> i64 {

@@ -1,9 +1,6 @@
-//! What the attribute costs, as ratios to the same handler without it in the same run.
+//! The CPU time that the attribute adds to a handler, with the memory store and without sockets.
 //!
-//! Process CPU time, because wall time flaps on shared machines; rounds of all modes interleaved,
-//! medians of the ratios of one round; on one and on two workers, of which the worse is printed;
-//! a metrics recorder is installed. `RATIO <name> <value>` is the bare handler's CPU time over
-//! that of the mode, so higher is better.
+//! `benches/README.md` describes the method and the output.
 #![expect(
     clippy::cast_precision_loss,
     clippy::disallowed_methods,
@@ -15,56 +12,33 @@
 
 mod memory;
 mod service;
+#[path = "../common/stats.rs"]
+mod stats;
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
-use axum::{Router, extract::Request};
 use cpu_time::{ProcessTime, ThreadTime};
 use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::runtime::{Builder, Runtime};
 use tower::Service;
 
-use self::service::Key;
+use self::service::{Key, Variant};
 
-const ROUNDS: usize = 15;
-const REQUESTS: usize = 8_000;
-/// Requests are built this many at a time, outside of the clock, so that they are warm.
+const ROUNDS: usize = 31;
+/// Requests of one variant in one round.
+const REQUESTS: usize = 4_096;
+/// Requests are built in chunks of this size, so that they are in the CPU cache.
 const CHUNK: usize = 32;
 
-struct Mode {
-    name: &'static str,
-    path: &'static str,
-    key: Key,
+/// The CPU times of one client.
+#[derive(Default)]
+struct CpuTimes {
+    /// The time of the process while the router handled the requests.
+    handling: Duration,
+    /// The time of the client's thread while it built the requests.
+    building: Duration,
 }
-
-const MODES: [Mode; 5] = [
-    Mode {
-        name: "bare",
-        path: "/bare",
-        key: Key::Absent,
-    },
-    Mode {
-        name: "no_key",
-        path: "/orders",
-        key: Key::Absent,
-    },
-    Mode {
-        name: "first",
-        path: "/orders",
-        key: Key::Fresh,
-    },
-    Mode {
-        name: "replay",
-        path: "/orders",
-        key: Key::Known,
-    },
-    Mode {
-        name: "key_expr",
-        path: "/events",
-        key: Key::InBody,
-    },
-];
 
 fn main() {
     // `cargo test` and `cargo bench -- --list` run benchmarks too, to see that they start.
@@ -74,112 +48,121 @@ fn main() {
     PrometheusBuilder::new()
         .install_recorder()
         .expect("no recorder is installed yet");
-    IdempotencyRuntime::builder()
-        .caller(Caller::authorization())
+    IdempotencyRuntime::builder(Caller::authorization())
         .store(MemoryStore::new().max_bytes(4 << 30))
         .build()
         .and_then(|runtime| runtime.install())
         .expect("the settings are valid");
-    let app = service::router();
+    let variants = Variant::all();
     for in_flight in [1, 32] {
-        let one = ratios(
-            &Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("a runtime"),
-            &app,
-            in_flight,
-        );
-        let two = ratios(&two_workers(), &app, in_flight);
-        for ((mode, one), two) in MODES.iter().zip(one).zip(two).skip(1) {
-            let name = if in_flight == 1 {
-                mode.name.to_owned()
-            } else {
-                format!("{}_c{in_flight}", mode.name)
-            };
-            println!("RATIO {name} {:.3}", one.min(two));
+        for workers in [1, 2] {
+            let group = format!("w{workers}_c{in_flight}");
+            let runtime = tokio_runtime(workers);
+            compare(&group, &runtime, &variants, in_flight);
+            report_order_effect(&group, &runtime, in_flight);
         }
     }
     memory::report();
 }
 
-fn two_workers() -> Runtime {
-    Builder::new_multi_thread()
-        .worker_threads(2)
+fn tokio_runtime(workers: usize) -> Runtime {
+    let mut builder = if workers == 1 {
+        Builder::new_current_thread()
+    } else {
+        Builder::new_multi_thread()
+    };
+    builder
+        .worker_threads(workers)
         .enable_all()
         .build()
         .expect("a runtime")
 }
 
-/// The bare handler's CPU time over that of each mode.
-fn ratios(runtime: &Runtime, app: &Router, in_flight: usize) -> Vec<f64> {
-    let mut rounds = vec![Vec::new(); MODES.len()];
+fn compare(group: &str, runtime: &Runtime, variants: &[Variant], in_flight: usize) {
+    let mut times = vec![Vec::new(); variants.len()];
     for round in 0..=ROUNDS {
-        let mut spent = [Duration::ZERO; MODES.len()];
-        for turn in 0..MODES.len() {
-            let at = if round % 2 == 0 {
-                turn
-            } else {
-                MODES.len() - 1 - turn
-            };
-            spent[at] = measure(runtime, app, &MODES[at], in_flight);
-        }
-        // The first round warms up.
-        for (ratios, spent_here) in rounds.iter_mut().zip(spent).filter(|_| round > 0) {
-            ratios.push(spent[0].as_secs_f64() / spent_here.as_secs_f64());
+        for index in stats::shuffled(variants.len(), round) {
+            let variant = &variants[index];
+            let before = variant.runs.load(Ordering::Relaxed);
+            let time = measure(runtime, variant, in_flight);
+            // The first round warms up, and stores the records for the replays.
+            if round > 0 {
+                let expected = match variant.key {
+                    Key::Known => 0,
+                    _ => REQUESTS as u64,
+                };
+                let runs = variant.runs.load(Ordering::Relaxed) - before;
+                assert_eq!(runs, expected, "{}", variant.name);
+                times[index].push(time);
+            }
         }
     }
-    rounds.iter_mut().map(|ratios| median(ratios)).collect()
+    let names: Vec<_> = variants.iter().map(|variant| variant.name).collect();
+    stats::print_comparison(group, &names, &times);
 }
 
-fn measure(runtime: &Runtime, app: &Router, mode: &'static Mode, in_flight: usize) -> Duration {
-    let app = app.clone();
+/// Compares the bare handler directly after writes to the store with the same handler after itself.
+fn report_order_effect(group: &str, runtime: &Runtime, in_flight: usize) {
+    let bare = Variant::bare();
+    let first = Variant::first();
+    let mut after_writes = Vec::new();
+    let mut after_bare = Vec::new();
+    for _ in 0..ROUNDS {
+        measure(runtime, &first, in_flight);
+        after_writes.push(measure(runtime, &bare, in_flight));
+        after_bare.push(measure(runtime, &bare, in_flight));
+    }
+    stats::print_ratio(
+        &format!("{group}/bare_after_writes"),
+        &after_writes,
+        &after_bare,
+    );
+}
+
+/// Returns the CPU time per request, in seconds.
+fn measure(runtime: &Runtime, variant: &Variant, in_flight: usize) -> f64 {
+    let variant = variant.clone();
     // The driver is a task, as a connection is.
-    let drive = async move {
+    let driver = runtime.spawn(async move {
         if in_flight == 1 {
-            return drive(app, mode, REQUESTS).await.0;
+            return send(variant, REQUESTS).await.handling;
         }
         let start = ProcessTime::now();
         let tasks: Vec<_> = (0..in_flight)
-            .map(|_| tokio::task::spawn(drive(app.clone(), mode, REQUESTS / in_flight)))
+            .map(|_| tokio::task::spawn(send(variant.clone(), REQUESTS / in_flight)))
             .collect();
         let mut building = Duration::ZERO;
         for task in tasks {
-            building += task.await.expect("the driver does not panic").1;
+            building += task.await.expect("the driver does not panic").building;
         }
         start.elapsed().saturating_sub(building)
-    };
-    runtime
-        .block_on(runtime.spawn(drive))
-        .expect("the driver does not panic")
+    });
+    let spent = runtime.block_on(driver).expect("the driver does not panic");
+    spent.as_secs_f64() / REQUESTS as f64
 }
 
-/// Sends requests; the CPU time of the process while they were answered, and of building them.
-async fn drive(mut app: Router, mode: &'static Mode, requests: usize) -> (Duration, Duration) {
-    let (mut answering, mut building) = (Duration::ZERO, Duration::ZERO);
+async fn send(mut variant: Variant, requests: usize) -> CpuTimes {
+    let mut times = CpuTimes::default();
     for _ in 0..requests / CHUNK {
-        let (chunk, spent) = build(mode);
-        building += spent;
+        // `ThreadTime` is not `Send`, so its scope must end before the `await`.
+        let chunk = {
+            let start = ThreadTime::now();
+            let chunk: Vec<_> = (0..CHUNK)
+                .map(|_| service::request(variant.path, variant.key))
+                .collect();
+            times.building += start.elapsed();
+            chunk
+        };
         let start = ProcessTime::now();
         for request in chunk {
-            let response = app.call(request).await.expect("a router is infallible");
+            let response = variant
+                .app
+                .call(request)
+                .await
+                .expect("a router is infallible");
             assert_eq!(response.status(), 201);
         }
-        answering += start.elapsed();
+        times.handling += start.elapsed();
     }
-    (answering, building)
-}
-
-/// A chunk of requests, and the CPU time that this thread spent on them.
-fn build(mode: &Mode) -> (Vec<Request>, Duration) {
-    let start = ThreadTime::now();
-    let chunk = (0..CHUNK)
-        .map(|_| service::request(mode.path, mode.key))
-        .collect();
-    (chunk, start.elapsed())
-}
-
-fn median(values: &mut [f64]) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+    times
 }

@@ -1,4 +1,4 @@
-//! What a record of the embedded store weighs, and what a claim costs beside many records.
+//! The size of a record in the memory store, and the time of a claim among many records.
 
 use std::{hint::black_box, sync::Arc, time::Duration};
 
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use cpu_time::ProcessTime;
 use futures_util::FutureExt as _;
 use idempotent_runtime::{
-    MemoryStore, StorageKey,
-    store::{Claim, Entry, Fingerprint, Put, Record, Store, Token},
+    MemoryStore,
+    store::{Claim, Entry, Fingerprint, Put, Record, StorageKey, Store, Token},
 };
 use sha2::{Digest, Sha256};
 
@@ -22,13 +22,13 @@ pub(crate) fn report() {
     let before = resident();
     let many = filled(1 << 32, 1_000_000);
     println!("BYTES per_record {}", (resident() - before) / 1_000_000);
-    let (mut at_few, mut at_many) = (Vec::new(), Vec::new());
+    let mut at_few = Vec::new();
+    let mut at_many = Vec::new();
     for round in 0..ROUNDS as u64 {
         at_few.push(claim_cost(&few, round));
         at_many.push(claim_cost(&many, round));
     }
-    println!("NS claim_at_10k {:.0}", super::median(&mut at_few));
-    println!("NS claim_at_1m {:.0}", super::median(&mut at_many));
+    super::stats::print_comparison("claim", &["10k", "1m"], &[at_few, at_many]);
 }
 
 /// A store with this many records of 213 bytes and one header.
@@ -52,7 +52,7 @@ fn filled(from: u64, records: u64) -> MemoryStore {
     store
 }
 
-/// Nanoseconds a claim of a new key, which is then released.
+/// Returns the seconds per claim of a new key. Releases the claims afterwards.
 fn claim_cost(store: &MemoryStore, round: u64) -> f64 {
     let keys: Vec<_> = (0..CLAIMS)
         .map(|n| key((1 << 48) + round * CLAIMS + n))
@@ -72,7 +72,7 @@ fn claim_cost(store: &MemoryStore, round: u64) -> f64 {
     for key in &keys {
         drop(store.remove(key, token).now_or_never());
     }
-    spent.as_secs_f64() * 1e9 / CLAIMS as f64
+    spent.as_secs_f64() / CLAIMS as f64
 }
 
 fn key(n: u64) -> StorageKey {
@@ -83,7 +83,7 @@ fn fingerprint() -> Fingerprint {
     Fingerprint::from_parts(1, [7; 32])
 }
 
-/// Bytes of this process in memory.
+/// Returns the resident set size in bytes.
 fn resident() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").expect("Linux");
     let pages = statm

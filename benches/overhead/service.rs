@@ -7,10 +7,11 @@ use std::sync::{
 
 use axum::{
     Json, Router,
-    body::Body,
+    body::{Body, Bytes},
     extract::{Request, State},
-    http::{StatusCode, header},
-    routing::post,
+    http::{HeaderValue, StatusCode, header},
+    response::{IntoResponse as _, Response},
+    routing::{MethodRouter, post},
 };
 use idempotent_runtime::idempotent;
 use serde::{Deserialize, Serialize};
@@ -74,23 +75,103 @@ async fn event(orders: State<Counter>, order: Json<CreateOrder>) -> (StatusCode,
     bare(orders, order).await
 }
 
-pub(crate) fn router() -> Router {
-    Router::new()
-        .route("/bare", post(bare))
-        .route("/orders", post(guarded))
-        .route("/events", post(event))
-        .with_state(Counter::default())
+/// A response body of the usual size.
+const RESPONSE: &str = r#"{"id":100000,"customer":"c-1029384756","sku":"SKU-0000-1111-2222","quantity":3,"note":"please leave the parcel with the neighbour","address":"221B Baker Street, London NW1 6XE, United Kingdom, Earth 01","state":"new"}"#;
+
+/// A control that parses the request, but does not serialize a response.
+async fn no_serialize(State(runs): State<Counter>, _: Json<CreateOrder>) -> Response {
+    constant_response(&runs)
+}
+
+/// A control that reads the request body, but neither parses nor serializes JSON.
+async fn no_json(State(runs): State<Counter>, _: Bytes) -> Response {
+    constant_response(&runs)
+}
+
+fn constant_response(runs: &AtomicU64) -> Response {
+    runs.fetch_add(1, Ordering::Relaxed);
+    let json = HeaderValue::from_static("application/json");
+    (
+        StatusCode::CREATED,
+        [(header::CONTENT_TYPE, json)],
+        Body::from(RESPONSE),
+    )
+        .into_response()
+}
+
+/// A control for code layout: the body of `guarded` without the attribute. `black_box` keeps the
+/// compiler from merging this function with the bare handler.
+async fn copy(runs: State<Counter>, order: Json<CreateOrder>) -> (StatusCode, Json<Order>) {
+    bare(std::hint::black_box(runs), order).await
+}
+
+#[derive(Clone)]
+pub(crate) struct Variant {
+    pub(crate) name: &'static str,
+    pub(crate) app: Router,
+    pub(crate) path: &'static str,
+    pub(crate) key: Key,
+    /// How often the handler has run.
+    pub(crate) runs: Counter,
+}
+
+impl Variant {
+    fn new(name: &'static str, route: MethodRouter<Counter>, key: Key) -> Self {
+        Self::at(name, Router::new().route("/orders", route), "/orders", key)
+    }
+
+    fn at(name: &'static str, app: Router<Counter>, path: &'static str, key: Key) -> Self {
+        let runs = Counter::default();
+        let app = app.with_state(Arc::clone(&runs));
+        Self {
+            name,
+            app,
+            path,
+            key,
+            runs,
+        }
+    }
+
+    pub(crate) fn bare() -> Self {
+        Self::new("bare", post(bare), Key::Absent)
+    }
+
+    pub(crate) fn first() -> Self {
+        Self::new("first", post(guarded), Key::Fresh)
+    }
+
+    /// Returns the baseline, the controls, and the variants with the attribute, in this order.
+    pub(crate) fn all() -> Vec<Self> {
+        let three_routes = Router::new()
+            .route("/bare", post(bare))
+            .route("/orders", post(bare))
+            .route("/events", post(bare));
+        vec![
+            Self::bare(),
+            Self::new("bare_again", post(bare), Key::Absent),
+            Self::new("bare_copy", post(copy), Key::Absent),
+            Self::at("bare_route_1", three_routes.clone(), "/bare", Key::Absent),
+            Self::at("bare_route_2", three_routes, "/orders", Key::Absent),
+            Self::new("bare_with_key", post(bare), Key::Fresh),
+            Self::new("bare_no_serialize", post(no_serialize), Key::Absent),
+            Self::new("bare_no_json", post(no_json), Key::Absent),
+            Self::new("no_key", post(guarded), Key::Absent),
+            Self::first(),
+            Self::new("replay", post(guarded), Key::Known),
+            Self::new("key_expr", post(event), Key::InBody),
+        ]
+    }
 }
 
 /// Which key a request carries.
 #[derive(Clone, Copy)]
 pub(crate) enum Key {
     Absent,
-    /// One that was never sent before.
+    /// A new key.
     Fresh,
-    /// One of 64 that were.
+    /// One of 64 keys that have a record.
     Known,
-    /// One that was never sent before, in the field `customer` of the body.
+    /// A new key, in the field `customer` of the body.
     InBody,
 }
 

@@ -1,11 +1,6 @@
-//! The same handler under this library and under others, in one process and one run.
+//! The same handler with this library and with other libraries, in one process and one run.
 //!
-//! `RATIO <column> <variant> <value>` is the variant's throughput over that of the bare handler, so
-//! higher is better: by the lower quartiles of rounds in which all variants took turns, and by the
-//! wall clock, because a store's server spends its time elsewhere. The columns: requests without a
-//! key, with a new one, with a known one; one at a time, and with `_c32` 32 at a time.
-//! `AHEAD <column> <peer> yes` where this library, over the same kind of store, is at least as
-//! fast.
+//! `benches/README.md` describes the method and the output.
 #![expect(
     clippy::disallowed_methods,
     clippy::expect_used,
@@ -13,14 +8,13 @@
     reason = "a benchmark prints, and panics where it cannot measure"
 )]
 
-#[expect(
-    dead_code,
-    reason = "another benchmark stops and kills its servers too"
-)]
-#[path = "../redis/server.rs"]
-mod server;
-mod service;
 mod variant;
+mod service;
+#[expect(dead_code, reason = "this benchmark has no outage")]
+#[path = "../common/redis_server.rs"]
+mod redis_server;
+#[path = "../common/stats.rs"]
+mod stats;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -31,16 +25,16 @@ use axum::{Router, extract::Request, http::StatusCode};
 use tower::{Service as _, ServiceExt as _};
 
 use self::{
-    server::Server,
-    variant::{Kept, Variant},
+    redis_server::Server,
+    variant::{Library, StoreKind, Variant},
 };
 
 const ROUNDS: usize = 61;
 /// Requests of one variant in one round.
 const REQUESTS: u64 = 1024;
-/// Requests are built this many at a time, outside of the clock, so that they are warm.
+/// Requests are built in chunks of this size, so that they are in the CPU cache.
 const CHUNK: u64 = 32;
-/// Keys that replays come for: so many that no two requests in flight have the same.
+/// The number of keys for replays. No two requests in flight have the same key.
 const KNOWN: u64 = REQUESTS;
 
 /// Which key requests carry.
@@ -73,64 +67,68 @@ fn main() {
             ("first", Key::Fresh),
             ("replay", Key::Known),
         ] {
-            // Without a key no store is asked, so which one is the same.
+            // A request without a key does not use the store, so one kind of store is enough.
             let variants: Vec<_> = variants
                 .iter()
-                .filter(|variant| key != Key::Absent || variant.kept != Kept::InRedis)
+                .filter(|variant| key != Key::Absent || variant.store != Some(StoreKind::Redis))
                 .collect();
-            report(name, &variants, &column(&variants, key, 1).await);
-            let name = format!("{name}_c32");
-            report(&name, &variants, &column(&variants, key, 32).await);
+            for in_flight in [1, 32] {
+                let times = sample(&variants, key, in_flight).await;
+                report(&format!("{name}_c{in_flight}"), &variants, &times);
+            }
         }
     });
     tokio.block_on(driver).expect("the driver does not panic");
 }
 
-/// That a variant does what it is measured for: a second request with a key is a replay.
+/// Stores the records for the replays, and checks that each library replays them.
 async fn check(variant: &Variant) {
     for key in 0..KNOWN {
         for again in [false, true] {
-            let request = service::request(Some(known(key)), variant.session);
+            let request = service::request(Some(known(key)), variant.credentials());
             let response = variant.app.clone().oneshot(request).await;
             let response = response.expect("a router is infallible");
             assert_eq!(response.status(), StatusCode::CREATED, "{}", variant.name);
-            let replayed = response.headers().contains_key(variant.replay_header);
-            let expected = again && variant.kept != Kept::Nowhere;
-            assert_eq!(replayed, expected, "{}", variant.name);
-        }
-    }
-}
-
-fn report(column: &str, variants: &[&Variant], ratios: &[f64]) {
-    let rows = || variants.iter().zip(ratios).skip(1);
-    for (variant, ratio) in rows() {
-        println!("RATIO {column} {} {ratio:.3}", variant.name);
-    }
-    for (peer, theirs) in rows().filter(|(variant, _)| !variant.ours) {
-        let (_, ours) = rows()
-            .find(|(variant, _)| variant.ours && variant.kept == peer.kept)
-            .expect("each kind of store is among ours");
-        let ahead = if ours >= theirs { "yes" } else { "no" };
-        println!("AHEAD {column} {} {ahead}", peer.name);
-    }
-}
-
-/// The throughput of each variant over that of the first.
-async fn column(variants: &[&Variant], key: Key, in_flight: u64) -> Vec<f64> {
-    let mut rounds = vec![Vec::new(); variants.len()];
-    for round in 0..=ROUNDS {
-        for turn in 0..variants.len() {
-            let at = (turn + round) % variants.len();
-            if let (Some(rounds), Some(variant)) = (rounds.get_mut(at), variants.get(at)) {
-                let spent = measure(variant, key, in_flight).await;
-                // The first round warms up.
-                rounds.extend((round > 0).then_some(spent.as_secs_f64()));
+            if let Some(library) = variant.library {
+                let replayed = response.headers().contains_key(library.replay_header());
+                assert_eq!(replayed, again, "{}", variant.name);
             }
         }
     }
-    let typical: Vec<_> = rounds.iter_mut().map(|rounds| quartile(rounds)).collect();
-    let bare = typical.first().copied().unwrap_or_default();
-    typical.iter().map(|typical| bare / typical).collect()
+}
+
+fn report(group: &str, variants: &[&Variant], times: &[Vec<f64>]) {
+    let names: Vec<_> = variants.iter().map(|variant| variant.name).collect();
+    stats::print_comparison(group, &names, times);
+    for (peer, theirs) in variants.iter().zip(times) {
+        if matches!(peer.library, None | Some(Library::Ours)) {
+            continue;
+        }
+        let ours = variants
+            .iter()
+            .position(|ours| ours.library == Some(Library::Ours) && ours.store == peer.store)
+            .expect("this library has each kind of store");
+        stats::print_ratio(
+            &format!("{group}/ours_vs_{}", peer.name),
+            &times[ours],
+            theirs,
+        );
+    }
+}
+
+/// Returns the seconds per request, for each variant and round.
+async fn sample(variants: &[&Variant], key: Key, in_flight: u64) -> Vec<Vec<f64>> {
+    let mut times = vec![Vec::new(); variants.len()];
+    for round in 0..=ROUNDS {
+        for index in stats::shuffled(variants.len(), round) {
+            let spent = measure(variants[index], key, in_flight).await;
+            // The first round warms up.
+            if round > 0 {
+                times[index].push(spent.as_secs_f64() / REQUESTS as f64);
+            }
+        }
+    }
+    times
 }
 
 /// How long the variant takes for the requests of one round.
@@ -154,7 +152,7 @@ async fn measure(variant: &Variant, key: Key, in_flight: u64) -> Duration {
         spent += start.elapsed();
     }
     let ran = variant.runs.load(Ordering::Relaxed) - before;
-    let replays = key == Key::Known && variant.kept != Kept::Nowhere;
+    let replays = key == Key::Known && variant.library.is_some();
     assert_eq!(ran, if replays { 0 } else { REQUESTS }, "{}", variant.name);
     spent
 }
@@ -176,20 +174,11 @@ fn build(variant: &Variant, key: Key) -> Vec<Request> {
                 Key::Fresh => Some(sent),
                 Key::Known => Some(known(sent % KNOWN)),
             };
-            service::request(key, variant.session)
+            service::request(key, variant.credentials())
         })
         .collect()
 }
 
 fn known(number: u64) -> u64 {
     (1 << 40) + number
-}
-
-/// Nearly the least of the values: what other programs take of the machine is added on top.
-fn quartile(values: &mut [f64]) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values
-        .get(values.len() / 4)
-        .copied()
-        .expect("rounds were measured")
 }

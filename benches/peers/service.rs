@@ -7,9 +7,10 @@ use std::sync::{
 
 use axum::{
     Json,
-    body::Body,
+    body::{Body, Bytes},
     extract::{Request, State},
-    http::{StatusCode, header},
+    http::{HeaderValue, StatusCode, header},
+    response::{IntoResponse as _, Response},
 };
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +34,7 @@ pub(crate) struct Order {
     note: &'static str,
 }
 
-/// Answers about 190 bytes.
+/// Responds with about 190 bytes.
 pub(crate) async fn create_order(
     State(runs): State<Runs>,
     Json(order): Json<CreateOrder>,
@@ -49,13 +50,50 @@ pub(crate) async fn create_order(
     (StatusCode::CREATED, Json(order))
 }
 
-/// Keys of one session of the peer that has them, like those of a client that sends a few orders.
-const KEYS_OF_A_SESSION: u64 = 64;
+/// A response body of the usual size.
+const RESPONSE: &str = r#"{"id":100000,"customer":"c-102938","sku":"SKU-0000","quantity":3,"state":"accepted","note":"the parcel leaves tomorrow morning; the invoice follows by mail, with the delivery date"}"#;
+
+/// A control that parses the request, but does not serialize a response.
+pub(crate) async fn no_serialize(State(runs): State<Runs>, _: Json<CreateOrder>) -> Response {
+    constant_response(&runs)
+}
+
+/// A control that reads the request body, but neither parses nor serializes JSON.
+pub(crate) async fn no_json(State(runs): State<Runs>, _: Bytes) -> Response {
+    constant_response(&runs)
+}
+
+fn constant_response(runs: &AtomicU64) -> Response {
+    runs.fetch_add(1, Ordering::Relaxed);
+    let json = HeaderValue::from_static("application/json");
+    (
+        StatusCode::CREATED,
+        [(header::CONTENT_TYPE, json)],
+        Body::from(RESPONSE),
+    )
+        .into_response()
+}
+
+/// A control for code layout: the body of `guarded` without the attribute. `black_box` keeps the
+/// compiler from merging this function with the bare handler.
+pub(crate) async fn copy(runs: State<Runs>, order: Json<CreateOrder>) -> (StatusCode, Json<Order>) {
+    create_order(std::hint::black_box(runs), order).await
+}
+
+/// How a request identifies its caller.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Credentials {
+    Bearer,
+    BearerAndSession,
+}
+
+/// A session belongs to one client, which sends a few orders.
+const KEYS_PER_SESSION: u64 = 64;
 
 const BODY: &str = r#"{"customer":"c-102938","sku":"SKU-0000","quantity":3}"#;
 
 /// A request, with a key or without one, and with a session where the peer needs it.
-pub(crate) fn request(key: Option<u64>, session: bool) -> Request {
+pub(crate) fn request(key: Option<u64>, credentials: Credentials) -> Request {
     let mut request = Request::post("/orders")
         .header(header::HOST, "localhost")
         .header(header::USER_AGENT, "bench/1.0")
@@ -72,9 +110,9 @@ pub(crate) fn request(key: Option<u64>, session: bool) -> Request {
             format!("0f8fad5b-d9cb-469f-a165-{key:012x}"),
         );
     }
-    if session {
-        // A session's id is 16 bytes in base64; digits are, and an A leaves no bits over.
-        let id = key.unwrap_or_default() / KEYS_OF_A_SESSION;
+    if credentials == Credentials::BearerAndSession {
+        // A session id is 16 bytes in base64. The final `A` sets the unused bits to zero.
+        let id = key.unwrap_or_default() / KEYS_PER_SESSION;
         request = request.header(header::COOKIE, format!("session={id:021}A"));
     }
     request.body(Body::from(BODY)).expect("a valid request")

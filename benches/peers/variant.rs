@@ -2,34 +2,76 @@
 
 use std::sync::Arc;
 
-use axum::{Extension, Router, routing::post};
+use axum::{
+    Extension, Router,
+    routing::{MethodRouter, post},
+};
 use axum_idempotent::{IdempotentLayer, IdempotentOptions};
 use idempotent::{memory::MemoryStore, middleware::IdempotencyLayer, valkey::ValkeyStore};
 use idempotent_runtime::{Caller, IdempotencyRuntime, RedisStore, idempotent};
 use ruts::{CookieOptions, SessionLayer, store::moka::MokaStore};
 use tower_cookies::CookieManagerLayer;
 
-use crate::service::{self, Runs};
+use crate::service::{self, Credentials, Runs};
 
-/// Where responses are kept; only variants of the same kind are compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kept {
-    Nowhere,
-    InMemory,
-    InRedis,
+pub(crate) enum Library {
+    Ours,
+    AxumIdempotent,
+    Idempotent,
+}
+
+impl Library {
+    pub(crate) fn replay_header(self) -> &'static str {
+        match self {
+            Self::Ours => "x-idempotent-replay",
+            Self::AxumIdempotent => "idempotency-replayed",
+            Self::Idempotent => "idempotent-replayed",
+        }
+    }
+}
+
+/// Libraries are only compared on the same kind of store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StoreKind {
+    Memory,
+    Redis,
 }
 
 pub(crate) struct Variant {
     pub(crate) name: &'static str,
-    pub(crate) kept: Kept,
-    /// Whether this is the library that the others are peers of.
-    pub(crate) ours: bool,
-    /// What tells that a response is a replay.
-    pub(crate) replay_header: &'static str,
-    /// Whether requests need a session.
-    pub(crate) session: bool,
+    /// `None` for the baseline and the controls.
+    pub(crate) library: Option<Library>,
+    pub(crate) store: Option<StoreKind>,
     pub(crate) app: Router,
     pub(crate) runs: Runs,
+}
+
+impl Variant {
+    fn new(name: &'static str, app: Router<Runs>) -> Self {
+        let runs = Runs::default();
+        let app = app.with_state(Arc::clone(&runs));
+        Self {
+            name,
+            library: None,
+            store: None,
+            app,
+            runs,
+        }
+    }
+
+    fn using(mut self, library: Library, store: StoreKind) -> Self {
+        self.library = Some(library);
+        self.store = Some(store);
+        self
+    }
+
+    pub(crate) fn credentials(&self) -> Credentials {
+        match self.library {
+            Some(Library::AxumIdempotent) => Credentials::BearerAndSession,
+            _ => Credentials::Bearer,
+        }
+    }
 }
 
 #[idempotent]
@@ -40,18 +82,17 @@ async fn guarded(
     service::create_order(runs, order).await
 }
 
-/// All of them. The first one is bare.
+/// Returns all variants. The first variant is the baseline.
 pub(crate) async fn all(redis: &str) -> Vec<Variant> {
-    let bare = || Router::new().route("/orders", post(service::create_order));
-    let ours = || Router::new().route("/orders", post(guarded));
-    IdempotencyRuntime::embedded(Caller::authorization())
+    let bare = || router(post(service::create_order));
+    let ours = || router(post(guarded));
+    IdempotencyRuntime::in_memory(Caller::authorization())
         .install()
         .expect("none is installed yet");
     let redis_store = RedisStore::connect(redis, "peers")
         .await
         .expect("the server can be used");
-    let in_redis = IdempotencyRuntime::builder()
-        .caller(Caller::authorization())
+    let in_redis = IdempotencyRuntime::builder(Caller::authorization())
         .store(redis_store)
         .build()
         .expect("the settings are valid");
@@ -61,58 +102,35 @@ pub(crate) async fn all(redis: &str) -> Vec<Variant> {
         .await
         .expect("the server can be used");
     vec![
-        variant("bare", Kept::Nowhere, "", |_| bare()),
-        variant("ours_memory", Kept::InMemory, OURS, |_| ours()),
-        variant("ours_redis", Kept::InRedis, OURS, |_| {
-            ours().layer(Extension(in_redis))
-        }),
-        variant(
-            "axum-idempotent_memory",
-            Kept::InMemory,
-            "idempotency-replayed",
-            |variant| {
-                variant.session = true;
-                in_sessions(bare())
-            },
-        ),
-        variant(
+        Variant::new("bare", bare()),
+        Variant::new("bare_again", bare()),
+        Variant::new("bare_copy", router(post(service::copy))),
+        Variant::new("bare_no_serialize", router(post(service::no_serialize))),
+        Variant::new("bare_no_json", router(post(service::no_json))),
+        Variant::new("ours_memory", ours()).using(Library::Ours, StoreKind::Memory),
+        Variant::new("ours_redis", ours().layer(Extension(in_redis)))
+            .using(Library::Ours, StoreKind::Redis),
+        Variant::new("axum-idempotent_memory", in_sessions(bare()))
+            .using(Library::AxumIdempotent, StoreKind::Memory),
+        Variant::new(
             "idempotent_memory",
-            Kept::InMemory,
-            "idempotent-replayed",
-            |_| bare().layer(IdempotencyLayer::new(theirs)),
-        ),
-        variant(
+            bare().layer(IdempotencyLayer::new(theirs)),
+        )
+        .using(Library::Idempotent, StoreKind::Memory),
+        Variant::new(
             "idempotent_redis",
-            Kept::InRedis,
-            "idempotent-replayed",
-            |_| bare().layer(IdempotencyLayer::new(valkey)),
-        ),
+            bare().layer(IdempotencyLayer::new(valkey)),
+        )
+        .using(Library::Idempotent, StoreKind::Redis),
     ]
 }
 
-const OURS: &str = "x-idempotent-replay";
-
-fn variant(
-    name: &'static str,
-    kept: Kept,
-    replay_header: &'static str,
-    app: impl FnOnce(&mut Variant) -> Router<Runs>,
-) -> Variant {
-    let mut variant = Variant {
-        name,
-        kept,
-        ours: replay_header == OURS,
-        replay_header,
-        session: false,
-        app: Router::new(),
-        runs: Runs::default(),
-    };
-    variant.app = app(&mut variant).with_state(Arc::clone(&variant.runs));
-    variant
+fn router(route: MethodRouter<Runs>) -> Router<Runs> {
+    Router::new().route("/orders", route)
 }
 
 fn in_sessions(app: Router<Runs>) -> Router<Runs> {
-    // More sessions than the default of 10 000, so that none is forgotten during the run.
+    // More sessions than the default of 10 000, so that none is evicted during the run.
     let store = MokaStore::builder().max_capacity(1 << 24).build();
     let options = IdempotentOptions::default()
         .use_idempotency_key_header(Some("idempotency-key"), false)

@@ -1,43 +1,45 @@
-//! One request at a time, beside one `PING` at a time.
+//! The latency of one request at a time, compared with a `PING`.
 
 use std::time::Instant;
 
 use super::{
-    median,
     service::{Replica, fresh_key, is_replay, request},
+    stats,
 };
 
 /// Requests of each kind for one size.
 const REQUESTS: usize = 3_000;
-/// The larger a response, the fewer.
+/// Fewer requests for the largest response, to limit the memory of Redis.
 const LARGE_REQUESTS: usize = 500;
 const WARM_UP: usize = 100;
 
 pub(crate) async fn report(redis: &str) {
     let replica = Replica::start(redis).await;
-    for (suffix, path, requests) in [
-        ("", "/orders", REQUESTS),
-        ("_4k", "/exports/4096", REQUESTS),
-        ("_256k", "/exports/262144", LARGE_REQUESTS),
+    for (group, path, requests) in [
+        ("latency_200b", "/orders", REQUESTS),
+        ("latency_4k", "/exports/4096", REQUESTS),
+        ("latency_256k", "/exports/262144", LARGE_REQUESTS),
     ] {
-        let (replica, redis) = (replica.clone(), redis.to_owned());
+        let replica = replica.clone();
+        let redis = redis.to_owned();
         // The driver is a task, as a connection is.
         let driver =
             tokio::task::spawn(async move { drive(&replica, &redis, path, requests).await });
-        let (first, replay) = driver.await.expect("the driver does not panic");
-        println!("RATIO first_vs_ping{suffix} {first:.2}");
-        println!("RATIO replay_vs_ping{suffix} {replay:.2}");
+        let times = driver.await.expect("the driver does not panic");
+        stats::print_comparison(group, &["ping", "first", "replay"], &times);
     }
 }
 
-/// The median latencies of first requests and of replays, over that of a `PING`.
-async fn drive(replica: &Replica, redis: &str, path: &str, requests: usize) -> (f64, f64) {
+/// Returns the latencies of pings, first requests and replays, in seconds.
+async fn drive(replica: &Replica, redis: &str, path: &str, requests: usize) -> [Vec<f64>; 3] {
     let mut connection = redis::Client::open(redis)
         .expect("a valid URL")
         .get_multiplexed_async_connection()
         .await
         .expect("the server answers");
-    let (mut pings, mut firsts, mut replays) = (Vec::new(), Vec::new(), Vec::new());
+    let mut pings = Vec::new();
+    let mut firsts = Vec::new();
+    let mut replays = Vec::new();
     for round in 0..requests + WARM_UP {
         let start = Instant::now();
         redis::cmd("PING")
@@ -60,6 +62,5 @@ async fn drive(replica: &Replica, redis: &str, path: &str, requests: usize) -> (
             replays.push(times[1].as_secs_f64());
         }
     }
-    let ping = median(&mut pings);
-    (median(&mut firsts) / ping, median(&mut replays) / ping)
+    [pings, firsts, replays]
 }

@@ -1,4 +1,4 @@
-//! 32 requests at a time, beside the bare handler, and beside the same commands sent by hand.
+//! 32 requests at a time, compared with the bare handler and with the same commands sent by hand.
 
 use std::{
     sync::Arc,
@@ -9,15 +9,16 @@ use axum::extract::Request;
 use redis::{IntoConnectionInfo as _, aio::MultiplexedConnection, io::tcp::TcpSettings};
 
 use super::{
-    median,
     service::{Replica, fresh_key, request},
+    stats,
 };
 
-const ROUNDS: usize = 31;
+/// Single rounds differ by a third, so a stable median needs many rounds.
+const ROUNDS: usize = 125;
 const IN_FLIGHT: usize = 32;
-/// Requests of one mode in one round, for each that is in flight.
+/// Requests of one mode in one round, per client.
 const REQUESTS: usize = 64;
-/// Keys that replays come for: so many that no two requests in flight have the same.
+/// The number of keys for replays. No two requests in flight have the same key.
 const KNOWN: u64 = (IN_FLIGHT * REQUESTS) as u64;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,40 +28,32 @@ enum Mode {
     Replay,
 }
 
-const MODES: [Mode; 3] = [Mode::Bare, Mode::First, Mode::Replay];
+const VARIANTS: [&str; 5] = ["bare", "bare_again", "replay", "first", "commands"];
 
 pub(crate) async fn report(redis: &str) {
     let replica = Replica::start(redis).await;
     for key in 0..KNOWN {
         replica.send(request("/orders", known(key))).await;
     }
-    let (mut first, mut replay) = (Vec::new(), Vec::new());
-    for round in 0..=ROUNDS {
-        let mut spent = [0.0; MODES.len()];
-        for turn in 0..MODES.len() {
-            let at = (turn + round) % MODES.len();
-            spent[at] = measure(&replica, MODES[at]).await.as_secs_f64();
-        }
-        // The first round warms up.
-        if round > 0 {
-            first.push(spent[0] / spent[1]);
-            replay.push(spent[0] / spent[2]);
-        }
-    }
-    println!("RATIO first_c32 {:.3}", median(&mut first));
-    println!("RATIO replay_c32 {:.3}", median(&mut replay));
     let by_hand = Arc::new(ByHand::connect(redis).await);
-    let mut ratios = Vec::new();
-    // The ratios of single rounds differ by a third. With 31 rounds, the median still differed by
-    // 0.1 from run to run.
-    for round in 0..=4 * ROUNDS {
-        let commands = by_hand.measure().await.as_secs_f64();
-        let requests = measure(&replica, Mode::First).await.as_secs_f64();
-        if round > 0 {
-            ratios.push(commands / requests);
+    let mut times = VARIANTS.map(|_| Vec::new());
+    for round in 0..=ROUNDS {
+        for index in stats::shuffled(VARIANTS.len(), round) {
+            let spent = match VARIANTS[index] {
+                "replay" => measure(&replica, Mode::Replay).await,
+                "first" => measure(&replica, Mode::First).await,
+                "commands" => by_hand.measure().await,
+                _ => measure(&replica, Mode::Bare).await,
+            };
+            // The first round warms up.
+            if round > 0 {
+                times[index].push(spent.as_secs_f64() / (IN_FLIGHT * REQUESTS) as f64);
+            }
         }
     }
-    println!("RATIO redis_c32_vs_commands {:.3}", median(&mut ratios));
+    stats::print_comparison("load", &VARIANTS, &times);
+    let [.., first, commands] = &times;
+    stats::print_ratio("load/first_vs_commands", first, commands);
 }
 
 /// The commands of a first request: one that claims the key, and the script that stores the record.
@@ -129,7 +122,7 @@ impl ByHand {
 
 async fn measure(replica: &Replica, mode: Mode) -> Duration {
     let before = replica.runs();
-    // Built outside of the clock.
+    // Building the requests is not measured.
     let chunks: Vec<_> = (0..IN_FLIGHT).map(|_| build(mode)).collect();
     let start = Instant::now();
     let tasks: Vec<_> = chunks

@@ -1,31 +1,31 @@
-//! What requests pay while Redis is out of reach, and how long it takes until they are guarded
-//! again.
+//! The latency while Redis is unreachable, and the time to recover.
 
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
 use super::{
-    percentile,
     proxy::Proxy,
-    server::Server,
+    redis_server::Server,
     service::{Replica, fresh_key, is_replay, request},
+    stats::percentile,
 };
 
 const OUTAGES: usize = 3;
-/// Long enough for the pauses between two probes to be at their longest.
+/// Long enough for the backoff between probes to reach its maximum.
 const OUTAGE: Duration = Duration::from_secs(2);
 /// Clients that send a request each millisecond.
 const CLIENTS: usize = 4;
-/// How long a replica may take at most to come back, before the benchmark gives up.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The benchmark fails if a replica takes longer to recover.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn report() {
     let mut server = Server::start();
     let proxy = Proxy::start(server.port()).await;
     let replica = Replica::start(&server.url()).await;
     let behind = Replica::start(&proxy.url()).await;
-    let (mut dead, mut hung) = (Vec::new(), 0.0_f64);
+    let mut dead = Vec::new();
+    let mut hung = 0.0_f64;
     let mut recoveries = [0.0_f64; 3];
     for _ in 0..OUTAGES {
         server.kill();
@@ -33,7 +33,7 @@ pub(crate) async fn report() {
         dead.extend(traffic(&replica, OUTAGE).await);
         server.restart();
         recoveries[0] = recoveries[0].max(recovered(&replica).await);
-        // It was down for this one too.
+        // The replica behind the proxy had the same outage.
         recovered(&behind).await;
 
         server.freeze();
@@ -45,25 +45,26 @@ pub(crate) async fn report() {
         recoveries[1] = recoveries[1].max(recovered(&replica).await);
         recovered(&behind).await;
 
-        proxy.darken();
+        proxy.start_dropping();
         traffic(&behind, OUTAGE).await;
-        proxy.brighten();
+        proxy.stop_dropping();
         recoveries[2] = recoveries[2].max(recovered(&behind).await);
     }
-    println!("MS outage_dead_p99 {:.3}", percentile(&mut dead, 99));
+    println!("MS outage_dead_p99 {:.3}", percentile(&dead, 99));
     println!("MS outage_hung_max {hung:.1}");
     for (name, millis) in ["dead", "hung", "blackhole"].iter().zip(recoveries) {
         println!("MS recovery_{name} {millis:.0}");
     }
 }
 
-/// Sends requests with new keys for so long; the milliseconds that each took.
+/// Sends requests with new keys for this time, and returns their latencies in milliseconds.
 async fn traffic(replica: &Replica, lasts: Duration) -> Vec<f64> {
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| {
             let replica = replica.clone();
             tokio::task::spawn(async move {
-                let (mut times, began) = (Vec::new(), Instant::now());
+                let mut times = Vec::new();
+                let began = Instant::now();
                 while began.elapsed() < lasts {
                     let request = request("/orders", fresh_key());
                     let start = Instant::now();
@@ -83,11 +84,11 @@ async fn traffic(replica: &Replica, lasts: Duration) -> Vec<f64> {
     times
 }
 
-/// How many milliseconds pass until the replica says that requests are guarded, and they are.
+/// Returns the milliseconds until the replica is healthy, and checks that it replays again.
 async fn recovered(replica: &Replica) -> f64 {
     let began = Instant::now();
     while !replica.runtime.health().await.is_guarded() {
-        assert!(began.elapsed() < PATIENCE, "not guarded again");
+        assert!(began.elapsed() < RECOVERY_TIMEOUT, "not guarded again");
         sleep(Duration::from_millis(1)).await;
     }
     let millis = began.elapsed().as_secs_f64() * 1e3;
@@ -96,9 +97,12 @@ async fn recovered(replica: &Replica) -> f64 {
         let response = replica.send(request("/orders", key)).await;
         assert_eq!(is_replay(&response), again);
     }
-    // What ran meanwhile is reported now.
+    // The runtime now writes the records of requests that ran during the outage.
     while replica.runtime.health().await.pending_writes > 0 {
-        assert!(began.elapsed() < PATIENCE, "reports are left");
+        assert!(
+            began.elapsed() < RECOVERY_TIMEOUT,
+            "writes are still pending"
+        );
         sleep(Duration::from_millis(1)).await;
     }
     millis

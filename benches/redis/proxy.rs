@@ -1,4 +1,4 @@
-//! A network between clients and a server that loses what is sent on the connections it has.
+//! A TCP proxy that can drop all traffic without closing its connections.
 
 use std::net::SocketAddr;
 
@@ -17,8 +17,8 @@ pub(crate) struct Proxy {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Path {
     Open,
-    /// Connections can be opened, but nothing arrives on them, nor ever will.
-    Dark,
+    /// Connections can be opened, but they never deliver data.
+    Blackhole,
 }
 
 impl Proxy {
@@ -39,13 +39,13 @@ impl Proxy {
         format!("redis://{}", self.address)
     }
 
-    /// From now on nothing arrives any more, and no connection says so.
-    pub(crate) fn darken(&self) {
-        self.path.send_replace(Path::Dark);
+    /// Drops all traffic silently.
+    pub(crate) fn start_dropping(&self) {
+        self.path.send_replace(Path::Blackhole);
     }
 
-    /// New connections are forwarded again; those of before stay dark.
-    pub(crate) fn brighten(&self) {
+    /// Forwards new connections again. Existing connections still drop their traffic.
+    pub(crate) fn stop_dropping(&self) {
         self.path.send_replace(Path::Open);
     }
 }

@@ -22,17 +22,17 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tower::ServiceExt as _;
 
-/// What handlers leave behind.
+/// What the handlers have done.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct Activity {
     pub(crate) runs: AtomicU64,
-    /// How many slow ones have begun.
-    pub(crate) begun: AtomicU64,
-    /// When the last slow one was over.
+    /// How many slow handlers have started.
+    pub(crate) started: AtomicU64,
+    /// When the last slow handler ended.
     pub(crate) ended: Mutex<Option<Instant>>,
 }
 
-type Shared = Arc<Seen>;
+type Shared = Arc<Activity>;
 
 #[derive(Deserialize)]
 struct CreateOrder {
@@ -51,13 +51,13 @@ struct Order {
     note: &'static str,
 }
 
-/// Answers about 200 bytes.
+/// Responds with about 200 bytes.
 async fn bare(
-    State(seen): State<Shared>,
+    State(activity): State<Shared>,
     Json(order): Json<CreateOrder>,
 ) -> (StatusCode, Json<Order>) {
     let order = Order {
-        id: seen.runs.fetch_add(1, Ordering::Relaxed),
+        id: activity.runs.fetch_add(1, Ordering::Relaxed),
         customer: order.customer,
         sku: order.sku,
         quantity: order.quantity,
@@ -68,15 +68,15 @@ async fn bare(
 }
 
 #[idempotent]
-async fn order(seen: State<Shared>, order: Json<CreateOrder>) -> (StatusCode, Json<Order>) {
-    bare(seen, order).await
+async fn order(activity: State<Shared>, order: Json<CreateOrder>) -> (StatusCode, Json<Order>) {
+    bare(activity, order).await
 }
 
 /// The largest response.
-const LARGEST: usize = 256 * 1024;
-static EXPORT: [u8; LARGEST] = [b'x'; LARGEST];
+const MAX_EXPORT_BYTES: usize = 256 * 1024;
+static EXPORT: [u8; MAX_EXPORT_BYTES] = [b'x'; MAX_EXPORT_BYTES];
 
-/// Answers this many bytes, without spending time on them.
+/// Responds with this many bytes, without spending time on them.
 #[idempotent]
 async fn export(Path(bytes): Path<usize>, _: Json<CreateOrder>) -> (StatusCode, Bytes) {
     (StatusCode::CREATED, Bytes::from_static(&EXPORT[..bytes]))
@@ -85,14 +85,14 @@ async fn export(Path(bytes): Path<usize>, _: Json<CreateOrder>) -> (StatusCode, 
 /// Takes this many milliseconds.
 #[idempotent]
 async fn slow(
-    State(seen): State<Shared>,
+    State(activity): State<Shared>,
     Path(millis): Path<u64>,
     _: Json<CreateOrder>,
 ) -> StatusCode {
-    seen.begun.fetch_add(1, Ordering::Relaxed);
+    activity.started.fetch_add(1, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_millis(millis)).await;
-    seen.runs.fetch_add(1, Ordering::Relaxed);
-    *seen.ended.lock() = Some(Instant::now());
+    activity.runs.fetch_add(1, Ordering::Relaxed);
+    *activity.ended.lock() = Some(Instant::now());
     StatusCode::CREATED
 }
 
@@ -101,7 +101,7 @@ async fn slow(
 pub(crate) struct Replica {
     pub(crate) app: Router,
     pub(crate) runtime: IdempotencyRuntime,
-    pub(crate) seen: Shared,
+    pub(crate) activity: Shared,
 }
 
 impl Replica {
@@ -110,23 +110,26 @@ impl Replica {
         let store = RedisStore::connect(redis, "bench")
             .await
             .expect("the server can be used");
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::authorization())
+        let runtime = IdempotencyRuntime::builder(Caller::authorization())
             .store(store)
             .build()
             .expect("the settings are valid");
-        let seen = Shared::default();
+        let activity = Shared::default();
         let app = Router::new()
             .route("/bare", post(bare))
             .route("/orders", post(order))
             .route("/exports/{bytes}", post(export))
             .route("/slow/{millis}", post(slow))
             .layer(Extension(runtime.clone()))
-            .with_state(Arc::clone(&seen));
-        Self { app, runtime, seen }
+            .with_state(Arc::clone(&activity));
+        Self {
+            app,
+            runtime,
+            activity,
+        }
     }
 
-    /// Sends a request, which must succeed; its response.
+    /// Sends a request, which must succeed.
     pub(crate) async fn send(&self, request: Request) -> Response {
         let response = self.app.clone().oneshot(request).await;
         let response = response.expect("a router is infallible");
@@ -135,7 +138,7 @@ impl Replica {
     }
 
     pub(crate) fn runs(&self) -> u64 {
-        self.seen.runs.load(Ordering::Relaxed)
+        self.activity.runs.load(Ordering::Relaxed)
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) async fn report(redis: &str) {
         .expect("the server answers");
     let one = Replica::start(redis).await;
     let other = Replica::start(redis).await;
-    // The first completion brings its script along.
+    // The first completion loads the script.
     one.send(request("/orders", fresh_key())).await;
 
     let from = fresh_key() << 32;
@@ -49,7 +49,7 @@ pub(crate) async fn report(redis: &str) {
         let trips = reads(&mut server).await - before - 1;
         assert_eq!(one.runs() + other.runs() - runs, 1);
         assert_eq!(replays, DUPLICATES - 1);
-        // In the first one the replicas begin to listen for changes.
+        // In the first burst, the replicas subscribe to changes.
         if burst > 0 {
             most = most.max(trips);
         }

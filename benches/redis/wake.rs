@@ -6,31 +6,34 @@ use std::{
 };
 
 use super::{
-    percentile,
     service::{Replica, fresh_key, is_replay, request},
+    stats::percentile,
     workers,
 };
 
 const TRIALS: u64 = 500;
-/// How often is looked whether the handler has begun.
-const TICK: Duration = Duration::from_micros(200);
+/// How often to check whether the handler has started.
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// The replicas have a Tokio runtime each, as processes do; in one process they share its clock.
 pub(crate) fn report(redis: &str) {
-    let (here, there) = (workers(1), workers(1));
+    let here = workers(1);
+    let there = workers(1);
     let first = here.block_on(here.spawn(start(redis.to_owned())));
     let second = there.block_on(there.spawn(start(redis.to_owned())));
-    let (first, second) = (first.expect("it starts"), second.expect("it starts"));
+    let first = first.expect("it starts");
+    let second = second.expect("it starts");
     let mut millis = Vec::new();
     for trial in 0..=TRIALS {
         let key = fresh_key();
-        // Not always at the same moment of a pause between two looks.
+        // The handler ends at different points of the duplicate's polling interval.
         let path = format!("/slow/{}", 10 + trial % 11);
-        let (one, other) = (first.clone(), second.clone());
+        let one = first.clone();
+        let other = second.clone();
         let original = request(&path, key);
         let original = here.spawn(async move { one.send(original).await });
-        while first.seen.begun.load(Ordering::Relaxed) <= trial {
-            std::thread::sleep(TICK);
+        while first.activity.started.load(Ordering::Relaxed) <= trial {
+            std::thread::sleep(POLL_INTERVAL);
         }
         let duplicate = there.spawn(async move {
             let response = other.send(request(&path, key)).await;
@@ -41,14 +44,19 @@ pub(crate) fn report(redis: &str) {
         assert!(!is_replay(
             &here.block_on(original).expect("it does not panic")
         ));
-        let ended = first.seen.ended.lock().take().expect("the handler has run");
-        // In the first one the replicas begin to listen for changes.
+        let ended = first
+            .activity
+            .ended
+            .lock()
+            .take()
+            .expect("the handler has run");
+        // In the first trial, the replicas subscribe to changes.
         if trial > 0 {
             millis.push(answered.duration_since(ended).as_secs_f64() * 1e3);
         }
     }
-    println!("MS wake_p50 {:.2}", percentile(&mut millis, 50));
-    println!("MS wake_p99 {:.2}", percentile(&mut millis, 99));
+    println!("MS wake_p50 {:.2}", percentile(&millis, 50));
+    println!("MS wake_p99 {:.2}", percentile(&millis, 99));
 }
 
 async fn start(redis: String) -> Replica {

@@ -1,4 +1,4 @@
-//! A write with the guarantee, beside the same write without it.
+//! A write with the guarantee, compared with the same write without it.
 
 use std::time::Instant;
 
@@ -6,31 +6,43 @@ use axum::Router;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
 
 use super::{
-    median,
     service::{self, fresh_key, request, send},
+    stats,
 };
 
 const ROUNDS: usize = 41;
-/// Requests of one way in one round, for each that is in flight.
+/// Requests of one variant in one round, per client.
 const REQUESTS: usize = 25;
 
-pub(crate) async fn on_postgres(url: &str) {
-    let (app, ..) = service::postgres(url).await;
-    let mut ratios = Vec::new();
-    for round in 0..=ROUNDS {
-        let by_hand = measure(&app, "/by_hand", 1).await;
-        let within = measure(&app, "/within", 1).await;
-        if round > 0 {
-            ratios.push(within / by_hand);
-        }
+#[derive(Clone, Copy)]
+struct Variant {
+    name: &'static str,
+    path: &'static str,
+}
+
+impl Variant {
+    const fn new(name: &'static str, path: &'static str) -> Self {
+        Self { name, path }
     }
-    println!("RATIO tx_vs_by_hand {:.2}", median(&mut ratios));
+}
+
+const BARE: Variant = Variant::new("bare", "/bare");
+const BARE_AGAIN: Variant = Variant::new("bare_again", "/bare");
+const BY_HAND: Variant = Variant::new("by_hand", "/by_hand");
+const LEASED: Variant = Variant::new("leased", "/leased");
+const TRANSACTION: Variant = Variant::new("transaction", "/transactional");
+const SEA_ORM: [Variant; 2] = [
+    Variant::new("bare", "/orm_bare"),
+    Variant::new("transaction", "/orm_transactional"),
+];
+
+pub(crate) async fn on_postgres(url: &str) {
+    let app = service::postgres(url).await.app;
+    compare("same_statements", &app, &[BY_HAND, TRANSACTION], 1).await;
     for in_flight in [1, 8] {
-        let [within, leased] = compare(&app, "/bare", ["/within", "/leased"], in_flight).await;
-        println!("RATIO tx_vs_bare_c{in_flight} {within:.2}");
-        println!("RATIO leased_vs_bare_c{in_flight} {leased:.2}");
-        let [orm] = compare(&app, "/orm_bare", ["/orm_within"], in_flight).await;
-        println!("RATIO sea_orm_tx_vs_bare_c{in_flight} {orm:.2}");
+        let variants = [BARE, BARE_AGAIN, TRANSACTION, LEASED];
+        compare("postgres", &app, &variants, in_flight).await;
+        compare("postgres_sea_orm", &app, &SEA_ORM, in_flight).await;
     }
 }
 
@@ -46,33 +58,27 @@ pub(crate) async fn on_sqlite() {
         .connect_with(options)
         .await;
     let app = service::sqlite(pool.expect("a database")).await;
-    let [within] = compare(&app, "/bare", ["/within"], 1).await;
-    println!("RATIO sqlite_tx_vs_bare {within:.2}");
-    let [orm] = compare(&app, "/orm_bare", ["/orm_within"], 1).await;
-    println!("RATIO sqlite_sea_orm_tx_vs_bare {orm:.2}");
+    compare("sqlite", &app, &[BARE, BARE_AGAIN, TRANSACTION], 1).await;
+    compare("sqlite_sea_orm", &app, &SEA_ORM, 1).await;
 }
 
-/// The time of each way over that of the baseline: the median of the rounds.
-async fn compare<const N: usize>(
-    app: &Router,
-    baseline: &'static str,
-    ways: [&'static str; N],
-    in_flight: usize,
-) -> [f64; N] {
-    let mut ratios = [(); N].map(|()| Vec::new());
+/// The first variant is the baseline.
+async fn compare(group: &str, app: &Router, variants: &[Variant], in_flight: usize) {
+    let mut times = vec![Vec::new(); variants.len()];
     for round in 0..=ROUNDS {
-        let bare = measure(app, baseline, in_flight).await;
-        for (way, ratios) in ways.iter().zip(&mut ratios) {
-            let ratio = measure(app, way, in_flight).await / bare;
+        for index in stats::shuffled(variants.len(), round) {
+            let time = measure(app, variants[index].path, in_flight).await;
             // The first round warms up.
             if round > 0 {
-                ratios.push(ratio);
+                times[index].push(time);
             }
         }
     }
-    ratios.map(|mut ratios| median(&mut ratios))
+    let names: Vec<_> = variants.iter().map(|variant| variant.name).collect();
+    stats::print_comparison(&format!("{group}_c{in_flight}"), &names, &times);
 }
 
+/// Returns the seconds per request.
 async fn measure(app: &Router, path: &'static str, in_flight: usize) -> f64 {
     let start = Instant::now();
     let tasks: Vec<_> = (0..in_flight)
@@ -88,5 +94,5 @@ async fn measure(app: &Router, path: &'static str, in_flight: usize) -> f64 {
     for task in tasks {
         task.await.expect("the driver does not panic");
     }
-    start.elapsed().as_secs_f64()
+    start.elapsed().as_secs_f64() / (in_flight * REQUESTS) as f64
 }

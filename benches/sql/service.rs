@@ -29,7 +29,7 @@ struct Order {
 }
 
 const INSERT: &str = "INSERT INTO orders (item) VALUES ($1)";
-const ORDERS: &str = "CREATE TABLE orders (item text NOT NULL)";
+const ORDERS: &str = "CREATE TABLE IF NOT EXISTS orders (item text NOT NULL)";
 const CLAIM: &str = include_str!("../../idempotent-runtime/src/store/sql/postgres/claim.sql");
 const RECORD: &str = include_str!("../../idempotent-runtime/src/store/sql/postgres/complete.sql");
 
@@ -38,12 +38,9 @@ macro_rules! handlers {
         mod $module {
             use super::*;
 
-            type Answer = (StatusCode, Json<Order>);
+            type Created = (StatusCode, Json<Order>);
 
-            pub(super) async fn bare(
-                State(pool): State<$pool>,
-                Json(order): Json<Order>,
-            ) -> Answer {
+            async fn bare(State(pool): State<$pool>, Json(order): Json<Order>) -> Created {
                 let mut tx = pool.begin().await.expect("a transaction");
                 let insert = sqlx::query(INSERT).bind(&order.item);
                 insert.execute(&mut *tx).await.expect("a row");
@@ -52,18 +49,18 @@ macro_rules! handlers {
             }
 
             #[idempotent]
-            pub(super) async fn leased(pool: State<$pool>, order: Json<Order>) -> Answer {
+            async fn leased(pool: State<$pool>, order: Json<Order>) -> Created {
                 bare(pool, order).await
             }
 
             #[idempotent(transaction)]
-            pub(super) async fn within(mut tx: Tx<$database>, Json(order): Json<Order>) -> Answer {
+            async fn transactional(mut tx: Tx<$database>, Json(order): Json<Order>) -> Created {
                 let insert = sqlx::query(INSERT).bind(&order.item);
                 insert.execute(&mut *tx).await.expect("a row");
                 (StatusCode::CREATED, Json(order))
             }
 
-            async fn orm_bare(db: State<DatabaseConnection>, Json(order): Json<Order>) -> Answer {
+            async fn orm_bare(db: State<DatabaseConnection>, Json(order): Json<Order>) -> Created {
                 let tx = db.begin().await.expect("a transaction");
                 order::insert(&tx, &order.item).await;
                 tx.commit().await.expect("a commit");
@@ -71,14 +68,14 @@ macro_rules! handlers {
             }
 
             #[idempotent(transaction)]
-            async fn orm_within(mut tx: Tx<$database>, Json(order): Json<Order>) -> Answer {
+            async fn orm_transactional(mut tx: Tx<$database>, Json(order): Json<Order>) -> Created {
                 order::insert(&tx.sea_orm(), &order.item).await;
                 (StatusCode::CREATED, Json(order))
             }
 
             /// Takes this many milliseconds.
             #[idempotent(transaction)]
-            pub(super) async fn slow(Path(millis): Path<u64>, tx: Tx<$database>) -> StatusCode {
+            async fn slow(Path(millis): Path<u64>, tx: Tx<$database>) -> StatusCode {
                 tokio::time::sleep(Duration::from_millis(millis)).await;
                 drop(tx);
                 StatusCode::CREATED
@@ -88,9 +85,9 @@ macro_rules! handlers {
                 Router::new()
                     .route("/bare", post(bare))
                     .route("/leased", post(leased))
-                    .route("/within", post(within))
+                    .route("/transactional", post(transactional))
                     .route("/orm_bare", post(orm_bare).with_state(pool.clone().into()))
-                    .route("/orm_within", post(orm_within))
+                    .route("/orm_transactional", post(orm_transactional))
                     .route("/slow/{millis}", post(slow))
                     .layer(Extension(runtime))
                     .with_state(pool)
@@ -101,7 +98,7 @@ macro_rules! handlers {
 handlers!(on_postgres, Postgres, PgPool);
 handlers!(on_sqlite, Sqlite, SqlitePool);
 
-/// Does what `within` does, with the same claim, write and record.
+/// Does what `transactional` does, with the same claim, write and record.
 async fn by_hand(
     State(pool): State<PgPool>,
     headers: HeaderMap,
@@ -115,14 +112,13 @@ async fn by_hand(
     let claim = sqlx::query(CLAIM)
         .bind("by hand")
         .bind(&key[..])
-        .bind(&key[..16]);
-    let claim = claim
+        .bind(&key[..16])
         .bind(&fingerprint[..])
         .bind(None::<f64>)
-        .bind(86_400_f64);
-    let claim = claim.bind(None::<&[u8]>).bind(0_i64);
-    // The library also sends the columns of a journal, which a claim leaves empty.
-    let claim = claim
+        .bind(86_400_f64)
+        .bind(None::<&[u8]>)
+        .bind(0_i64)
+        // The library also sends the columns of a journal, which a claim leaves empty.
         .bind(None::<&[u8]>)
         .bind(None::<&str>)
         .bind(None::<&[u8]>)
@@ -144,29 +140,28 @@ async fn by_hand(
     (StatusCode::CREATED, Json(order))
 }
 
-/// A service on PostgreSQL, its store and its pool of 10.
-pub(crate) async fn postgres(url: &str) -> (Router, PostgresStore, PgPool) {
+pub(crate) struct PostgresService {
+    pub(crate) app: Router,
+    pub(crate) store: PostgresStore,
+    pub(crate) pool: PgPool,
+}
+
+/// A service on PostgreSQL, with a pool of 10 connections.
+pub(crate) async fn postgres(url: &str) -> PostgresService {
     let pool = PgPoolOptions::new().max_connections(10).connect(url).await;
     let pool = pool.expect("the server answers");
     PostgresStore::migrate(&pool).await.expect("a table");
-    let orders = ORDERS.replace("TABLE", "TABLE IF NOT EXISTS");
-    let orders = sqlx::raw_sql(sqlx::AssertSqlSafe(orders));
-    orders.execute(&pool).await.expect("a table");
+    sqlx::raw_sql(ORDERS).execute(&pool).await.expect("a table");
     let store = PostgresStore::new(pool.clone(), "bench")
         .await
         .expect("a store");
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(store.clone());
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
     let runtime = runtime.build().expect("a runtime");
     let by_hand = Router::new()
         .route("/by_hand", post(by_hand))
         .with_state(pool.clone());
-    (
-        on_postgres::routes(pool.clone(), runtime).merge(by_hand),
-        store,
-        pool,
-    )
+    let app = on_postgres::routes(pool.clone(), runtime).merge(by_hand);
+    PostgresService { app, store, pool }
 }
 
 /// A service on SQLite.
@@ -176,13 +171,11 @@ pub(crate) async fn sqlite(pool: SqlitePool) -> Router {
     let store = SqliteStore::new(pool.clone(), "bench")
         .await
         .expect("a store");
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(store);
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
     on_sqlite::routes(pool, runtime.build().expect("a runtime"))
 }
 
-/// Sends a request, which must succeed; how long it took.
+/// Sends a request, which must succeed, and returns its latency in seconds.
 pub(crate) async fn send(app: &Router, request: Request) -> f64 {
     let start = Instant::now();
     let response: Response = app

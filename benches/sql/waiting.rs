@@ -1,16 +1,16 @@
-//! What others feel of many duplicates that wait.
+//! The latency of an unrelated query while many duplicates wait.
 
 use std::time::{Duration, Instant};
 
 use super::{
-    percentile,
-    service::{self, fresh_key, request, send},
+    service::{self, PostgresService, fresh_key, request, send},
+    stats::percentile,
 };
 
 const DUPLICATES: usize = 50;
 
 pub(crate) async fn report(url: &str) {
-    let (app, _, pool) = service::postgres(url).await;
+    let PostgresService { app, pool, .. } = service::postgres(url).await;
     let key = fresh_key();
     let duplicates: Vec<_> = (0..DUPLICATES)
         .map(|_| {
@@ -34,5 +34,5 @@ pub(crate) async fn report(url: &str) {
     for duplicate in duplicates {
         duplicate.await.expect("answered");
     }
-    println!("MS unrelated_request_p99 {:.1}", percentile(&mut times, 99));
+    println!("MS unrelated_request_p99 {:.1}", percentile(&times, 99));
 }

@@ -18,6 +18,7 @@ use tower::ServiceExt as _;
 use super::{
     postgres_server, redis_server,
     service::{Service, sqlite_pool},
+    stats,
 };
 
 const FEW: usize = 1_000;
@@ -54,17 +55,11 @@ async fn compare(store: &str, routers: [Router; 2]) {
                 let start = Instant::now();
                 let Ok(response) = router.clone().oneshot(request.expect("a request")).await;
                 let html = to_bytes(response.into_body(), usize::MAX).await;
-                times.push(start.elapsed());
+                times.push(start.elapsed().as_secs_f64());
                 assert!(String::from_utf8_lossy(&html.expect("a page")).contains("POST /failing"));
             }
         }
-        let [few, many] = times.map(|mut times| {
-            times.sort();
-            times[ROUNDS / 2].as_secs_f64() * 1e3
-        });
-        println!("MS {store}_admin_{page}_1k {few:.2}");
-        println!("MS {store}_admin_{page}_100k {many:.2}");
-        println!("RATIO {store}_admin_{page}_100k_vs_1k {:.2}", many / few);
+        stats::print_comparison(&format!("{store}_admin_{page}"), &["1k", "100k"], &times);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The time to list open journals, beside few and beside many records.
+//! The time to list open journals, among few and among many records.
 //!
 //! Each size has a server or a file of its own, so that the two measurements can take turns. The
 //! records are written in bulk, and have no valid content.
@@ -11,9 +11,9 @@ use std::{
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    MemoryStore, StorageKey,
+    MemoryStore,
     operator::JournalFilter,
-    store::{Entry, Fingerprint, Record, Store as _, Token},
+    store::{Entry, Fingerprint, Record, StorageKey, Store as _, Token},
 };
 use sha2::{Digest as _, Sha256};
 use sqlx::PgPool;
@@ -21,6 +21,7 @@ use sqlx::PgPool;
 use super::{
     postgres_server, redis_server,
     service::{NAMESPACE, Service, sqlite_pool},
+    stats,
 };
 
 const JOURNALS: usize = 100;
@@ -59,17 +60,11 @@ async fn compare(store: &str, services: [Service; 2]) {
         for (service, times) in services.iter().zip(&mut times) {
             let start = Instant::now();
             let page = service.runtime.journals(&JournalFilter::new()).await;
-            times.push(start.elapsed());
+            times.push(start.elapsed().as_secs_f64());
             assert_eq!(page.expect("a page").journals.len(), JOURNALS);
         }
     }
-    let [few, many] = times.map(|mut times| {
-        times.sort();
-        times[ROUNDS / 2].as_secs_f64() * 1e3
-    });
-    println!("MS {store}_list_1k {few:.2}");
-    println!("MS {store}_list_1m {many:.2}");
-    println!("RATIO {store}_list_1m_vs_1k {:.2}", many / few);
+    stats::print_comparison(&format!("{store}_list"), &["1k", "1m"], &times);
 }
 
 async fn in_memory(records: i64) -> Service {
@@ -89,11 +84,7 @@ async fn in_memory(records: i64) -> Service {
 }
 
 async fn on_sqlite(path: &Path, records: i64) -> Service {
-    const FILL: &str = "
-        WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < $2)
-        INSERT INTO idempotency_records (namespace, key, token, fingerprint, expires_at, record)
-        SELECT $1, randomblob(32), zeroblob(16), zeroblob(33), (unixepoch() + 86400) * 1000, x'00'
-        FROM numbers ORDER BY 2";
+    const FILL: &str = include_str!("fill_sqlite.sql");
     let pool = sqlite_pool(path).await;
     let service = Service::on_sqlite(pool.clone()).await;
     let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);
@@ -102,11 +93,7 @@ async fn on_sqlite(path: &Path, records: i64) -> Service {
 }
 
 async fn on_redis(url: &str, records: i64) -> Service {
-    const FILL: &str = "
-        for n = 1, tonumber(ARGV[2]) do
-          local key = string.format('%s:{%d}:%02x%062x', ARGV[1], n % 64, n % 256, n)
-          redis.call('SET', key, 'IDP1C', 'EX', 86400)
-        end";
+    const FILL: &str = include_str!("fill_redis.lua");
     // A blocking connection has no response timeout, and the script takes seconds.
     let mut client = redis::Client::open(url).expect("a valid URL");
     let mut fill = redis::cmd("EVAL");
@@ -116,10 +103,7 @@ async fn on_redis(url: &str, records: i64) -> Service {
 }
 
 async fn on_postgres(url: &str, records: i64) -> Service {
-    const FILL: &str = "
-        INSERT INTO idempotency_records (namespace, key, token, fingerprint, expires_at, record)
-        SELECT $1, sha256(int8send(n)), int8send(n), int8send(n), now() + interval '1 day', int8send(n)
-        FROM generate_series(1, $2::bigint) n";
+    const FILL: &str = include_str!("fill_postgres.sql");
     let pool = PgPool::connect(url).await.expect("the server answers");
     let service = Service::on_postgres(pool.clone()).await;
     let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);

@@ -1,19 +1,6 @@
-//! What steps cost, and what the list of open journals costs.
+//! The round trips of steps, and the time to list open journals.
 //!
-//! Starts its own Redis and PostgreSQL servers. Each line begins with the name of a store.
-//!
-//! | line | is |
-//! |---|---|
-//! | `RTT .._no_steps`, `_one_call`, `_two_calls` | round trips of a first request, for a caller with a subject |
-//! | the same with `_replay` | round trips of its replay |
-//! | `PINGS postgres_..` | further round trips with which the pool of `sqlx` tests a connection before and after each use |
-//! | `MS .._list_1k`, `_list_1m` | median time to list 100 open journals beside a thousand and a million records |
-//! | `RATIO .._list_1m_vs_1k` | the second time over the first |
-//! | `MS .._admin_journals_1k`, `_100k`, and their `RATIO` | median time to render the first page of 1,000 and of 100,000 open journals |
-//! | the same with `_admin_overview_` | the overview, which also counts the journals |
-//!
-//! `cargo bench --features redis,sql --bench steps -- trips` runs one part: `trips`, `list`,
-//! `admin`.
+//! `benches/README.md` describes the method and the output.
 #![expect(
     clippy::disallowed_methods,
     clippy::expect_used,
@@ -26,11 +13,17 @@ mod trips;
 mod list;
 mod admin;
 mod service;
-#[path = "../sql/server.rs"]
+#[path = "../common/postgres_server.rs"]
 mod postgres_server;
-#[path = "../redis/server.rs"]
+#[path = "../common/redis_server.rs"]
 #[expect(dead_code, reason = "this benchmark has no outage")]
 mod redis_server;
+#[path = "../common/stats.rs"]
+mod stats;
+#[path = "../common/args.rs"]
+mod args;
+
+use self::args::is_selected;
 
 #[tokio::main(worker_threads = 2)]
 async fn main() {
@@ -38,22 +31,13 @@ async fn main() {
     if std::env::args().any(|arg| arg == "--test" || arg == "--list") {
         return;
     }
-    if asked_for("trips") {
+    if is_selected("trips") {
         trips::report().await;
     }
-    if asked_for("list") {
+    if is_selected("list") {
         list::report().await;
     }
-    if asked_for("admin") {
+    if is_selected("admin") {
         admin::report().await;
     }
-}
-
-/// True if the command line names this part, or no part.
-fn asked_for(part: &str) -> bool {
-    let mut named = std::env::args()
-        .skip(1)
-        .filter(|arg| !arg.starts_with("--"))
-        .peekable();
-    named.peek().is_none() || named.any(|name| name == part)
 }

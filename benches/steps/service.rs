@@ -46,8 +46,7 @@ pub(crate) struct Service {
 
 impl Service {
     pub(crate) fn new(store: impl Store) -> Self {
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::subject())
+        let runtime = IdempotencyRuntime::builder(Caller::subject())
             // A short stall of the machine must not cause probes and repeated commands.
             .settings(Settings::default().store_timeout(Duration::from_secs(5)))
             .store(store)

@@ -64,9 +64,8 @@ async fn create_order(
 async fn app(url: &str) -> Result<Router, BoxError> {
     let store = PostgresStore::connect(url, "diesel-orders").await?;
     store.pool().execute(include_str!("schema.sql")).await?;
-    let runtime = IdempotencyRuntime::builder()
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         // This example has no authentication. A real service needs `Caller::subject()`.
-        .caller(Caller::shared())
         .store(store)
         .build()?;
     Ok(Router::new()

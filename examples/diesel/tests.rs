@@ -14,7 +14,7 @@ use diesel_async::{RunQueryDsl as _, SimpleAsyncConnection as _};
 use diesel_orders::bridge::DieselTx;
 use idempotent_runtime::{Tx, sqlx::Postgres, testing::assert_idempotent};
 use idempotent_tests::{
-    http::{keyed, send},
+    http::{Outcome, keyed, send},
     postgres::PostgresDatabase,
     process::{Kill, Process, arguments, is_listening},
 };
@@ -38,6 +38,7 @@ async fn ordered_items(database: &PostgresDatabase) -> Vec<String> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_create_one_order() {
     let database = PostgresDatabase::new().await;
     let app = app(database.url()).await.unwrap();
@@ -48,13 +49,14 @@ async fn duplicates_create_one_order() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_error_response_rolls_the_order_back_and_frees_the_key() {
     let database = PostgresDatabase::new().await;
     let app = app(database.url()).await.unwrap();
     let sold_out = send(&app, keyed("/orders", "k", r#"{"item":"coffee"}"#)).await;
-    assert_eq!(sold_out.outcome(), (409, false));
+    sold_out.assert_fresh(409);
     let created = send(&app, keyed("/orders", "k", TEA)).await;
-    assert_eq!(created.outcome(), (201, false));
+    created.assert_fresh(201);
     assert_eq!(ordered_items(&database).await, ["tea"]);
 }
 
@@ -70,6 +72,7 @@ async fn service() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_killed_process_and_a_retry_leave_one_order() {
     for (at, is_committed) in [
         ("recording in the transaction", false),
@@ -92,12 +95,13 @@ async fn a_killed_process_and_a_retry_leave_one_order() {
 
         let app = app(database.url()).await.unwrap();
         let retry = send(&app, keyed("/orders", "k", TEA)).await;
-        assert_eq!(retry.outcome(), (201, is_committed), "{at}");
+        assert_eq!(retry.outcome(), Outcome::new(201, is_committed), "{at}");
         assert_eq!(ordered_items(&database).await, ["tea"], "{at}");
     }
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_violation_in_a_savepoint_names_its_constraint_and_spares_the_transaction() {
     let database = PostgresDatabase::new().await;
     let mut tx = begin(&database).await;
@@ -121,6 +125,7 @@ async fn a_violation_in_a_savepoint_names_its_constraint_and_spares_the_transact
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_same_sql_works_with_parameters_of_different_types() {
     let database = PostgresDatabase::new().await;
     let mut tx = begin(&database).await;
@@ -155,6 +160,7 @@ struct Cup {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn null_enums_and_arrays_of_enums_can_be_parameters() {
     let database = PostgresDatabase::new().await;
     let mut tx = begin(&database).await;

@@ -63,7 +63,7 @@ impl Argument {
         if !matches!(pattern, Pat::Ident(_) | Pat::Wild(_)) {
             errors.push(Error::new_spanned(
                 &*pattern,
-                "a `Tx` can't be taken apart: write `mut tx`",
+                "a `Tx` can't be destructured: write `mut tx`",
             ));
             *pattern = match bindings(pattern).first() {
                 Some(name) => parse_quote!(mut #name),

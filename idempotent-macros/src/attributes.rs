@@ -23,7 +23,7 @@ const OUTER: [&str; 8] = [
 /// user's own function, because they may read its arguments or rewrite its body.
 pub(crate) fn is_outer(attr: &Attribute, is_transactional: bool) -> bool {
     let path = path(attr);
-    // The inner function has a `Tx`, which `debug_handler` refuses because Axum cannot extract it.
+    // The inner function has a `Tx`, which `debug_handler` rejects because Axum cannot extract it.
     OUTER.iter().any(|name| path.is_ident(name))
         || (is_transactional && ends_with(&path, "debug_handler"))
 }

@@ -1,5 +1,5 @@
 //! Checks of types by the compiler. A macro sees only the name of a type, which can be an alias. So
-//! it generates code that compiles only if the types are right. The error texts are in the
+//! it generates code that compiles only if the types are right. The error messages are in the
 //! runtime's module `handler_bounds`.
 
 use proc_macro2::{Ident, Span, TokenStream};
@@ -104,13 +104,14 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
         );
     };
     let import = import(&options.runtime);
+    // `return` prevents `clippy::implicit_return`.
     quote! {
         let #response = #body.await;
         {
             #import
             #check
         }
-        #response
+        return #response;
     }
 }
 
@@ -118,7 +119,8 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
 /// compiler reports the error at `place`.
 fn check(ty: &Type, method: &str, require: &str, place: Span) -> TokenStream {
     let at = Span::mixed_site().located_at(place);
-    let (method, require) = (Ident::new(method, at), Ident::new(require, at));
+    let method = Ident::new(method, at);
+    let require = Ident::new(require, at);
     quote_spanned! {at=>
         __idempotent_bounds::#require((&&&&&__idempotent_bounds::Probe::<#ty>::NEW).#method());
     }

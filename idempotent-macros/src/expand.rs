@@ -5,10 +5,14 @@
 //! reads the key.
 //!
 //! ```text
-//! pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> Run<impl Future<Output = Json<Order>>> {
+//! pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>)
+//!     -> HandlerFuture<impl Future<Output = Json<Order>>>
+//! {
 //!     async fn create_order(State(db): State<Db>, Json(req): Json<NewOrder>) -> Json<Order> { .. }
 //!     let _ = || { /* checks of the types, never called */ };
-//!     Run::new(const { &Options { .. } }, req, |req, is_keyed| (values, create_order(db, req)))
+//!     HandlerFuture::new(const { &Options { .. } }, req, |req, is_keyed| {
+//!         (values, create_order(db, req))
+//!     })
 //! }
 //! ```
 //!
@@ -17,7 +21,7 @@
 //! future that runs after the `BEGIN`.
 //!
 //! ```text
-//!     Run::transactional(const { &Options { .. } }, req, |req, is_keyed| {
+//!     HandlerFuture::transactional(const { &Options { .. } }, req, |req, is_keyed| {
 //!         let (tx, run_in) = tx.split();
 //!         (values, run_in, async move { create_order(db, tx(), req).await })
 //!     })
@@ -85,7 +89,8 @@ fn expand_others_first(
     options: &AttributeOptions,
     function: &Function,
 ) -> Option<TokenStream> {
-    let (mut when_true, mut when_false) = (function.clone(), function.clone());
+    let mut when_true = function.clone();
+    let mut when_false = function.clone();
     if let Some(condition) = conditions::resolve_first(&mut when_true.sig, true) {
         conditions::resolve_first(&mut when_false.sig, false);
         return Some(quote! {
@@ -118,8 +123,10 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
     let mut body = function.body.clone();
     let uses = subject::use_in_body(options, arguments);
     if !uses.is_empty() {
-        let at = Span::mixed_site().located_at(function.brace.span.close());
-        body = quote_spanned!(at=> #uses { #body });
+        // The body keeps the user's braces, so that lints about its last expression stay in place.
+        // The constant prevents `unused_braces`.
+        let block = function.block(quote!(const _: () = (); #body));
+        body = quote!(#uses #block);
     }
     let inner_body = function.block(checks::returned_value(handler, body));
 
@@ -127,18 +134,21 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
     let checks = checks::signature(handler, &inner, has_errors);
     let run = run(handler, &inner);
     let attrs_in_body = &function.inner_attrs;
-    let outer_body = function.block(quote! {
+    // `return` prevents `clippy::implicit_return`.
+    let statements = quote! {
         #attrs_in_body
         #(#inner_attrs)*
         #inner_signature #inner_body
         #checks
-        #run
-    });
+        return #run;
+    };
+    // With the span of the whole body, `clippy::too_many_lines` would report this function too.
+    let outer_body = quote_spanned!(function.brace.span.close()=> { #statements });
     quote!(#(#outer_attrs)* #outer_signature #outer_body)
 }
 
-/// `pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> Run<impl Future<Output =
-/// Json<Order>>>`
+/// `pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> HandlerFuture<impl
+/// Future<Output = Json<Order>>>`
 ///
 /// The first and the last token have the spans of the user's function. Otherwise the function would
 /// count as generated, and the compiler would hide lints about it. The inner function has the same
@@ -158,7 +168,9 @@ fn outer_signature(handler: &Handler) -> TokenStream {
         paren_token,
         ..
     } = &function.sig;
-    let (runtime, vis, bounds) = (&options.runtime, &function.vis, &generics.where_clause);
+    let runtime = &options.runtime;
+    let vis = &function.vis;
+    let bounds = &generics.where_clause;
 
     let at = Span::mixed_site().located_at(ident.span());
     let (last, last_type) = handler.last_argument();
@@ -166,7 +178,8 @@ fn outer_signature(handler: &Handler) -> TokenStream {
         .iter()
         .filter(|argument| argument.name != last)
         .map(|argument| {
-            let (name, ty) = (&argument.name, argument.extracted_type(options));
+            let name = &argument.name;
+            let ty = argument.extracted_type(options);
             quote_spanned!(at=> #name: #ty,)
         });
     let key_is_argument = options
@@ -174,7 +187,7 @@ fn outer_signature(handler: &Handler) -> TokenStream {
         .map(|_| quote_spanned!(at=> , true));
     let mut inputs = TokenStream::new();
     paren_token.surround(&mut inputs, |tokens| {
-        tokens.extend(quote_spanned!(at=> #(#before)* #last: #runtime::Idempotent<#last_type #key_is_argument>));
+        tokens.extend(quote_spanned!(at=> #(#before)* #last: #runtime::handler::Idempotent<#last_type #key_is_argument>));
     });
 
     let end = match output.to_token_stream().into_iter().last() {
@@ -190,7 +203,7 @@ fn outer_signature(handler: &Handler) -> TokenStream {
         let marker = format_ident!("{marker}", span = at);
         quote_spanned!(at=> , #runtime::openapi::#marker)
     });
-    let output = quote_spanned!(at=> -> #runtime::Run<#future #marker);
+    let output = quote_spanned!(at=> -> #runtime::handler::HandlerFuture<#future #marker);
     quote!(#vis #fn_token #ident #generics #inputs #output #closing #bounds)
 }
 
@@ -231,8 +244,8 @@ fn inner_value(sig: &Signature) -> TokenStream {
     }
 }
 
-/// Generates the call of `Run::new` or `Run::transactional`, which runs the handler or replays its
-/// response.
+/// Generates the call of `HandlerFuture::new` or `HandlerFuture::transactional`, which runs the
+/// handler or replays its response.
 fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     let Handler {
         options,
@@ -240,7 +253,8 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
         arguments,
         ..
     } = handler;
-    let (runtime, ident) = (&options.runtime, &function.sig.ident);
+    let runtime = &options.runtime;
+    let ident = &function.sig.ident;
     // If the future is not `Send`, the compiler shows the error at the name of the handler.
     let at = Span::mixed_site().located_at(ident.span());
     let values = arguments.iter().map(Argument::value);
@@ -252,7 +266,8 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
         future = quote_spanned!(at=> #runtime::__private::handler_bounds::require_send(#future));
     }
 
-    let (fields, name) = (&options.fields, ident.unraw().to_string());
+    let fields = &options.fields;
+    let name = ident.unraw().to_string();
 
     let run_options = quote! {
         const {
@@ -266,7 +281,7 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     let (last, _) = handler.last_argument();
     if !handler.is_transactional() {
         return quote! {
-            #runtime::Run::new(#run_options, #last, |#last, __idempotent_is_keyed| (#values, #future))
+            #runtime::handler::HandlerFuture::new(#run_options, #last, |#last, __idempotent_is_keyed| (#values, #future))
         };
     }
     let run_in = format_ident!("__idempotent_run_in");
@@ -277,7 +292,7 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
         },
     );
     quote! {
-        #runtime::Run::transactional(#run_options, #last, |#last, __idempotent_is_keyed| {
+        #runtime::handler::HandlerFuture::transactional(#run_options, #last, |#last, __idempotent_is_keyed| {
             #(#txs)*
             (#values, #run_in, #future)
         })

@@ -18,13 +18,13 @@ pub(crate) struct Function {
     pub(crate) vis: Visibility,
     pub(crate) sig: Signature,
     pub(crate) brace: Brace,
-    /// Attributes of the function that stand in its body, such as `#![allow(..)]`.
+    /// Attributes of the function inside its body, such as `#![allow(..)]`.
     pub(crate) inner_attrs: TokenStream,
     pub(crate) body: TokenStream,
 }
 
 impl Function {
-    /// Makes a block with the braces of the user's function, so that the compiler shows errors
+    /// Creates a block with the braces of the user's function, so that the compiler shows errors
     /// about the block there.
     pub(crate) fn block(&self, content: TokenStream) -> TokenStream {
         let mut block = TokenStream::new();

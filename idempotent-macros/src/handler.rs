@@ -113,34 +113,34 @@ impl Handler {
 fn broken_rules(function: &Function) -> Vec<Error> {
     let sig = &function.sig;
     let mut errors = Vec::from_iter(attributes::conflict(&function.attrs, "idempotent"));
-    let mut refuse = |place: Span, message: &str| errors.push(Error::new(place, message));
+    let mut reject = |place: Span, message: &str| errors.push(Error::new(place, message));
     if sig.asyncness.is_none() {
-        refuse(
+        reject(
             sig.fn_token.span,
             "an `#[idempotent]` handler must be an `async fn`: add `async`",
         );
     }
     if let Safety::Unsafe(token) = &sig.safety {
-        refuse(
+        reject(
             token.span,
             "an `#[idempotent]` handler can't be `unsafe`, because Axum can't call it: remove `unsafe`",
         );
     }
     if let Some(abi) = &sig.abi {
-        refuse(
+        reject(
             abi.span(),
             "an `#[idempotent]` handler can't be `extern`, because Axum can't call it: remove `extern`",
         );
     }
     if let Some(receiver) = sig.receiver() {
-        refuse(
+        reject(
             receiver.self_token.span,
             "an `#[idempotent]` handler can't take `self`: put shared data into Axum's `State`",
         );
     } else if let Some(place) =
         find_self_type(sig.to_token_stream()).or_else(|| find_self_type(function.body.clone()))
     {
-        refuse(
+        reject(
             place,
             "an `#[idempotent]` handler can't use `Self`: write the name of the type",
         );

@@ -86,7 +86,7 @@ impl AttributeOptions {
             errors.extend(options.add(item, &earlier).err());
             earlier.extend(option_name(item));
         }
-        let (refused, why) = match find("key") {
+        let (rejected, why) = match find("key") {
             Some(_) => (
                 "ignore",
                 "the body is not compared if the handler has a `key`: remove `ignore`, and name what must be equal, \
@@ -97,7 +97,7 @@ impl AttributeOptions {
                 "without the option `key`, the whole body is compared: remove `compare`, or add `key`",
             ),
         };
-        errors.extend(find(refused).map(|option| Error::new(option.span(), why)));
+        errors.extend(find(rejected).map(|option| Error::new(option.span(), why)));
         if let (Some(option), Some(_)) = (find("shared_scope"), find("subject")) {
             let why =
                 "`shared_scope` is for callers without a `subject`: remove one of the two options";
@@ -171,7 +171,8 @@ impl AttributeOptions {
             "transaction" if matches!(meta, Meta::Path(_)) => {}
             "transaction" => self.tx = Some(value(meta, "the name of an argument")?),
             _ => {
-                let (field, value) = (format_ident!("{name}"), self.field(&name, meta)?);
+                let field = format_ident!("{name}");
+                let value = self.field(&name, meta)?;
                 self.fields.push(quote!(#field: #value));
             }
         }
@@ -194,20 +195,17 @@ impl AttributeOptions {
             "ignore" => return json_pointers(meta),
             "on_lost_run" => {
                 let why = "a transaction needs no `on_lost_run`, because a crash rolls it back";
-                self.refuse_in_transaction(meta, why)?;
+                self.reject_in_transaction(meta, why)?;
                 let retry = ("retry", "after a crash, a retry runs the handler again");
                 let choice = choice(meta, [retry, ("unknown", "a retry gets a 409")])?;
                 return Ok(quote!(#runtime::OnLostRun::#choice));
             }
             "on_store_failure" => {
-                let open = (
-                    "open",
-                    "the handler runs without protection against duplicates",
-                );
+                let open = ("open", "the handler fails open");
                 let choice = choice(meta, [open, ("closed", "the request gets a 503")])?;
                 if choice == "Open" {
                     let why = "a handler in a transaction can't run without the store";
-                    self.refuse_in_transaction(meta, why)?;
+                    self.reject_in_transaction(meta, why)?;
                 }
                 quote!(#runtime::OnStoreFailure::#choice)
             }
@@ -215,12 +213,12 @@ impl AttributeOptions {
             "wait" => duration(meta, "0s", "60s")?,
             "lease" => {
                 let why = "a transaction has no lease, because a crash frees its key";
-                self.refuse_in_transaction(meta, why)?;
+                self.reject_in_transaction(meta, why)?;
                 duration(meta, "1s", "1h")?
             }
             "verdict" => {
                 let path: Path = value(meta, "a path")?;
-                return Ok(quote!(#runtime::__private::handler_bounds::verdict(#path)));
+                return Ok(quote!(&#runtime::__private::handler_bounds::verdict(#path)));
             }
             _ => {
                 let name: LitStr = value(meta, "a string")?;
@@ -233,7 +231,7 @@ impl AttributeOptions {
         Ok(quote!(::core::option::Option::Some(#value)))
     }
 
-    fn refuse_in_transaction(&self, option: &Meta, why: &str) -> Result<()> {
+    fn reject_in_transaction(&self, option: &Meta, why: &str) -> Result<()> {
         let name = path_to_string(option.path());
         match self.transaction {
             Some(_) => error(option, format!("{why}: remove `{name}` or `transaction`")),
@@ -267,7 +265,7 @@ pub(crate) fn example(name: &str) -> String {
     )
 }
 
-/// Reads the value after `=`. `kind` describes the expected value in the error text, such as "a
+/// Reads the value after `=`. `kind` describes the expected value in the error message, such as "a
 /// path".
 fn value<T: Parse>(meta: &Meta, kind: &str) -> Result<T> {
     let name = path_to_string(meta.path());
@@ -282,7 +280,7 @@ fn value<T: Parse>(meta: &Meta, kind: &str) -> Result<T> {
     })
 }
 
-/// Reads a text that names a variant of an enum: `"open"` becomes `Open`. `choices` has the two
+/// Reads a string that names a variant of an enum: `"open"` becomes `Open`. `choices` has the two
 /// allowed texts and their meanings.
 fn choice(meta: &Meta, choices: [(&str, &str); 2]) -> Result<Ident> {
     let text: LitStr = value(meta, "a string")?;
@@ -296,7 +294,7 @@ fn choice(meta: &Meta, choices: [(&str, &str); 2]) -> Result<Ident> {
     error(&text, format!("`{name}` can be {}", choices.join(" or ")))
 }
 
-fn duration(meta: &Meta, least: &str, most: &str) -> Result<TokenStream> {
+fn duration(meta: &Meta, min: &str, max: &str) -> Result<TokenStream> {
     let text: LitStr = value(meta, "a string")?;
     let name = path_to_string(meta.path());
     let parse = |duration: &str| {
@@ -308,13 +306,14 @@ fn duration(meta: &Meta, least: &str, most: &str) -> Result<TokenStream> {
         })
     };
     let duration = parse(&text.value())?;
-    if duration < parse(least)? || duration > parse(most)? {
+    if duration < parse(min)? || duration > parse(max)? {
         return error(
             &text,
-            format!("`{name}` is out of range: it can be `{least}` to `{most}`"),
+            format!("`{name}` is out of range: it can be `{min}` to `{max}`"),
         );
     }
-    let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos());
+    let seconds = duration.as_secs();
+    let nanos = duration.subsec_nanos();
     Ok(quote!(::core::time::Duration::new(#seconds, #nanos)))
 }
 
@@ -335,14 +334,14 @@ fn json_pointers(meta: &Meta) -> Result<TokenStream> {
     Ok(quote!(&[#(#items),*]))
 }
 
-/// Checks a JSON pointer (RFC 6901) of the option `ignore`. Refuses the empty pointer too, because
+/// Checks a JSON pointer (RFC 6901) of the option `ignore`. Rejects the empty pointer too, because
 /// it stands for the whole body. Then retries would never be compared.
 fn check_pointer(literal: &LitStr) -> Result<()> {
     let pointer = literal.value();
     if pointer.is_empty() {
         return error(
             literal,
-            "an empty pointer would ignore the whole body: name a JSON member, such as `/sentAt`",
+            "an empty pointer would ignore the whole body: name a JSON field, such as `/sentAt`",
         );
     }
     if !pointer.starts_with('/') {
@@ -397,7 +396,8 @@ mod tests {
     /// For the tests below: reads the options of an attribute. Returns the fields for the runtime's
     /// `Options`, without spaces, and the number of errors.
     fn parse(options: &str) -> (Vec<String>, usize) {
-        let (mut errors, tokens) = (Vec::new(), options.parse().expect("tokens"));
+        let mut errors = Vec::new();
+        let tokens = options.parse().expect("tokens");
         let options = AttributeOptions::parse(tokens, &mut errors).expect("the runtime");
         let fields = options
             .fields
@@ -463,7 +463,7 @@ mod tests {
             ),
             (
                 "verdict = a::b",
-                "verdict:rt::__private::handler_bounds::verdict(a::b)",
+                "verdict:&rt::__private::handler_bounds::verdict(a::b)",
             ),
             ("ignore(\"/a\", \"/b\")", "ignore:&[\"/a\",\"/b\"]"),
         ] {

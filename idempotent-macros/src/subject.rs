@@ -78,7 +78,9 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
         return quote!(::core::default::Default::default());
     }
     let mentioned = mentioned(options, arguments);
-    let (mut names, mut patterns, mut bound) = (Vec::new(), Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut patterns = Vec::new();
+    let mut bound = Vec::new();
     for Argument { declared, name, .. } in arguments {
         let bindings = bindings(&declared.pat);
         if bindings.iter().any(|binding| mentioned.contains(binding)) {
@@ -89,7 +91,8 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
             bound.extend(bindings);
         }
     }
-    let (runtime, bound) = (&options.runtime, use_names(&bound));
+    let runtime = &options.runtime;
+    let bound = use_names(&bound);
     let value = |expression: &Expr| {
         let at = Span::mixed_site().located_at(expression.span());
         let expression = without_borrow_lints(expression.to_token_stream());
@@ -107,10 +110,10 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     });
     let key = options.expression("key").map(|key| {
         let (at, key) = value(key);
-        quote_spanned! {at=> key: #some({
+        quote_spanned! {at=> key: {
             use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadKey as _};
             (&&&&&&__idempotent_bounds::KeyValue(#key)).__idempotent_key()
-        }),}
+        },}
     });
     // Clippy reports a `..` after all fields.
     let others =
@@ -210,7 +213,8 @@ fn mentioned(options: &AttributeOptions, arguments: &[Argument]) -> Vec<Ident> {
 
 /// All names that an expression may read, without `r#`.
 fn names_in(tokens: TokenStream) -> Vec<Ident> {
-    let (mut names, mut dots) = (Vec::new(), 0);
+    let mut names = Vec::new();
+    let mut dots = 0;
     for token in tokens {
         let is_dot = matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '.');
         match token {

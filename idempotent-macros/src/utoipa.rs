@@ -43,9 +43,11 @@ pub(crate) fn extend(
     }
 
     // The number keeps the types apart if a handler has several `#[utoipa::path]`.
-    let (handler, number) = (function.sig.ident.unraw(), function.attrs.len());
+    let handler = function.sig.ident.unraw();
+    let number = function.attrs.len();
     let name = format_ident!("__idempotent_openapi_{handler}_{number}");
-    let (root, runtime) = (&list.path.leading_colon, &options.runtime);
+    let root = &list.path.leading_colon;
+    let runtime = &options.runtime;
     let modules = list.path.segments.iter().rev().skip(1).rev();
     let addition = Addition {
         name: &name,

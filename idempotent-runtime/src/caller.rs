@@ -8,7 +8,10 @@ use axum::{
     response::Response,
 };
 
-use crate::storage_key::{Part, Scope};
+use crate::{
+    idempotency_key::KeySource,
+    storage_key::{Part, Scope},
+};
 
 const CREDENTIAL_HEADERS: [&str; 4] = ["authorization", "cookie", "x-api-key", "x-auth-token"];
 
@@ -77,7 +80,7 @@ enum Source {
     Shared,
 }
 
-/// How the service recognises who has sent a request.
+/// How the service identifies the caller of a request.
 ///
 /// Two callers never share a record, even if both send the same key. [`or`](Self::or) adds another
 /// way to find the caller, for requests whose caller is still unknown. If no way finds the caller,
@@ -125,8 +128,7 @@ impl Caller {
         Source::Peer.into()
     }
 
-    /// A function of your own. It returns the caller, `None`, or a response that refuses the
-    /// request.
+    /// A custom function. It returns the caller, `None`, or a response that rejects the request.
     ///
     /// If the function returns a response, the client gets this response unchanged. Nothing is
     /// stored, and the handler does not run.
@@ -168,7 +170,7 @@ impl Caller {
 
     /// Names further headers that contain credentials. If a request has such a header,
     /// [`peer`](Self::peer) finds no caller, because several users can share one address. If a name
-    /// is not a valid header name, [`build`](crate::Builder::build) returns an error.
+    /// is not a valid header name, [`build`](crate::RuntimeBuilder::build) returns an error.
     #[must_use]
     pub fn credential_headers<I>(mut self, names: I) -> Self
     where
@@ -179,7 +181,7 @@ impl Caller {
         self
     }
 
-    /// Returns an error text for each invalid name in `credential_headers`.
+    /// Returns an error message for each invalid name in `credential_headers`.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let names = self.credential_headers.iter();
         let invalid = names.filter(|name| HeaderName::from_bytes(name.as_bytes()).is_err());
@@ -195,17 +197,17 @@ impl Caller {
         &self,
         parts: &Parts,
         scope: &mut Scope,
-        key_is_argument: bool,
-    ) -> Result<Found, Response> {
+        key_source: KeySource,
+    ) -> Result<Identity, Response> {
         let is_weak = |source: &Source| matches!(source, Source::Peer | Source::Shared);
         for source in self
             .sources
             .iter()
-            .filter(|source| !key_is_argument || !is_weak(source))
+            .filter(|source| key_source == KeySource::Header || !is_weak(source))
         {
             if let Some((part, caller)) = self.find(source, parts)? {
                 scope.caller(part, &caller);
-                return Ok(Found::Caller);
+                return Ok(Identity::Known);
             }
         }
         let reasons = self
@@ -213,7 +215,7 @@ impl Caller {
             .iter()
             .map(|source| self.explain(source, parts));
         let reasons = reasons.collect::<Vec<_>>().join("; ");
-        Ok(Found::Nobody(format!(
+        Ok(Identity::Unknown(format!(
             "{reasons}; or add `subject = ..` to the attribute of the handler"
         )))
     }
@@ -265,10 +267,10 @@ impl Caller {
 }
 
 /// Whether the caller of a request is known.
-pub(crate) enum Found {
-    Caller,
+pub(crate) enum Identity {
+    Known,
     /// The caller is unknown, for this reason.
-    Nobody(String),
+    Unknown(String),
 }
 
 impl From<Source> for Caller {
@@ -296,7 +298,8 @@ fn credentials(headers: &HeaderMap) -> Option<CallerName<'_>> {
         .as_bytes()
         .trim_ascii()
         .splitn(2, |&byte| byte == b' ');
-    let (scheme, credentials) = (words.next()?, words.next()?.trim_ascii());
+    let scheme = words.next()?;
+    let credentials = words.next()?.trim_ascii();
     // The scheme is case-insensitive (RFC 9110, section 11.1).
     let part = match scheme {
         _ if scheme.eq_ignore_ascii_case(b"bearer") => Part::Bearer,

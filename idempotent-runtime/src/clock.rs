@@ -1,4 +1,4 @@
-//! The current time, pauses and time limits.
+//! The current time, backoff and timeouts.
 
 #[cfg(any(feature = "redis", feature = "_sql"))]
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
@@ -34,7 +34,7 @@ pub(crate) fn system_time() -> SystemTime {
     SystemTime::now()
 }
 
-/// A time on the clock of a store, in milliseconds since 1970.
+/// A time on the clock of a store, in milliseconds since the Unix epoch.
 pub type UnixMillis = i64;
 
 /// Rounds down, and saturates.
@@ -86,8 +86,8 @@ pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut future: F) ->
     }
 }
 
-/// A random pause before the next attempt: up to `min` after the first failure, then twice as long
-/// after each further failure in a row, and at most `max`.
+/// Exponential backoff with jitter: up to `min` after the first failure, then twice as long after
+/// each further failure in a row, and at most `max`.
 #[cfg(feature = "_sql")]
 pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
     let factor = 2_u32.saturating_pow(failures.saturating_sub(1));

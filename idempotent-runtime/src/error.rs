@@ -7,10 +7,10 @@ use std::{
     net::{Ipv4Addr, UdpSocket},
 };
 
-/// A failed set-up, a failed call of the [operator API](crate::operator), a request that the module
+/// A failed setup, a failed call of the [operator API](crate::operator), a request that the module
 /// `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain) that took too long.
 ///
-/// The message is for people and names all causes. Code can use the [`kind`](Self::kind).
+/// The message is human-readable and names all causes. Code can use the [`kind`](Self::kind).
 #[derive(thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
@@ -22,7 +22,7 @@ pub struct Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// A setting is out of its bounds, or a required setting is missing.
+    /// A setting is out of range, or a required setting is missing.
     Configuration,
     /// A process-wide runtime is installed already.
     AlreadyInstalled,
@@ -73,9 +73,9 @@ impl From<StoreError> for Error {
     }
 }
 
-/// Why a [`Store`](crate::store::Store) could not carry out a command.
+/// Why a [`Store`](crate::store::Store) could not execute a command.
 ///
-/// The command may still have taken effect, because the answer of the store can be lost.
+/// The command may still have taken effect, because the reply of the store can be lost.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct StoreError {
@@ -84,7 +84,7 @@ pub struct StoreError {
     source: Option<Box<dyn StdError + Send + Sync>>,
     /// True if the command was not sent, because the store is known to be down.
     never_sent: bool,
-    /// True if the store refuses all writes, but can be read.
+    /// True if the store rejects all writes, but can be read.
     read_only: bool,
     /// True after a timeout or a closed connection.
     no_answer: bool,
@@ -94,7 +94,7 @@ pub struct StoreError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreErrorKind {
-    /// The store could not be reached, refused the command or answered too late.
+    /// The store could not be reached, rejected the command or answered too late.
     Unavailable,
     /// The store has no room for the entry. The request is rejected, even with
     /// `on_store_failure = "open"`, because the store may have the claim of another request with
@@ -108,7 +108,7 @@ pub enum StoreErrorKind {
     /// A transaction was rolled back instead of committed.
     RolledBack,
     /// The entry under this key cannot be read: another program or another version of this library
-    /// has written it. The request is refused, even with `on_store_failure = "open"`, because the
+    /// has written it. The request is rejected, even with `on_store_failure = "open"`, because the
     /// entry may be a record.
     Unreadable,
 }
@@ -230,7 +230,7 @@ impl StoreError {
         self.never_sent
     }
 
-    /// Notes that the store can be read, but refuses all writes.
+    /// Notes that the store can be read, but rejects all writes.
     pub(crate) fn read_only(mut self) -> Self {
         self.read_only = true;
         self

@@ -1,5 +1,5 @@
-//! The digest of a request. It shows whether a client has sent the same key with two different
-//! requests.
+//! The digest of a request. It shows whether a client has sent the same key with different
+//! payloads.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,17 +9,17 @@ use sha2::{Digest, Sha256};
 
 /// A SHA-256 digest of the path, the query and the body of a request.
 ///
-/// Bodies are compared byte for byte. So the same JSON with its members in another order counts as
-/// a different request. There are two exceptions:
+/// Bodies are compared byte for byte. So the same JSON with its fields in another order counts as a
+/// different request. There are two exceptions:
 ///
 /// - The boundary of a `multipart/form-data` body is left out, because clients make a new one for
 ///   each attempt.
-/// - If the handler has the option `ignore(..)`, JSON is compared without the ignored members,
-///   without white space and without the order of members. Two bodies with the same bytes always
-///   count as equal, even if a new release of the service ignores other members.
+/// - If the handler has the option `ignore(..)`, JSON is compared without the ignored fields,
+///   without whitespace and without the order of fields. Two bodies with the same bytes always
+///   count as equal, even if a new release of the service ignores other fields.
 ///
 /// A store does not have to compare fingerprints, and must never compare them with `==`: if a retry
-/// changes an ignored member, its fingerprint is not equal to the fingerprint of the first request.
+/// changes an ignored field, its fingerprint is not equal to the fingerprint of the first request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Fingerprint {
     scheme: u8,
@@ -32,12 +32,21 @@ const RAW: u8 = 1;
 /// the `RAW` digest. The second half comes from a digest of the path, the query and the canonical
 /// JSON. If the body is not JSON, the whole digest is the `RAW` digest. Two requests count as equal
 /// if one of the two halves is equal. So equal bytes are recognized even if a new release ignores
-/// other members.
+/// other fields.
 const JSON: u8 = 2;
 /// Like `JSON`, but numbers with the same value are equal, such as `1` and `1.0`. Some protocols
 /// demand this.
 const JSON_VALUES: u8 = 3;
 const HALF: usize = 16;
+
+/// How the bodies of two requests are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Comparison {
+    /// Byte for byte. With ignored fields, as JSON in which `1` and `1.0` differ.
+    Literal,
+    /// As JSON in which `1` and `1.0` are equal.
+    JsonValues,
+}
 
 impl Fingerprint {
     /// Restores a fingerprint from its two parts, [`scheme`](Self::scheme) and
@@ -60,14 +69,14 @@ impl Fingerprint {
         &self.digest
     }
 
-    /// Makes the fingerprint of a request. `target` is its path and query. `ignored` has the JSON
-    /// pointers (RFC 6901) of the members that a retry may change.
+    /// Computes the fingerprint of a request. `target` is its path and query. `ignored` has the
+    /// JSON pointers (RFC 6901) of the fields that a retry may change.
     pub(crate) fn of(
         target: &[u8],
         content_type: Option<&[u8]>,
         body: &[u8],
         ignored: &[&str],
-        compares_values: bool,
+        comparison: Comparison,
     ) -> Self {
         let mut hasher = Sha256::new();
         update_with_length(&mut hasher, target);
@@ -82,13 +91,13 @@ impl Fingerprint {
             hasher.update(body);
         }
         let mut digest: [u8; 32] = hasher.finalize().into();
-        if ignored.is_empty() && !compares_values {
+        if ignored.is_empty() && comparison == Comparison::Literal {
             return Self {
                 scheme: RAW,
                 digest,
             };
         }
-        if let Some(json) = CanonicalJson::of(body, ignored, compares_values) {
+        if let Some(json) = CanonicalJson::of(body, ignored, comparison) {
             let json = with_target.chain_update(json).finalize();
             digest
                 .split_at_mut(HALF)
@@ -96,14 +105,17 @@ impl Fingerprint {
                 .copy_from_slice(json.split_at(HALF).0);
         }
         Self {
-            scheme: if compares_values { JSON_VALUES } else { JSON },
+            scheme: match comparison {
+                Comparison::Literal => JSON,
+                Comparison::JsonValues => JSON_VALUES,
+            },
             digest,
         }
     }
 
-    /// The part of the digest that does not depend on the JSON members in the option `ignore(..)`
-    /// of the handler. A retry may change these members.
-    fn lasting(&self) -> &[u8] {
+    /// The part of the digest that does not depend on the JSON fields in the option `ignore(..)` of
+    /// the handler. A retry may change these fields.
+    fn canonical_part(&self) -> &[u8] {
         if self.scheme == RAW {
             &self.digest
         } else {
@@ -118,7 +130,7 @@ impl Fingerprint {
         let has_same_bytes = self.digest.split_at(HALF).0 == other.digest.split_at(HALF).0;
         match (self.scheme, other.scheme) {
             (JSON, JSON) | (JSON_VALUES, JSON_VALUES) => {
-                Some(has_same_bytes || self.lasting() == other.lasting())
+                Some(has_same_bytes || self.canonical_part() == other.canonical_part())
             }
             (RAW..=JSON_VALUES, RAW..=JSON_VALUES) if self.scheme != other.scheme => {
                 Some(has_same_bytes)
@@ -130,7 +142,7 @@ impl Fingerprint {
 
 /// A digest of JSON that does not depend on the order of the keys in its objects.
 pub(crate) fn json_digest(json: &[u8]) -> [u8; 32] {
-    let canonical = CanonicalJson::of(json, &[], false);
+    let canonical = CanonicalJson::of(json, &[], Comparison::Literal);
     Sha256::digest(canonical.as_deref().unwrap_or(json)).into()
 }
 
@@ -202,9 +214,9 @@ fn update_with_form(hasher: &mut Sha256, body: &[u8], delimiter: &[u8]) {
     update_with_length(hasher, body.get(start..).unwrap_or_default());
 }
 
-/// Rewrites JSON, so that two bodies with the same content have the same bytes. It sorts the
-/// members of objects by name and removes white space and the `ignored` members. `1.0` and `1` stay
-/// different, except with `compares_values`.
+/// Rewrites JSON, so that two bodies with the same content have the same bytes. It sorts the fields
+/// of objects by name and removes whitespace and the `ignored` fields. `1.0` and `1` stay
+/// different, except with [`Comparison::JsonValues`].
 struct CanonicalJson<'a> {
     input: &'a [u8],
     output: Vec<u8>,
@@ -213,22 +225,23 @@ struct CanonicalJson<'a> {
     pointer: String,
     depth: usize,
     ignored: &'a [&'a str],
-    compares_values: bool,
+    comparison: Comparison,
 }
 
 impl<'a> CanonicalJson<'a> {
     /// Returns `None` if `body` is not JSON, or if its values are nested too deeply.
-    fn of(body: &'a [u8], ignored: &'a [&'a str], compares_values: bool) -> Option<Vec<u8>> {
+    fn of(body: &'a [u8], ignored: &'a [&'a str], comparison: Comparison) -> Option<Vec<u8>> {
         // After this check, the other methods need not look for syntax errors.
         serde_json::from_slice::<IgnoredAny>(body).ok()?;
-        let (output, pointer) = (Vec::with_capacity(body.len()), String::new());
+        let output = Vec::with_capacity(body.len());
+        let pointer = String::new();
         let mut json = Self {
             input: body,
             output,
             pointer,
             depth: 0,
             ignored,
-            compares_values,
+            comparison,
         };
         json.write_value()?;
         Some(json.output)
@@ -244,7 +257,9 @@ impl<'a> CanonicalJson<'a> {
             serde_json::to_writer(&mut self.output, &text).ok()
         } else {
             let (_, text) = self.read::<IgnoredAny>()?;
-            let number = str::from_utf8(text).ok().filter(|_| self.compares_values);
+            let number = str::from_utf8(text)
+                .ok()
+                .filter(|_| self.comparison == Comparison::JsonValues);
             match number.and_then(decimal) {
                 Some(number) => self.output.extend_from_slice(number.as_bytes()),
                 None => self.output.extend_from_slice(text),
@@ -254,7 +269,7 @@ impl<'a> CanonicalJson<'a> {
     }
 
     fn write_members(&mut self) -> Option<()> {
-        /// A longer object is replaced by its digest. Each object contains the text of its members.
+        /// A longer object is replaced by its digest. Each object contains the text of its fields.
         /// So without digests, the innermost of 100 nested objects would be copied 100 times.
         const MAX_LENGTH: usize = 64;
         let start = self.output.len();
@@ -265,7 +280,7 @@ impl<'a> CanonicalJson<'a> {
             self.skip(b':');
             let value_start = self.output.len();
             if self.write_child(&name)? {
-                // If two members have the same name, the last one counts. Most JSON parsers do the
+                // If two fields have the same name, the last one counts. Most JSON parsers do the
                 // same.
                 members.insert(name, value_start..self.output.len());
             }
@@ -301,12 +316,13 @@ impl<'a> CanonicalJson<'a> {
         Some(())
     }
 
-    /// Writes the value of a member or an array element. Returns `Some(false)` if this value is
+    /// Writes the value of a field or an array element. Returns `Some(false)` if this value is
     /// ignored, and `None` if values are nested too deeply.
     fn write_child(&mut self, name: &str) -> Option<bool> {
         /// `serde_json` has the same limit.
         const MAX_DEPTH: usize = 128;
-        let (start, parent_length) = (self.output.len(), self.pointer.len());
+        let start = self.output.len();
+        let parent_length = self.pointer.len();
         self.pointer.push('/');
         self.pointer
             .push_str(&name.replace('~', "~0").replace('/', "~1"));
@@ -333,7 +349,7 @@ impl<'a> CanonicalJson<'a> {
         Some((value, text))
     }
 
-    /// Skips white space, and then `character` if it comes next. Returns true if `character` was
+    /// Skips whitespace, and then `character` if it comes next. Returns true if `character` was
     /// skipped.
     fn skip(&mut self, character: u8) -> bool {
         self.input = self.input.trim_ascii_start();
@@ -371,7 +387,7 @@ mod tests {
     const IGNORED: [&str; 4] = ["/sentAt", "/meta/try", "/list/1", "/a~1b"];
 
     fn json(body: &str) -> Fingerprint {
-        Fingerprint::of(b"/", None, body.as_bytes(), &IGNORED, false)
+        Fingerprint::of(b"/", None, body.as_bytes(), &IGNORED, Comparison::Literal)
     }
 
     fn form(boundary: &str, value: &str) -> Fingerprint {
@@ -384,7 +400,7 @@ mod tests {
             Some(content_type.as_bytes()),
             body.as_bytes(),
             &[],
-            false,
+            Comparison::Literal,
         )
     }
 
@@ -398,7 +414,7 @@ mod tests {
 
     #[test]
     fn target_and_body_do_not_run_into_each_other() {
-        let of = |target, body| Fingerprint::of(target, None, body, &[], false);
+        let of = |target, body| Fingerprint::of(target, None, body, &[], Comparison::Literal);
         assert_ne!(of(b"/a", b"b"), of(b"/ab", b""));
     }
 
@@ -420,12 +436,16 @@ mod tests {
             ),
         ] {
             assert_eq!(json(one).same_request(&json(other)), Some(true), "{one}");
-            assert_eq!(json(one).lasting(), json(other).lasting(), "{one}");
+            assert_eq!(
+                json(one).canonical_part(),
+                json(other).canonical_part(),
+                "{one}"
+            );
         }
     }
 
     #[test]
-    fn a_changed_body_is_refused() {
+    fn a_changed_body_is_rejected() {
         let deep = |text| format!("{}{text}{}", "[".repeat(200), "]".repeat(200));
         for (one, other) in [
             (r#"{"a":1,"meta":{"b":2}}"#, r#"{"a":2,"meta":{"b":2}}"#),
@@ -444,7 +464,7 @@ mod tests {
         }
     }
 
-    /// The next release must make the same fingerprints. Otherwise it would refuse retries of
+    /// The next release must make the same fingerprints. Otherwise it would reject retries of
     /// requests that this release has stored.
     #[test]
     fn fingerprints_never_change() {
@@ -478,7 +498,7 @@ mod tests {
                 content_type,
                 body.as_bytes(),
                 ignored,
-                false,
+                Comparison::Literal,
             );
             assert_eq!(
                 format!("{fingerprint:?}"),

@@ -17,13 +17,21 @@ use crate::error::{Error, ErrorKind};
 
 const MAX_KEY_LENGTH: usize = 255;
 
+/// Where a handler finds the idempotency key of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeySource {
+    Header,
+    /// The handler has the option `key`.
+    Argument,
+}
+
 /// The value of the `Idempotency-Key` header. A client chooses one key for a request and sends it
 /// with each retry.
 ///
 /// A key has 1 to 255 characters of printable ASCII. `"abc"` with quotes and `abc` without quotes
-/// are the same key: draft-ietf-httpapi-idempotency-key-header-07, section 2.1, demands the quotes,
-/// but most clients send none. A store gets only a digest of the key: see
-/// [`StorageKey`](crate::StorageKey).
+/// are the same key: draft-ietf-httpapi-idempotency-key-header-07, section 2.1, requires the
+/// quotes, but most clients send none. A store gets only a digest of the key: see
+/// [`StorageKey`](crate::store::StorageKey).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct IdempotencyKey(Box<str>);
 
@@ -55,13 +63,19 @@ impl IdempotencyKey {
 impl FromStr for IdempotencyKey {
     type Err = Error;
 
-    /// Makes a key from a text without quotes.
+    /// Creates a key from a string without quotes.
     fn from_str(text: &str) -> Result<Self, Error> {
         let checked =
             check_characters(text.as_bytes()).and_then(|()| check_length(text.as_bytes()));
         let error =
             |reason| Error::new(ErrorKind::Request, format!("the idempotency key {reason}"));
         checked.map(|()| Self(text.into())).map_err(error)
+    }
+}
+
+impl AsRef<str> for IdempotencyKey {
+    fn as_ref(&self) -> &str {
+        &self.0
     }
 }
 
@@ -85,8 +99,8 @@ fn quote(text: &str) -> String {
 }
 
 /// Reads the key of a request from the header `name`. Returns `None` if the request does not have
-/// this header. An error text begins with a verb, such as "is blank", because the response puts the
-/// name of the header before this text.
+/// this header. An error message begins with a verb, such as "is blank", because the response puts
+/// the name of the header before this string.
 pub(crate) fn parse<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
@@ -135,11 +149,7 @@ pub(crate) fn is_random_uuid(key: &[u8]) -> bool {
 }
 
 fn check_characters(text: &[u8]) -> Result<(), &'static str> {
-    // `fold` has no early exit. So the compiler can generate code that checks 16 characters at a
-    // time.
-    let is_valid = text.iter().fold(true, |is_valid, byte| {
-        is_valid & matches!(byte, b' '..=b'~')
-    });
+    let is_valid = text.iter().all(|byte| matches!(byte, b' '..=b'~'));
     is_valid.then_some(()).ok_or(
         "has a character outside of printable ASCII: send letters, digits and punctuation only",
     )
@@ -171,7 +181,7 @@ fn read_string(bytes: &mut Iter<'_, u8>) -> Result<Vec<u8>, &'static str> {
     }
 }
 
-/// Parameters after the string are ignored. A comma would start a list, which is refused.
+/// Parameters after the string are ignored. A comma would start a list, which is rejected.
 fn check_parameters(mut bytes: Iter<'_, u8>) -> Result<(), &'static str> {
     match bytes.find(|&&byte| byte != b' ') {
         None | Some(b';') => {}
@@ -216,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_keys_are_refused() {
+    fn malformed_keys_are_rejected() {
         let too_long = "k".repeat(256);
         for (raw, reason) in [
             ("", "blank"),

@@ -5,85 +5,116 @@
 //! request again, with the same `Idempotency-Key` header. If the handler has the attribute
 //! [`#[idempotent]`](macro@idempotent), the client gets the stored response of the first request.
 //!
-//! ```
-//! use axum::{Extension, Json, Router, body::Body, http::{Request, StatusCode, header}, routing::post};
+//! ```standalone_crate
+//! use axum::{Json, Router, extract::FromRequestParts, routing::post};
+//! use axum::http::{StatusCode, request::Parts};
 //! use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
 //! use serde::{Deserialize, Serialize};
-//! use tower::ServiceExt;
+//! # use axum::{body::Body, http::Request};
+//! # use tower::ServiceExt;
 //!
 //! #[derive(Serialize, Deserialize)]
-//! struct Order {
-//!     item: String,
+//! struct Order { item: String, quantity: u32 }
+//!
+//! #[idempotent(subject = user.id)]
+//! async fn create_order(user: User, Json(order): Json<Order>) -> (StatusCode, Json<Order>) {
+//!     (StatusCode::CREATED, Json(order)) // .. and the write that must not happen twice
 //! }
 //!
-//! #[idempotent]
-//! async fn create_order(Json(order): Json<Order>) -> (StatusCode, Json<Order>) {
-//!     // .. the write that must not happen twice, then:
-//!     (StatusCode::CREATED, Json(order))
+//! struct User { id: u64 }
+//!
+//! // Replace this extractor with your own authentication.
+//! impl<S: Sync> FromRequestParts<S> for User {
+//!     type Rejection = StatusCode;
+//!
+//!     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, StatusCode> {
+//!         match parts.headers.get("authorization") {
+//!             Some(token) if token == "Bearer demo" => Ok(User { id: 1 }),
+//!             _ => Err(StatusCode::UNAUTHORIZED),
+//!         }
+//!     }
 //! }
 //!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // `Caller::shared()` treats all clients as one. A service with several clients needs
-//! // `Caller::subject()`, so that no client gets the response of another client.
-//! let runtime = IdempotencyRuntime::embedded(Caller::shared());
-//! let app = Router::new().route("/orders", post(create_order)).layer(Extension(runtime));
-//!
-//! let attempt = || {
-//!     Request::post("/orders")
-//!         .header("Idempotency-Key", r#""9b1deb4d""#)
-//!         .header(header::CONTENT_TYPE, "application/json")
-//!         .body(Body::from(r#"{"item":"tea"}"#))
-//! };
-//! let first = app.clone().oneshot(attempt()?).await?;
-//! let again = app.oneshot(attempt()?).await?;
-//!
-//! assert_eq!(first.status(), StatusCode::CREATED);
-//! assert!(!first.headers().contains_key("x-idempotent-replay"));
-//! assert_eq!(again.status(), StatusCode::CREATED);
-//! assert_eq!(again.headers()["x-idempotent-replay"], "true");
-//! # Ok(())
-//! # }
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let runtime = IdempotencyRuntime::in_memory(Caller::subject());
+//!     runtime.install()?;
+//!     let app: Router = Router::new().route("/orders", post(create_order));
+//! #   let attempt = || {
+//! #       Request::post("/orders")
+//! #           .header("Authorization", "Bearer demo")
+//! #           .header("Idempotency-Key", r#""order-1""#)
+//! #           .header("Content-Type", "application/json")
+//! #           .body(Body::from(r#"{"item":"tea","quantity":1}"#))
+//! #   };
+//! #   let first = app.clone().oneshot(attempt()?).await?;
+//! #   let again = app.clone().oneshot(attempt()?).await?;
+//! #   assert_eq!(first.status(), StatusCode::CREATED);
+//! #   assert!(!first.headers().contains_key("x-idempotent-replay"));
+//! #   assert_eq!(again.status(), StatusCode::CREATED);
+//! #   assert_eq!(again.headers()["x-idempotent-replay"], "true");
+//! #   if false {
+//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
+//!     axum::serve(listener, app).await?;
+//! #   }
+//!     Ok(())
+//! }
 //! ```
 //!
-//! # The words that are used everywhere
+//! Send this request twice. The second response has the header `X-Idempotent-Replay: true`:
+//!
+//! ```sh
+//! curl -i http://127.0.0.1:3000/orders -H 'Authorization: Bearer demo' \
+//!     -H 'Idempotency-Key: "order-1"' -H 'Content-Type: application/json' \
+//!     -d '{"item":"tea","quantity":1}'
+//! ```
+//!
+//! `subject = user.id` gives each user separate keys, so nobody gets the response of another user.
+//! A handler without this option needs a [`Subject`] from your authentication middleware.
+//!
+//! The in-memory store loses its records at a restart, and replicas do not share it. For
+//! production, [choose a store](guide::stores). Errors are logged with `tracing`, so install a
+//! subscriber.
+//!
+//! # Terminology
 //!
 //! - **Claim**: an entry in the store that says "a request with this key is running". Only the
-//!   request that has the claim may run its handler, except during an outage with
-//!   `on_store_failure = "open"`.
+//!   request that has the claim may run its handler, unless the handler fails open.
 //! - **Lease**: the time for which a claim is valid. The process renews the lease while the handler
 //!   runs. If the process dies, the lease expires, and a retry can run the handler.
 //! - **Record**: the stored response of a successful request. A retry gets this response, and the
 //!   handler does not run.
 //! - **Token**: a unique number of one request. The store keeps it with the claim and the record,
 //!   so that the request recognizes its own entries.
-//! - **Fingerprint**: a digest of path, query and body. It tells a retry from another request that
-//!   uses the same key by mistake. That request is refused.
+//! - **Fingerprint**: a digest of the **payload**: path, query and body. The same key with a
+//!   different payload is rejected.
 //! - **Step**: a part of a handler, such as a call to a payment provider. A retry gets its stored
 //!   result, and the step does not run again. A step without a result is **in doubt**.
 //! - **Journal**: the entry that records the steps of a request. It is open until the request has a
 //!   final response, and does not expire before.
-//! - **Unknown outcome**: a request or a step may have taken effect, but nobody knows, for example
-//!   after a timeout of a payment provider. Retries are refused until somebody has decided.
+//! - **Unknown outcome**: a request or a step may or may not have taken effect, for example after a
+//!   timeout of a payment provider. Retries are rejected until an operator decides.
+//! - **Fail open**: while the store is down, the handler runs without a claim, so a duplicate may
+//!   run too. A handler that **fails closed** does not run, and the client gets a 503.
 //! - **Engine**: the part of the runtime that all requests with a key pass through. It claims the
 //!   key, decides whether the handler runs, and stores the record.
 //! - **Leader** and **follower**: several requests with the same key can arrive in one process at
 //!   the same time. The first one is the leader: it asks the store and runs the handler. The others
 //!   are followers: they wait for the leader's record.
 //!
-//! # Where to find what
+//! # Where to look
 //!
 //! | you want to | look at |
 //! |---|---|
 //! | protect a handler | [`#[idempotent]`](macro@idempotent) and its options, [`IdempotencyRuntime`], [`Settings`] |
 //! | add the library to a service that already runs | [`guide::existing_service`] |
-//! | tell callers apart | [`Caller`], [`Subject`] |
+//! | identify callers | [`Caller`], [`Subject`] |
 //! | read the key in a handler | [`IdempotencyContext`] |
 //! | charge a card, or call another service | [`Steps`], [`guide::steps`] |
 //! | handle webhooks or jobs once | [`guide::recipes`], [`IdempotencyRuntime::once`] |
 //! | protect a route without a handler of your own | [`IdempotencyLayer`], [`guide::layers`] |
 //! | show the key and the errors in an OpenAPI document | [`guide::openapi`] |
-//! | keep the promises of an API about keys | [`Protocol`] |
+//! | follow an API standard, such as ACP or UCP | [`Protocol`](protocol::Protocol) |
 //! | list unfinished requests, and decide them | [`guide::admin`], the module [`operator`] |
 //! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
 //! | write to a database exactly once, even if the process crashes | [`guide::transactions`], `Tx` |
@@ -111,10 +142,13 @@
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators |
-//! | `testing` | the module `testing`: a crash test for handlers, the rules that every store must keep, and a store that fails on demand |
+//! | `testing` | the module `testing`: a crash test for handlers, the contract suite for stores, and a store that fails on demand |
 //! | `opentelemetry` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
 //! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
 //! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
+
+#![cfg_attr(docsrs, feature(doc_cfg))]
+#![cfg_attr(docsrs, doc(auto_cfg(hide(feature = "_sql"))))]
 
 #[expect(
     unused_extern_crates,
@@ -139,20 +173,22 @@ pub mod testing;
 #[cfg(feature = "admin")]
 pub mod admin;
 pub mod operator;
+pub mod handler;
 mod http;
 pub mod openapi;
 pub mod steps;
 mod runtime;
-mod once;
+pub mod once;
 
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub mod messages;
 #[cfg(feature = "client")]
 pub mod client;
-mod protocol;
+pub mod protocol;
 mod engine;
 
-mod transaction;
+pub mod transaction;
 
 pub mod store;
 pub mod lock;
@@ -177,34 +213,26 @@ pub use redis;
 /// The SQL client of this crate. Use it to write `Tx<sqlx::Postgres>` or to configure a pool if
 /// your application depends on another version of `sqlx`, or on none.
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use sqlx;
 
-#[cfg(feature = "_sql")]
-pub use self::settings::{MessageBusSettings, Transport};
 #[cfg(feature = "postgres")]
 pub use self::store::PostgresStore;
+#[cfg(feature = "redis")]
+pub use self::store::RedisStore;
 #[cfg(feature = "sqlite")]
 pub use self::store::SqliteStore;
-#[cfg(feature = "redis")]
-pub use self::store::{RedisLock, RedisStore};
 #[cfg(feature = "_sql")]
-pub use self::transaction::{Lent, Tx};
-#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
-pub use self::transaction::{SeaOrmSavepoint, SeaOrmTx};
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+pub use self::transaction::Tx;
 pub use self::{
     caller::{Caller, Subject},
-    engine::{Health, StoreHealth},
     error::{Error, ErrorKind},
-    http::{
-        IdempotencyContext, IdempotencyLayer, IdempotencyService, Idempotent, Run, RunResponse,
-    },
+    http::{IdempotencyContext, IdempotencyLayer, IdempotencyService},
     idempotency_key::IdempotencyKey,
-    once::{OnceError, RunOnce},
-    protocol::{ProblemDetails, Protocol},
-    runtime::{Builder, IdempotencyRuntime, Verdict},
+    runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
     settings::{OnLostRun, OnStoreFailure, Settings},
     steps::{StepError, Steps},
-    storage_key::StorageKey,
     store::MemoryStore,
 };
 

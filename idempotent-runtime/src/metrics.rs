@@ -23,12 +23,9 @@ pub(crate) fn describe() {
         ),
         (
             "idempotency.conflict",
-            "Refused requests whose key was used before: `kind` says why",
+            "Rejected requests whose key was used before: `kind` says why",
         ),
-        (
-            "idempotency.degraded",
-            "Commands that the store failed to carry out",
-        ),
+        ("idempotency.degraded", "Store commands that failed"),
         (
             "idempotency.unreplayable",
             "Successful responses whose body was not recorded, so that a retry gets a 409",
@@ -115,7 +112,7 @@ struct Handles {
 }
 
 impl RouteMetrics {
-    /// Returns the metrics of the route with this template. They stay in memory for ever, but an
+    /// Returns the metrics of the route with this template. They stay in memory forever, but an
     /// application has only a limited number of routes.
     pub(crate) fn of(template: &str) -> &'static Self {
         static ALL: RwLock<BTreeMap<&str, &RouteMetrics>> = RwLock::new(BTreeMap::new());

@@ -1,6 +1,6 @@
 //! Async work that runs once for its key, without an HTTP request.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -8,8 +8,8 @@ use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
-    engine::{Admission, Detached, Engine, Lease, Policy, Refusal, Request, admit},
-    fingerprint::Fingerprint,
+    engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, admit},
+    fingerprint::{Comparison, Fingerprint},
     settings::OnLostRun,
     storage_key::{Part, Scope, StorageKey},
 };
@@ -22,10 +22,6 @@ const NO_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 /// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once). It begins when you `.await` this
 /// value.
 #[must_use = "the work begins when you `.await` it"]
-#[expect(
-    missing_debug_implementations,
-    reason = "most futures do not implement `Debug`"
-)]
 pub struct RunOnce<F> {
     engine: Arc<Engine>,
     key: Scope,
@@ -70,6 +66,12 @@ impl<F> RunOnce<F> {
     }
 }
 
+impl<F> fmt::Debug for RunOnce<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RunOnce").finish_non_exhaustive()
+    }
+}
+
 impl<T, E, F> IntoFuture for RunOnce<F>
 where
     T: Serialize + DeserializeOwned + Send + 'static,
@@ -81,16 +83,16 @@ where
 
     fn into_future(self) -> Self::IntoFuture {
         let key = self.key.digest(None);
-        let fingerprint = Fingerprint::of(&[], None, &[], &[], false);
+        let fingerprint = Fingerprint::of(&[], None, &[], &[], Comparison::Literal);
         let request = Request::new(self.engine, key, self.key, fingerprint, self.policy, None);
         Box::pin(async move {
             match admit(&request).await {
                 // `Detached` lets the work finish even if this future is dropped.
                 Admission::Run(lease) => Detached::new(run(request, lease, self.work)).await,
                 Admission::Replay(record) => read(key, record.body.as_deref()),
-                Admission::Refuse(Refusal::InFlight) => Err(OnceError::StillRunning),
-                Admission::Refuse(Refusal::OutcomeUnknown) => Err(OnceError::OutcomeUnknown),
-                Admission::Refuse(_) => Err(OnceError::StoreUnavailable),
+                Admission::Reject(Rejection::InFlight) => Err(OnceError::StillRunning),
+                Admission::Reject(Rejection::OutcomeUnknown) => Err(OnceError::OutcomeUnknown),
+                Admission::Reject(_) => Err(OnceError::StoreUnavailable),
             }
         })
     }
@@ -146,6 +148,7 @@ fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&[u8]>) -> Result<
 
 /// Why [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once) returned no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum OnceError<E> {
     /// The work has failed with this error. Its key is free, so another call runs the work again,
     /// also one that waits already.

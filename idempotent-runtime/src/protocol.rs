@@ -17,10 +17,11 @@ pub(crate) const UNFINISHED_HEADER: HeaderName = HeaderName::from_static("x-idem
 /// Protocol](Self::ucp), but has error responses of its own:
 ///
 /// ```
-/// use idempotent_runtime::{Caller, IdempotencyRuntime, Protocol};
+/// use idempotent_runtime::{Caller, IdempotencyRuntime, protocol::Protocol};
 ///
-/// let protocol = Protocol { error_body: Some(|problem| format!("{{\"error\":{:?}}}", problem.name)), ..Protocol::ucp() };
-/// let runtime = IdempotencyRuntime::builder().caller(Caller::subject()).protocol(protocol).build()?;
+/// let protocol = Protocol::ucp()
+///     .error_body(|problem| serde_json::json!({ "error": problem.name }).to_string());
+/// let runtime = IdempotencyRuntime::builder(Caller::subject()).protocol(protocol).build()?;
 /// # drop(runtime);
 /// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
@@ -30,33 +31,15 @@ pub(crate) const UNFINISHED_HEADER: HeaderName = HeaderName::from_static("x-idem
     reason = "each `bool` is an independent rule"
 )]
 pub struct Protocol {
-    /// Refuses every POST, PUT, PATCH and DELETE request without a key, even if its handler does
-    /// not have the option `required`. As with that option, a handler fails closed unless it has
-    /// the option `on_store_failure = "open"`.
-    pub requires_key: bool,
-    /// Returns the key in a header of each response, except if the request is refused before its
-    /// key is used: the key is malformed, the caller is unknown, or an extractor does not accept
-    /// the request.
-    pub returns_key: bool,
-    /// The header that marks a replay, instead of the setting `replay_header`.
-    pub replay_header: Option<HeaderName>,
-    /// Compares bodies as JSON values instead of bytes. The order of members and the spelling of
-    /// numbers do not matter: `1.0` is `1`. `null` and a missing member differ.
-    pub compares_json: bool,
-    /// If this is true, `/orders/1` and `/orders/2` have keys of their own. Otherwise a key that
-    /// was used on one of them is refused on the other. Does not apply to a handler with the option
-    /// `key`.
-    pub has_keys_per_path: bool,
-    /// The status if a key was used for another request. Default 422.
-    pub reused_status: Option<StatusCode>,
-    /// No request with a key runs while the store is down. This replaces the setting
-    /// `on_store_failure`. If a handler has the option `on_store_failure = "open"`, its requests
-    /// with a key get a 500, because the option contradicts this rule.
-    pub needs_store: bool,
-    /// The lowest value that the setting and the option `retention` may have.
-    pub min_retention: Duration,
-    /// Writes the body of an error response as JSON. Default: a problem (RFC 9457).
-    pub error_body: Option<fn(&ProblemDetails) -> String>,
+    pub(crate) requires_key: bool,
+    pub(crate) returns_key: bool,
+    pub(crate) replay_header: Option<HeaderName>,
+    pub(crate) compares_json: bool,
+    pub(crate) has_keys_per_path: bool,
+    pub(crate) reused_status: Option<StatusCode>,
+    pub(crate) needs_store: bool,
+    pub(crate) min_retention: Duration,
+    pub(crate) error_body: Option<fn(&ProblemDetails) -> String>,
 }
 
 impl Protocol {
@@ -88,10 +71,82 @@ impl Protocol {
             ..Self::default()
         }
     }
+
+    /// Rejects every POST, PUT, PATCH and DELETE request without a key, even if its handler does
+    /// not have the option `required`. As with that option, a handler fails closed unless it has
+    /// the option `on_store_failure = "open"`. Default `false`.
+    #[must_use]
+    pub fn require_key(mut self, enable: bool) -> Self {
+        self.requires_key = enable;
+        self
+    }
+
+    /// Returns the key in a header of each response, except if the request is rejected before its
+    /// key is used: the key is malformed, the caller is unknown, or an extractor does not accept
+    /// the request. Default `false`.
+    #[must_use]
+    pub fn echo_key(mut self, enable: bool) -> Self {
+        self.returns_key = enable;
+        self
+    }
+
+    /// The header that marks a replay, instead of the setting `replay_header`.
+    #[must_use]
+    pub fn replay_header(mut self, header: HeaderName) -> Self {
+        self.replay_header = Some(header);
+        self
+    }
+
+    /// Compares bodies as JSON values instead of bytes. The order of fields and the spelling of
+    /// numbers do not matter: `1.0` is `1`. `null` and a missing field differ. Default `false`.
+    #[must_use]
+    pub fn compare_json(mut self, enable: bool) -> Self {
+        self.compares_json = enable;
+        self
+    }
+
+    /// If this is true, `/orders/1` and `/orders/2` have keys of their own. Otherwise a key that
+    /// was used on one of them is rejected on the other. Does not apply to a handler with the
+    /// option `key`. Default `false`.
+    #[must_use]
+    pub fn keys_per_path(mut self, enable: bool) -> Self {
+        self.has_keys_per_path = enable;
+        self
+    }
+
+    /// The status if a key was used with a different payload. Default 422.
+    #[must_use]
+    pub fn reused_status(mut self, status: StatusCode) -> Self {
+        self.reused_status = Some(status);
+        self
+    }
+
+    /// No request with a key runs while the store is down. This replaces the setting
+    /// `on_store_failure`. If a handler has the option `on_store_failure = "open"`, its requests
+    /// with a key get a 500, because the option contradicts this rule. Default `false`.
+    #[must_use]
+    pub fn fail_closed(mut self, enable: bool) -> Self {
+        self.needs_store = enable;
+        self
+    }
+
+    /// The lowest value that the setting and the option `retention` may have.
+    #[must_use]
+    pub fn min_retention(mut self, retention: Duration) -> Self {
+        self.min_retention = retention;
+        self
+    }
+
+    /// Writes the body of an error response as JSON. Default: a problem (RFC 9457).
+    #[must_use]
+    pub fn error_body(mut self, write: fn(&ProblemDetails) -> String) -> Self {
+        self.error_body = Some(write);
+        self
+    }
 }
 
-/// The response to a refused request (RFC 9457).
-#[derive(Debug, Serialize)]
+/// The response to a rejected request (RFC 9457).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct ProblemDetails {
     /// The last part of `type`, such as `in-flight`. It is `about:blank` for a problem without a
@@ -101,21 +156,32 @@ pub struct ProblemDetails {
     /// The type of the problem, such as `urn:idempotency:in-flight`. It is `about:blank` if the
     /// status says enough.
     pub r#type: String,
-    /// A short text for people.
+    /// A short, human-readable summary.
     pub title: &'static str,
     /// The status of the response.
     pub status: u16,
-    /// An explanation for people.
+    /// A human-readable explanation.
     pub detail: String,
-    /// What a program does next. `same-key`: send the request again with the same key. `new-key`:
-    /// correct the request, and send it with a new key. `never`: do not send it again, not with any
-    /// key. `None` if the status says enough.
+    /// Whether the client may retry, and with which key. `None` if the status says enough.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retry: Option<&'static str>,
+    pub retry: Option<RetryAdvice>,
     /// The status of the first response, if its body was not stored, for example because it was too
     /// large. A retry then gets this problem instead of the first response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original_status: Option<u16>,
+}
+
+/// What a client should do after a rejection: the field `retry` of [`ProblemDetails`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum RetryAdvice {
+    /// `same-key`: retry with the same key.
+    SameKey,
+    /// `new-key`: fix the request, and send it with a new key.
+    NewKey,
+    /// `never`: do not retry, with any key.
+    Never,
 }
 
 fn acp_error(problem: &ProblemDetails) -> String {

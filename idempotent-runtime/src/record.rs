@@ -24,19 +24,19 @@ pub struct Record {
     /// The response headers that a retry gets too, in their order.
     pub headers: Box<[(HeaderName, HeaderValue)]>,
     /// The body. `None` if it was not recorded, because it was too large or its length was unknown.
-    /// Then a retry is refused, and the handler does not run again.
+    /// Then a retry is rejected, and the handler does not run again.
     pub body: Option<Bytes>,
-    /// When the request has ended, in seconds since 1970.
+    /// When the request has ended, in seconds since the Unix epoch.
     pub seconds: u64,
-    /// True if nobody knows whether the request has taken effect. Then its retries are rejected.
-    /// Only a store without journals gets such a record.
+    /// True if the outcome of the request is unknown. Then its retries are rejected. Only a store
+    /// without journals gets such a record.
     pub is_unknown: bool,
     /// True if this record has closed a journal. A store must not evict it, because a new request
     /// could then reuse the provider keys of that journal.
     pub closes_journal: bool,
 }
 
-/// True for the statuses with which a timeout answers.
+/// True for the statuses that report a timeout.
 pub(crate) fn is_timeout(status: StatusCode) -> bool {
     matches!(
         status,
@@ -45,7 +45,7 @@ pub(crate) fn is_timeout(status: StatusCode) -> bool {
 }
 
 impl Record {
-    /// Makes a record from these parts.
+    /// Creates a record from these parts.
     #[must_use]
     pub fn new(
         fingerprint: Fingerprint,
@@ -107,7 +107,8 @@ impl Record {
         }
     }
 
-    /// True for an unknown outcome that must not end with the retention. That of a timeout does.
+    /// True for an unknown outcome that does not expire. The unknown outcome of a timeout expires
+    /// with the retention.
     pub(crate) fn needs_decision(&self) -> bool {
         self.is_unknown && !is_timeout(self.status)
     }
@@ -119,7 +120,7 @@ impl Record {
 pub struct Token([u8; 16]);
 
 impl Token {
-    /// Makes a token that no other request has, in this process or in any other.
+    /// Creates a token that no other request has, in this process or in any other.
     #[must_use]
     pub fn unique() -> Self {
         // A random number from the operating system. With a million processes, the probability that
@@ -130,7 +131,7 @@ impl Token {
         Self((u128::from(*PROCESS) << 64 | u128::from(count)).to_be_bytes())
     }
 
-    /// Makes a token from the bytes that a store has read.
+    /// Creates a token from the bytes that a store has read.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)

@@ -27,7 +27,7 @@ use crate::{
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
 
-/// The decision whether the response of a handler is stored.
+/// Whether the response of a handler is stored.
 ///
 /// By default a 2xx is stored. If the status does not show the outcome, the response can carry its
 /// verdict:
@@ -47,8 +47,8 @@ static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
 /// ```
 ///
 /// The verdict of the response comes first, then the option `verdict` of the handler or the layer,
-/// then [`Builder::verdict`]. No verdict closes a journal with unfinished steps, or keeps a journal
-/// open after [`Steps::finish`](crate::Steps::finish).
+/// then [`RuntimeBuilder::verdict`]. No verdict closes a journal with unfinished steps, or keeps a
+/// journal open after [`Steps::finish`](crate::Steps::finish).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -56,18 +56,16 @@ pub enum Verdict {
     Store,
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
     Release,
-    /// Nobody knows whether the handler has taken effect, for example because a payment provider
-    /// has not answered. A retry gets a 409 until an operator
-    /// [decides](IdempotencyRuntime::decide). On a store without journals, this also ends after a
-    /// week. If the handler has a transaction, the transaction is committed, so that the database
-    /// shows what was tried.
+    /// The outcome is unknown, for example because a payment provider has not answered. A retry
+    /// gets a 409 until an operator [decides](IdempotencyRuntime::decide). On a store without
+    /// journals, this also ends after a week. If the handler has a transaction, the transaction is
+    /// committed, so that the database shows what was tried.
     Withhold,
 }
 
 pub(crate) type VerdictFn = dyn Fn(&Parts) -> Verdict + Send + Sync;
 
-/// Contains what all `#[idempotent]` handlers need: the store, the settings, and how to tell
-/// callers apart.
+/// The state that `#[idempotent]` handlers share: the store, the settings and the [`Caller`].
 ///
 /// All clones are the same runtime. [Install](Self::install) a runtime for the whole process, or
 /// add it to a router with `Extension(runtime)`. The handlers of this router then use it instead of
@@ -82,7 +80,7 @@ pub(crate) type VerdictFn = dyn Fn(&Parts) -> Verdict + Send + Sync;
 ///     body
 /// }
 ///
-/// let runtime = IdempotencyRuntime::embedded(Caller::shared());
+/// let runtime = IdempotencyRuntime::in_memory(Caller::shared());
 /// let app: Router = Router::new()
 ///     .route("/orders", post(create_order))
 ///     .layer(Extension(runtime));
@@ -106,16 +104,25 @@ pub(crate) struct Runtime {
 }
 
 impl IdempotencyRuntime {
-    /// Begins to configure a runtime. You must set the [`caller`](Builder::caller). Everything else
-    /// has a default.
-    pub fn builder() -> Builder {
-        Builder::default()
+    /// Returns a builder for a runtime. `caller` identifies callers, so that each has its own
+    /// idempotency keys.
+    pub fn builder(caller: Caller) -> RuntimeBuilder {
+        RuntimeBuilder {
+            caller,
+            settings: Settings::default(),
+            store: None,
+            transactions: Vec::new(),
+            verdict: None,
+            scope_headers: Vec::new(),
+            problem_base: None,
+            protocol: Protocol::default(),
+        }
     }
 
     /// A runtime with default settings that keeps its records in the memory of this process. Other
     /// replicas do not see the records, and a restart loses them.
-    pub fn embedded(caller: Caller) -> Self {
-        Builder::default().assemble(caller)
+    pub fn in_memory(caller: Caller) -> Self {
+        Self::builder(caller).assemble()
     }
 
     /// Makes this the runtime of all handlers in the process, except on routers with a runtime of
@@ -133,7 +140,7 @@ impl IdempotencyRuntime {
         })
     }
 
-    /// Runs async work once, although several replicas start it, such as a nightly job. The others
+    /// Runs async work once, even if several replicas start it, such as a nightly job. The others
     /// wait, and get its result.
     ///
     /// Once the work has succeeded, its `key` stays taken until the retention is over. After a
@@ -143,12 +150,12 @@ impl IdempotencyRuntime {
     /// key.
     ///
     /// ```
-    /// use idempotent_runtime::{Caller, IdempotencyRuntime, OnceError};
+    /// use idempotent_runtime::{Caller, IdempotencyRuntime, once::OnceError};
     ///
     /// # async fn build(day: &'static str) -> Result<u64, std::io::Error> { Ok(day.len() as u64) }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), OnceError<std::io::Error>> {
-    /// let runtime = IdempotencyRuntime::embedded(Caller::shared());
+    /// let runtime = IdempotencyRuntime::in_memory(Caller::shared());
     /// let report = runtime.once("nightly-report/2026-12-21", build("2026-12-21")).await?;
     /// let again = runtime.once("nightly-report/2026-12-21", build("another day")).await?;
     /// assert_eq!(report, again);
@@ -158,13 +165,13 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// See [`OnceError`](crate::OnceError).
+    /// See [`OnceError`](crate::once::OnceError).
     pub fn once<F>(&self, key: &str, work: F) -> RunOnce<F> {
         RunOnce::new(&self.inner.engine, key, work)
     }
 
     /// The number of handlers that run now for requests with a key, including those whose client
-    /// has left.
+    /// has disconnected.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.inner.engine.in_flight()
@@ -173,20 +180,20 @@ impl IdempotencyRuntime {
     /// Checks whether the store accepts claims, for a readiness check.
     ///
     /// This claims a key that no request uses, and releases the key again. So it sends two commands
-    /// to the store. Each command may take as long as `store_timeout`, or as the [time limit of the
+    /// to the store. Each command may take as long as `store_timeout`, or as the [timeout of the
     /// store](Store::timeout) if that is longer. Stores that are only for
-    /// [transactions](Builder::transactions) are not checked.
+    /// [transactions](RuntimeBuilder::transactions) are not checked.
     ///
-    /// While [`Health::is_guarded`] is `false`, new requests are not protected against duplicates,
-    /// or get a 503. If your service accepts requests without this protection (`on_store_failure`
-    /// is `open`), you can report it as ready even then.
+    /// While [`Health::is_guarded`] is `false`, new requests fail open or get a 503. If your
+    /// service fails open, you can report it as ready even then.
     ///
     /// ```
     /// use axum::{Extension, http::StatusCode};
     /// use idempotent_runtime::IdempotencyRuntime;
     ///
     /// async fn ready(Extension(runtime): Extension<IdempotencyRuntime>) -> StatusCode {
-    ///     if runtime.health().await.is_guarded() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+    ///     let is_ready = runtime.health().await.is_guarded();
+    ///     if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
     /// }
     /// # drop(ready);
     /// ```
@@ -200,11 +207,12 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::StillRunning`] if this takes longer than `deadline`. The message says how many
+    /// [`ErrorKind::StillRunning`] if this takes longer than `timeout`. The message says how many
     /// requests are left.
     ///
     /// ```
-    /// # async fn shut_down(runtime: idempotent_runtime::IdempotencyRuntime, app: axum::Router) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn shut_down(runtime: idempotent_runtime::IdempotencyRuntime, app: axum::Router)
+    /// # -> Result<(), Box<dyn std::error::Error>> {
     /// # let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     /// let interrupted = async { drop(tokio::signal::ctrl_c().await) };
     /// axum::serve(listener, app).with_graceful_shutdown(interrupted).await?;
@@ -212,11 +220,11 @@ impl IdempotencyRuntime {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn drain(&self, deadline: Duration) -> Result<(), Error> {
-        self.inner.engine.drain(deadline).await.map_err(|running| {
+    pub async fn drain(&self, timeout: Duration) -> Result<(), Error> {
+        self.inner.engine.drain(timeout).await.map_err(|running| {
             Error::new(
                 ErrorKind::StillRunning,
-                format!("after {deadline:?}, {running} handlers are still running or their results are not stored"),
+                format!("after {timeout:?}, {running} handlers are still running or their results are not stored"),
             )
         })
     }
@@ -233,8 +241,8 @@ impl fmt::Debug for IdempotencyRuntime {
 }
 
 impl Runtime {
-    /// Decides whether a response is stored: with the function of [`Builder::verdict`], or by
-    /// default if it is a 2xx.
+    /// Decides whether a response is stored: with the function of [`RuntimeBuilder::verdict`], or
+    /// by default if it is a 2xx.
     pub(crate) fn judge(&self, response: &Parts) -> Verdict {
         match &self.verdict {
             Some(verdict) => verdict(response),
@@ -247,8 +255,8 @@ impl Runtime {
     /// database of the kind `DB`.
     #[cfg(feature = "_sql")]
     pub(crate) fn transactions<DB: SqlDatabase>(&self) -> Option<&SqlStore<DB>> {
-        // Searches from the end, because the stores from [`Builder::transactions`] come after the
-        // main store and take precedence.
+        // Searches from the end, because the stores from [`RuntimeBuilder::transactions`] come
+        // after the main store and take precedence.
         let mut stores = self.engine.stores.iter().rev();
         stores.find_map(|store| store.sql_store()?.downcast_ref())
     }
@@ -272,18 +280,16 @@ pub(crate) fn or_installed(runtime: Option<&IdempotencyRuntime>) -> Option<&Arc<
 /// ```
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, Settings};
 ///
-/// let runtime = IdempotencyRuntime::builder()
-///     .caller(Caller::subject())
+/// let runtime = IdempotencyRuntime::builder(Caller::subject())
 ///     .settings(Settings::default())
 ///     .store(MemoryStore::new().max_bytes(64 * 1024 * 1024))
 ///     .build()?;
 /// # drop(runtime);
 /// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
-#[derive(Default)]
 #[must_use = "a builder has no effect until `build` is called"]
-pub struct Builder {
-    caller: Option<Caller>,
+pub struct RuntimeBuilder {
+    caller: Caller,
     settings: Settings,
     store: Option<Arc<dyn Store>>,
     transactions: Vec<Arc<dyn Store>>,
@@ -293,15 +299,8 @@ pub struct Builder {
     protocol: Protocol,
 }
 
-impl Builder {
-    /// How the service tells callers apart. Each caller has idempotency keys of its own. There is
-    /// no default.
-    pub fn caller(mut self, caller: Caller) -> Self {
-        self.caller = Some(caller);
-        self
-    }
-
-    /// The time limits, sizes and other settings. Default [`Settings::default`].
+impl RuntimeBuilder {
+    /// The timeouts, sizes and other settings. Default [`Settings::default`].
     pub fn settings(mut self, settings: Settings) -> Self {
         self.settings = settings;
         self
@@ -326,8 +325,7 @@ impl Builder {
     /// # async fn start(pool: sqlx::PgPool) -> Result<(), idempotent_runtime::Error> {
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, RedisStore};
     ///
-    /// IdempotencyRuntime::builder()
-    ///     .caller(Caller::subject())
+    /// IdempotencyRuntime::builder(Caller::subject())
     ///     .store(RedisStore::connect("redis://cache.internal", "orders-api").await?)
     ///     .transactions(PostgresStore::new(pool, "orders-api").await?)
     ///     .build()?
@@ -336,6 +334,7 @@ impl Builder {
     /// # }
     /// ```
     #[cfg(feature = "_sql")]
+    #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
     pub fn transactions<DB: SqlDatabase>(mut self, store: SqlStore<DB>) -> Self {
         self.transactions.push(Arc::new(store));
         self
@@ -350,10 +349,11 @@ impl Builder {
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, Verdict};
     ///
-    /// let builder = IdempotencyRuntime::builder().verdict(|response| {
-    ///     if response.status.is_success() || response.status == 402 { Verdict::Store } else { Verdict::Release }
+    /// let builder = IdempotencyRuntime::builder(Caller::shared()).verdict(|response| {
+    ///     let is_final = response.status.is_success() || response.status == 402;
+    ///     if is_final { Verdict::Store } else { Verdict::Release }
     /// });
-    /// # drop(builder.caller(Caller::shared()));
+    /// # drop(builder);
     /// ```
     pub fn verdict<F>(mut self, verdict: F) -> Self
     where
@@ -373,8 +373,8 @@ impl Builder {
         self
     }
 
-    /// The start of the field `type` in each error response (RFC 9457). The name of the problem
-    /// follows, so end this text with `/`, `#`, `:` or `=`. Default `urn:idempotency:`. With an
+    /// The prefix of the field `type` in each error response (RFC 9457). The name of the problem
+    /// follows, so end this string with `/`, `#`, `:` or `=`. Default `urn:idempotency:`. With an
     /// `https://` address, clients can find your own documentation.
     pub fn problem_base(mut self, base: impl Into<String>) -> Self {
         self.problem_base = Some(base.into());
@@ -382,7 +382,7 @@ impl Builder {
     }
 
     /// The rules of an API standard for idempotency keys, such as the status of the response if a
-    /// key was used for another request. Default: the IETF draft.
+    /// key was used with a different payload. Default: the IETF draft.
     pub fn protocol(mut self, protocol: Protocol) -> Self {
         self.protocol = protocol;
         self
@@ -395,15 +395,10 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Configuration`] if values are missing or out of their bounds. The message names
-    /// all of them.
-    pub fn build(mut self) -> Result<IdempotencyRuntime, Error> {
+    /// [`ErrorKind::Configuration`] if values are out of range. The message names all of them.
+    pub fn build(self) -> Result<IdempotencyRuntime, Error> {
         let mut problems = self.settings.problems();
-        let caller = self.caller.take();
-        if caller.is_none() {
-            problems.push("no caller is chosen: add `.caller(Caller::subject())`, or another way to tell callers apart".to_owned());
-        }
-        problems.extend(caller.iter().flat_map(Caller::problems));
+        problems.extend(self.caller.problems());
         for name in &self.scope_headers {
             if HeaderName::from_bytes(name.as_bytes()).is_err() {
                 problems.push(format!(
@@ -419,10 +414,11 @@ impl Builder {
                 ));
             }
         }
-        let (retention, least) = (self.settings.retention, self.protocol.min_retention);
-        if retention < least {
+        let retention = self.settings.retention;
+        let min = self.protocol.min_retention;
+        if retention < min {
             problems.push(format!(
-                "`retention` is {retention:?}, but the protocol promises at least {least:?}"
+                "`retention` is {retention:?}, but the protocol requires at least {min:?}"
             ));
         }
         let kinds = self.transactions.iter().map(|store| (**store).type_id());
@@ -432,8 +428,8 @@ impl Builder {
                     .to_owned(),
             );
         }
-        if let (Some(caller), []) = (caller, &*problems) {
-            return Ok(self.assemble(caller));
+        if problems.is_empty() {
+            return Ok(self.assemble());
         }
         Err(Error::new(
             ErrorKind::Configuration,
@@ -445,7 +441,7 @@ impl Builder {
     }
 
     /// Builds the runtime without checking the values.
-    fn assemble(mut self, caller: Caller) -> IdempotencyRuntime {
+    fn assemble(mut self) -> IdempotencyRuntime {
         if let Some(header) = &self.protocol.replay_header {
             self.settings.replay_header = header.clone();
         }
@@ -467,7 +463,7 @@ impl Builder {
             .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok());
         IdempotencyRuntime {
             inner: Arc::new(Runtime {
-                caller,
+                caller: self.caller,
                 scope_headers: scope_headers.collect(),
                 problem_base: self
                     .problem_base
@@ -481,9 +477,9 @@ impl Builder {
     }
 }
 
-impl fmt::Debug for Builder {
+impl fmt::Debug for RuntimeBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Builder")
+        f.debug_struct("RuntimeBuilder")
             .field("caller", &self.caller)
             .field("settings", &self.settings)
             .finish_non_exhaustive()

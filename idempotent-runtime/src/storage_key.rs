@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind};
 pub struct StorageKey([u8; 32]);
 
 impl StorageKey {
-    /// Makes a storage key from a digest or from random bytes. A `MemoryStore` uses the first and
+    /// Creates a storage key from a digest or from random bytes. A `MemoryStore` uses the first and
     /// the last bytes to distribute the keys. So it is slower if they are often the same.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
@@ -67,7 +67,7 @@ impl fmt::Debug for StorageKey {
 /// A digest of a caller, by which a store counts the open journals of this caller.
 pub type CallerId = [u8; 16];
 
-/// Says what a text in a [`Scope`] is, such as `R` for a route or `N` for the option `name`. This
+/// Says what a string in a [`Scope`] is, such as `R` for a route or `N` for the option `name`. This
 /// letter is part of the digest. So a route and a name with the same text give different storage
 /// keys.
 #[derive(Clone, Copy)]
@@ -121,7 +121,7 @@ impl Scope {
         }
     }
 
-    /// Adds a text that always becomes part of the storage key, whatever options the handler has.
+    /// Adds a string that always becomes part of the storage key, whatever options the handler has.
     pub(crate) fn push(&mut self, part: Part, bytes: &[u8]) {
         push(&mut self.request, part, bytes);
     }
@@ -180,7 +180,7 @@ impl Scope {
         Some(id)
     }
 
-    /// Makes the storage key. `name` replaces the route.
+    /// Computes the storage key. `name` replaces the route.
     pub(crate) fn digest(&self, name: Option<&str>) -> StorageKey {
         let name = name.map(|name| {
             let mut encoded = Vec::new();

@@ -12,6 +12,7 @@ macro_rules! on_both {
         mod postgres {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
                 async fn $test() {
                     super::$test(crate::shop::Shop::postgres().await).await;
                 }

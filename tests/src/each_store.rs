@@ -32,14 +32,24 @@ macro_rules! stores {
     };
     (@ [$($store:ident),+] $file:ident $promise:ident) => {
         mod $promise {
-            $(
-                #[test]
-                fn $store() {
-                    crate::each_store::$store(&|service| {
-                        Box::pin(crate::$file::$promise(service.into()))
-                    });
-                }
-            )+
+            $( $crate::stores!(@store $store $file $promise); )+
+        }
+    };
+    (@store memory $($rest:tt)+) => { $crate::stores!(@test memory $($rest)+); };
+    (@store leased $($rest:tt)+) => { $crate::stores!(@test leased $($rest)+); };
+    (@store cache_and_lock $($rest:tt)+) => { $crate::stores!(@test cache_and_lock $($rest)+); };
+    (@store sqlite $($rest:tt)+) => { $crate::stores!(@test sqlite $($rest)+); };
+    (@store $($rest:tt)+) => {
+        $crate::stores!(@test
+            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+            $($rest)+
+        );
+    };
+    (@test $(#[$attribute:meta])* $store:ident $file:ident $promise:ident) => {
+        #[test]
+        $(#[$attribute])*
+        fn $store() {
+            crate::each_store::$store(&|service| Box::pin(crate::$file::$promise(service.into())));
         }
     };
 }

@@ -1,4 +1,4 @@
-//! The example programs `orders`, `payments` and `shop`.
+//! The example programs `hello`, `orders`, `payments` and `shop`.
 
 use std::{
     collections::HashMap,
@@ -34,7 +34,10 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["build", "--quiet", "--message-format", "json"])
         // The options of `cargo test --workspace --all-features`, so that no crate is built twice.
         .args(["--profile", "test", "--workspace", "--all-features"])
-        .args(["--example", "orders", "--bin", "payments", "--bin", "shop"])
+        // This selects no target, but makes Cargo include the features of dev-dependencies.
+        .arg("--examples")
+        .args(["--bin", "hello", "--bin", "orders"])
+        .args(["--bin", "payments", "--bin", "shop"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())
         .output()

@@ -38,14 +38,14 @@ impl Runs {
 
 /// A runtime with a store in memory.
 #[derive(Debug, Clone)]
-pub struct Embedded {
+pub struct InMemory {
     /// The runtime.
     pub runtime: IdempotencyRuntime,
     /// Its store.
     pub store: MemoryStore,
 }
 
-impl Embedded {
+impl InMemory {
     /// A runtime with the default settings. All requests have the same caller.
     #[must_use]
     pub fn shared() -> Self {
@@ -60,8 +60,7 @@ impl Embedded {
     #[must_use]
     pub fn with(caller: Caller, settings: Settings) -> Self {
         let store = MemoryStore::new();
-        let runtime = IdempotencyRuntime::builder()
-            .caller(caller)
+        let runtime = IdempotencyRuntime::builder(caller)
             .settings(settings)
             .store(store.clone())
             .build();
@@ -142,8 +141,49 @@ impl Reply {
 
     /// The status, and whether the response is a replay.
     #[must_use]
-    pub fn outcome(&self) -> (u16, bool) {
-        (self.status.as_u16(), self.is_replay())
+    pub fn outcome(&self) -> Outcome {
+        Outcome::new(self.status.as_u16(), self.is_replay())
+    }
+
+    /// Asserts that the response has this status and is not a replay.
+    ///
+    /// # Panics
+    ///
+    /// The status or the replay header differs.
+    #[track_caller]
+    pub fn assert_fresh(&self, status: u16) {
+        assert_eq!(self.outcome(), Outcome::Fresh(status), "{}", self.text());
+    }
+
+    /// Asserts that the response has this status and is a replay.
+    ///
+    /// # Panics
+    ///
+    /// The status or the replay header differs.
+    #[track_caller]
+    pub fn assert_replayed(&self, status: u16) {
+        assert_eq!(self.outcome(), Outcome::Replayed(status), "{}", self.text());
+    }
+}
+
+/// The status of a response, and where the response comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// Made for this request: the handler ran, or the request was rejected.
+    Fresh(u16),
+    /// The stored response of an earlier request.
+    Replayed(u16),
+}
+
+impl Outcome {
+    /// For tests that compute whether they expect a replay.
+    #[must_use]
+    pub fn new(status: u16, is_replay: bool) -> Self {
+        if is_replay {
+            Self::Replayed(status)
+        } else {
+            Self::Fresh(status)
+        }
     }
 }
 

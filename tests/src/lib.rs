@@ -27,6 +27,8 @@ pub mod process;
 pub mod wait;
 pub mod random;
 
+pub use self::server::require_servers;
+
 /// Runs the examples of the README.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]

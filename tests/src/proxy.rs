@@ -149,7 +149,7 @@ impl Proxy {
         self.change(move |rules| rules.network = Network::Slow(by));
     }
 
-    /// Closes all connections and refuses new ones, until [`pass`](Self::pass).
+    /// Closes all connections and rejects new ones, until [`pass`](Self::pass).
     pub fn cut(&self) {
         self.change(|rules| rules.network = Network::Cut);
     }
@@ -227,7 +227,7 @@ impl Drop for Proxy {
 /// A port that no other process can take while the proxy refuses connections.
 struct Port {
     address: SocketAddr,
-    /// This socket is bound but never listens, so connections to it are refused.
+    /// This socket is bound but never listens, so connections to it are rejected.
     _reservation: TcpSocket,
 }
 

@@ -118,5 +118,5 @@ impl<'a> Post<'a> {
 
 /// Adds a new runtime to the router. All requests have the same caller.
 pub fn protected(router: Router) -> Router {
-    router.layer(Extension(IdempotencyRuntime::embedded(Caller::shared())))
+    router.layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())))
 }

@@ -22,8 +22,24 @@ pub(crate) fn free_port() -> u16 {
         .port()
 }
 
+/// Call this before starting a program that Cargo does not build. A test that lacks its `ignore`
+/// then fails everywhere, not only on machines without the program.
+///
+/// # Panics
+///
+/// The feature `servers` is off.
+pub fn require_servers(program: &str) {
+    let is_enabled = cfg!(feature = "servers");
+    assert!(
+        is_enabled,
+        "this test needs {program}: run it with `--features servers`, and mark it with \
+         `#[cfg_attr(not(feature = \"servers\"), ignore = \"needs a server\")]`"
+    );
+}
+
 /// Starts a program, which a package of Debian and Ubuntu installs.
 pub(crate) fn spawn(command: &mut Command, package: &str) -> Child {
+    require_servers(package);
     command.spawn().unwrap_or_else(|error| {
         assert!(
             error.kind() == ErrorKind::NotFound,

@@ -12,7 +12,7 @@ use axum::{
 use idempotent_runtime::{
     Caller, IdempotencyContext, IdempotencyRuntime, MemoryStore, Settings, idempotent,
     store::Store,
-    testing::{Faulty, LeasedStore},
+    testing::{FaultyStore, LeasedStore},
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, task::JoinHandle, time::sleep};
@@ -21,9 +21,6 @@ use crate::http::{Reply, Runs, keyed, send};
 
 /// The lease of each request, unless a test chooses another one. Claims are renewed every second.
 pub const LEASE: Duration = Duration::from_secs(3);
-
-/// A run that is planned with this status panics.
-pub const PANIC: u16 = 999;
 
 /// A service, and how often its handlers have run on all replicas.
 #[derive(Clone)]
@@ -50,23 +47,64 @@ pub struct Service {
 )]
 pub struct Replica {
     /// The replica's connection to the store. A [`MemoryStore`] is used without one.
-    pub link: Faulty<dyn Store>,
+    pub link: FaultyStore<dyn Store>,
     /// The runtime of the replica.
     pub runtime: IdempotencyRuntime,
-    /// The routes `/`, `/closed` (refuses requests while the store is down) and `/unknown` (does
+    /// The routes `/`, `/closed` (rejects requests while the store is down) and `/unknown` (does
     /// not repeat a run whose outcome is unknown).
     pub app: Router,
     work: Work,
 }
 
-/// How long a run takes, and its status.
-type Plan = (Duration, StatusCode);
+/// How long one run of a handler takes, and how it ends.
+#[derive(Debug, Clone, Copy)]
+#[must_use]
+pub struct Run {
+    delay: Duration,
+    status: u16,
+    panics: bool,
+}
+
+impl Default for Run {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl Run {
+    /// A run that responds with 201 at once.
+    pub fn new() -> Self {
+        Self {
+            delay: Duration::ZERO,
+            status: 201,
+            panics: false,
+        }
+    }
+
+    /// The handler first sleeps for this number of milliseconds.
+    pub fn delay_ms(mut self, millis: u64) -> Self {
+        self.delay = Duration::from_millis(millis);
+        self
+    }
+
+    /// The handler responds with this status.
+    pub fn status(mut self, status: u16) -> Self {
+        self.status = status;
+        self
+    }
+
+    /// The handler panics instead of responding.
+    pub fn panics(mut self) -> Self {
+        self.panics = true;
+        self
+    }
+}
 
 #[derive(Clone)]
 struct Work {
     service: Service,
-    plans: Arc<Mutex<VecDeque<Plan>>>,
-    other_runs: Arc<Mutex<Plan>>,
+    plans: Arc<Mutex<VecDeque<Run>>>,
+    other_runs: Arc<Mutex<Run>>,
     leases_lost: Arc<Mutex<Vec<bool>>>,
     guarded: Arc<Mutex<Vec<bool>>>,
 }
@@ -77,14 +115,15 @@ impl Work {
     async fn run(&self, context: &IdempotencyContext) -> Response {
         let run = self.service.runs.add();
         let plan = self.plans.lock().pop_front();
-        let (time, status) = plan.unwrap_or_else(|| *self.other_runs.lock());
-        sleep(time).await;
-        assert!(status != PANIC, "the test has planned this panic");
+        let plan = plan.unwrap_or_else(|| *self.other_runs.lock());
+        sleep(plan.delay).await;
+        assert!(!plan.panics, "the test has planned this panic");
+        let status = StatusCode::from_u16(plan.status).expect("a status has three digits");
         if status.is_success() {
             let _ = self.service.effects.add();
         }
         self.leases_lost.lock().push(context.lease_lost());
-        self.guarded.lock().push(context.guarded());
+        self.guarded.lock().push(context.is_guarded());
         (
             status,
             [(header::LOCATION, "/orders/1")],
@@ -154,12 +193,10 @@ impl Service {
     #[must_use]
     pub fn replica_with(&self, settings: Settings) -> Replica {
         let store = self.next_store();
-        let builder = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
-            .settings(settings);
+        let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
         let any: &dyn Any = &*store;
         let memory = any.downcast_ref::<MemoryStore>().cloned();
-        let link = Faulty::from(store).awaiting();
+        let link = FaultyStore::from(store).yielding();
         let builder = match memory {
             Some(memory) => builder.store(memory),
             None => builder.store(link.clone()),
@@ -170,7 +207,7 @@ impl Service {
         let work = Work {
             service: self.clone(),
             plans: Arc::default(),
-            other_runs: Arc::new(Mutex::new((Duration::ZERO, StatusCode::CREATED))),
+            other_runs: Arc::default(),
             leases_lost: Arc::default(),
             guarded: Arc::default(),
         };
@@ -189,24 +226,18 @@ impl Service {
     }
 }
 
-fn plan(millis: u64, status: u16) -> Plan {
-    let status = StatusCode::from_u16(status).expect("a status has three digits");
-    (Duration::from_millis(millis), status)
-}
-
 impl Replica {
-    /// Plans one run of this replica: its time in milliseconds, and its status. Several calls plan
-    /// several runs.
+    /// Plans the next run of this replica. Further calls plan the runs after it.
     #[must_use]
-    pub fn plan(self, millis: u64, status: u16) -> Self {
-        self.work.plans.lock().push_back(plan(millis, status));
+    pub fn next_run(self, run: Run) -> Self {
+        self.work.plans.lock().push_back(run);
         self
     }
 
     /// Plans all other runs of this replica. Without this call they succeed at once.
     #[must_use]
-    pub fn plan_others(self, millis: u64, status: u16) -> Self {
-        *self.work.other_runs.lock() = plan(millis, status);
+    pub fn other_runs(self, run: Run) -> Self {
+        *self.work.other_runs.lock() = run;
         self
     }
 

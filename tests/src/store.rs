@@ -4,12 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use idempotent_runtime::{
-    StorageKey,
-    store::{
-        Claim, Fingerprint, Record, Store, StoreError, Token,
-        claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
-    },
+use idempotent_runtime::store::{
+    Claim, Fingerprint, Record, StorageKey, Store, StoreError, Token,
+    claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
 };
 
 /// A retention that ends after the test.

@@ -5,13 +5,12 @@
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Event, InProcessBus, Inbox, Message, Outbox, Relay},
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, Outbox, Relay,
 };
 use idempotent_tests::{
     example::workspace,
-    http::{Embedded, until},
+    http::{InMemory, until},
     sqlite::SqliteFile,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -71,7 +70,7 @@ impl Event for Placed {
 #[tokio::test]
 async fn each_metric_in_the_rules_is_exported_under_that_name() {
     let prometheus = PrometheusBuilder::new().install_recorder().unwrap();
-    let _runtime = Embedded::shared();
+    let _runtime = InMemory::shared();
     // Waits until the journals are counted.
     time::pause();
     time::sleep(Duration::from_mins(1)).await;

@@ -14,10 +14,11 @@ use axum::{
 };
 use futures_util::FutureExt as _;
 use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, Protocol, Settings, Tx, Verdict, idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Tx, Verdict, idempotent,
+    protocol::Protocol,
     testing::{LeasedStore, assert_idempotent},
 };
-use idempotent_tests::http::{Embedded, Runs, keyed};
+use idempotent_tests::http::{InMemory, Runs, keyed};
 use serde_json::Value;
 
 fn request() -> Request {
@@ -31,7 +32,7 @@ fn without_runtime(route: MethodRouter) -> Router {
 }
 
 fn app(route: MethodRouter) -> Router {
-    Embedded::shared().on(without_runtime(route))
+    InMemory::shared().on(without_runtime(route))
 }
 
 async fn assert_explains(app: Router, request: Request, explanation: &str) {
@@ -78,7 +79,7 @@ async fn slow_handlers_options_and_the_layer_pass() {
     ] {
         assert_idempotent(app(route), request()).await;
     }
-    let layer = IdempotencyLayer::new(Embedded::shared().runtime);
+    let layer = IdempotencyLayer::new(InMemory::shared().runtime);
     assert_idempotent(
         without_runtime(post(async || ())).route_layer(layer),
         request(),
@@ -89,8 +90,7 @@ async fn slow_handlers_options_and_the_layer_pass() {
 #[tokio::test]
 async fn other_protocols_and_headers_pass() {
     for protocol in [Protocol::acp(), Protocol::ucp()] {
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
+        let runtime = IdempotencyRuntime::builder(Caller::shared())
             .store(LeasedStore::new())
             .protocol(protocol);
         let app = without_runtime(post(create)).layer(Extension(runtime.build().unwrap()));
@@ -98,7 +98,7 @@ async fn other_protocols_and_headers_pass() {
         assert_idempotent(app, keyed("/", "empty", "{}")).await;
     }
     let settings = Settings::default().header(HeaderName::from_static("request-key"));
-    let app = Embedded::with(Caller::shared(), settings).on(without_runtime(post(create)));
+    let app = InMemory::with(Caller::shared(), settings).on(without_runtime(post(create)));
     assert_explains(app.clone(), request(), "add the header `request-key`").await;
     let mut request = request();
     request.headers_mut().insert("request-key", 1.into());
@@ -129,7 +129,7 @@ async fn a_missing_runtime_is_explained() {
 
 #[tokio::test]
 async fn an_unidentified_caller_is_explained() {
-    let runtime = Embedded::with(Caller::subject(), Settings::default());
+    let runtime = InMemory::with(Caller::subject(), Settings::default());
     let app = runtime.on(without_runtime(post(create)));
     assert_explains(app, request(), "the caller is unidentified").await;
 }

@@ -9,7 +9,10 @@ use axum::{
     http::StatusCode,
     routing::{MethodRouter, post},
 };
-use idempotent_runtime::{Idempotent, Run, idempotent};
+use idempotent_runtime::{
+    handler::{HandlerFuture, Idempotent},
+    idempotent,
+};
 use idempotent_tests::replay::{Post, protected};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -373,7 +376,7 @@ async fn called_in_a_unit_test() {
 trait Api {
     fn create(
         body: Idempotent<String>,
-    ) -> Run<impl Future<Output = (StatusCode, String)> + Send + 'static>;
+    ) -> HandlerFuture<impl Future<Output = (StatusCode, String)> + Send + 'static>;
 }
 
 struct Shop;

@@ -18,7 +18,7 @@ mod user_names {
     struct None;
     struct Ok;
     struct Box;
-    struct Run;
+    struct HandlerFuture;
     struct Idempotent;
     struct Options;
     struct Future;

@@ -169,13 +169,11 @@ async fn each_subject_has_its_own_keys() {
     let router = protected(Router::new().route("/{id}", post(h)));
     let send = async |body| Post::json("/1", body).send(&router, Some("own-keys")).await;
     let first = send(r#"{"n":1}"#).await;
-    assert_eq!((first.status, first.replayed), (200, false));
+    assert_eq!(first.status, 200);
+    assert!(!first.replayed);
     let other = send(r#"{"n":2}"#).await;
-    assert_eq!(
-        (other.status, other.replayed),
-        (200, false),
-        "another subject's key"
-    );
+    assert_eq!(other.status, 200, "another subject's key");
+    assert!(!other.replayed, "another subject's key");
     assert!(send(r#"{"n":1}"#).await.replayed);
     assert_eq!(
         send(r#"{"n":3}"#).await.status,

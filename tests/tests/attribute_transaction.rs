@@ -44,8 +44,7 @@ async fn orders(router: Router) -> Answer {
     table.execute(&pool).await.expect("a table of orders");
     SqliteStore::migrate(&pool).await.expect("a table of keys");
     let store = SqliteStore::new(pool.clone(), "orders").await;
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .store(store.expect("a store"))
         .build()
         .expect("a runtime");

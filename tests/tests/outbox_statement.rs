@@ -14,7 +14,7 @@ use idempotent_runtime::{
     testing::assert_idempotent,
 };
 use idempotent_tests::{
-    http::{Embedded, keyed, until},
+    http::{InMemory, keyed, until},
     postgres::PostgresDatabase,
     process::{Process, arguments, is_listening},
     sqlite::SqliteFile,
@@ -95,6 +95,7 @@ async fn orders(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn tokio_postgres_publishes_only_committed_messages_unchanged_and_in_order() {
     let database = PostgresDatabase::new().await;
     let (mut client, outbox) = open_shop(database.url()).await;
@@ -130,6 +131,7 @@ async fn sqlite_publishes_only_committed_messages_unchanged_and_in_order() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_of_a_request_store_one_order_and_one_event() {
     #[idempotent]
     async fn create(State(url): State<String>, Extension(outbox): Extension<PostgresOutbox>) {
@@ -143,7 +145,7 @@ async fn duplicates_of_a_request_store_one_order_and_one_event() {
         .route("/", post(create))
         .layer(Extension(outbox.clone()))
         .with_state(database.url().to_owned());
-    assert_idempotent(Embedded::shared().on(app), keyed("/", "k", "")).await;
+    assert_idempotent(InMemory::shared().on(app), keyed("/", "k", "")).await;
     assert_eq!(orders(&client).await, ["tea"]);
     assert_publishes(&outbox, &[message("tea")]).await;
 }
@@ -160,6 +162,7 @@ async fn producer() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_killed_process_leaves_the_events_of_exactly_its_committed_orders() {
     let database = PostgresDatabase::new().await;
     let producer = Process::start("producer", &database.url()).await;
@@ -170,6 +173,7 @@ async fn a_killed_process_leaves_the_events_of_exactly_its_committed_orders() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_statement_wakes_an_idle_relay() {
     let database = PostgresDatabase::new().await;
     let (mut client, outbox) = open_shop(database.url()).await;

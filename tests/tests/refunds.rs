@@ -6,14 +6,14 @@
     reason = "an example shows what it does"
 )]
 
-#[path = "../../idempotent-runtime/examples/payments/reconciliation.rs"]
+#[path = "../../examples/payments/reconciliation.rs"]
 mod reconciliation;
-#[path = "../../idempotent-runtime/examples/payments/shop.rs"]
+#[path = "../../examples/payments/shop.rs"]
 mod shop;
 #[expect(dead_code, reason = "the provider has no faults in these tests")]
-#[path = "../../idempotent-runtime/examples/payments/stand_in.rs"]
+#[path = "../../examples/payments/stand_in.rs"]
 mod stand_in;
-#[path = "../../idempotent-runtime/examples/payments/provider.rs"]
+#[path = "../../examples/payments/provider.rs"]
 mod provider;
 
 use std::{sync::Arc, time::Duration};
@@ -32,7 +32,7 @@ use idempotent_tests::{
 
 use self::{provider::Provider, shop::Shop, stand_in::SharedLedger};
 
-const SCHEMA: &str = include_str!("../../idempotent-runtime/examples/payments/schema.sql");
+const SCHEMA: &str = include_str!("../../examples/payments/schema.sql");
 
 /// The job has planned a refund, but an operator closes the journal first. The order has
 /// `charge_id` by then. Returns what the customer has paid after the next run of the job.
@@ -44,7 +44,7 @@ async fn paid_after_close(status: StatusCode, charge_id: Option<&str>) -> i64 {
     SqliteStore::migrate(&pool).await.unwrap();
     Outbox::migrate(&pool).await.unwrap();
     let store = SqliteStore::new(pool.clone(), "payments").await.unwrap();
-    let runtime = IdempotencyRuntime::builder().caller(Caller::subject());
+    let runtime = IdempotencyRuntime::builder(Caller::subject());
     let ledger = SharedLedger::default();
     let shop = Shop {
         pool: pool.clone(),

@@ -17,20 +17,9 @@ use idempotent_tests::http::{Runs, keyed, send};
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn build(settings: Settings) -> Result<IdempotencyRuntime, Error> {
-    IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    IdempotencyRuntime::builder(Caller::shared())
         .settings(settings)
         .build()
-}
-
-#[test]
-fn a_caller_must_be_chosen() {
-    let error = IdempotencyRuntime::builder().build().unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Configuration);
-    assert!(
-        error.to_string().contains(".caller("),
-        "says which line to add: {error}"
-    );
 }
 
 #[test]
@@ -106,7 +95,7 @@ fn one_error_names_every_bad_value() {
         "max_request_bytes": "many", "on_store_failure": "ajar", "header": "no header"
     }"#;
     let settings: Settings = serde_json::from_str(json).unwrap();
-    let error = IdempotencyRuntime::builder()
+    let error = IdempotencyRuntime::builder(Caller::shared())
         .settings(settings)
         .scope_headers(["x-tenant", "x tenant"])
         .problem_base("problems")
@@ -123,7 +112,6 @@ fn one_error_names_every_bad_value() {
         "`header` is \"no header\"",
         "\"x tenant\"",
         "`problem_base` is `problems`, but it must begin",
-        ".caller(",
     ] {
         assert!(error.contains(part), "{part} in {error}");
     }
@@ -133,7 +121,7 @@ fn one_error_names_every_bad_value() {
 fn a_wrong_credential_header_is_an_error() {
     let with = |name| {
         let caller = Caller::peer().credential_headers([name]);
-        IdempotencyRuntime::builder().caller(caller).build()
+        IdempotencyRuntime::builder(caller).build()
     };
     assert!(with("X-Token").is_ok());
     let error = with("x token").unwrap_err();
@@ -201,8 +189,7 @@ async fn create(State(runs): State<Runs>) -> String {
 #[tokio::test]
 async fn one_runtime_is_installed_and_others_stand_on_routers() {
     let installed = MemoryStore::new();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .store(installed.clone())
         .build()
         .unwrap();
@@ -223,8 +210,7 @@ async fn one_runtime_is_installed_and_others_stand_on_routers() {
     assert_eq!((runs.count(), installed.len()), (1, 1));
 
     let own = MemoryStore::new();
-    let other = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let other = IdempotencyRuntime::builder(Caller::shared())
         .store(own.clone())
         .build()
         .unwrap();

@@ -9,7 +9,10 @@ use idempotent_runtime::{
     store::Store,
 };
 use idempotent_tests::{
-    http::{keyed, send},
+    http::{
+        Outcome::{self, Fresh},
+        keyed, send,
+    },
     postgres::{PostgresDatabase, PostgresServer},
     sqlite::SqliteFile,
 };
@@ -20,23 +23,25 @@ async fn order() {}
 /// Sends the same request to a new service on each store.
 async fn assert_shared_records(stores: impl IntoIterator<Item = impl Store>) {
     for (replica, store) in stores.into_iter().enumerate() {
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
-            .store(store);
+        let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
         let app = Router::new()
             .route("/", post(order))
             .layer(Extension(runtime.build().unwrap()));
         let reply = send(&app, keyed("/", "\"k\"", "{}")).await;
-        assert_eq!(reply.outcome(), (200, replica > 0));
+        assert_eq!(reply.outcome(), Outcome::new(200, replica > 0));
     }
 }
 
 #[tokio::test]
-async fn replicas_that_start_together_create_one_table() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn replicas_that_start_together_create_one_table_in_postgres() {
     let database = PostgresDatabase::new().await;
     let stores = (0..3).map(|_| PostgresStore::connect(database.url(), "shop"));
     assert_shared_records(try_join_all(stores).await.unwrap()).await;
+}
 
+#[tokio::test]
+async fn replicas_that_start_together_create_one_table_in_sqlite() {
     let file = SqliteFile::new();
     let url = format!("{}?mode=rwc", file.url());
     let stores = (0..3).map(|_| SqliteStore::connect(&url, "shop"));
@@ -52,6 +57,7 @@ async fn a_database_in_memory_keeps_its_records() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_existing_table_needs_no_right_to_create_tables() {
     let database = PostgresDatabase::new().await;
     let owner = PostgresStore::connect(database.url(), "shop")
@@ -67,6 +73,7 @@ async fn an_existing_table_needs_no_right_to_create_tables() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn errors_name_the_cause_but_not_the_password() {
     use ErrorKind::{Configuration, Store};
     let database = PostgresDatabase::new().await;
@@ -103,6 +110,7 @@ async fn a_missing_file_is_an_error_that_says_how_to_create_it() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn tls_works_with_a_trusted_certificate_only() {
     let server = tls_server();
     let url = format!("{}?sslmode=verify-full", server.url());
@@ -122,6 +130,7 @@ fn tls_server() -> PostgresServer {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_tls_misconfiguration_stops_the_start() {
     let server = tls_server();
     for parameter in ["", "&sslrootcert=missing.pem"] {
@@ -133,6 +142,7 @@ async fn a_tls_misconfiguration_stops_the_start() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_missing_socket_fails_open_but_a_missing_certificate_does_not() {
     #[idempotent(on_store_failure = "open")]
     async fn charge() {}
@@ -147,13 +157,11 @@ async fn a_missing_socket_fails_open_but_a_missing_certificate_does_not() {
         let pool = sqlx::PgPool::connect_lazy(stopped).unwrap();
         let store = PostgresStore::new(pool, "shop").await.unwrap();
         store.pool().set_connect_options(url.parse().unwrap());
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
-            .store(store);
+        let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
         let app = Router::new()
             .route("/", post(charge))
             .layer(Extension(runtime.build().unwrap()));
         let reply = send(&app, keyed("/", "k", "{}")).await;
-        assert_eq!(reply.outcome(), (status, false), "{url}");
+        assert_eq!(reply.outcome(), Fresh(status), "{url}");
     }
 }

@@ -9,7 +9,7 @@ async fn create(tx: Tx<Postgres>) -> Result<StatusCode, StatusCode> {
 }
 
 #[idempotent(transaction)]
-async fn refuse(tx: Tx<Postgres>) -> StatusCode {
+async fn reject(tx: Tx<Postgres>) -> StatusCode {
     let _ = tx.rollback().await;
     StatusCode::CONFLICT
 }
@@ -21,5 +21,5 @@ async fn within(mut tx: Tx<Postgres>) -> StatusCode {
 }
 
 fn main() {
-    let _: Router = Router::new().route("/", post(create).put(refuse).patch(within));
+    let _: Router = Router::new().route("/", post(create).put(reject).patch(within));
 }

@@ -1,4 +1,4 @@
-//! What the attribute says of a feature that the runtime lacks: it cannot know them itself.
+//! The error for an option that needs a disabled feature of the runtime.
 
 mod support;
 
@@ -12,7 +12,8 @@ fn a_transaction_needs_a_database() {
         .stderr
         .lines()
         .skip_while(|line| !line.starts_with("error"));
-    let (error, place) = (lines.next(), lines.next());
+    let error = lines.next();
+    let place = lines.next();
     assert_eq!(
         error,
         Some(

@@ -1,8 +1,8 @@
-//! "Whatever warns or is silent without the attribute does the same with it."
+//! The attribute neither adds nor hides a lint.
 //!
-//! `fixtures/lints` holds handlers that set off lints of the compiler and of Clippy. It is compiled without and with
-//! the attribute, and what is said has to be the same, of the same place. The few known differences are in a file of
-//! their own.
+//! `fixtures/lints` holds handlers that trigger lints of the compiler and of Clippy. It is compiled
+//! without and with the attribute, and the warnings and their locations must be the same. The few
+//! known differences are in a file of their own.
 
 mod support;
 
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use support::Fixture;
 
-/// No longer said with the attribute.
+/// Lints that the attribute hides.
 const LOST: [(&str, &str); 4] = [
     (
         "clippy::implicit_hasher",
@@ -19,7 +19,7 @@ const LOST: [(&str, &str); 4] = [
     ),
     (
         "clippy::missing_errors_doc",
-        "a documented function returns a `Run`, not a `Result`",
+        "a documented function returns a `HandlerFuture`, not a `Result`",
     ),
     (
         "clippy::missing_panics_doc",
@@ -31,7 +31,7 @@ const LOST: [(&str, &str); 4] = [
     ),
 ];
 
-/// Said only with the attribute.
+/// Lints that the attribute adds.
 const NEW: [(&str, &str); 1] = [(
     "clippy::box_collection",
     "the nested function is not public, whose type could not be changed",
@@ -40,40 +40,45 @@ const NEW: [(&str, &str); 1] = [(
 #[test]
 fn the_attribute_changes_no_lint() {
     let fixture = Fixture::new("lints");
-    let without = said(&fixture, &[]);
-    let with = said(&fixture, &["--features", "annotated"]);
+    let without = reported(&fixture, &[]);
+    let with = reported(&fixture, &["--features", "annotated"]);
     assert!(
         without.len() >= 100,
-        "the fixture sets off {} lints only",
+        "the fixture triggers {} lints only",
         without.len()
     );
     let (known_lost, lost) = split(without.difference(&with));
     let (known_new, new) = split(with.difference(&without));
     assert!(
         lost.is_empty() && new.is_empty(),
-        "no longer said with the attribute: {lost:#?}\nsaid only with it: {new:#?}"
+        "no longer reported with the attribute: {lost:#?}\nreported only with it: {new:#?}"
     );
     assert_eq!(lints(&known_lost), LOST.map(|(lint, _)| lint).into());
     assert_eq!(lints(&known_new), NEW.map(|(lint, _)| lint).into());
 }
 
-/// What is said of the file of known differences, and of the others.
-fn split<'a>(said: impl Iterator<Item = &'a String>) -> (Vec<&'a str>, Vec<&'a str>) {
-    said.map(String::as_str)
-        .partition(|said| said.starts_with("src/differences.rs:"))
+/// Returns the warnings in the file of known differences, and all others.
+fn split<'a>(reported: impl Iterator<Item = &'a String>) -> (Vec<&'a str>, Vec<&'a str>) {
+    reported
+        .map(String::as_str)
+        .partition(|reported| reported.starts_with("src/differences.rs:"))
 }
 
-fn lints<'a>(said: &[&'a str]) -> BTreeSet<&'a str> {
-    said.iter().filter_map(|said| lint(said)).collect()
+fn lints<'a>(reported: &[&'a str]) -> BTreeSet<&'a str> {
+    reported
+        .iter()
+        .filter_map(|reported| lint(reported))
+        .collect()
 }
 
-fn lint(said: &str) -> Option<&str> {
-    said.split(' ')
+fn lint(reported: &str) -> Option<&str> {
+    reported
+        .split(' ')
         .nth(1)
         .map(|lint| lint.trim_end_matches(':'))
 }
 
-fn said(fixture: &Fixture, arguments: &[&str]) -> BTreeSet<String> {
+fn reported(fixture: &Fixture, arguments: &[&str]) -> BTreeSet<String> {
     let output = fixture.cargo(&[&["clippy", "--message-format=json"], arguments].concat());
     let lines = output
         .stdout
@@ -94,31 +99,33 @@ fn said(fixture: &Fixture, arguments: &[&str]) -> BTreeSet<String> {
         "the fixture does not compile: {errors:#?} {}",
         output.stderr
     );
-    // Cargo shows equal texts once. A lint's first in a crate has another text than its second, since it says where the
-    // level of the lint is from; so that one may be seen twice.
-    let (mut texts, mut said, mut twice) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    // Cargo shows equal texts once. The first warning of a lint has an extra note about the lint
+    // level, so it may appear twice.
+    let mut texts = BTreeSet::new();
+    let mut reported = BTreeSet::new();
+    let mut twice = BTreeSet::new();
     for message in messages {
-        let Some(line) = one(&message) else { continue };
-        if texts.insert(message["rendered"].to_string()) && !said.insert(line.clone()) {
+        let Some(line) = summary(&message) else {
+            continue;
+        };
+        if texts.insert(message["rendered"].to_string()) && !reported.insert(line.clone()) {
             let lint = lint(&line).unwrap_or_default().to_owned();
-            assert!(twice.insert(lint), "said twice: {line}");
+            assert!(twice.insert(lint), "reported twice: {line}");
         }
     }
-    said
+    reported
 }
 
 /// `src/items.rs:6:1 missing_docs: missing documentation for a function`
-fn one(message: &Value) -> Option<String> {
+fn summary(message: &Value) -> Option<String> {
     let span = message["spans"]
         .as_array()?
         .iter()
         .find(|span| span["is_primary"] == true)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let (file, lint, message) = (
-        text(&span["file_name"]),
-        text(&message["code"]["code"]),
-        text(&message["message"]),
-    );
+    let file = text(&span["file_name"]);
+    let lint = text(&message["code"]["code"]);
+    let message = text(&message["message"]);
     Some(format!(
         "{file}:{}:{} {lint}: {message}",
         span["line_start"], span["column_start"]

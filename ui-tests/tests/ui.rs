@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-/// Cases that `directory` holds now; a directory that lost some is a test that lost its point.
+/// The number of cases in `directory`, so that the test notices lost cases.
 fn assert_cases(directory: &str, least: usize) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
     let entries =

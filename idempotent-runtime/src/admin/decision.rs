@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Admin, journal_view::DecisionKind, operator::Operator, problem::Problem};
 use crate::{
-    operator::{Decision, Version},
+    operator::{Decision, JournalVersion},
     runtime::IdempotencyRuntime,
     storage_key::StorageKey,
 };
@@ -131,7 +131,7 @@ async fn decide(
     runtime: &IdempotencyRuntime,
     operator: &Operator,
     id: StorageKey,
-    version: Version,
+    version: JournalVersion,
     decision: Decision,
     reason: &str,
 ) -> Result<(), Problem> {

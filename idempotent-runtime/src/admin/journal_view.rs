@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::page::{Seconds, Timestamp};
-use crate::operator::{Label, OpenJournal, RecordedStep, StepKind};
+use crate::operator::{JournalLabel, OpenJournal, RecordedStep, StepKind};
 
 #[derive(Serialize)]
 pub(super) struct JournalView {
@@ -12,7 +12,7 @@ pub(super) struct JournalView {
     pub(super) version: Option<String>,
     pub(super) state: RequestState,
     #[serde(flatten)]
-    pub(super) label: Label,
+    pub(super) label: JournalLabel,
     pub(super) opened_at: Timestamp,
     pub(super) age_seconds: Seconds,
     pub(super) steps: Vec<StepView>,

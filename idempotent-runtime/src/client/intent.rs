@@ -33,15 +33,15 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// 1. **Store** the intent durably. If a database transaction makes the request necessary, store
 ///    the intent in the same transaction.
 /// 2. **Send** it: [`client.send(&intent)`](ClientExt::send).
-/// 3. **Delete** it when the answer is [settled](super::ResponseExt::settled) and stored. After an
-///    error, keep the intent and send it again later.
+/// 3. **Delete** it when the response is [settled](super::ResponseExt::settled) and stored. After
+///    an error, keep the intent and send it again later.
 ///
 /// When your process starts, it must send all stored intents. The
 /// [deadline](super::Retry::deadline) must be longer than the [timeout](super::Retry::timeout),
 /// because the server may still work on an attempt of the earlier process. The key is the same as
 /// before, so the server does the work once.
 ///
-/// The server stores its answer only for some time (`retention`, 24 h by default). So store the
+/// The server stores its response only for some time (`retention`, 24 h by default). So store the
 /// current time together with the intent. If an intent is older than the retention, do not send it
 /// again: ask the service for the result instead.
 ///
@@ -83,7 +83,7 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// Makes an `Intent`, which you can store, from a request that was not sent yet. Its key comes
+    /// Creates an `Intent` from a request that was not sent yet. Its key comes
     /// from the `Idempotency-Key` header. If there is no such header, the `Intent` gets a new key.
     ///
     /// # Errors
@@ -91,19 +91,19 @@ impl Intent {
     /// [`ErrorKind::Request`]: the body is a stream, or the key is malformed.
     pub fn new(request: &Request) -> Result<Self, Error> {
         let key = find_key(request.headers(), &KEY_HEADER)?;
-        let body = match request.body().map(Body::as_bytes) {
-            Some(None) => {
-                return Err(Error::new(
+        let body = request.body().map(|body| {
+            body.as_bytes().ok_or_else(|| {
+                Error::new(
                     ErrorKind::Request,
                     "the request cannot be stored and sent later: its body is a stream, so buffer it (`Body::from(bytes)`)",
-                ));
-            }
-            Some(Some(bytes)) => Some(Bytes::copy_from_slice(bytes)),
-            None => None,
-        };
+                )
+            })
+        });
+        let body = body.transpose()?.map(Bytes::copy_from_slice);
         let mut url = request.url().clone();
         // This fails only for URLs that cannot have a user and a password.
-        let _ = (url.set_username(""), url.set_password(None));
+        let _ = url.set_username("");
+        let _ = url.set_password(None);
         let headers = request.headers().iter();
         let headers = headers.filter(|(name, _)| STORED_HEADERS.contains(name));
         Ok(Self {

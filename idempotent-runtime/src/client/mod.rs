@@ -1,8 +1,8 @@
 //! A client that retries its requests, always with the same key (feature `client`).
 //!
-//! A request without an answer may have taken effect. [`Retry`] is a middleware for [`reqwest`]
-//! that sends such a request again, with the same key and the same body, until there is an answer.
-//! The server does the work once, and every attempt gets the same answer.
+//! A request without a response may have taken effect. [`Retry`] is a middleware for [`reqwest`]
+//! that sends such a request again, with the same key and the same body, until there is a response.
+//! The server does the work once, and every attempt gets the same response.
 //!
 //! ```
 //! use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -19,13 +19,13 @@
 //!
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // A server whose first answer is lost after the work is done.
+//! // A server whose first response is lost after the work is done.
 //! static LOST: AtomicU32 = AtomicU32::new(0);
 //! let app = Router::new()
 //!     .route("/orders", post(create_order))
-//!     .layer(Extension(IdempotencyRuntime::embedded(Caller::shared())))
-//!     .layer(axum::middleware::map_response(async |answer: axum::response::Response| {
-//!         if LOST.fetch_add(1, Relaxed) == 0 { Err(StatusCode::BAD_GATEWAY) } else { Ok(answer) }
+//!     .layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())))
+//!     .layer(axum::middleware::map_response(async |response: axum::response::Response| {
+//!         if LOST.fetch_add(1, Relaxed) == 0 { Err(StatusCode::BAD_GATEWAY) } else { Ok(response) }
 //!     }));
 //! let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //! let url = format!("http://{}/orders", listener.local_addr()?);
@@ -48,7 +48,7 @@
 //! # The key
 //!
 //! Each call with POST, PUT, PATCH or DELETE gets a new `Idempotency-Key`, a UUID of version 7.
-//! GET, HEAD, OPTIONS and TRACE are retried without a key. If you need a key of your own, set the
+//! GET, HEAD, OPTIONS and TRACE are retried without a key. If you need your own key, set the
 //! header, or put an [`IdempotencyKey`](crate::IdempotencyKey) into the extensions of the request:
 //!
 //! ```
@@ -62,14 +62,14 @@
 //! # }
 //! ```
 //!
-//! **Use [`Retry`] only for servers that know idempotency keys.** Other servers do the work again
-//! for each attempt.
+//! **Use [`Retry`] only for servers that support idempotency keys.** Other servers do the work
+//! again for each attempt.
 //!
 //! # What is retried
 //!
-//! | answer | what the client does |
+//! | response | what the client does |
 //! |---|---|
-//! | none: no connection, no answer in time, or the answer breaks off | retries |
+//! | none: a connection error, a timeout, or a truncated response | retries |
 //! | none, and a retry cannot help: `reqwest` has no TLS, a certificate is not accepted, a redirect cannot be followed | returns the error at once |
 //! | 408, 425, 429, 5xx | retries |
 //! | 409 `in-flight`, or another 4xx with `Retry-After` | retries |
@@ -77,29 +77,30 @@
 //! | 409 `response-unavailable` | returns it as final: the request has taken effect |
 //! | 409 `outcome-unknown`, `steps-diverged` | returns it as not final: the request may have taken effect. Keep it, and send it again later with the same key |
 //! | 422 or 409 `key-reused` with `"retry": "same-key"` | returns it as not final: an unfinished request with a different payload holds the key |
-//! | a replay | returns it as final: the server has no other answer for this key |
-//! | 500 `caller-unidentified`, `runtime-missing` | returns it as not final: somebody must change the service |
+//! | a replay | returns it as final: the server has no other response for this key |
+//! | 500 `caller-unidentified`, `misconfigured` | returns it as not final: somebody must change the service |
 //! | 401, 407, and 301, 302, 307, 308 that the client does not follow | returns it as not final: the request needs other credentials or another URL |
 //! | another response with the header `X-Idempotent-Unfinished` | returns it as not final: the handler has not finished its steps, or its outcome is unknown |
 //! | all others | returns it as final |
 //!
-//! If an attempt got no answer, or a 408, 502, 504, 520 or 524, the server may still work on it.
+//! If an attempt got no response, or a 408, 502, 504, 520 or 524, the server may still work on it.
 //! The client assumes the same for an [`Intent`] that was sent before.
 //!
 //! Names such as `in-flight` are the last part of the `type` in a problem response (RFC 9457). The
-//! client waits as long as `Retry-After` says, up to a limit. Without this header the pauses grow.
+//! client waits as long as `Retry-After` says, up to a limit. Without this header it uses
+//! exponential backoff.
 //!
 //! At the [deadline](Retry::deadline), or after the last of the [attempts](Retry::attempts), the
 //! client returns the last response or error. If it is not final ([`settled`](ResponseExt::settled)
-//! is false), you can send the request again later, with the same key. For that, use a key of your
-//! own or an [`Intent`], because each new call gets a new key.
+//! is false), you can send the request again later, with the same key. For that, use your own key
+//! or an [`Intent`], because each new call gets a new key.
 //!
-//! A request whose body is a stream is refused before it is sent, because a stream can be sent only
-//! once.
+//! A request whose body is a stream is rejected before it is sent, because a stream can be sent
+//! only once.
 //!
-//! The client reads an answer of up to 1 MiB before it returns the response, so that an answer that
-//! breaks off is retried. If the length is unknown, because the answer is chunked or compressed,
-//! the client reads for one second, and only if the request has a key. Longer answers and streams
+//! The client reads a body of up to 1 MiB before it returns the response, so that a truncated
+//! response is retried. If the length is unknown, because the response is chunked or compressed,
+//! the client reads for one second, and only if the request has a key. Longer responses and streams
 //! are returned before they are complete. Reading the rest can fail. It must end within the
 //! [timeout](Retry::timeout) of the attempt (30 s by default) and before the
 //! [deadline](Retry::deadline). For long downloads and streams use a client without [`Retry`].
@@ -128,7 +129,7 @@
 //! Add [`Retry`] before middlewares that sign a request or refresh a token: they then run for each
 //! attempt. An error of such a middleware is final. **A middleware that was added before [`Retry`]
 //! must not send a request again**, because each time the request gets a new key, and the work can
-//! be done twice. If you need such a middleware, give the request a key of your own.
+//! be done twice. If you need such a middleware, give the request your own key.
 //!
 //! If a server recognises its callers by their tokens
 //! ([`Caller::authorization`](crate::Caller::authorization)), a new token is a new caller, and the
@@ -137,16 +138,16 @@
 //!
 //! # If the client stops
 //!
-//! If the process dies or drops the future during a call, nobody knows whether the request has
-//! taken effect. An [`Intent`] is a request with its key that you store before you send it. The
-//! next process can send it again.
+//! If the process dies or drops the future during a call, the outcome of the request is unknown. An
+//! [`Intent`] is a request with its key that you store before you send it. The next process can
+//! send it again.
 
 mod intent;
 mod retry;
-mod answer;
+mod attempt;
 
 pub use self::{
-    answer::ResponseExt,
+    attempt::ResponseExt,
     intent::{ClientExt, Intent},
     retry::Retry,
 };

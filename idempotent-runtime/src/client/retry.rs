@@ -1,4 +1,4 @@
-//! The middleware that sends a request until it has a final answer, always with the same key and
+//! The middleware that sends a request until it has a final response, always with the same key and
 //! body.
 
 use std::{sync::Arc, time::Duration};
@@ -11,7 +11,7 @@ use reqwest_middleware::{Error, Middleware, Next};
 use retry_policies::{Jitter, RetryDecision, RetryPolicy, policies::ExponentialBackoff};
 use tokio::time::sleep;
 
-use super::answer::{Attempt, Decision, REPLAY_HEADER};
+use super::attempt::{Attempt, AttemptContext, Decision, REPLAY_HEADER};
 use crate::{
     clock::{self, Instant},
     error::{self, ErrorKind},
@@ -22,16 +22,16 @@ use crate::{
 /// The header with the key, unless [`Retry::header`] names another one.
 pub(super) static KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// The shortest and the longest pause. Each pause is doubled: zero would stay zero, and a very long
-/// pause would overflow.
-const MIN_PAUSE: Duration = Duration::from_millis(1);
-const MAX_PAUSE: Duration = Duration::from_hours(1);
+/// The shortest and the longest backoff. Each backoff is doubled: zero would stay zero, and a very
+/// long backoff would overflow.
+const MIN_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_BACKOFF: Duration = Duration::from_hours(1);
 
-/// The end of the last attempt without an answer. The server may still work on this attempt, and
+/// The end of the last attempt without a response. The server may still work on this attempt, and
 /// answer the next one with a 409. So the client retries a 409 for a while after this time.
 pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 
-/// A middleware for `reqwest` that sends a request until it has a final answer, always with the
+/// A middleware for `reqwest` that sends a request until it has a final response, always with the
 /// same key and the same body. See the [module](super).
 ///
 /// ```
@@ -70,7 +70,7 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// A middleware with the defaults.
+    /// Creates the middleware with its defaults.
     pub fn new() -> Self {
         Self::default()
     }
@@ -86,7 +86,7 @@ impl Retry {
         Ok(self)
     }
 
-    /// How long one attempt may take, including the body of the answer. Default 30 s. If the
+    /// How long one attempt may take, including the response body. Default 30 s. If the
     /// request has a timeout of its own (`RequestBuilder::timeout`), this timeout is used instead.
     /// The timeout of the `reqwest::Client` is not used.
     pub fn timeout(mut self, timeout: Duration) -> Self {
@@ -94,10 +94,10 @@ impl Retry {
         self
     }
 
-    /// How long all attempts may take together, including the pauses between them. Default 2 min.
+    /// How long all attempts may take together, including the backoffs between them. Default 2 min.
     ///
     /// An attempt that still runs at the deadline is stopped. The client does not retry if the
-    /// pause would end after the deadline. After a 5xx it also does not retry if the last attempt
+    /// backoff would end after the deadline. After a 5xx it also does not retry if the last attempt
     /// took longer than the time that is left: you get this response, and not a timeout later. If
     /// another middleware of the client waits, the call can end after the deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
@@ -105,21 +105,20 @@ impl Retry {
         self
     }
 
-    /// The pause after the first attempt, and the longest pause. Each pause is twice as long as the
-    /// one before, and shortened at random. Default 200 ms and 10 s.
+    /// Sets the initial and the maximum backoff. The backoff doubles after each attempt, and jitter
+    /// shortens it. Default 200 ms and 10 s.
     ///
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) unless 1 ms ≤ `first` ≤ `longest` ≤ 1 h.
     pub fn backoff(mut self, first: Duration, longest: Duration) -> Result<Self, error::Error> {
-        let first = in_bounds("Retry::backoff(first, _)", first, MIN_PAUSE..=MAX_PAUSE)?;
-        let longest = in_bounds("Retry::backoff(_, longest)", longest, first..=MAX_PAUSE)?;
+        let first = in_bounds("Retry::backoff(first, _)", first, MIN_BACKOFF..=MAX_BACKOFF)?;
+        let longest = in_bounds("Retry::backoff(_, longest)", longest, first..=MAX_BACKOFF)?;
         self.backoff = backoff(first, longest);
         Ok(self)
     }
 
-    /// The longest pause that a server can ask for by `Retry-After`. If the server asks for a
-    /// longer pause, the client waits only for this time. Default 60 s.
+    /// Caps the delay that a server can request with `Retry-After`. Default 60 s.
     pub fn max_retry_after(mut self, max: Duration) -> Self {
         self.max_retry_after = max;
         self
@@ -162,26 +161,26 @@ impl Retry {
         Ok(Some(key))
     }
 
-    /// The pause after attempt number `attempts`.
-    fn pause(&self, attempts: u32, last: &Attempt) -> Duration {
+    /// The backoff after attempt number `attempts`.
+    fn next_backoff(&self, attempts: u32, last: &Attempt) -> Duration {
         match last.retry_after() {
-            // The random part spreads the retries. Otherwise all clients that were refused together
+            // Jitter spreads the retries. Otherwise all clients that were rejected together
             // would send their next requests together.
-            Some(pause) => pause
+            Some(backoff) => backoff
                 .min(self.max_retry_after)
-                .saturating_add(self.random_pause(0)),
-            None => self.random_pause(attempts - 1),
+                .saturating_add(self.random_backoff(0)),
+            None => self.random_backoff(attempts - 1),
         }
     }
 
-    fn random_pause(&self, retries: u32) -> Duration {
+    fn random_backoff(&self, retries: u32) -> Duration {
         let now = clock::system_time();
         let end = match self.backoff.should_retry(now, retries) {
             RetryDecision::Retry { execute_after } => execute_after,
             RetryDecision::DoNotRetry => now,
         };
         // Somebody may set the clock between `now` and `should_retry`, which reads the clock again.
-        // Then the pause would be too long without a limit.
+        // Then the backoff would be too long without a limit.
         end.duration_since(now)
             .unwrap_or_default()
             .min(self.backoff.max_retry_interval)
@@ -224,15 +223,19 @@ impl Middleware for Retry {
             // time at which the attempt can end.
             let earlier = lost_at.lock().replace(clock::after(timeout));
             let is_server_busy = earlier.is_some_and(|end| end.elapsed() < timeout);
-            let answer = next.clone().run(copy, extensions);
-            let attempt =
-                Attempt::of(answer, &self.replay_header, key.is_some(), is_server_busy).await;
+            let context = AttemptContext {
+                replay_header: &self.replay_header,
+                has_key: key.is_some(),
+                is_server_busy,
+            };
+            let response = next.clone().run(copy, extensions);
+            let attempt = Attempt::of(response, context).await;
             let is_lost = attempt.is_lost(request.url());
             *lost_at.lock() = if is_lost { Some(clock::now()) } else { earlier };
             may_be_received |= attempt.may_be_received(request.url());
 
-            let pause = self.pause(attempts, &attempt);
-            let mut time_needed = start.elapsed().saturating_add(pause);
+            let backoff = self.next_backoff(attempts, &attempt);
+            let mut time_needed = start.elapsed().saturating_add(backoff);
             if attempt
                 .result
                 .as_ref()
@@ -249,11 +252,11 @@ impl Middleware for Retry {
                 }
                 return attempt.finish(attempts, &self.replay_header);
             }
-            log_retry(&request, key_end, &attempt, attempts, pause);
-            // The body may not have been read to its end. Then dropping the answer closes its
-            // connection, which would otherwise stay open during the pause.
+            log_retry(&request, key_end, &attempt, attempts, backoff);
+            // The body may not have been read to its end. Then dropping the response closes its
+            // connection, which would otherwise stay open during the backoff.
             drop(attempt);
-            sleep(pause).await;
+            sleep(backoff).await;
         }
     }
 }
@@ -274,7 +277,7 @@ fn copy(request: &Request) -> Result<Request, error::Error> {
     request.try_clone().ok_or_else(|| {
         error::Error::new(
             ErrorKind::Request,
-            "the request was not sent: its body is a stream, which cannot be sent again in a retry; buffer it (`Body::from(bytes)`), or send it by a client without `Retry`",
+            "the request was not sent: its body is a stream, which cannot be sent again in a retry; buffer it (`Body::from(bytes)`), or send it with a client without `Retry`",
         )
     })
 }
@@ -286,22 +289,20 @@ fn key_end(key: &IdempotencyKey) -> &str {
     key.get(key.len() - length..).unwrap_or_default()
 }
 
-/// Logs an attempt that has failed, and the pause before the next one.
+/// Logs an attempt that has failed, and the backoff before the next one.
 fn log_retry(
     request: &Request,
     key: Option<&str>,
     attempt: &Attempt,
     attempts: u32,
-    pause: Duration,
+    backoff: Duration,
 ) {
-    let (method, host, answer) = (
-        request.method(),
-        request.url().host_str(),
-        attempt.summary(),
-    );
+    let method = request.method();
+    let host = request.url().host_str();
+    let outcome = attempt.summary();
     tracing::info!(
-        %method, host, key, attempts, answer, ?pause,
-        "a request is sent again after a pause"
+        %method, host, key, attempts, outcome, ?backoff,
+        "a request is sent again after a backoff"
     );
 }
 
@@ -313,11 +314,9 @@ fn log_end(
     attempts: u32,
     may_be_received: bool,
 ) {
-    let (method, host, answer) = (
-        request.method(),
-        request.url().host_str(),
-        attempt.summary(),
-    );
+    let method = request.method();
+    let host = request.url().host_str();
+    let outcome = attempt.summary();
     let reason = match attempt.decision {
         Decision::Retry => "the deadline or the maximum number of attempts is reached",
         _ => "the error is final",
@@ -328,7 +327,7 @@ fn log_end(
         ""
     };
     tracing::warn!(
-        %method, host, key, attempts, answer,
+        %method, host, key, attempts, outcome,
         "a request is given up, because {reason}{effect}"
     );
 }
@@ -338,16 +337,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_and_never_overflow() {
-        let (first, longest) = (Duration::from_millis(100), Duration::from_secs(1));
+    fn the_backoff_grows_and_never_overflows() {
+        let first = Duration::from_millis(100);
+        let longest = Duration::from_secs(1);
         let retry = Retry::new().backoff(first, longest).unwrap();
-        assert!(retry.random_pause(0) <= first);
-        assert!((0..100).any(|_| retry.random_pause(2) > first));
-        for (first, longest) in [(MAX_PAUSE, MAX_PAUSE), (MIN_PAUSE, MAX_PAUSE)] {
+        assert!(retry.random_backoff(0) <= first);
+        assert!((0..100).any(|_| retry.random_backoff(2) > first));
+        for (first, longest) in [(MAX_BACKOFF, MAX_BACKOFF), (MIN_BACKOFF, MAX_BACKOFF)] {
             let retry = Retry::new().backoff(first, longest).unwrap();
             for retries in [0, 1, 31, 32, 33, u32::MAX - 1] {
-                let pause = retry.random_pause(retries);
-                assert!(pause > Duration::ZERO && pause <= MAX_PAUSE, "{pause:?}");
+                let backoff = retry.random_backoff(retries);
+                assert!(
+                    backoff > Duration::ZERO && backoff <= MAX_BACKOFF,
+                    "{backoff:?}"
+                );
             }
         }
     }

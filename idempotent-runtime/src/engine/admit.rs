@@ -1,14 +1,14 @@
-//! Decides whether a request runs, gets a recorded response or is refused.
+//! Decides whether a request runs, gets a recorded response or is rejected.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::{sleep_until, timeout_at};
 
 use super::{
-    Admission, Refusal, Request, events,
+    Admission, Rejection, Request, events,
     lease::Lease,
     run_limit::RunPermit,
-    single_flight::{Leader, Role, WaitTimer},
+    single_flight::{Leader, Role, WaitOutcome, WaitTimer},
 };
 use crate::{
     clock,
@@ -17,10 +17,10 @@ use crate::{
     store::claim_rules::ClaimOutcome,
 };
 
-/// The first pause before a key is claimed again, if another request has it. Each further pause is
-/// twice as long.
-const MIN_CLAIM_PAUSE: Duration = Duration::from_millis(10);
-const MAX_CLAIM_PAUSE: Duration = Duration::from_millis(250);
+/// The first backoff before a key is claimed again, if another request has it. It doubles with each
+/// attempt.
+const MIN_CLAIM_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_CLAIM_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Waits while another request with the same key is running. If the client disconnects, this future
 /// is dropped and the handler does not run.
@@ -36,8 +36,11 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
         match engine.flights.join(request) {
             Role::Leader(leader) => break leader,
             Role::Follower(flight) => match flight.follow(request, &mut timer).await {
-                ControlFlow::Break(admission) => return admission,
-                ControlFlow::Continue(leader_saw_claim) => saw_other_claim |= leader_saw_claim,
+                WaitOutcome::Record(record) => return request.answer(record),
+                WaitOutcome::Reject(rejection) => return Admission::Reject(rejection),
+                WaitOutcome::LeaderFailed {
+                    saw_other_claim: leader_saw_claim,
+                } => saw_other_claim |= leader_saw_claim,
             },
         }
     };
@@ -45,7 +48,7 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     // The leader claims the key in the store, so that no other process runs a request with the same
     // key.
     let mut lease = Lease::new(Arc::clone(request));
-    let mut pause = MIN_CLAIM_PAUSE;
+    let mut backoff = MIN_CLAIM_BACKOFF;
     let mut was_woken = false;
     loop {
         let (fingerprint, lease_left) = match lease.claim().await {
@@ -65,36 +68,37 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
                 lease_left,
             }) => (fingerprint, lease_left),
             Err(error) => {
-                let refusal = refusal_after_error(request, &error, saw_other_claim);
-                let Some(refusal) = refusal else {
+                let rejection = rejection_after_error(request, &error, saw_other_claim);
+                let Some(rejection) = rejection else {
                     return start(request, lease, leader).await;
                 };
-                if refusal == Refusal::StoreUnavailable {
+                if rejection == Rejection::StoreUnavailable {
                     leader.report_unavailable_store();
                 }
-                return Admission::Refuse(refusal);
+                return Admission::Reject(rejection);
             }
         };
-        if let Err(refusal) = request.compare_running(&fingerprint) {
-            return Admission::Refuse(refusal);
+        if let Err(rejection) = request.compare_running(&fingerprint) {
+            return Admission::Reject(rejection);
         }
         saw_other_claim = true;
         leader.report_other_claim(lease_left.map(|_| fingerprint));
-        let (now, deadline) = (clock::now(), timer.deadline());
+        let now = clock::now();
+        let deadline = timer.deadline();
         if now >= deadline {
-            return Admission::Refuse(Refusal::InFlight);
+            return Admission::Reject(Rejection::InFlight);
         }
-        let next_claim = deadline.min(now + pause);
+        let next_claim = deadline.min(now + backoff);
         if was_woken {
-            // `changed` ends the pause early if the store reports a change of the key. This has
-            // happened once, but another request still had the key. Now wait for the whole pause,
+            // `changed` ends the backoff early if the store reports a change of the key. This has
+            // happened once, but another request still had the key. Now wait for the whole backoff,
             // so that the store does not get one claim after another.
             sleep_until(next_claim).await;
         } else {
             let change = request.store().changed(&request.key);
             was_woken = timeout_at(next_claim, change).await.is_ok();
         }
-        pause = (pause * 2).min(MAX_CLAIM_PAUSE);
+        backoff = (backoff * 2).min(MAX_CLAIM_BACKOFF);
     }
 }
 
@@ -102,38 +106,38 @@ async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission
     let engine = &request.engine;
     if engine.retry_queue.is_full() {
         events::retry_queue_full(request);
-        return Admission::Refuse(Refusal::StoreUnavailable);
+        return Admission::Reject(Rejection::StoreUnavailable);
     }
     let Some(run) = RunPermit::try_acquire(request) else {
         // The caller waits for its own release. Otherwise a flood would fill the retry queue, which
         // all callers share.
         Box::pin(lease.release()).await;
-        return Admission::Refuse(Refusal::Overloaded);
+        return Admission::Reject(Rejection::Overloaded);
     };
     lease.start(leader, run);
     Admission::Run(lease)
 }
 
 /// Decides what happens to a request if the store returned an error for its claim. Returns `None`
-/// if the handler may run without a claim.
-fn refusal_after_error(
+/// if the handler may fail open.
+fn rejection_after_error(
     request: &Request,
     error: &StoreError,
     saw_other_claim: bool,
-) -> Option<Refusal> {
+) -> Option<Rejection> {
     let is_outage = error.kind() == StoreErrorKind::Unavailable;
-    let (refusal, consequence) = if error.kind() == StoreErrorKind::Unreadable {
+    let (rejection, consequence) = if error.kind() == StoreErrorKind::Unreadable {
         let consequence = "the request gets a 503, because the entry under its key is damaged or comes from another program or version";
-        (Some(Refusal::RecordUnreadable), consequence)
+        (Some(Rejection::RecordUnreadable), consequence)
     } else if saw_other_claim {
         let consequence = "the request gets a 409, because another request with the same idempotency key was running";
-        (Some(Refusal::InFlight), consequence)
+        (Some(Rejection::InFlight), consequence)
     } else if is_outage && request.policy.on_store_failure == OnStoreFailure::Open {
-        let consequence = "the handler runs without protection against duplicates, because `on_store_failure` is \"open\"";
+        let consequence = "the handler fails open, because `on_store_failure` is \"open\"";
         (None, consequence)
     } else {
-        (Some(Refusal::StoreUnavailable), "the request gets a 503")
+        (Some(Rejection::StoreUnavailable), "the request gets a 503")
     };
     events::store_failed(request, "claim", error, consequence);
-    refusal
+    rejection
 }

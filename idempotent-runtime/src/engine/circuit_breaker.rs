@@ -29,15 +29,15 @@ use crate::{
 /// probe opens a connection.
 const PROBE_BACKOFF: Duration = Duration::from_secs(1);
 /// The first interval between two probes. Each further interval is twice as long.
-const MIN_PROBE_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PROBE_PAUSE: Duration = Duration::from_millis(500);
-/// The minimum time limit if a command is sent a second time. The first limit may have been too
-/// short for an answer that contains a large response.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum timeout if a command is sent a second time. The first limit may have been too short
+/// for an answer that contains a large response.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The minimum timeout for listing or counting journals.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A store with a time limit for each command.
+/// A store with a timeout for each command.
 ///
 /// If a command gets no answer, its connection may be dead. So the store is probed, and the command
 /// is sent once more unless the store is down. While the store is down, all commands fail at once.
@@ -46,7 +46,7 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 /// the grace period. Other failed commands return `Busy`, so that no handler fails open.
 pub(super) struct CircuitBreaker {
     store: Arc<dyn Store>,
-    /// The time limit of a command. A command that stores a large response gets more time.
+    /// The timeout of a command. A command that stores a large response gets more time.
     pub(super) timeout: Duration,
     grace_period: Duration,
     circuit: watch::Sender<Circuit>,
@@ -80,6 +80,20 @@ enum Circuit {
         since: Instant,
         error: StoreErrorKind,
     },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommandKind {
+    /// The command holds the key if it reaches the store late.
+    Claim,
+    Other,
+}
+
+/// How a command has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Failure {
+    Timeout,
+    Error,
 }
 
 impl CircuitBreaker {
@@ -133,18 +147,22 @@ impl CircuitBreaker {
     async fn send<T, F>(
         &self,
         mut limit: Duration,
-        is_claim: bool,
+        kind: CommandKind,
         command: impl Fn() -> F,
     ) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>> + Unpin,
     {
         self.check().await.map_err(StoreError::never_sent)?;
-        let (mut is_retry, mut is_probed) = (false, false);
+        let mut is_retry = false;
+        let mut is_probed = false;
         loop {
             let answers = self.answers.load(Ordering::Relaxed);
             let answer = clock::within(limit, command()).await;
-            let is_timeout = answer.is_none();
+            let failure = match answer {
+                Some(_) => Failure::Error,
+                None => Failure::Timeout,
+            };
             let error = match answer {
                 Some(Err(error)) if is_outage(&error) => error,
                 Some(answer) => {
@@ -153,8 +171,9 @@ impl CircuitBreaker {
                 }
                 None => StoreError::no_answer(format!("the store gave no answer within {limit:?}")),
             };
-            self.unanswered_claims
-                .fetch_add(is_claim.into(), Ordering::Relaxed);
+            if kind == CommandKind::Claim {
+                self.unanswered_claims.fetch_add(1, Ordering::Relaxed);
+            }
             limit = limit.max(RETRY_TIMEOUT);
             if !is_retry && self.answers.load(Ordering::Relaxed) != answers {
                 // The store has answered another command or a probe meanwhile, so it works. This
@@ -166,12 +185,13 @@ impl CircuitBreaker {
             if is_probed {
                 *self.failed_after_probe.lock() = Some(clock::now());
             }
-            let is_probing = self.start_probing(is_timeout);
+            let is_probing = self.start_probing(failure);
             if is_probed || !is_probing {
                 let message = "the store is not down, but this command has failed";
                 return Err(StoreError::busy(message).because(error));
             }
-            (is_retry, is_probed) = (true, true);
+            is_retry = true;
+            is_probed = true;
             if let Err(down) = self.check().await {
                 return Err(down.because(error));
             }
@@ -195,18 +215,18 @@ impl CircuitBreaker {
 
     /// Starts a task that probes the store, unless one is running. Returns false during the backoff
     /// after a probe that did not help.
-    fn start_probing(&self, is_timeout: bool) -> bool {
+    fn start_probing(&self, failure: Failure) -> bool {
         let failed = *self.failed_after_probe.lock();
         let mut is_probing = true;
-        let mut pause = Duration::ZERO;
+        let mut interval = Duration::ZERO;
         let is_first = self.circuit.send_if_modified(|circuit| {
             let Circuit::Closed { answers } = *circuit else {
                 return false;
             };
-            if is_timeout && answers == self.answers.load(Ordering::Relaxed) {
+            if failure == Failure::Timeout && answers == self.answers.load(Ordering::Relaxed) {
                 // The store answers probes, but no commands. The error `Busy` rejects new requests.
                 // With `Unavailable`, their handlers could run without a claim.
-                pause = MAX_PROBE_PAUSE;
+                interval = MAX_PROBE_INTERVAL;
                 *circuit = Circuit::Open {
                     since: clock::now(),
                     error: StoreErrorKind::Busy,
@@ -220,7 +240,7 @@ impl CircuitBreaker {
         });
         if is_first {
             let answers = self.answers.load(Ordering::Relaxed);
-            drop(Handle::current().spawn(probe(Weak::clone(&self.this), answers, pause)));
+            drop(Handle::current().spawn(probe(Weak::clone(&self.this), answers, interval)));
         }
         is_probing
     }
@@ -236,7 +256,7 @@ impl CircuitBreaker {
     }
 }
 
-/// True if the store cannot be reached. A store that can be read but not written is no outage,
+/// True if the store cannot be reached. A store that can be read but not written is not down,
 /// because it still returns records.
 fn is_outage(error: &StoreError) -> bool {
     error.kind() == StoreErrorKind::Unavailable && !error.is_read_only()
@@ -244,24 +264,24 @@ fn is_outage(error: &StoreError) -> bool {
 
 /// Probes the store until it answers, and keeps the circuit open while the store is down. `answers`
 /// is the number of answers before the first probe.
-async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut pause: Duration) {
+async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval: Duration) {
     // This task may end too early, because it panics or its Tokio runtime ends. Then the next
-    // command must find out whether the store works. Without this, the circuit would stay open for
-    // ever.
+    // command must find out whether the store works. Without this, the circuit would stay open
+    // forever.
     let close = guard(Weak::clone(&circuit_breaker), |circuit_breaker| {
         if let Some(this) = circuit_breaker.upgrade() {
             this.circuit.send_replace(Circuit::Closed { answers: 0 });
         }
     });
-    let since = clock::now() + pause;
+    let since = clock::now() + interval;
     let mut next_probe = since;
     let mut is_down = false;
     let this = loop {
         if next_probe > clock::now() {
             sleep_until(next_probe).await;
         }
-        pause = (pause * 2).clamp(MIN_PROBE_PAUSE, MAX_PROBE_PAUSE);
-        next_probe = clock::now() + pause;
+        interval = (interval * 2).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
+        next_probe = clock::now() + interval;
         let Some(this) = circuit_breaker.upgrade() else {
             return;
         };
@@ -305,25 +325,28 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut pause: D
 #[async_trait]
 impl Store for CircuitBreaker {
     async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        self.send(self.timeout, false, || self.store.get(key)).await
+        self.send(self.timeout, CommandKind::Other, || self.store.get(key))
+            .await
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let is_claim = !matches!(entry, Entry::Record { .. });
-        let operation = if is_claim { "claim" } else { "complete" };
+        let (kind, operation) = match entry {
+            Entry::Record { .. } => (CommandKind::Other, "complete"),
+            _ => (CommandKind::Claim, "claim"),
+        };
         let limit = self.timeout.saturating_add(entry.transfer_time());
         tracing::trace!(%key, "{operation}: sent to the store");
-        let put = self.send(limit, is_claim, || {
-            self.store.put(key, entry.clone(), lifetime)
-        });
+        let put = self.send(limit, kind, || self.store.put(key, entry.clone(), lifetime));
         let put = put.await;
         tracing::trace!(%key, "{operation}: answered by the store");
         put
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
-        self.send(self.timeout, false, || self.store.remove(key, token))
-            .await
+        self.send(self.timeout, CommandKind::Other, || {
+            self.store.remove(key, token)
+        })
+        .await
     }
 
     async fn swap(
@@ -335,9 +358,12 @@ impl Store for CircuitBreaker {
     ) -> store::Result<Swap> {
         let transfer_time = new.as_ref().map_or(Duration::ZERO, Entry::transfer_time);
         // A takeover that arrives late holds the key, like a late claim.
-        let is_claim = matches!(new, Some(Entry::Journal(_)));
+        let kind = match new {
+            Some(Entry::Journal(_)) => CommandKind::Claim,
+            _ => CommandKind::Other,
+        };
         let swap = || self.store.swap(key, expected, new.clone(), lifetime);
-        self.send(self.timeout.saturating_add(transfer_time), is_claim, swap)
+        self.send(self.timeout.saturating_add(transfer_time), kind, swap)
             .await
     }
 

@@ -16,8 +16,8 @@ use tracing::{Instrument, Span};
 /// would be simpler, but was measured to halve the throughput.
 pub(crate) struct Detached<T: Send + 'static> {
     future: Option<BoxFuture<'static, T>>,
-    /// The Tokio runtime and the span in which the future was polled first. If the client leaves,
-    /// the future continues there.
+    /// The Tokio runtime and the span in which the future was polled first. If the client
+    /// disconnects, the future continues there.
     context: Option<(Handle, Span)>,
 }
 

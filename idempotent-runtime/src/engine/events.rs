@@ -3,7 +3,7 @@
 
 use std::error::Error;
 
-use super::{Refusal, Request};
+use super::{Rejection, Request};
 use crate::{
     error::StoreError, fingerprint::Fingerprint, storage_key::StorageKey,
     store::claim_rules::CompleteOutcome,
@@ -15,7 +15,7 @@ macro_rules! log {
     };
 }
 
-/// The store did not carry out a command. `consequence` says what happens now.
+/// The store did not execute a command. `consequence` says what happens now.
 pub(super) fn store_failed(
     request: &Request,
     operation: &'static str,
@@ -108,11 +108,11 @@ pub(crate) fn transaction_failed(
     key: Option<StorageKey>,
     handler: &'static str,
     error: &StoreError,
-    refusal: Refusal,
+    rejection: Rejection,
 ) {
     let error = error as &(dyn Error + 'static);
-    let message = match refusal {
-        Refusal::StoreUnavailable => {
+    let message = match rejection {
+        Rejection::StoreUnavailable => {
             "the transaction of a handler could not begin or may not have been committed, so the request gets a 503"
         }
         _ => "the commit of a transaction has failed or got no answer, so the request gets a 500",

@@ -25,7 +25,7 @@ const TEST_LEASE: Duration = Duration::from_secs(1);
 pub struct Health {
     /// Whether the store answers and accepts claims.
     pub store: StoreHealth,
-    /// The number of handlers that run now, including those whose client has left.
+    /// The number of handlers that run now, including those whose client has disconnected.
     pub in_flight: usize,
     /// The number of records and removals of claims that the store has not accepted yet. They are
     /// sent again.
@@ -41,8 +41,8 @@ pub enum StoreHealth {
     /// The store has accepted a claim.
     Up,
     /// The store has not accepted a claim. If the store cannot be reached or is read-only,
-    /// `on_store_failure` decides whether requests run without protection against duplicates or get
-    /// a 503. If the store is full or busy, requests get a 503.
+    /// `on_store_failure` decides whether requests fail open or get a 503. If the store is full or
+    /// busy, requests get a 503.
     Down {
         /// The time since the store stopped answering. Zero if the store answers, but accepts no
         /// claims.

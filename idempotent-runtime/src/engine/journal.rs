@@ -17,7 +17,7 @@ use crate::{
     store::{
         self, Entry, EntryVersion, JournalEntry, Put, Swap,
         claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
-        journal::{Journal, Label, Owner, Step, StepKind, WEEK},
+        journal::{Journal, JournalLabel, Owner, Step, StepKind, WEEK},
     },
 };
 
@@ -101,7 +101,7 @@ impl Request {
             }
         }
         journal.content.owner = Some(self.owner());
-        if let Swap::Refused { .. } = journal.replace(self.store(), &self.key, expected).await? {
+        if let Swap::Rejected { .. } = journal.replace(self.store(), &self.key, expected).await? {
             return Ok(ClaimOutcome::InProgress {
                 fingerprint: self.fingerprint,
                 lease_left: None,
@@ -134,7 +134,7 @@ impl Request {
         let is_owner = match swap.await? {
             Swap::Written { .. } => true,
             // If a step of this request came first, its write has renewed the lease.
-            Swap::Refused { stored } => self.own_journal(stored.as_ref())?.is_some(),
+            Swap::Rejected { stored } => self.own_journal(stored.as_ref())?.is_some(),
         };
         Ok(if is_owner {
             RenewOutcome::Renewed
@@ -213,7 +213,7 @@ impl Request {
                     .await?
                 {
                     Put::Written { .. } => return Ok(None),
-                    Put::Refused { stored } => Some(stored),
+                    Put::Rejected { stored } => Some(stored),
                     Put::Locked => break,
                 };
                 continue;
@@ -236,7 +236,7 @@ impl Request {
             });
             stored = match journal.replace(store, &self.key, entry.version()).await? {
                 Swap::Written { .. } => return Ok(None),
-                Swap::Refused { stored } => stored,
+                Swap::Rejected { stored } => stored,
             };
         }
         Err(too_many_conflicts())
@@ -272,7 +272,7 @@ impl Request {
             };
             stored = match swap {
                 Swap::Written { .. } => return Ok(None),
-                Swap::Refused { stored } => stored,
+                Swap::Rejected { stored } => stored,
             };
         }
         Err(too_many_conflicts())
@@ -375,10 +375,10 @@ impl Request {
         Owner::new(self.token, lease)
     }
 
-    fn label(&self) -> Label {
+    fn label(&self) -> JournalLabel {
         let Some(method) = self.scope.method() else {
             let key = String::from_utf8_lossy(self.scope.key());
-            return Label {
+            return JournalLabel {
                 route: "once".to_owned(),
                 subject: None,
                 reference: Some(key.into()),
@@ -388,7 +388,7 @@ impl Request {
             "" => self.policy.handler,
             route => route,
         };
-        Label {
+        JournalLabel {
             route: format!("{method} {route}"),
             subject: self.scope.subject().map(str::to_owned),
             reference: None,

@@ -60,7 +60,7 @@ pub(crate) async fn count_journals(
         let Some((key, oldest)) = store.list_journals(ListPosition::START, 1).await?.pop() else {
             continue;
         };
-        // `Builder::store` and `Builder::transactions` may have got the same table.
+        // `RuntimeBuilder::store` and `RuntimeBuilder::transactions` may have got the same table.
         if counted.contains(&oldest.position(key)) {
             duplicates.insert(index);
             continue;

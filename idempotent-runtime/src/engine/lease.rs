@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use tokio::time::timeout;
 
 use super::{
-    Refusal, Request, events,
+    Rejection, Request, events,
     lease_renewal::{LeaseRenewal, RunningClaim},
     retry_queue::{LastWrite, PendingWrite},
     run_limit::RunPermit,
@@ -31,7 +31,7 @@ const LAST_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 /// store.
 ///
 /// Call [`complete`](Self::complete) after a success, and [`release`](Self::release) after a
-/// failure. If the handler panics, or the client leaves before the handler begins, neither is
+/// failure. If the handler panics, or the client disconnects before the handler begins, neither is
 /// called. Then dropping the lease releases the claim. If the store does not answer, the retry
 /// queue sends the record or the release again.
 pub(crate) struct Lease {
@@ -44,7 +44,7 @@ pub(crate) struct Lease {
     claimed_at: Option<Instant>,
     /// What [`Request::unanswered_claims`] returned when this request began. If it returns
     /// something else now, a claim of this request may still reach the store. `None` is written
-    /// here while such a claim is on its way.
+    /// here while such a claim is in flight.
     unanswered_claims: Option<u64>,
     leader: Option<Leader>,
     renewal: Option<LeaseRenewal>,
@@ -144,9 +144,9 @@ impl Lease {
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
     }
 
-    /// Call this instead of [`record_success`](Self::record_success) if nobody knows whether the
-    /// handler has succeeded. Dropping the lease then stores the record, even if the transaction of
-    /// the request was not committed.
+    /// Call this instead of [`record_success`](Self::record_success) if the outcome of the handler
+    /// is unknown. Dropping the lease then stores the record, even if the transaction of the
+    /// request was not committed.
     pub(crate) fn record_unknown(&mut self) {
         self.is_handler_running = false;
         let record = Record::new(self.request.fingerprint, StatusCode::CONFLICT, [], None);
@@ -186,9 +186,9 @@ impl Lease {
     pub(crate) async fn complete(
         &mut self,
         body: Option<Bytes>,
-    ) -> Result<Option<Arc<Record>>, Refusal> {
-        // A renewal may still be on its way to the store. It does no harm, because a renewal never
-        // replaces a record.
+    ) -> Result<Option<Arc<Record>>, Rejection> {
+        // A renewal may still be in flight. It does no harm, because a renewal never replaces a
+        // record.
         self.renewal = None;
         let Some(LastWrite::Complete(record)) = &mut self.last_write else {
             return Ok(None);
@@ -199,27 +199,27 @@ impl Lease {
         match self.send_last_write().await {
             Ok(Some(stored)) if Arc::ptr_eq(&own, &stored) => Ok(None),
             Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
-            Ok(_) if has_steps => Err(Refusal::InFlight),
+            Ok(_) if has_steps => Err(Rejection::InFlight),
             Ok(_) => Ok(None),
             Err(_) if own.is_unknown => Ok(None),
             // While the journal is open, an operator may still close it and refund the payment.
-            Err(_) if self.request.recorded_steps() > 0 => Err(Refusal::StoreUnavailable),
+            Err(_) if self.request.recorded_steps() > 0 => Err(Rejection::StoreUnavailable),
             Err(_) if self.request.transaction.is_none() => Ok(None),
             Err(error) => {
-                let refusal = match error.kind() {
+                let rejection = match error.kind() {
                     // The answer to the commit was lost, so the transaction may have been
                     // committed. After a 503 the client retries, and gets the record if there is
                     // one.
-                    StoreErrorKind::Unavailable => Refusal::StoreUnavailable,
-                    _ => Refusal::TransactionFailed,
+                    StoreErrorKind::Unavailable => Rejection::StoreUnavailable,
+                    _ => Rejection::TransactionFailed,
                 };
                 events::transaction_failed(
                     Some(self.request.key),
                     self.request.policy.handler,
                     &error,
-                    refusal,
+                    rejection,
                 );
-                Err(refusal)
+                Err(rejection)
             }
         }
     }
@@ -240,8 +240,8 @@ impl Lease {
             // renewal has claimed the key later, and this claim must be released now.
             self.last_write = Some(LastWrite::Release);
         }
-        // If a renewal is still on its way to the store, a background task waits for it, and then
-        // releases the claim.
+        // If a renewal is still in flight, a background task waits for it, and then releases the
+        // claim.
         let mut released = None;
         if is_stopped {
             self.renewal = None;

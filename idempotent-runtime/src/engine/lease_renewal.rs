@@ -30,7 +30,7 @@ use crate::{
 
 /// If the store was down, a handler runs without a claim. The first attempt to claim its key
 /// follows after this time, or after a tenth of the lease if that is shorter.
-const CLAIM_PAUSE: Duration = Duration::from_millis(250);
+const CLAIM_DELAY: Duration = Duration::from_millis(250);
 /// `start_renewals` looks for new requests at this interval. That is often enough, because even the
 /// shortest lease is first renewed after 333 ms.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,7 +79,7 @@ impl LeaseRenewal {
         let lease = request.policy.lease;
         let first_renewal = match claimed_at {
             Some(claimed_at) => claimed_at + lease / 3,
-            None => clock::now() + CLAIM_PAUSE.min(lease / 10),
+            None => clock::now() + CLAIM_DELAY.min(lease / 10),
         };
         let renewal = Arc::new(RunningClaim {
             request: Arc::clone(request),
@@ -102,9 +102,8 @@ impl LeaseRenewal {
         self.0.task.lock().is_some()
     }
 
-    /// Stops the renewals. If a renewal is already on its way to the store, this waits for its end.
-    /// Otherwise the renewal could arrive after the release of the claim, and write the claim
-    /// again.
+    /// Stops the renewals. If a renewal is already in flight, this waits for its end. Otherwise the
+    /// renewal could arrive after the release of the claim, and write the claim again.
     ///
     /// If this future is dropped too early, the method can be called again.
     pub(super) async fn stop(&self) {
@@ -158,9 +157,9 @@ impl RunningClaim {
 /// wake it, because Tokio would then run it on the thread of the handler. A handler that blocks its
 /// thread would delay the renewals of all requests.
 pub(super) async fn start_renewals(engine: Weak<Engine>) {
-    let mut next_look = clock::now();
+    let mut next_check = clock::now();
     loop {
-        sleep_until(next_look).await;
+        sleep_until(next_check).await;
         // Without a circuit breaker, the store is in the memory of this process. Its claims
         // disappear together with the process, so they need no renewal.
         let engine = engine
@@ -169,10 +168,10 @@ pub(super) async fn start_renewals(engine: Weak<Engine>) {
         let Some(engine) = engine else { return };
         let now = clock::now();
         let mut waiting = engine.renewal_queue.waiting.lock();
-        next_look = now + QUEUE_INTERVAL;
+        next_check = now + QUEUE_INTERVAL;
         while let Some(first) = waiting.first_entry() {
             if first.key().0 > now {
-                next_look = next_look.min(first.key().0);
+                next_check = next_check.min(first.key().0);
                 break;
             }
             let renewal = first.remove();

@@ -2,19 +2,19 @@
 //!
 //! ```text
 //! request ──► join ──follower──► wait ──the leader has a record──► replay
-//!              │                   ├──time is over──► refuse (409)
+//!              │                   ├──time is over──► reject (409)
 //!            leader                └──the leader has failed──► join again
 //!              ▼
-//!            claim ──busy──► wait ──► claim again, or refuse (409)
+//!            claim ──busy──► wait ──► claim again, or reject (409)
 //!              │ ├──record──► replay
-//!              │ ├──journal──► take it over and run, or refuse (409)
-//!              │ └──store is down──► run without a claim, or refuse (503)
+//!              │ ├──journal──► take it over and run, or reject (409)
+//!              │ └──store is down──► run without a claim, or reject (503)
 //!              ▼
 //!             run ──success──► complete
 //!              └──failure, panic──► release
 //! ```
 //!
-//! If the record or the running request has another fingerprint, the request is refused (422).
+//! If the record or the running request has another fingerprint, the request is rejected (422).
 //!
 //! The function [`admit`](admit()) does everything before the run. If the request may run, it
 //! returns a [`Lease`]. The introduction of `lib.rs` explains the words claim, lease, record,
@@ -106,7 +106,7 @@ pub(crate) struct Engine {
 pub(crate) struct Request {
     pub(crate) engine: Arc<Engine>,
     pub(crate) key: StorageKey,
-    /// What the storage key was made from.
+    /// The inputs of the storage key.
     pub(crate) scope: Scope,
     pub(crate) fingerprint: Fingerprint,
     /// Marks the claim and the record of this request in the store.
@@ -154,17 +154,17 @@ impl Policy {
     }
 }
 
-/// The decision whether a request runs, gets a recorded response or is refused.
+/// The decision whether a request runs, gets a recorded response or is rejected.
 pub(crate) enum Admission {
     Run(Lease),
     Replay(Arc<Record>),
-    Refuse(Refusal),
+    Reject(Rejection),
 }
 
-/// Why a request is refused.
+/// Why a request is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// An earlier request with another path, query or body has used this key.
+pub(crate) enum Rejection {
+    /// An earlier request with a different payload has used this key.
     KeyReused,
     /// Like `KeyReused`, but the earlier request is unfinished, so its client must not give it up.
     KeyInUse,
@@ -333,39 +333,39 @@ impl Request {
     }
 
     /// Replays `record` if it has the fingerprint of this request. Otherwise the request is
-    /// refused.
+    /// rejected.
     fn answer(&self, record: Arc<Record>) -> Admission {
         if record.is_unknown {
             return self.reject_unfinished(&record.fingerprint);
         }
         match self.compare(&record.fingerprint) {
             Ok(()) => Admission::Replay(record),
-            Err(refusal) => Admission::Refuse(refusal),
+            Err(rejection) => Admission::Reject(rejection),
         }
     }
 
     /// Fails if `stored` is the fingerprint of a different request.
-    fn compare(&self, stored: &Fingerprint) -> Result<(), Refusal> {
+    fn compare(&self, stored: &Fingerprint) -> Result<(), Rejection> {
         match stored.same_request(&self.fingerprint) {
             Some(true) => Ok(()),
-            Some(false) => Err(Refusal::KeyReused),
+            Some(false) => Err(Rejection::KeyReused),
             None => {
                 events::incomparable(self, stored);
-                Err(Refusal::RecordUnreadable)
+                Err(Rejection::RecordUnreadable)
             }
         }
     }
 
     /// Like [`compare`](Self::compare), for an earlier request that has not finished.
-    fn compare_unfinished(&self, stored: &Fingerprint) -> Result<(), Refusal> {
-        self.compare(stored).map_err(|refusal| match refusal {
-            Refusal::KeyReused => Refusal::KeyInUse,
-            refusal => refusal,
+    fn compare_unfinished(&self, stored: &Fingerprint) -> Result<(), Rejection> {
+        self.compare(stored).map_err(|rejection| match rejection {
+            Rejection::KeyReused => Rejection::KeyInUse,
+            rejection => rejection,
         })
     }
 
     /// Like [`compare`](Self::compare), for a running request, which may have opened a journal.
-    fn compare_running(&self, running: &Fingerprint) -> Result<(), Refusal> {
+    fn compare_running(&self, running: &Fingerprint) -> Result<(), Rejection> {
         if self.policy.may_have_steps || self.is_unknown_if_lost() {
             self.compare_unfinished(running)
         } else {
@@ -376,11 +376,11 @@ impl Request {
     /// Rejects this request, because an earlier one with the fingerprint `stored` is unfinished and
     /// cannot be continued.
     fn reject_unfinished(&self, stored: &Fingerprint) -> Admission {
-        if let Err(refusal) = self.compare_unfinished(stored) {
-            return Admission::Refuse(refusal);
+        if let Err(rejection) = self.compare_unfinished(stored) {
+            return Admission::Reject(rejection);
         }
         events::outcome_unknown(self);
-        Admission::Refuse(Refusal::OutcomeUnknown)
+        Admission::Reject(Rejection::OutcomeUnknown)
     }
 
     /// The total number of claims and renewals without an answer, from all requests. Such a claim

@@ -37,11 +37,11 @@ const MAX_UNUSED_CLAIMS: usize = 10_000;
 /// This many records and this many releases are sent at the same time, so that a store is not
 /// overloaded after an outage.
 const MAX_CONCURRENT_WRITES: usize = 32;
-/// The first pause before a write is sent again. Each further pause is twice as long.
-const MIN_RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The longest pause before a write is sent again, while at most a thousand writes are pending.
+/// The first backoff before a write is sent again. It doubles with each attempt.
+const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(50);
+/// The longest backoff before a write is sent again, while at most a thousand writes are pending.
 /// With more, it is one millisecond for each pending write.
-const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The last write of a request to the store.
 pub(super) enum LastWrite {
@@ -209,18 +209,19 @@ impl PendingWrite {
             renewal.stop().await;
         }
 
-        let (began, lifetime) = (clock::now(), self.last_write.lifetime(&request));
-        let (renewal_pause, mut next_renewal) = match request.leased_store() {
+        let began = clock::now();
+        let lifetime = self.last_write.lifetime(&request);
+        let (renewal_interval, mut next_renewal) = match request.leased_store() {
             Some(_) => (request.policy.lease / 3, began),
             // The claim was in a transaction, which has ended. So there is nothing to renew.
-            None => (MAX_RETRY_PAUSE, began + lifetime),
+            None => (MAX_RETRY_BACKOFF, began + lifetime),
         };
         let permits = if is_release {
             &queue.release_permits
         } else {
             &queue.record_permits
         };
-        let mut pause = MIN_RETRY_PAUSE;
+        let mut backoff = MIN_RETRY_BACKOFF;
         loop {
             let permit = permits.acquire().await;
             let now = clock::now();
@@ -245,17 +246,18 @@ impl PendingWrite {
             } else if now >= next_renewal && request.renew().await.is_ok() {
                 // Until the store has the record, the claim must prevent duplicates in other
                 // processes.
-                next_renewal = now + renewal_pause;
+                next_renewal = now + renewal_interval;
             }
             drop(permit);
-            sleep(pause).await;
+            sleep(backoff).await;
             if let Some(store) = request.leased_store() {
                 store.until_closed().await;
             }
-            // The pause grows with the number of pending writes, so that only about a thousand are
-            // sent in a second.
-            let max_pause = Duration::from_millis(queue.tasks.len() as u64).max(MAX_RETRY_PAUSE);
-            pause = (pause * 2).min(max_pause).min(renewal_pause);
+            // The backoff grows with the number of pending writes, so that only about a thousand
+            // are sent in a second.
+            let max_backoff =
+                Duration::from_millis(queue.tasks.len() as u64).max(MAX_RETRY_BACKOFF);
+            backoff = (backoff * 2).min(max_backoff).min(renewal_interval);
         }
         let has_late_claim = request.may_have_late_claim(self.unanswered_claims);
         if is_release && has_late_claim && request.policy.on_lost_run == OnLostRun::Unknown {

@@ -5,7 +5,6 @@
 //! while the store is down.
 
 use std::{
-    ops::ControlFlow,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::timeout_at};
 use tracing::Span;
 
-use super::{Admission, Refusal, Request};
+use super::{Rejection, Request};
 use crate::{
     clock::{self, Instant},
     fingerprint::Fingerprint,
@@ -36,7 +35,7 @@ pub(super) struct Flight {
     progress: Mutex<Progress>,
     progress_changed: Notify,
     /// True if the leader has found the claim of another process in the store. Then no follower may
-    /// run without a claim.
+    /// fail open.
     saw_other_claim: AtomicBool,
 }
 
@@ -46,11 +45,11 @@ enum Progress {
     Undecided,
     /// A request with this key is running, in this process or in another process, or the store
     /// still has its claim. Followers with the same fingerprint wait for its record. Followers with
-    /// a different fingerprint are refused. The fingerprint is `None` if the claim is in an open
+    /// a different fingerprint are rejected. The fingerprint is `None` if the claim is in an open
     /// transaction, where nobody can read it.
     Running(Option<Fingerprint>),
     Succeeded(Arc<Record>),
-    /// The store did not carry out the claim of the leader, so the followers get a 503 too.
+    /// The store did not execute the claim of the leader, so the followers get a 503 too.
     StoreUnavailable,
     Failed,
 }
@@ -58,6 +57,17 @@ enum Progress {
 pub(super) enum Role {
     Leader(Leader),
     Follower(Arc<Flight>),
+}
+
+/// How the wait of a follower has ended.
+pub(super) enum WaitOutcome {
+    Record(Arc<Record>),
+    Reject(Rejection),
+    /// The leader has ended without a record, so the follower must join again.
+    LeaderFailed {
+        /// True if the leader found the claim of another process. The follower must not fail open.
+        saw_other_claim: bool,
+    },
 }
 
 impl SingleFlight {
@@ -86,22 +96,22 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// Tells the followers to wait for the leader, and refuses followers with another fingerprint.
-    /// `None` refuses nobody: the leader has failed, and its claim is still being removed. After
+    /// Tells the followers to wait for the leader, and rejects followers with another fingerprint.
+    /// `None` rejects nobody: the leader has failed, and its claim is still being removed. After
     /// that, any request can use the key.
     pub(super) fn report_run(&self, fingerprint: Option<Fingerprint>) {
         self.flight.set_progress(Progress::Running(fingerprint));
     }
 
     /// Tells the followers that a request of another process has the claim. `fingerprint` belongs
-    /// to that request. The followers must not run without a claim, even if the store fails later.
+    /// to that request. The followers must fail closed, even if the store fails later.
     pub(super) fn report_other_claim(&self, fingerprint: Option<Fingerprint>) {
         self.flight.saw_other_claim.store(true, Ordering::Relaxed);
         self.flight.set_progress(Progress::Running(fingerprint));
     }
 
-    /// Refuses all followers, because the store has failed. Otherwise they would ask the store one
-    /// after another, and the last follower would wait for the sum of all time limits.
+    /// Rejects all followers, because the store has failed. Otherwise they would ask the store one
+    /// after another, and the last follower would wait for the sum of all timeouts.
     pub(super) fn report_unavailable_store(&self) {
         self.flight.set_progress(Progress::StoreUnavailable);
     }
@@ -133,15 +143,12 @@ impl Flight {
         self.progress_changed.notify_waiters();
     }
 
-    /// Waits for the record of the leader. `Continue` means that the leader has ended without a
-    /// record, so the caller must call [`SingleFlight::join`] again. With `Continue(true)`, the
-    /// leader has found the claim of another process in the store, so this request must not run
-    /// without a claim.
+    /// Waits for the record of the leader.
     pub(super) async fn follow(
         self: Arc<Self>,
         request: &Request,
         timer: &mut WaitTimer,
-    ) -> ControlFlow<Admission, bool> {
+    ) -> WaitOutcome {
         let mut is_waiting = false;
         loop {
             // Listens for a change before the progress is read. In the other order, a change
@@ -149,28 +156,29 @@ impl Flight {
             let change = self.progress_changed.notified();
             let progress = self.progress.lock().clone();
             let fingerprint = match progress {
-                // The leader has not claimed the key yet. This wait needs no time limit, because
-                // each command of the leader to the store has one.
+                // The leader has not claimed the key yet. This wait needs no timeout, because each
+                // command of the leader to the store has one.
                 Progress::Undecided => {
                     change.await;
                     continue;
                 }
                 Progress::Running(fingerprint) => fingerprint,
-                Progress::Succeeded(record) => return ControlFlow::Break(request.answer(record)),
+                Progress::Succeeded(record) => return WaitOutcome::Record(record),
                 Progress::StoreUnavailable => {
-                    return ControlFlow::Break(Admission::Refuse(Refusal::StoreUnavailable));
+                    return WaitOutcome::Reject(Rejection::StoreUnavailable);
                 }
                 Progress::Failed => {
                     let saw_other_claim = self.saw_other_claim.load(Ordering::Relaxed);
                     if saw_other_claim && clock::now() >= timer.deadline() {
-                        return ControlFlow::Break(Admission::Refuse(Refusal::InFlight));
+                        return WaitOutcome::Reject(Rejection::InFlight);
                     }
-                    return ControlFlow::Continue(saw_other_claim);
+                    return WaitOutcome::LeaderFailed { saw_other_claim };
                 }
             };
-            if let Some(Err(refusal)) = fingerprint.map(|running| request.compare_running(&running))
+            if let Some(Err(rejection)) =
+                fingerprint.map(|running| request.compare_running(&running))
             {
-                return ControlFlow::Break(Admission::Refuse(refusal));
+                return WaitOutcome::Reject(rejection);
             }
             // The map and the leader have one reference each. All other references belong to
             // followers.
@@ -179,7 +187,7 @@ impl Flight {
             is_waiting = true;
             let deadline = timer.deadline();
             if is_full || clock::now() >= deadline || timeout_at(deadline, change).await.is_err() {
-                return ControlFlow::Break(Admission::Refuse(Refusal::InFlight));
+                return WaitOutcome::Reject(Rejection::InFlight);
             }
         }
     }

@@ -3,7 +3,7 @@
 //! | page | answers |
 //! |---|---|
 //! | [`existing_service`] | Does it fit my stack? What must I check in a service that already runs? |
-//! | [`settings`] | What can I set, for all handlers and for one? How are callers told apart? |
+//! | [`settings`] | What can I set, for all handlers and for one? How are callers identified? |
 //! | [`stores`] | Which store do I need, and how do I set it up? |
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
@@ -12,15 +12,15 @@
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
 //! | [`steps`] | How do I charge a card, refund it, and find unfinished payments? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
-//! | [`admin`] | How does the engineer on call see and decide stuck payments and events? |
+//! | [`admin`] | How does the on-call engineer see and decide stuck payments and events? |
 //! | [`diesel`] | How do Diesel queries join the transaction of a handler? |
 //! | [`client`] | How does my program retry calls to other services? |
-//! | [`errors`] | Why was a request refused, and what must the client do? |
+//! | [`errors`] | Why was a request rejected, and what must the client do? |
 //! | [`openapi`] | How do the key and the errors get into my OpenAPI document? |
 //! | [`metrics`] | What is counted? |
 //! | [`traces`] | Which spans are there? How does a trace continue in a consumer? |
 //! | [`runbook`] | Which alerts do I need, and what do I do when one fires? |
-//! | [`testing`] | How do I test handlers, and a store of my own? |
+//! | [`testing`] | How do I test handlers, and a custom store? |
 //! | [`limits`] | What must I take care of myself? |
 //! | [`how_it_works`] | What happens inside? |
 
@@ -46,9 +46,9 @@
 #[cfg_attr(not(doctest), doc = include_str!("existing_service.md"))]
 pub mod existing_service {}
 
-/// All settings, and the options of the attribute.
+/// All settings, and the options of the attribute and the layer.
 ///
-/// Reference: [`Settings`](crate::Settings), [`Builder`](crate::Builder),
+/// Reference: [`Settings`](crate::Settings), [`RuntimeBuilder`](crate::RuntimeBuilder),
 /// [`Caller`](crate::Caller), [`#[idempotent]`](macro@crate::idempotent).
 ///
 /// [errors]: errors
@@ -74,7 +74,7 @@ pub mod stores {}
 ///
 /// Reference: [`IdempotencyLayer`](crate::IdempotencyLayer).
 ///
-/// [decide]: recipes#unknown-outcomes
+/// [options]: settings#layer-options [decide]: recipes#unknown-outcomes
 /// [steps]: steps
 // The example needs `tower-http`, so the package `idempotent-tests` runs it.
 #[cfg_attr(not(doctest), doc = include_str!("layers.md"))]
@@ -110,8 +110,8 @@ pub mod sea_orm {}
 
 /// Webhooks, nightly jobs, payments in steps, and unknown outcomes.
 ///
-/// [Stripe]: #a-webhook-of-stripe
-/// [GitHub]: #a-webhook-of-github
+/// [Stripe]: #a-stripe-webhook
+/// [GitHub]: #a-github-webhook
 /// [Standard Webhooks]: #standard-webhooks
 /// [nightly]: #a-nightly-job-on-several-replicas
 /// [payment]: #a-payment-in-three-steps
@@ -120,7 +120,7 @@ pub mod sea_orm {}
 /// [steps]: steps
 #[doc = include_str!("recipes.md")]
 ///
-/// ## A webhook of Stripe
+/// ## A Stripe webhook
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/stripe.rs")]
 /// ```
@@ -128,7 +128,7 @@ pub mod sea_orm {}
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/signature.rs")]
 /// ```
-/// ## A webhook of GitHub
+/// ## A GitHub webhook
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/github.rs")]
 /// ```
@@ -203,7 +203,7 @@ pub mod diesel {}
 #[cfg_attr(any(not(doctest), feature = "client"), doc = include_str!("client.md"))]
 pub mod client {}
 
-/// What a client gets when its request is refused.
+/// What a client gets when its request is rejected.
 ///
 /// [settings]: settings#protocols
 /// [steps]: steps
@@ -254,7 +254,7 @@ pub mod traces {}
 /// ```
 pub mod runbook {}
 
-/// Tests of handlers, and of a store of your own.
+/// Tests of handlers, and of a custom store.
 ///
 #[cfg_attr(
     feature = "testing",
@@ -271,6 +271,6 @@ pub mod testing {}
 #[doc = include_str!("limits.md")]
 pub mod limits {}
 
-/// The way of a request through the library.
+/// The request lifecycle, and a map of the source.
 #[doc = include_str!("how_it_works.md")]
 pub mod how_it_works {}

@@ -12,7 +12,7 @@ use aide::{
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-use super::{IdempotencyContext, Idempotent, RunResponse};
+use super::{HandlerResponse, IdempotencyContext, Idempotent};
 use crate::{
     openapi::{ArgumentKey, OptionalKey, RequiredKey, Undocumented, document},
     steps::{StepError, Steps},
@@ -20,7 +20,7 @@ use crate::{
 
 type Responses = Vec<(Option<u16>, Response)>;
 
-/// What a marker of [`Run`](super::Run) adds to an operation.
+/// What a marker of [`HandlerFuture`](super::HandlerFuture) adds to an operation.
 trait Marker {
     const HAS_PROBLEMS: bool = true;
     const HAS_HEADER: bool = true;
@@ -42,7 +42,7 @@ impl Marker for Undocumented {
     const HAS_HEADER: bool = false;
 }
 
-impl<T: OperationOutput, D: Marker> OperationOutput for RunResponse<T, D> {
+impl<T: OperationOutput, D: Marker> OperationOutput for HandlerResponse<T, D> {
     type Inner = T::Inner;
 
     fn operation_response(ctx: &mut GenContext, operation: &mut Operation) -> Option<Response> {

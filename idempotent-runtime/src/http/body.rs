@@ -125,9 +125,9 @@ pub(super) fn is_over_limit(error: &axum::Error) -> bool {
 
 /// The limits for the length of a request body, in bytes.
 pub(super) struct Limits {
-    /// Axum's extractors refuse a larger body.
+    /// Axum's extractors reject a larger body.
     pub(super) extractor: usize,
-    /// This library refuses a larger body, even if the extractor accepts it.
+    /// This library rejects a larger body, even if the extractor accepts it.
     pub(super) max: usize,
     /// The limit if the extractor leaves the body unread, so that this library reads it. It is the
     /// `DefaultBodyLimit` if the service has set one, and never more than `max`.
@@ -170,7 +170,7 @@ impl Limits {
 /// Sends a body to the extractor of a handler while a copy is kept.
 ///
 /// The body is read only as fast as the extractor asks for it. So an extractor with a lower limit
-/// refuses a large body before it is in memory.
+/// rejects a large body before it is in memory.
 pub(super) struct BodySender(Sender<Result<Frame<Bytes>, BoxError>>);
 
 /// The channel has room for three frames: `copy` sends one at a time, and `finish` sends the rest
@@ -186,7 +186,7 @@ impl BodySender {
 
     /// Passes `body` on to the extractor, and keeps a copy. The caller runs this future and the
     /// extractor at the same time, until one of them ends. If the extractor drops its body, this
-    /// future waits for ever, so that the extractor ends first.
+    /// future waits forever, so that the extractor ends first.
     pub(super) async fn copy(&self, body: &mut Body, copy: &mut Buffer) -> End {
         loop {
             // Waits until the extractor has taken every frame. Then all places in the channel are

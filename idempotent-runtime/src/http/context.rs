@@ -32,7 +32,7 @@ use crate::{
 ///
 /// #[idempotent]
 /// async fn create_order(context: IdempotencyContext) -> &'static str {
-///     if context.guarded() { "a retry is safe" } else { "a retry may run again" }
+///     if context.is_guarded() { "a retry is safe" } else { "a retry may run again" }
 /// }
 /// ```
 #[derive(Clone, Default)]
@@ -79,9 +79,9 @@ impl IdempotencyContext {
     }
 
     /// True if the key was claimed when the handler began, so that no duplicate runs. False if the
-    /// request has no key, or if the store has failed and the handler runs without a claim.
+    /// request has no key, or if the handler fails open.
     #[must_use]
-    pub fn guarded(&self) -> bool {
+    pub fn is_guarded(&self) -> bool {
         self.keyed_run().is_some_and(|run| run.is_guarded)
     }
 
@@ -149,7 +149,7 @@ impl fmt::Debug for IdempotencyContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("IdempotencyContext")
             .field("key", &self.key())
-            .field("guarded", &self.guarded())
+            .field("guarded", &self.is_guarded())
             .field("lease_lost", &self.lease_lost())
             .finish()
     }

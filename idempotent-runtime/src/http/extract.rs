@@ -1,13 +1,7 @@
 //! The extractor of the last argument of a handler. It reads the key and the body, and then
 //! extracts the argument.
 
-use std::{
-    fmt,
-    future::{Future, ready},
-    marker::PhantomData,
-    ops::Deref,
-    pin::pin,
-};
+use std::{fmt, future::ready, marker::PhantomData, ops::Deref, pin::pin};
 
 use axum::{
     body::Body,
@@ -30,18 +24,21 @@ use super::{
     request::KeyedRequest,
     upload::{UploadTimeout, is_stalled},
 };
-use crate::runtime::{self, IdempotencyRuntime};
+use crate::{
+    idempotency_key::KeySource,
+    runtime::{self, IdempotencyRuntime},
+};
 
 /// Finding out the limit of Axum's extractors takes time, so it is done only for a body that is
-/// longer than this. If the extractor has a lower limit, it refuses the body itself.
+/// longer than this. If the extractor has a lower limit, it rejects the body itself.
 const SMALL_BODY: usize = 1024;
 
 /// The last argument of an `#[idempotent]` handler. The attribute wraps the argument in this type.
 ///
 /// This extracts the original argument, an `L`, and reads the idempotency key of the request. To
 /// call the handler in a unit test, wrap its last argument with `.into()`. If the handler has no
-/// arguments, pass `().into()`. Then [`original`](crate::Run::original) returns the future of the
-/// handler itself:
+/// arguments, pass `().into()`. Then [`original`](crate::handler::HandlerFuture::original) returns
+/// the future of the handler itself:
 ///
 /// ```
 /// use axum::Json;
@@ -74,9 +71,12 @@ pub(super) enum Key {
     /// The request has a method that is not guarded, the option `key` of the handler is `None` for
     /// this request, or a test has called the handler directly.
     NotNeeded(Option<IdempotencyContext>),
-    /// The request has no key. The runtime is for the error response if the handler requires a key.
-    /// The context is for a handler that has it as an argument.
-    Absent(Option<IdempotencyRuntime>, Option<IdempotencyContext>),
+    /// The request has no key.
+    Absent {
+        /// Writes the error response if the handler requires a key.
+        runtime: Option<IdempotencyRuntime>,
+        context: Option<IdempotencyContext>,
+    },
     Present(Box<KeyedRequest>),
 }
 
@@ -124,10 +124,6 @@ impl<P: axum_extra::routing::TypedPath, const K: bool> fmt::Display for Idempote
 #[derive(Debug)]
 pub struct Via<M>(PhantomData<M>);
 
-// Axum allocates the future of the whole handler, and glibc allocates more than 1,032 bytes slowly.
-// Two things keep this future small: the future of the wrapped extractor is boxed, and this
-// function returns an `async` block. An `async fn` would store its arguments twice. Without both, a
-// request without a key was measured to take 10 % longer.
 #[diagnostic::do_not_recommend]
 impl<S, M, L, const K: bool> FromRequest<S, Via<M>> for Idempotent<L, K>
 where
@@ -136,34 +132,43 @@ where
 {
     type Rejection = Response;
 
-    fn from_request(
-        request: Request,
-        state: &S,
-    ) -> impl Future<Output = Result<Self, Response>> + Send {
-        #[cfg(feature = "testing")]
-        super::observer::RouteObserver::notify(&request, K);
-        let extract = move |request, key| {
-            let is_key_absent = matches!(key, Key::Absent(..));
-            let extraction = IS_KEY_ABSENT.scope(is_key_absent, L::from_request(request, state));
-            let extraction = extraction.map_ok(|inner| Self { inner, key });
-            Box::pin(extraction.map_err(IntoResponse::into_response))
+    async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
+        let key_source = if K {
+            KeySource::Argument
+        } else {
+            KeySource::Header
         };
-        async move {
-            if let Some(key) = without_key(&request, K) {
-                return extract(with_requested_timeout(request), key).await;
-            }
-            let (mut parts, mut body) = request.into_parts();
-            let mut keyed = read_head(&mut parts, &body, K)?;
-            body = UploadTimeout(keyed.runtime.settings.upload_timeout).apply(body);
-            if keyed.is_large {
-                return Box::pin(extract_large(parts, body, keyed, state)).await;
-            }
-            if !K {
-                read_body(&mut body, &mut keyed).await?;
-            }
-            extract(Request::from_parts(parts, body), Key::Present(keyed)).await
+        #[cfg(feature = "testing")]
+        super::observer::RouteObserver::notify(&request, key_source);
+        if let Some(key) = without_key(&request, key_source) {
+            return extract(with_requested_timeout(request), key, state).await;
         }
+        let (mut parts, body) = request.into_parts();
+        let mut keyed = read_head(&mut parts, &body, key_source)?;
+        let mut body = UploadTimeout(keyed.runtime.settings.upload_timeout).apply(body);
+        if keyed.is_large {
+            return extract_large(parts, body, keyed, state).await;
+        }
+        if key_source == KeySource::Header {
+            read_body(&mut body, &mut keyed).await?;
+        }
+        extract(Request::from_parts(parts, body), Key::Present(keyed), state).await
     }
+}
+
+/// Runs the wrapped extractor.
+async fn extract<S, M, L, const K: bool>(
+    request: Request,
+    key: Key,
+    state: &S,
+) -> Result<Idempotent<L, K>, Response>
+where
+    L: FromRequest<S, M>,
+{
+    let is_key_absent = matches!(key, Key::Absent { .. });
+    let extraction = IS_KEY_ABSENT.scope(is_key_absent, L::from_request(request, state));
+    let inner = extraction.await.map_err(IntoResponse::into_response)?;
+    Ok(Idempotent { inner, key })
 }
 
 /// A request without a key has an upload timeout only if its handler has a transaction.
@@ -176,7 +181,7 @@ fn with_requested_timeout(request: Request) -> Request {
 
 /// Returns the reason why a request has no key for this handler, such as its method. Returns `None`
 /// if the request may have a key.
-fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
+fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
     static DEFAULT_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
     let runtime = runtime::of(request.extensions());
     let header = runtime.map_or(&DEFAULT_HEADER, |runtime| &runtime.settings.header);
@@ -191,7 +196,7 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
     }
     let context = || IdempotencyContext::requested(request.extensions());
     // Some providers call back with GET, and a route may accept any method.
-    if key_is_argument {
+    if key_source == KeySource::Argument {
         return None;
     }
     // A WebSocket over HTTP/2 begins with `CONNECT`.
@@ -201,14 +206,17 @@ fn without_key(request: &Request, key_is_argument: bool) -> Option<Key> {
     if request.headers().contains_key(header) {
         return None;
     }
-    Some(Key::Absent(request.extensions().get().cloned(), context()))
+    Some(Key::Absent {
+        runtime: request.extensions().get().cloned(),
+        context: context(),
+    })
 }
 
 /// Reads everything but the body of a request with a key.
 fn read_head(
     parts: &mut Parts,
     body: &Body,
-    key_is_argument: bool,
+    key_source: KeySource,
 ) -> Result<Box<KeyedRequest>, Response> {
     let Some(runtime) = runtime::of(&parts.extensions).cloned() else {
         return Err(no_runtime(&parts.method, &parts.extensions));
@@ -218,8 +226,8 @@ fn read_head(
     }
     let max_request_bytes = runtime.settings.max_request_bytes;
     let context = IdempotencyContext::of(&mut parts.extensions);
-    let mut keyed = KeyedRequest::read(runtime, parts, context, key_is_argument)?;
-    if key_is_argument {
+    let mut keyed = KeyedRequest::read(runtime, parts, context, key_source)?;
+    if key_source == KeySource::Argument {
         // With the option `key`, such as `key = event.id`, the body is not compared. So the
         // extractor reads it directly, as if there were no attribute.
         return Ok(keyed);
@@ -236,7 +244,8 @@ fn read_head(
         if !is_within(keyed.body_limit) {
             // The body may be too large for the extractor. So it is not read in advance:
             // `extract_large` lets the extractor read it, and keeps a copy for the fingerprint.
-            (keyed.is_large, keyed.body_limit) = (true, limits.max);
+            keyed.is_large = true;
+            keyed.body_limit = limits.max;
         }
     }
     Ok(keyed)

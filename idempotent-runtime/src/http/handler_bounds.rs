@@ -10,10 +10,10 @@
 //!
 //! The method takes `&self`, so the compiler looks for it on `&&&&Probe` first, and then removes
 //! one `&` at a time. It takes the first implementation whose bounds hold. So the implementation
-//! for `Probe` is the default, and the implementations for references are exceptions. The
-//! method returns a probe of the type that must be refused, or a probe of `()` if everything is
-//! allowed. `require_replayable` accepts only `()`. For any other type, the compiler shows the
-//! error text of the trait [`Replayable`].
+//! for `Probe` is the default, and the implementations for references are exceptions. The method
+//! returns a probe of the type that must be rejected, or a probe of `()` if everything is allowed.
+//! `require_replayable` accepts only `()`. For any other type, the compiler shows the error message
+//! of the trait [`Replayable`].
 
 use std::{
     borrow::{Borrow, Cow},
@@ -32,6 +32,7 @@ use axum::{
 };
 use serde_json::Value;
 
+use super::judge::Judge;
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
 use crate::{caller::Subject, runtime::Verdict};
@@ -54,19 +55,19 @@ pub fn probe_of<T>(_: &T) -> Probe<T> {
 /// Finds out at compile time whether a response can be sent a second time.
 pub trait CheckResponse {
     /// The part of the response that cannot be sent again, or `()` if there is none.
-    type Refused;
-    fn __idempotent_response(&self) -> Probe<Self::Refused> {
+    type Rejected;
+    fn __idempotent_response(&self) -> Probe<Self::Rejected> {
         Probe::NEW
     }
 }
 impl<T: NeverReplayable> CheckResponse for &&&Probe<T> {
-    type Refused = T::Part;
+    type Rejected = T::Part;
 }
 impl<T, E: NeverReplayable> CheckResponse for &Probe<Result<T, E>> {
-    type Refused = E::Part;
+    type Rejected = E::Part;
 }
 impl<T> CheckResponse for Probe<T> {
-    type Refused = ();
+    type Rejected = ();
 }
 
 /// Accepts a redirect with a verdict, before [`CheckResponse`] can reject it.
@@ -78,8 +79,8 @@ pub trait CheckRedirect<Position> {
 impl<P, T: RedirectWithVerdict<P>> CheckRedirect<P> for &&&&Probe<T> {}
 impl<P, T, E: RedirectWithVerdict<P>> CheckRedirect<P> for &&Probe<Result<T, E>> {}
 
-/// The compiler shows this error text for a response that cannot be stored for a retry. Only `()`
-/// implements this trait: it stands for every response that can be stored.
+/// The compiler shows this error message for a response that cannot be stored for a retry. Only
+/// `()` implements this trait: it stands for every response that can be stored.
 #[diagnostic::on_unimplemented(
     message = "`#[idempotent]` can't store and replay a response of the type `{Self}`",
     label = "a retry could not get this response",
@@ -92,10 +93,10 @@ impl Replayable for () {}
 pub fn require_replayable<T: Replayable>(_: Probe<T>) {}
 
 /// A tuple that contains a [`Verdict`] and ends with a [`Redirect`]. `Position` has the types
-/// before the verdict, so that the implementations do not overlap. The error text below is for
+/// before the verdict, so that the implementations do not overlap. The error message below is for
 /// another mistake: the handler never returns, so its response has no type.
 #[diagnostic::on_unimplemented(
-    message = "the compiler can't find out the type of this handler's response",
+    message = "the compiler can't infer the type of this handler's response",
     label = "this handler never returns a response",
     note = "`impl IntoResponse` names no type, so return a response, or write a type such as `StatusCode` instead"
 )]
@@ -166,20 +167,20 @@ tuples!(() (A) (A B) (A B C) (A B C D) (A B C D E));
 /// Finds out whether an argument is a `Tx`.
 pub trait CheckTx {
     /// The type of the argument if it is a `Tx`, otherwise `()`.
-    type Refused;
-    fn __idempotent_tx(&self) -> Probe<Self::Refused> {
+    type Rejected;
+    fn __idempotent_tx(&self) -> Probe<Self::Rejected> {
         Probe::NEW
     }
 }
 #[cfg(feature = "_sql")]
 impl<DB: sqlx::Database> CheckTx for &Probe<Tx<DB>> {
-    type Refused = Tx<DB>;
+    type Rejected = Tx<DB>;
 }
 impl<T> CheckTx for Probe<T> {
-    type Refused = ();
+    type Rejected = ();
 }
 
-/// The compiler shows this error text for a `Tx` without the option `transaction`. Only `()`
+/// The compiler shows this error message for a `Tx` without the option `transaction`. Only `()`
 /// implements this trait: it means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` needs `#[idempotent(transaction)]`",
@@ -191,8 +192,8 @@ pub trait NeedsNoOption {}
 impl NeedsNoOption for () {}
 pub fn require_no_tx<T: NeedsNoOption>(_: Probe<T>) {}
 
-/// The compiler shows this error text for a second `Tx`. Only `()` implements this trait: it means
-/// that the check has found no mistake.
+/// The compiler shows this error message for a second `Tx`. Only `()` implements this trait: it
+/// means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
     message = "a handler can't have two `Tx` arguments",
     label = "this is a second `Tx`",
@@ -207,25 +208,25 @@ pub fn require_one_tx<T: OnlyTransaction>(_: Probe<T>) {}
 /// the last argument can read the body.
 pub trait CheckBody {
     /// The type of the argument if it reads the body, otherwise `()`.
-    type Refused;
-    fn __idempotent_body(&self) -> Probe<Self::Refused> {
+    type Rejected;
+    fn __idempotent_body(&self) -> Probe<Self::Rejected> {
         Probe::NEW
     }
 }
 impl<T: FromRequestParts<()>> CheckBody for &&Probe<T> {
-    type Refused = ();
+    type Rejected = ();
 }
 impl<T: FromRequest<()>> CheckBody for &Probe<T> {
-    type Refused = T;
+    type Rejected = T;
 }
 impl<T> CheckBody for Probe<T> {
-    type Refused = ();
+    type Rejected = ();
 }
 
-/// The compiler shows this error text for an argument that reads the body, but stands before the
+/// The compiler shows this error message for an argument that reads the body, but comes before the
 /// `Tx`. Only `()` implements this trait: it means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
-    message = "the `Tx` must stand before the body",
+    message = "the `Tx` must come before the body",
     label = "move this argument before `{Self}`, which reads the body and must be the last argument"
 )]
 pub trait ReadsNoBody {}
@@ -233,10 +234,10 @@ pub trait ReadsNoBody {}
 impl ReadsNoBody for () {}
 pub fn require_no_body<T: ReadsNoBody>(_: Probe<T>) {}
 
-/// Refuses a return type that is no response.
+/// Rejects a return type that is not a response.
 pub fn require_into_response<T: IntoResponse>() {}
 
-/// Refuses a handler whose future cannot move between threads.
+/// Rejects a handler whose future cannot move between threads.
 pub fn require_send<F: Future + Send>(future: F) -> F {
     future
 }
@@ -244,7 +245,7 @@ pub fn require_send<F: Future + Send>(future: F) -> F {
 /// The value of the option `subject`, which names the caller.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the `subject` of `#[idempotent]`",
-    label = "this `subject` can't be written as text",
+    label = "this `subject` can't be formatted as a string",
     note = "the subject is an expression whose type implements `Display`, e.g. `subject = user.id`"
 )]
 pub trait AsSubject: Display {}
@@ -354,8 +355,8 @@ impl<T: Borrow<HeaderValue>> ReadKey for &KeyValue<'_, Option<T>> {
     }
 }
 impl<T> KeyValue<'_, T> {
-    /// The compiler chooses this method for a value that cannot be a key, and shows the error text
-    /// of [`IsKey`].
+    /// The compiler chooses this method for a value that cannot be a key, and shows the error
+    /// message of [`IsKey`].
     #[must_use]
     pub fn __idempotent_key(&self) -> Option<String>
     where
@@ -368,11 +369,11 @@ fn header_text(value: &HeaderValue) -> String {
     String::from_utf8_lossy(value.as_bytes()).into()
 }
 
-/// No type implements this trait. It has the error text for a value that cannot be a key.
+/// No type implements this trait. It has the error message for a value that cannot be a key.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the `key` of `#[idempotent]`",
-    label = "this `key` can't be written as text",
-    note = "the key is a text, a number, a `Uuid`, a `&HeaderValue` or an `Option` of these, e.g. `key = event.id`"
+    label = "this `key` can't be formatted as a string",
+    note = "the key is a string, a number, a `Uuid`, a `&HeaderValue` or an `Option` of these, e.g. `key = event.id`"
 )]
 pub trait IsKey {}
 
@@ -389,11 +390,11 @@ pub fn compared(values: &[&dyn Display]) -> Vec<u8> {
 /// Checks the function of the option `verdict`, which decides whether a response is stored. If its
 /// signature is wrong, the compiler shows the signature of the parameter `decide`.
 #[must_use]
-pub const fn verdict(decide: fn(&Parts) -> Verdict) -> Option<fn(&Parts) -> Verdict> {
-    Some(decide)
+pub const fn verdict(decide: fn(&Parts) -> Verdict) -> Judge {
+    Judge::Attribute(Some(decide))
 }
 
-/// Refuses `#[idempotent(transaction)]` if this crate has no database feature. The attribute cannot
+/// Rejects `#[idempotent(transaction)]` if this crate has no database feature. The attribute cannot
 /// check this itself, because it is in another crate.
 #[cfg(not(feature = "_sql"))]
 #[doc(hidden)]

@@ -42,9 +42,14 @@ impl Judge {
         }
     }
 
+    /// Below the layer, the extractors of the handler run after the claim.
+    pub(super) fn is_layer(&self) -> bool {
+        matches!(self, Self::Layer(_))
+    }
+
     /// True if a timeout below the layer may have cancelled the handler.
     pub(super) fn may_be_cancelled(&self, status: StatusCode) -> bool {
-        matches!(self, Self::Layer(_)) && is_timeout(status)
+        self.is_layer() && is_timeout(status)
     }
 
     /// True for a timeout below the layer, if neither the response nor the layer has a verdict.

@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{FromArguments, Idempotent, Judge, Options, Run, context::BelowLayer};
+use super::{FromArguments, HandlerFuture, Idempotent, Judge, Options, context::BelowLayer};
 use crate::{
     error::{Error, ErrorKind},
     runtime::{IdempotencyRuntime, Verdict},
@@ -40,8 +40,10 @@ use crate::{
 /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime};
 ///
 /// # let authentication = tower::layer::util::Identity::new();
-/// let runtime = IdempotencyRuntime::embedded(Caller::subject());
-/// let idempotency = IdempotencyLayer::new(runtime).required().retention(Duration::from_hours(48))?;
+/// let runtime = IdempotencyRuntime::in_memory(Caller::subject());
+/// let idempotency = IdempotencyLayer::new(runtime)
+///     .required()
+///     .retention(Duration::from_hours(48))?;
 /// let app: Router = Router::new()
 ///     .route("/orders", post(|body: String| async move { body }))
 ///     .route_layer(idempotency)
@@ -148,8 +150,9 @@ impl IdempotencyLayer {
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict};
     ///
-    /// # let runtime = IdempotencyRuntime::embedded(Caller::shared());
-    /// let layer = IdempotencyLayer::new(runtime).verdict(|response| match response.status.as_u16() {
+    /// # let runtime = IdempotencyRuntime::in_memory(Caller::shared());
+    /// let layer = IdempotencyLayer::new(runtime);
+    /// let layer = layer.verdict(|response| match response.status.as_u16() {
     ///     200..=299 | 303 => Verdict::Store,
     ///     408 | 504 => Verdict::Withhold,
     ///     _ => Verdict::Release,
@@ -221,14 +224,15 @@ impl IdempotencyLayer {
         let options = Options {
             name: self.name.as_deref(),
             ignore: &ignore,
-            layer: Some(&self.judge),
+            verdict: &self.judge,
             ..self.options
         };
-        let run: Run<_> = Run::new(&options, request, |mut request: Request, _| {
-            request.extensions_mut().insert(BelowLayer);
-            let handler = async move { inner.call(request).await.into_response() };
-            (FromArguments::default(), handler)
-        });
+        let run: HandlerFuture<_> =
+            HandlerFuture::new(&options, request, |mut request: Request, _| {
+                request.extensions_mut().insert(BelowLayer);
+                let handler = async move { inner.call(request).await.into_response() };
+                (FromArguments::default(), handler)
+            });
         run.await.into_response()
     }
 }

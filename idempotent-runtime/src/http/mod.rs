@@ -1,8 +1,8 @@
 //! The code that runs before and after a handler with `#[idempotent]`.
 //!
 //! [`Idempotent`] reads the key and the body of a request, and then extracts the last argument of
-//! the handler. [`Run`] claims the key, runs the handler and records its response. For a retry,
-//! [`Run`] returns the recorded response, and the handler does not run.
+//! the handler. [`HandlerFuture`] claims the key, runs the handler and records its response. For a
+//! retry, [`HandlerFuture`] returns the recorded response, and the handler does not run.
 
 #[cfg(feature = "aide")]
 mod aide;
@@ -22,10 +22,10 @@ mod context;
 mod observer;
 
 mod options;
-mod judge;
-mod problem;
 #[doc(hidden)]
 pub mod handler_bounds;
+mod judge;
+mod problem;
 
 #[cfg(feature = "testing")]
 pub(crate) use self::observer::RouteObserver;
@@ -37,5 +37,5 @@ pub use self::{
     judge::Judge,
     layer::{IdempotencyLayer, IdempotencyService},
     options::Options,
-    run::{FromArguments, Run, RunIn, RunResponse},
+    run::{FromArguments, HandlerFuture, HandlerResponse, RunIn},
 };

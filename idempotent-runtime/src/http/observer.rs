@@ -4,7 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 
-use crate::runtime::{self, Runtime};
+use crate::{
+    idempotency_key::KeySource,
+    runtime::{self, Runtime},
+};
 
 /// An extension of a request. It stays empty if the request reaches no guarded handler.
 #[derive(Clone, Default)]
@@ -12,15 +15,15 @@ pub(crate) struct RouteObserver(Arc<OnceLock<GuardedRoute>>);
 
 pub(crate) struct GuardedRoute {
     pub(crate) runtime: Option<Arc<Runtime>>,
-    pub(crate) key_is_argument: bool,
+    pub(crate) key_source: KeySource,
 }
 
 impl RouteObserver {
-    pub(super) fn notify(request: &Request, key_is_argument: bool) {
+    pub(super) fn notify(request: &Request, key_source: KeySource) {
         if let Some(Self(route)) = request.extensions().get() {
             route.get_or_init(|| GuardedRoute {
                 runtime: runtime::of(request.extensions()).cloned(),
-                key_is_argument,
+                key_source,
             });
         }
     }

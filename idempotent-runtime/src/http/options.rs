@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use axum::http::response::Parts;
-
 use super::judge::Judge;
 use crate::{
     engine::Policy,
+    idempotency_key::KeySource,
     metrics::RouteMetrics,
     protocol::Protocol,
-    runtime::Verdict,
     settings::{MAX_RETENTION, OnLostRun, OnStoreFailure, Settings},
 };
 
@@ -18,20 +16,17 @@ use crate::{
 pub struct Options<'a> {
     /// The Rust path of the handler, such as `shop::create_order`, for log lines.
     pub handler: &'static str,
-    /// Set by the layer, instead of `verdict`. Below the layer, the extractors of the handler run
-    /// after the claim.
-    pub layer: Option<&'a Judge>,
-    /// True if a request without a key is refused.
+    /// True if a request without a key is rejected.
     pub required: bool,
     /// True if all callers share one scope, in which each key must be a random UUID.
     pub shared_scope: bool,
     /// A part of the storage key, so that handlers do not share keys. If it is `None`, the route is
     /// used.
     pub name: Option<&'a str>,
-    /// JSON pointers to the members of the request body that a retry may change.
+    /// JSON pointers to the fields of the request body that a retry may change.
     pub ignore: &'a [&'a str],
     /// Decides which responses are stored.
-    pub verdict: Option<fn(&Parts) -> Verdict>,
+    pub verdict: &'a Judge,
     /// See [`Settings::retention`].
     pub retention: Option<Duration>,
     /// See [`Settings::wait`].
@@ -50,12 +45,11 @@ impl Options<'_> {
     pub const fn new(handler: &'static str) -> Self {
         Self {
             handler,
-            layer: None,
             required: false,
             shared_scope: false,
             name: None,
             ignore: &[],
-            verdict: None,
+            verdict: &Judge::Attribute(None),
             retention: None,
             wait: None,
             lease: None,
@@ -64,14 +58,8 @@ impl Options<'_> {
         }
     }
 
-    pub(super) fn judge(&self) -> Judge {
-        self.layer
-            .cloned()
-            .unwrap_or(Judge::Attribute(self.verdict))
-    }
-
     /// Returns the first option that contradicts the [`Protocol`] of the runtime.
-    pub(super) fn breaks(&self, protocol: &Protocol) -> Option<&'static str> {
+    pub(super) fn conflict_with(&self, protocol: &Protocol) -> Option<&'static str> {
         if self
             .retention
             .is_some_and(|retention| retention < protocol.min_retention)
@@ -89,17 +77,17 @@ impl Options<'_> {
         &self,
         settings: &Settings,
         metrics: &'static RouteMetrics,
-        key_is_argument: bool,
+        key_source: KeySource,
     ) -> Policy {
         // A handler that requires a key or has the option `key` needs protection against
-        // duplicates. So by default it does not run while the store is down.
-        let by_default = if self.required || key_is_argument {
+        // duplicates. So it fails closed by default.
+        let by_default = if self.required || key_source == KeySource::Argument {
             OnStoreFailure::Closed
         } else {
             settings.on_store_failure
         };
         // The sender of a webhook retries for days.
-        let retention = if key_is_argument {
+        let retention = if key_source == KeySource::Argument {
             MAX_RETENTION
         } else {
             settings.retention
@@ -110,7 +98,7 @@ impl Options<'_> {
             lease: self.lease.unwrap_or(settings.lease),
             on_store_failure: self.on_store_failure.unwrap_or(by_default),
             on_lost_run: self.on_lost_run,
-            may_have_steps: self.layer.is_some(),
+            may_have_steps: self.verdict.is_layer(),
             metrics,
             ..Policy::new(settings, self.handler, wait)
         }

@@ -1,4 +1,4 @@
-//! The responses to requests that are refused (RFC 9457).
+//! The responses to requests that are rejected (RFC 9457).
 
 use std::sync::Once;
 
@@ -10,10 +10,10 @@ use axum::{
 };
 
 use crate::{
-    engine::Refusal,
+    engine::Rejection,
     error::Error,
     metrics::RouteMetrics,
-    protocol::{ProblemDetails, UNFINISHED_HEADER},
+    protocol::{ProblemDetails, RetryAdvice, UNFINISHED_HEADER},
     record::Record,
     runtime::Runtime,
 };
@@ -24,29 +24,30 @@ const BLANK: &str = "about:blank";
 const GRPC_DETAIL: &str =
     "Idempotency keys are not supported for gRPC. The request was not processed.";
 
-/// Why a request is refused.
+/// Why a request is rejected.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Problem<'a> {
     KeyMissing,
     /// The reason. In the response it follows the name of the header, for example: "is blank".
     KeyMalformed(&'static str),
-    /// The value of the option `key` cannot be a key. `None` if it is missing, although the handler
-    /// requires a key.
-    KeyInRequest(Option<&'a Error>),
+    /// The value of the option `key` is missing, although the handler requires a key.
+    ArgumentKeyMissing,
+    /// The value of the option `key` cannot be a key.
+    ArgumentKeyMalformed(&'a Error),
     /// The handler has the option `shared_scope`, and the key is not a random UUID.
     KeyGuessable,
     CallerUnidentified,
     /// The service cannot handle any request of this kind, until somebody changes its code. The log
     /// says what is missing.
-    SetupMistake,
+    Misconfigured,
     /// The engine does not let the request run.
-    Refused(Refusal),
+    Rejected(Rejection),
     /// An earlier attempt has succeeded, but the body of its response was not stored. This is its
     /// record.
     ResponseUnavailable(&'a Record),
     /// A step of the handler has failed.
     StepFailed,
-    /// A retry has not met the steps of an earlier attempt.
+    /// A retry has diverged from the steps of an earlier attempt.
     StepsDiverged,
     /// The caller has too many open journals.
     TooManyUnfinished,
@@ -62,92 +63,122 @@ pub(super) enum Problem<'a> {
     Grpc,
 }
 
+/// A problem, before the protocol of the runtime is applied.
+struct Description {
+    status: StatusCode,
+    /// The last part of the problem type, or [`BLANK`].
+    name: &'static str,
+    title: &'static str,
+    detail: String,
+}
+
 impl Problem<'_> {
-    /// The status, the type, the title and the detail.
-    fn describe(&self, header: &str) -> (u16, &'static str, &'static str, String) {
-        let (status, kind, title, detail) = match self {
-            Self::KeyMissing => {
-                let detail = format!(
+    fn describe(&self, header: &str) -> Description {
+        match self {
+            Self::KeyMissing => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: "key-missing",
+                title: "Idempotency key missing",
+                detail: format!(
                     "This operation needs the `{header}` header: send a new key with each new request, and the same key with its retries."
-                );
-                return (400, "key-missing", "Idempotency key missing", detail);
-            }
-            Self::KeyMalformed(why) => {
-                let detail = format!("The `{header}` header {why}.");
-                return (400, "key-malformed", "Idempotency key malformed", detail);
-            }
-            Self::KeyInRequest(None) => {
-                let detail = "This operation uses an id from the request, such as the id of an event, as the idempotency key. This request does not contain the id.";
-                (400, "key-missing", "Idempotency key missing", detail)
-            }
-            Self::KeyInRequest(Some(error)) => {
-                let detail = format!(
+                ),
+            },
+            Self::KeyMalformed(why) => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: "key-malformed",
+                title: "Idempotency key malformed",
+                detail: format!("The `{header}` header {why}."),
+            },
+            Self::ArgumentKeyMissing => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: "key-missing",
+                title: "Idempotency key missing",
+                detail: "This operation uses an id from the request, such as the id of an event, as the idempotency key. This request does not contain the id.".to_owned(),
+            },
+            Self::ArgumentKeyMalformed(error) => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: "key-malformed",
+                title: "Idempotency key malformed",
+                detail: format!(
                     "The service cannot use the idempotency key that it has found in this request: {error}."
-                );
-                return (400, "key-malformed", "Idempotency key malformed", detail);
-            }
-            Self::KeyGuessable => {
-                let detail = "The idempotency key of this operation must be a random UUID (version 4 or 7). Keep it secret.";
-                (400, "key-malformed", "Idempotency key malformed", detail)
-            }
-            Self::UploadStalled => {
-                let detail = "The request body did not arrive in time. Send the request again with the same key.";
-                (408, BLANK, "Request Timeout", detail)
-            }
-            Self::BodyTooLarge(limit) => {
-                let detail = format!(
+                ),
+            },
+            Self::KeyGuessable => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: "key-malformed",
+                title: "Idempotency key malformed",
+                detail: "The idempotency key of this operation must be a random UUID (version 4 or 7). Keep it secret.".to_owned(),
+            },
+            Self::UploadStalled => Description {
+                status: StatusCode::REQUEST_TIMEOUT,
+                name: BLANK,
+                title: "Request Timeout",
+                detail: "The request body did not arrive in time. Send the request again with the same key.".to_owned(),
+            },
+            Self::BodyTooLarge(limit) => Description {
+                status: StatusCode::PAYLOAD_TOO_LARGE,
+                name: BLANK,
+                title: "Content Too Large",
+                detail: format!(
                     "The request body is larger than {limit} bytes, which is the limit for requests with an idempotency key."
-                );
-                return (413, BLANK, "Content Too Large", detail);
-            }
-            Self::BodyOverLimit => {
-                let detail = "The request body is larger than this operation accepts.";
-                (413, BLANK, "Content Too Large", detail)
-            }
-            Self::BodyUnreadable => (
-                400,
-                BLANK,
-                "Bad Request",
-                "The request body ended before it was complete.",
-            ),
-            Self::Grpc => (415, BLANK, "Unsupported Media Type", GRPC_DETAIL),
-            Self::CallerUnidentified => {
-                let detail = "The service cannot identify the caller, so it cannot use the key. The request was not processed.";
-                (500, "caller-unidentified", "Caller unidentified", detail)
-            }
-            Self::SetupMistake => {
-                let detail = "The service has a mistake in its set-up, which its log explains. When this is repaired, send the request again with the same key. If it has no key, first find out whether it has taken effect.";
-                (
-                    500,
-                    "runtime-missing",
-                    "Service not set up correctly",
-                    detail,
-                )
-            }
-            Self::StepFailed => {
-                let detail = "A part of this request has failed, and other parts may have taken effect. Send it again with the same key.";
-                (502, "step-failed", "Step failed", detail)
-            }
-            Self::StepsDiverged => {
-                let detail = "An earlier attempt has taken effect in part, and cannot be continued now, because its data has changed. Do not use a new key: retry later with the same key, or contact the service.";
-                (409, "steps-diverged", "Steps diverged", detail)
-            }
-            Self::TooManyUnfinished => {
-                let detail = "You have too many unfinished requests, so this one was not processed. Retry the others until they finish, and then send this one again.";
-                (
-                    429,
-                    "too-many-unfinished",
-                    "Too many unfinished requests",
-                    detail,
-                )
-            }
-            Self::ResponseUnavailable(_) => {
-                let detail = "This request has taken effect, at least in part, but its result is not available: look up what has happened, and do not send the request again.";
-                (409, "response-unavailable", "Response unavailable", detail)
-            }
-            Self::Refused(refusal) => describe_refusal(*refusal),
-        };
-        (status, kind, title, detail.to_owned())
+                ),
+            },
+            Self::BodyOverLimit => Description {
+                status: StatusCode::PAYLOAD_TOO_LARGE,
+                name: BLANK,
+                title: "Content Too Large",
+                detail: "The request body is larger than this operation accepts.".to_owned(),
+            },
+            Self::BodyUnreadable => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: BLANK,
+                title: "Bad Request",
+                detail: "The request body ended before it was complete.".to_owned(),
+            },
+            Self::Grpc => Description {
+                status: StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                name: BLANK,
+                title: "Unsupported Media Type",
+                detail: GRPC_DETAIL.to_owned(),
+            },
+            Self::CallerUnidentified => Description {
+                status: StatusCode::INTERNAL_SERVER_ERROR,
+                name: "caller-unidentified",
+                title: "Caller unidentified",
+                detail: "The service cannot identify the caller, so it cannot use the key. The request was not processed.".to_owned(),
+            },
+            Self::Misconfigured => Description {
+                status: StatusCode::INTERNAL_SERVER_ERROR,
+                name: "misconfigured",
+                title: "Service misconfigured",
+                detail: "The service is misconfigured, and its log says why. When this is fixed, retry with the same key. If the request has no key, first find out whether it has taken effect.".to_owned(),
+            },
+            Self::StepFailed => Description {
+                status: StatusCode::BAD_GATEWAY,
+                name: "step-failed",
+                title: "Step failed",
+                detail: "A part of this request has failed, and other parts may have taken effect. Send it again with the same key.".to_owned(),
+            },
+            Self::StepsDiverged => Description {
+                status: StatusCode::CONFLICT,
+                name: "steps-diverged",
+                title: "Steps diverged",
+                detail: "An earlier attempt has taken effect in part, and cannot be continued now, because its data has changed. Do not use a new key: retry later with the same key, or contact the service.".to_owned(),
+            },
+            Self::TooManyUnfinished => Description {
+                status: StatusCode::TOO_MANY_REQUESTS,
+                name: "too-many-unfinished",
+                title: "Too many unfinished requests",
+                detail: "You have too many unfinished requests, so this one was not processed. Retry the others until they finish, and then send this one again.".to_owned(),
+            },
+            Self::ResponseUnavailable(_) => Description {
+                status: StatusCode::CONFLICT,
+                name: "response-unavailable",
+                title: "Response unavailable",
+                detail: "This request has taken effect, at least in part, but its result is not available: look up what has happened, and do not send the request again.".to_owned(),
+            },
+            Self::Rejected(rejection) => describe_rejection(*rejection),
+        }
     }
 
     /// The name of the key header and the prefix of the problem types are settings of `runtime`.
@@ -156,30 +187,37 @@ impl Problem<'_> {
         let (base, header) = runtime.map_or(("urn:idempotency:", "idempotency-key"), |runtime| {
             (&*runtime.problem_base, runtime.settings.header.as_str())
         });
-        let (status, kind, title, detail) = self.describe(header);
+        let Description {
+            status,
+            name,
+            title,
+            detail,
+        } = self.describe(header);
         let record = match self {
             Self::ResponseUnavailable(record) => Some(record),
             _ => None,
         };
         let reused = runtime.and_then(|runtime| runtime.protocol.reused_status);
-        let reused = reused.filter(|_| kind == "key-reused");
-        let status = reused.map_or(status, |status| status.as_u16());
+        let reused = reused.filter(|_| name == "key-reused");
+        let status = reused.unwrap_or(status);
         let document = ProblemDetails {
-            name: kind,
-            r#type: if kind == BLANK {
-                kind.to_owned()
+            name,
+            r#type: if name == BLANK {
+                name.to_owned()
             } else {
-                format!("{base}{kind}")
+                format!("{base}{name}")
             },
             title,
-            status,
+            status: status.as_u16(),
             detail,
-            retry: match kind {
+            retry: match name {
                 BLANK => None,
-                "key-missing" | "key-malformed" => Some("new-key"),
-                _ if matches!(self, Self::Refused(Refusal::KeyInUse)) => Some("same-key"),
-                "key-reused" | "response-unavailable" => Some("never"),
-                _ => Some("same-key"),
+                "key-missing" | "key-malformed" => Some(RetryAdvice::NewKey),
+                _ if matches!(self, Self::Rejected(Rejection::KeyInUse)) => {
+                    Some(RetryAdvice::SameKey)
+                }
+                "key-reused" | "response-unavailable" => Some(RetryAdvice::Never),
+                _ => Some(RetryAdvice::SameKey),
             },
             original_status: record.map(|record| record.status.as_u16()),
         };
@@ -191,14 +229,14 @@ impl Problem<'_> {
             ),
         };
         let mut response = Response::new(Body::from(body));
-        *response.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
+        *response.status_mut() = status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-        if matches!(kind, "in-flight" | "store-unavailable" | "overloaded") {
+        if matches!(name, "in-flight" | "store-unavailable" | "overloaded") {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         // A protocol can replace the body, so the field `retry` is not enough.
-        if let Self::Refused(Refusal::OutcomeUnknown | Refusal::KeyInUse) = self {
+        if let Self::Rejected(Rejection::OutcomeUnknown | Rejection::KeyInUse) = self {
             headers.insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
         }
         if let Some(location) = record.and_then(|record| record.location()) {
@@ -225,56 +263,61 @@ impl Problem<'static> {
     }
 }
 
-/// The status, the type, the title and the detail of a refusal by the engine.
-fn describe_refusal(refusal: Refusal) -> (u16, &'static str, &'static str, &'static str) {
-    match refusal {
-        Refusal::KeyReused | Refusal::KeyInUse => {
-            let detail = "This key was used for a different request, which may have taken effect. A retry must have the same path, query and body as before.";
-            (422, "key-reused", "Idempotency key reused", detail)
-        }
-        Refusal::InFlight => {
-            let detail = "A request with this key is still being processed, or was interrupted a moment ago: retry with the same key.";
-            (409, "in-flight", "Request in flight", detail)
-        }
-        Refusal::OutcomeUnknown => {
-            let detail = "This request may have taken effect, and the service has to find out first. Do not use a new key: retry later with the same key.";
-            (409, "outcome-unknown", "Outcome unknown", detail)
-        }
-        Refusal::StoreUnavailable | Refusal::RecordUnreadable => {
-            let detail = "The service cannot use its idempotency store now. Send this request again, with the same key if it has one.";
-            (
-                503,
-                "store-unavailable",
-                "Idempotency store unavailable",
-                detail,
-            )
-        }
-        Refusal::Overloaded => {
-            let detail = "The service is processing too many requests: retry with the same key.";
-            (503, "overloaded", "Overloaded", detail)
-        }
-        Refusal::TransactionFailed => {
-            let detail = "The changes of this request were probably not saved. Send it again with the same key to find out. If it has no key, look up whether it has taken effect.";
-            (500, "transaction-failed", "Transaction failed", detail)
-        }
+fn describe_rejection(rejection: Rejection) -> Description {
+    match rejection {
+        Rejection::KeyReused | Rejection::KeyInUse => Description {
+            status: StatusCode::UNPROCESSABLE_ENTITY,
+            name: "key-reused",
+            title: "Idempotency key reused",
+            detail: "This key was used with a different payload, and that request may have taken effect. To retry that request, send it unchanged.".to_owned(),
+        },
+        Rejection::InFlight => Description {
+            status: StatusCode::CONFLICT,
+            name: "in-flight",
+            title: "Request in flight",
+            detail: "A request with this key is still being processed, or was interrupted a moment ago: retry with the same key.".to_owned(),
+        },
+        Rejection::OutcomeUnknown => Description {
+            status: StatusCode::CONFLICT,
+            name: "outcome-unknown",
+            title: "Outcome unknown",
+            detail: "This request may have taken effect, and the service has to find out first. Do not use a new key: retry later with the same key.".to_owned(),
+        },
+        Rejection::StoreUnavailable | Rejection::RecordUnreadable => Description {
+            status: StatusCode::SERVICE_UNAVAILABLE,
+            name: "store-unavailable",
+            title: "Idempotency store unavailable",
+            detail: "The service cannot use its idempotency store now. Send this request again, with the same key if it has one.".to_owned(),
+        },
+        Rejection::Overloaded => Description {
+            status: StatusCode::SERVICE_UNAVAILABLE,
+            name: "overloaded",
+            title: "Overloaded",
+            detail: "The service is processing too many requests: retry with the same key.".to_owned(),
+        },
+        Rejection::TransactionFailed => Description {
+            status: StatusCode::INTERNAL_SERVER_ERROR,
+            name: "transaction-failed",
+            title: "Transaction failed",
+            detail: "The changes of this request were probably not saved. Send it again with the same key to find out. If it has no key, look up whether it has taken effect.".to_owned(),
+        },
     }
 }
 
 /// The name of the problem type, such as `key-reused`.
-pub(super) fn refusal_name(refusal: Refusal) -> &'static str {
-    let (_, name, ..) = describe_refusal(refusal);
-    name
+pub(super) fn rejection_name(rejection: Rejection) -> &'static str {
+    describe_rejection(rejection).name
 }
 
-/// The response to a request that the engine has refused.
-pub(super) fn refuse(refusal: Refusal, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
-    match refusal {
-        Refusal::KeyReused | Refusal::KeyInUse => metrics.conflict("body_mismatch"),
-        Refusal::InFlight => metrics.conflict("in_flight"),
-        Refusal::OutcomeUnknown => metrics.conflict("outcome_unknown"),
+/// The response to a request that the engine has rejected.
+pub(super) fn reject(rejection: Rejection, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
+    match rejection {
+        Rejection::KeyReused | Rejection::KeyInUse => metrics.conflict("body_mismatch"),
+        Rejection::InFlight => metrics.conflict("in_flight"),
+        Rejection::OutcomeUnknown => metrics.conflict("outcome_unknown"),
         _ => {}
     }
-    Problem::Refused(refusal).response(Some(runtime))
+    Problem::Rejected(rejection).response(Some(runtime))
 }
 
 /// Returns a 500 for a request that has a key or needs a transaction, because no runtime is
@@ -285,10 +328,10 @@ pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
         %method,
         route = route.unwrap_or("none"),
         "a request has an idempotency key or needs a transaction, but there is no runtime, so it gets a 500: call \
-         `IdempotencyRuntime::embedded(..).install()` at start-up, or add `.layer(Extension(runtime))` to the \
+         `IdempotencyRuntime::in_memory(..).install()` at start-up, or add `.layer(Extension(runtime))` to the \
          router, after its routes"
     );
-    Problem::SetupMistake.response(None)
+    Problem::Misconfigured.response(None)
 }
 
 /// Rejects a gRPC request with a key.
@@ -312,8 +355,8 @@ pub(super) fn warn_of_missing_runtime() {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
         tracing::warn!(
-            "no idempotency runtime is installed: a handler with `#[idempotent]` runs without protection against duplicates, and \
-             a request with an idempotency key gets a 500. Call `IdempotencyRuntime::embedded(..).install()` at start-up, or \
+            "no idempotency runtime is installed: a handler with `#[idempotent]` is not guarded, and \
+             a request with an idempotency key gets a 500. Call `IdempotencyRuntime::in_memory(..).install()` at start-up, or \
              add `.layer(Extension(runtime))` to the router, after its routes"
         );
     });

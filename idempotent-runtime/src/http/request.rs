@@ -10,21 +10,20 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    IdempotencyContext, Options, problem::Problem, response::AcceptEncoding, target::Target,
+    IdempotencyContext, Options, body::has_content_type, problem::Problem,
+    response::AcceptEncoding, target::Target,
 };
 use crate::{
-    caller::{Found, Subject},
+    caller::{Identity, Subject},
     engine::Request,
-    fingerprint::Fingerprint,
-    idempotency_key::{self, IdempotencyKey},
+    fingerprint::{Comparison, Fingerprint},
+    idempotency_key::{self, IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     runtime::Runtime,
     settings::{OnLostRun, OnStoreFailure},
     storage_key::{Part, Scope, without_names},
     transaction::TransactionStore,
 };
-
-const MULTIPART: &[u8] = b"multipart/form-data";
 
 /// A request with an idempotency key, before its handler is called.
 pub(super) struct KeyedRequest {
@@ -35,11 +34,11 @@ pub(super) struct KeyedRequest {
     pub(super) body: Bytes,
     pub(super) body_limit: usize,
     /// True if the body may be too large for the extractor of the handler. Then the extractor reads
-    /// the body itself, so that it can refuse the body early.
+    /// the body itself, so that it can reject the body early.
     pub(super) is_large: bool,
-    key_is_argument: bool,
+    pub(super) key_source: KeySource,
     scope: Scope,
-    caller: Result<Found, Box<Response>>,
+    caller: Result<Identity, Box<Response>>,
     /// The path and the query.
     target: Vec<u8>,
     /// The `Content-Type` of a multipart form. It contains the boundary, which the fingerprint
@@ -48,14 +47,14 @@ pub(super) struct KeyedRequest {
 }
 
 impl KeyedRequest {
-    /// Reads the head of a request, and refuses a malformed key. An unknown caller is refused
-    /// later, after the extractors of the handler. So if an extractor also refuses the request, the
+    /// Reads the head of a request, and rejects a malformed key. An unknown caller is rejected
+    /// later, after the extractors of the handler. So if an extractor also rejects the request, the
     /// client gets the response of the extractor.
     pub(super) fn read(
         runtime: Arc<Runtime>,
         parts: &mut Parts,
         context: IdempotencyContext,
-        key_is_argument: bool,
+        key_source: KeySource,
     ) -> Result<Box<Self>, Response> {
         let mut scope = Scope::new();
         // Axum runs the GET handler for a HEAD request. The other methods here are only guarded
@@ -65,7 +64,7 @@ impl KeyedRequest {
             _ => parts.method.as_str(),
         };
         scope.push(Part::Method, method.as_bytes());
-        if !key_is_argument {
+        if key_source == KeySource::Header {
             match idempotency_key::parse(&parts.headers, &runtime.settings.header) {
                 Ok(key) => scope.push_key(Part::Key, &key.unwrap_or_default()),
                 Err(why) => return Err(Problem::KeyMalformed(why).response(Some(&runtime))),
@@ -90,7 +89,7 @@ impl KeyedRequest {
         let target = Target::of(parts);
         let metrics = if let Some(route) = route {
             // Another spelling of the path must not repeat an event.
-            if runtime.protocol.has_keys_per_path && !key_is_argument {
+            if runtime.protocol.has_keys_per_path && key_source == KeySource::Header {
                 scope.place(Part::Path, &target.paths());
             } else {
                 scope.place(Part::Route, &without_names(route.as_str()));
@@ -102,10 +101,10 @@ impl KeyedRequest {
             RouteMetrics::unknown()
         };
         let target = target.to_bytes();
-        let caller = runtime.caller.identify(parts, &mut scope, key_is_argument);
+        let caller = runtime.caller.identify(parts, &mut scope, key_source);
         let content_type = parts.headers.get(header::CONTENT_TYPE);
         let multipart = content_type
-            .filter(|value| is_multipart(value.as_bytes()))
+            .filter(|_| has_content_type(&parts.headers, "multipart/form-data"))
             .cloned();
         Ok(Box::new(Self {
             context,
@@ -115,7 +114,7 @@ impl KeyedRequest {
             body: Bytes::new(),
             body_limit: 0,
             is_large: false,
-            key_is_argument,
+            key_source,
             scope,
             caller: caller.map_err(Box::new),
             target,
@@ -127,10 +126,11 @@ impl KeyedRequest {
     /// option `compare`, instead of the body. Fails if the key is malformed.
     pub(super) fn set_key(&mut self, key: &str, compared: Vec<u8>) -> Result<(), Response> {
         if let Err(error) = key.parse::<IdempotencyKey>() {
-            return Err(Problem::KeyInRequest(Some(&error)).response(Some(&self.runtime)));
+            return Err(Problem::ArgumentKeyMalformed(&error).response(Some(&self.runtime)));
         }
         self.scope.push_key(Part::ArgumentKey, key.as_bytes());
-        (self.body, self.multipart) = (compared.into(), None);
+        self.body = compared.into();
+        self.multipart = None;
         Ok(())
     }
 
@@ -149,13 +149,13 @@ impl KeyedRequest {
             return Ok(());
         }
         let caller = match subject {
-            Some(subject) if subject.name().is_none() => Ok(Found::Nobody(
+            Some(subject) if subject.name().is_none() => Ok(Identity::Unknown(
                 "the value of the option `subject` is blank".to_owned(),
             )),
-            Some(_) => Ok(Found::Caller),
-            None => mem::replace(&mut self.caller, Ok(Found::Caller)),
+            Some(_) => Ok(Identity::Known),
+            None => mem::replace(&mut self.caller, Ok(Identity::Known)),
         };
-        if let Found::Nobody(why) = caller.map_err(|response| *response)? {
+        if let Identity::Unknown(why) = caller.map_err(|response| *response)? {
             tracing::error!(
                 handler = options.handler,
                 "the caller of a request is unknown, so its idempotency key cannot be used and it gets a 500: {why}"
@@ -181,21 +181,21 @@ impl KeyedRequest {
         let multipart = self.multipart.as_ref().map(HeaderValue::as_bytes);
         let body = mem::take(&mut self.body);
         let protocol = &self.runtime.protocol;
-        if let Some(option) = options.breaks(protocol) {
+        if let Some(option) = options.conflict_with(protocol) {
             tracing::error!(
                 handler = options.handler,
-                "the option `{option}` breaks what the protocol of the runtime promises, so this handler answers with a 500: remove the option"
+                "the option `{option}` conflicts with the protocol of the runtime, so the request gets a 500: remove the option"
             );
-            return Err(Problem::SetupMistake.response(Some(&self.runtime)));
+            return Err(Problem::Misconfigured.response(Some(&self.runtime)));
         }
-        let fingerprint = Fingerprint::of(
-            &self.target,
-            multipart,
-            &body,
-            options.ignore,
-            protocol.compares_json && !self.key_is_argument,
-        );
-        let mut policy = options.policy(&self.runtime.settings, self.metrics, self.key_is_argument);
+        let comparison = if protocol.compares_json && self.key_source == KeySource::Header {
+            Comparison::JsonValues
+        } else {
+            Comparison::Literal
+        };
+        let fingerprint =
+            Fingerprint::of(&self.target, multipart, &body, options.ignore, comparison);
+        let mut policy = options.policy(&self.runtime.settings, self.metrics, self.key_source);
         if self.context.has_extracted_steps() {
             // Steps need a claim, and their journal decides what happens after a crash.
             policy.may_have_steps = true;
@@ -222,9 +222,4 @@ impl KeyedRequest {
         let key = HeaderValue::from_bytes(request.scope.key()).ok()?;
         Some((self.runtime.settings.header.clone(), key))
     }
-}
-
-fn is_multipart(content_type: &[u8]) -> bool {
-    let essence = content_type.get(..MULTIPART.len());
-    essence.is_some_and(|essence| essence.eq_ignore_ascii_case(MULTIPART))
 }

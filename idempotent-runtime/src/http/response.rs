@@ -1,6 +1,6 @@
 //! Records responses, and replays them.
 
-use std::{mem, sync::Once, time::Duration};
+use std::{mem, pin::pin, sync::Once, time::Duration};
 
 use axum::{
     body::Body,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{clock, engine::Request, metrics::RouteMetrics, record::Record, runtime::Runtime};
 
-/// The time limit for reading a response body before it is sent to the client. If the body takes
+/// The timeout for reading a response body before it is sent to the client. If the body takes
 /// longer, the response is sent, but its body is not recorded.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for a body of unknown length, which may be a stream without an end.
@@ -50,8 +50,7 @@ pub(super) async fn read_body(response: &mut Response, request: &Request) -> Opt
     // Nearly every body is in memory already, so it is first read without a timer.
     let mut end = buffer.read(&mut body).now_or_never();
     if end.is_none() {
-        let read = Box::pin(buffer.read(&mut body));
-        end = Box::pin(clock::within(timeout, read)).await;
+        end = clock::within(timeout, pin!(buffer.read(&mut body))).await;
     }
     let bytes = buffer.into_bytes();
     if let Some(End::Complete(None)) = end {
@@ -108,12 +107,7 @@ pub(super) fn recorded_headers(headers: &HeaderMap) -> Box<[(HeaderName, HeaderV
         }
         // The value may be a slice of a large network buffer, which would stay in memory with it.
         // So it is copied.
-        let mut copy = match value.as_bytes() {
-            // The most common value needs no copy. Without this case, a request with a new key was
-            // measured to take 7 % longer.
-            b"application/json" => HeaderValue::from_static("application/json"),
-            bytes => HeaderValue::from_bytes(bytes).unwrap_or_else(|_| value.clone()),
-        };
+        let mut copy = HeaderValue::from_bytes(value.as_bytes()).unwrap_or_else(|_| value.clone());
         copy.set_sensitive(value.is_sensitive());
         recorded.push((name.clone(), copy));
     }

@@ -23,15 +23,15 @@ use super::{
     IdempotencyContext, Idempotent, Judge, Options,
     context::KeyedRun,
     extract::Key,
-    problem::{Problem, refusal_name, refuse},
+    problem::{Problem, reject, rejection_name},
     request::KeyedRequest,
     response::{read_body, recorded_headers, replay},
     steps,
 };
 use crate::{
     caller::Subject,
-    engine::{self, Admission, Detached, Lease, Refusal, admit},
-    idempotency_key::IdempotencyKey,
+    engine::{self, Admission, Detached, Lease, Rejection, admit},
+    idempotency_key::{IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     openapi::OptionalKey,
     protocol::UNFINISHED_HEADER,
@@ -50,30 +50,36 @@ pin_project! {
     ///
     /// `D` is a marker from the module [`openapi`](crate::openapi).
     #[must_use = "futures do nothing unless you `.await` or poll them"]
-    pub struct Run<F, D = OptionalKey> {
+    pub struct HandlerFuture<F, D = OptionalKey> {
         #[pin]
         state: State<F>,
         marker: PhantomData<fn() -> D>,
     }
 }
 
-/// The output of [`Run`]: the response of the handler, a replay or a problem. Return it from a
-/// handler, or call [`into_response`](IntoResponse::into_response).
+impl<F, D> fmt::Debug for HandlerFuture<F, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HandlerFuture").finish_non_exhaustive()
+    }
+}
+
+/// The output of [`HandlerFuture`]: the response of the handler, a replay or a problem. Return it
+/// from a handler, or call [`into_response`](IntoResponse::into_response).
 ///
 /// `T` is the declared return type of the handler, from which aide infers its responses.
 #[must_use]
-pub struct RunResponse<T, D = OptionalKey> {
+pub struct HandlerResponse<T, D = OptionalKey> {
     response: Response,
     marker: PhantomData<fn() -> (T, D)>,
 }
 
-impl<T, D> IntoResponse for RunResponse<T, D> {
+impl<T, D> IntoResponse for HandlerResponse<T, D> {
     fn into_response(self) -> Response {
         self.response
     }
 }
 
-impl<T, D> Deref for RunResponse<T, D> {
+impl<T, D> Deref for HandlerResponse<T, D> {
     type Target = Response;
 
     fn deref(&self) -> &Response {
@@ -81,7 +87,7 @@ impl<T, D> Deref for RunResponse<T, D> {
     }
 }
 
-impl<T, D> fmt::Debug for RunResponse<T, D> {
+impl<T, D> fmt::Debug for HandlerResponse<T, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.response.fmt(f)
     }
@@ -98,21 +104,35 @@ pin_project! {
     }
 }
 
-/// What must happen before the handler runs. After `Refused` the handler does not run.
+/// What must happen before the handler runs. After `Rejected` the handler does not run.
 enum Start {
-    Keyed(Arc<engine::Request>, Box<KeyedRequest>, Judge),
-    /// The request has no key, but the handler needs a transaction. The string names the handler.
-    Transaction(Arc<Runtime>, Arc<dyn TransactionStore>, &'static str, Judge),
-    Refused(Box<Response>),
+    Keyed {
+        request: Arc<engine::Request>,
+        keyed: Box<KeyedRequest>,
+        judge: Judge,
+    },
+    /// The request has no key, but the handler needs a transaction.
+    Transaction {
+        transaction: HandlerTransaction,
+        handler_name: &'static str,
+        judge: Judge,
+    },
+    Rejected(Box<Response>),
 }
 
-/// The transaction that [`Run`] must begin before the handler. `None` if the handler has no
-/// transaction, or if a unit test of the user calls the handler with a transaction of its own.
+/// The transaction that [`HandlerFuture`] must begin before the handler. `None` if the handler has
+/// no transaction, or if a unit test of the user calls the handler with a transaction of its own.
 #[expect(
     missing_debug_implementations,
     reason = "only generated code uses this type"
 )]
-pub struct RunIn(pub(super) Option<(Arc<Runtime>, Arc<dyn TransactionStore>)>);
+pub struct RunIn(pub(super) Option<HandlerTransaction>);
+
+/// A transaction that has not begun yet, and the runtime that it belongs to.
+pub(super) struct HandlerTransaction {
+    pub(super) runtime: Arc<Runtime>,
+    pub(super) store: Arc<dyn TransactionStore>,
+}
 
 /// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as
 /// `user.id`.
@@ -120,20 +140,20 @@ pub struct RunIn(pub(super) Option<(Arc<Runtime>, Arc<dyn TransactionStore>)>);
 pub struct FromArguments {
     /// The value of the option `subject`, which names the caller.
     pub subject: Option<Subject>,
-    /// `None` without the option `key`, and `Some(None)` if its value is `None`.
-    pub key: Option<Option<String>>,
+    /// The value of the option `key`, if the request has one.
+    pub key: Option<String>,
     /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the
     /// body.
     pub compared: Vec<u8>,
 }
 
-impl<F, D> Run<F, D> {
+impl<F, D> HandlerFuture<F, D> {
     /// For unit tests: returns the future of the handler itself, which has the return type that the
     /// handler declares. That future ignores the idempotency key of the request.
     ///
     /// # Panics
     ///
-    /// If this `Run` was polled before.
+    /// If this `HandlerFuture` was polled before.
     #[expect(clippy::panic, reason = "documented, and only for tests")]
     pub fn original(self) -> F {
         match self.state {
@@ -142,7 +162,9 @@ impl<F, D> Run<F, D> {
                 handler: Some(handler),
                 ..
             } => handler,
-            _ => panic!("`Run::original` was called too late: call it before you poll the `Run`"),
+            _ => panic!(
+                "`HandlerFuture::original` was called too late: call it before you poll the `HandlerFuture`"
+            ),
         }
     }
 
@@ -175,7 +197,8 @@ impl<F, D> Run<F, D> {
         // the handler's future at each such place.
         let (values, run_in, handler) = make(last.inner, is_keyed);
         let start = Start::new(options, last.key, values, run_in);
-        let state = match start.unwrap_or_else(|refused| Some(Start::Refused(Box::new(refused)))) {
+        let state = match start.unwrap_or_else(|rejected| Some(Start::Rejected(Box::new(rejected))))
+        {
             None => State::Plain { handler },
             start => State::Ready {
                 start,
@@ -201,28 +224,33 @@ impl Start {
         let is_required = |runtime: Option<&Runtime>| {
             options.required || runtime.is_some_and(|runtime| runtime.protocol.requires_key)
         };
-        let key = match (key, values.key) {
-            (Key::UsedByLayer(runtime), _) => {
+        let key = match key {
+            Key::UsedByLayer(runtime) => {
                 log_guarded_twice(options);
                 let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
-                return Err(Problem::SetupMistake.response(runtime));
+                return Err(Problem::Misconfigured.response(runtime));
             }
-            (Key::Present(keyed), Some(None))
-                if is_required(Some(&keyed.runtime)) || keyed.context.has_extracted_steps() =>
-            {
-                return Err(Problem::KeyInRequest(None).response(Some(&keyed.runtime)));
+            Key::Present(mut keyed) if keyed.key_source == KeySource::Argument => {
+                if let Some(key) = values.key {
+                    keyed.set_key(&key, values.compared)?;
+                    Key::Present(keyed)
+                } else if is_required(Some(&keyed.runtime)) || keyed.context.has_extracted_steps() {
+                    return Err(Problem::ArgumentKeyMissing.response(Some(&keyed.runtime)));
+                } else {
+                    Key::NotNeeded(Some(keyed.context))
+                }
             }
-            (Key::Present(keyed), Some(None)) => Key::NotNeeded(Some(keyed.context)),
-            (Key::Present(mut keyed), Some(Some(key))) => {
-                keyed.set_key(&key, values.compared)?;
-                Key::Present(keyed)
-            }
-            (key, _) => key,
+            key => key,
         };
-        if let Key::NotNeeded(Some(context)) | Key::Absent(_, Some(context)) = &key {
+        if let Key::NotNeeded(Some(context))
+        | Key::Absent {
+            context: Some(context),
+            ..
+        } = &key
+        {
             context.begin(None);
         }
-        if let Key::Absent(runtime, context) = &key {
+        if let Key::Absent { runtime, context } = &key {
             let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
             if is_required(runtime)
                 || context
@@ -233,23 +261,28 @@ impl Start {
             }
         }
         let Key::Present(mut keyed) = key else {
-            let start = |(runtime, transaction)| {
-                Self::Transaction(runtime, transaction, options.handler, options.judge())
-            };
-            return Ok(transaction.map(start));
+            return Ok(transaction.map(|transaction| Self::Transaction {
+                transaction,
+                handler_name: options.handler,
+                judge: options.verdict.clone(),
+            }));
         };
-        let transaction = transaction.map(|(_, transaction)| transaction);
+        let transaction = transaction.map(|transaction| transaction.store);
         let request = keyed.identify(options, values.subject.as_ref(), transaction)?;
         if keyed.context.has_extracted_steps() {
             steps::check_setup(&request)
                 .map_err(|problem| problem.response(Some(&keyed.runtime)))?;
         }
-        Ok(Some(Self::Keyed(request, keyed, options.judge())))
+        Ok(Some(Self::Keyed {
+            request,
+            keyed,
+            judge: options.verdict.clone(),
+        }))
     }
 }
 
 fn log_guarded_twice(options: &Options<'_>) {
-    if options.layer.is_some() {
+    if options.verdict.is_layer() {
         tracing::error!(
             "a route is below two `IdempotencyLayer`s, so its requests get a 500: keep one of them, and run authentication outside it"
         );
@@ -261,21 +294,21 @@ fn log_guarded_twice(options: &Options<'_>) {
     }
 }
 
-impl<F, D> Future for Run<F, D>
+impl<F, D> Future for HandlerFuture<F, D>
 where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
-    type Output = RunResponse<F::Output, D>;
+    type Output = HandlerResponse<F::Output, D>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.poll_response(cx).map(|response| RunResponse {
+        self.poll_response(cx).map(|response| HandlerResponse {
             response,
             marker: PhantomData,
         })
     }
 }
 
-impl<F, D> Run<F, D>
+impl<F, D> HandlerFuture<F, D>
 where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
@@ -298,13 +331,17 @@ where
                 return Poll::Pending;
             };
             let response: BoxFuture<'static, Response> = match start {
-                Start::Keyed(request, keyed, judge) => {
-                    Box::pin(run_with_key(request, keyed, judge, handler))
-                }
-                Start::Transaction(runtime, transaction, name, judge) => {
-                    Box::pin(run_without_key(runtime, transaction, name, judge, handler))
-                }
-                Start::Refused(response) => return Poll::Ready(*response),
+                Start::Keyed {
+                    request,
+                    keyed,
+                    judge,
+                } => Box::pin(run_with_key(request, keyed, judge, handler)),
+                Start::Transaction {
+                    transaction,
+                    handler_name,
+                    judge,
+                } => Box::pin(run_without_key(transaction, handler_name, judge, handler)),
+                Start::Rejected(response) => return Poll::Ready(*response),
             };
             state.set(State::Running { response });
         }
@@ -340,9 +377,9 @@ where
             }
             response
         }
-        Admission::Refuse(refusal) => {
-            span.record_rejection(refusal_name(refusal));
-            refuse(refusal, &keyed.runtime, keyed.metrics)
+        Admission::Reject(rejection) => {
+            span.record_rejection(rejection_name(rejection));
+            reject(rejection, &keyed.runtime, keyed.metrics)
         }
         Admission::Run(lease) => {
             span.record(if lease.is_guarded() {
@@ -384,7 +421,7 @@ fn span_for_handler(request: Span) -> Span {
 }
 
 /// Records the response of the handler after a success, and frees the key after a failure. If the
-/// outcome is unknown, the record says so, and retries are refused.
+/// outcome is unknown, the record says so, and retries are rejected.
 async fn finish(
     request: &engine::Request,
     mut lease: Lease,
@@ -392,7 +429,8 @@ async fn finish(
     judge: Judge,
     mut response: Response,
 ) -> Response {
-    let (runtime, metrics) = (&*keyed.runtime, keyed.metrics);
+    let runtime = &*keyed.runtime;
+    let metrics = keyed.metrics;
     // The handler may return a response of another service with the headers of this library. They
     // say nothing about this request, so they are removed.
     response
@@ -466,14 +504,13 @@ async fn finish(
     match completed {
         Ok(None) => response,
         Ok(Some(record)) => replay(&record, &keyed.accept_encoding, runtime, metrics),
-        Err(refusal) => refuse(refusal, runtime, metrics),
+        Err(rejection) => reject(rejection, runtime, metrics),
     }
 }
 
 /// Runs a handler in a transaction for a request without a key.
 async fn run_without_key<F>(
-    runtime: Arc<Runtime>,
-    transaction: Arc<dyn TransactionStore>,
+    HandlerTransaction { runtime, store }: HandlerTransaction,
     name: &'static str,
     judge: Judge,
     handler: F,
@@ -482,21 +519,25 @@ where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
     let token = runtime.engine.uncounted_runs.token();
-    if let Err(error) = transaction.begin().await {
-        engine::transaction_failed(None, name, &error, Refusal::StoreUnavailable);
-        return refuse(Refusal::StoreUnavailable, &runtime, RouteMetrics::unknown());
+    if let Err(error) = store.begin().await {
+        engine::transaction_failed(None, name, &error, Rejection::StoreUnavailable);
+        return reject(
+            Rejection::StoreUnavailable,
+            &runtime,
+            RouteMetrics::unknown(),
+        );
     }
     let run = async move {
         let _token = token;
         let (parts, body) = handler.await.into_response().into_parts();
         if judge.verdict(&runtime, &parts) == Verdict::Release {
-            transaction.roll_back().await;
-        } else if let Err(error) = transaction.commit().await {
+            store.roll_back().await;
+        } else if let Err(error) = store.commit().await {
             // The transaction may have been committed. The request has no key, so a retry would
             // write everything again. So the client never gets a 503, after which it would retry.
-            engine::transaction_failed(None, name, &error, Refusal::TransactionFailed);
-            return refuse(
-                Refusal::TransactionFailed,
+            engine::transaction_failed(None, name, &error, Rejection::TransactionFailed);
+            return reject(
+                Rejection::TransactionFailed,
                 &runtime,
                 RouteMetrics::unknown(),
             );

@@ -13,7 +13,7 @@ use super::{
     problem::Problem,
 };
 use crate::{
-    engine::{Refusal, Request},
+    engine::{Rejection, Request},
     runtime::{self, Verdict},
     steps::{Attempt, Ending, Observer, StepError, StepErrorKind, Steps},
 };
@@ -39,14 +39,14 @@ fn extract(parts: &mut Parts) -> Result<Steps, Problem<'static>> {
         tracing::error!(
             "a request extracts `Steps` twice, so it gets a 500: extract it once, and pass `&mut Steps` to other functions"
         );
-        return Err(Problem::SetupMistake);
+        return Err(Problem::Misconfigured);
     }
     // Below the layer, the key is claimed already. With the attribute, this happens after all
     // extractors.
     if let Some(run) = context.keyed_run() {
         check_setup(&run.request)?;
         if !run.is_guarded {
-            return Err(Problem::Refused(Refusal::StoreUnavailable));
+            return Err(Problem::Rejected(Rejection::StoreUnavailable));
         }
         attempt.begin(Arc::clone(&run.request));
     } else if parts.extensions.get::<BelowLayer>().is_some() && !parts.method.is_safe() {
@@ -65,7 +65,7 @@ pub(super) fn check_setup(request: &Request) -> Result<(), Problem<'static>> {
         return Ok(());
     };
     tracing::error!(key = %request.key, handler = request.policy.handler, "a handler with `Steps` gets a 500, because {mistake}");
-    Err(Problem::SetupMistake)
+    Err(Problem::Misconfigured)
 }
 
 /// Combines the verdict on a response with the state of the steps. `ending` is `None` if the
@@ -95,12 +95,12 @@ impl IntoResponse for StepError {
     fn into_response(self) -> Response {
         let problem = match self.kind() {
             StepErrorKind::Failed | StepErrorKind::Timeout => Problem::StepFailed,
-            StepErrorKind::OutcomeUnknown => Problem::Refused(Refusal::OutcomeUnknown),
+            StepErrorKind::OutcomeUnknown => Problem::Rejected(Rejection::OutcomeUnknown),
             StepErrorKind::Diverged => Problem::StepsDiverged,
-            StepErrorKind::LeaseLost => Problem::Refused(Refusal::InFlight),
-            StepErrorKind::StoreUnavailable => Problem::Refused(Refusal::StoreUnavailable),
+            StepErrorKind::LeaseLost => Problem::Rejected(Rejection::InFlight),
+            StepErrorKind::StoreUnavailable => Problem::Rejected(Rejection::StoreUnavailable),
             StepErrorKind::TooManyJournals => Problem::TooManyUnfinished,
-            StepErrorKind::InvalidResult | StepErrorKind::Misuse => Problem::SetupMistake,
+            StepErrorKind::InvalidResult | StepErrorKind::Misuse => Problem::Misconfigured,
         };
         problem.response_of_handler(None)
     }

@@ -64,7 +64,8 @@ impl<'a> Target<'a> {
 
     /// False if the path as sent consists of the prefix and the path as routed.
     fn is_path_rewritten(&self) -> bool {
-        let (sent, routed) = (self.sent.path(), self.routed.path());
+        let sent = self.sent.path();
+        let routed = self.routed.path();
         // A router that is nested at `/orders` sees the path `/orders` as `/`.
         let removed = sent
             .strip_suffix(routed)

@@ -9,6 +9,7 @@ use sqlx::Database;
 use super::{
     Idempotent, RunIn,
     problem::{Problem, no_runtime},
+    run::HandlerTransaction,
     upload::UploadTimeout,
 };
 use crate::{
@@ -80,10 +81,13 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
                 "a handler needs a transaction, but the runtime has no store in a database of this kind, so the request \
                  gets a 500: add `.store(..)` or `.transactions(..)` with such a store to the builder of the runtime"
             );
-            return Err(Problem::SetupMistake.response(Some(runtime)));
+            return Err(Problem::Misconfigured.response(Some(runtime)));
         };
         let transaction = Arc::new(OpenTransaction::new(store.clone()));
-        let run_in = RunIn(Some((Arc::clone(runtime), Arc::clone(&transaction) as _)));
+        let run_in = RunIn(Some(HandlerTransaction {
+            runtime: Arc::clone(runtime),
+            store: Arc::clone(&transaction) as _,
+        }));
         let make_tx = Box::new(move || transaction.tx());
         let upload_timeout = UploadTimeout(runtime.settings.upload_timeout);
         parts.extensions.insert(upload_timeout);

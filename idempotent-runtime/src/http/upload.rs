@@ -80,7 +80,8 @@ impl HttpBody for TimedBody {
             this.progress += frame.data_ref().map_or(0, Bytes::len);
         }
         if this.progress >= MIN_PROGRESS {
-            (this.progress, this.time_left) = (0, this.timeout);
+            this.progress = 0;
+            this.time_left = this.timeout;
         }
         // Axum would not recognise the error of a body limit inside a further wrapper.
         Poll::Ready(frame).map_err(axum::Error::into_inner)

@@ -12,15 +12,14 @@ use tokio::{
     time::timeout,
 };
 
-use super::{DistributedLock, Guard};
+use super::{DistributedLock, LockGuard};
 use crate::error::StoreError;
 
 /// A lock for each key, in the memory of this process.
 ///
 /// For a service with one replica, and for tests. Other replicas do not see this lock, and its
-/// first use logs a warning about this. If several owners wait for a key, they get the lock in the
-/// order in which they have asked. The `ttl` has no effect, because the lock disappears together
-/// with its process.
+/// first use logs a warning about this. If several owners wait for a key, they acquire the lock in
+/// FIFO order. The `ttl` has no effect, because the lock disappears together with its process.
 ///
 /// Clones share their locks.
 ///
@@ -50,13 +49,13 @@ pub struct InProcessLock {
 type Locks = HashMap<Box<str>, Weak<Mutex<()>>>;
 
 impl InProcessLock {
-    /// Makes an `InProcessLock`. All keys are free.
+    /// Creates a lock with all keys unlocked.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The number of keys that somebody holds or waits for.
+    /// Returns the number of keys that have an owner or a waiter.
     #[must_use]
     pub fn len(&self) -> usize {
         let locks = self.locks.lock();
@@ -66,7 +65,7 @@ impl InProcessLock {
             .count()
     }
 
-    /// True if nobody holds a key or waits for a key.
+    /// Returns `true` if no key has an owner or a waiter.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
@@ -97,7 +96,7 @@ impl DistributedLock for InProcessLock {
         key: &str,
         _ttl: Duration,
         wait: Duration,
-    ) -> Result<Option<Box<dyn Guard>>, StoreError> {
+    ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
         static WARNING: Once = Once::new();
         WARNING.call_once(|| {
             tracing::warn!(
@@ -108,7 +107,7 @@ impl DistributedLock for InProcessLock {
     }
 }
 
-pub(super) async fn acquire(lock: Arc<Mutex<()>>, wait: Duration) -> Option<Box<dyn Guard>> {
+pub(super) async fn acquire(lock: Arc<Mutex<()>>, wait: Duration) -> Option<Box<dyn LockGuard>> {
     // `timeout` tries the lock once before it looks at the time. So a free lock is taken even if
     // `wait` is zero.
     let guard = timeout(wait, lock.lock_owned()).await.ok()?;
@@ -116,7 +115,7 @@ pub(super) async fn acquire(lock: Arc<Mutex<()>>, wait: Duration) -> Option<Box<
 }
 
 #[async_trait]
-impl Guard for OwnedMutexGuard<()> {
+impl LockGuard for OwnedMutexGuard<()> {
     async fn renew(&self, _ttl: Duration) -> Result<bool, StoreError> {
         Ok(true)
     }

@@ -1,8 +1,8 @@
 //! Locks: only one owner at a time has the lock of a key.
 //!
-//! [`try_acquire`](DistributedLock::try_acquire) returns a [`Guard`], which its owner holds until
-//! the work is done. If another owner has the lock, `try_acquire` returns `None`. If the lock does
-//! not work, for example because Redis is down, `try_acquire` returns an error.
+//! [`try_acquire`](DistributedLock::try_acquire) returns a [`LockGuard`], which its owner holds
+//! until the work is done. If another owner has the lock, `try_acquire` returns `None`. If the lock
+//! is unavailable, for example because Redis is down, `try_acquire` returns an error.
 //!
 //! ```
 //! use std::time::Duration;
@@ -11,9 +11,10 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let lock = InProcessLock::new(); // with several replicas: `RedisLock`
-//! let (ttl, wait) = (Duration::from_secs(30), Duration::from_millis(5));
+//! let ttl = Duration::from_secs(30);
+//! let wait = Duration::from_millis(5);
 //!
-//! let guard = lock.try_acquire("invoice-run", ttl, wait).await?.expect("nobody has it");
+//! let guard = lock.try_acquire("invoice-run", ttl, wait).await?.expect("the lock is free");
 //! assert!(lock.try_acquire("invoice-run", ttl, wait).await?.is_none());
 //! assert!(lock.try_acquire("another-key", ttl, wait).await?.is_some());
 //!
@@ -36,7 +37,7 @@
 //! * If a lock server fails over to its replica, a lock can be lost. Then a second owner can get
 //!   it.
 //! * Work that takes longer than the `ttl` of its lock is not exclusive any more.
-//!   [Renew](Guard::renew) the lock in time, or choose a longer `ttl`.
+//!   [Renew](LockGuard::renew) the lock in time, or choose a longer `ttl`.
 //! * A lock is not reentrant: an owner that asks for its own key again gets `None`.
 //!
 //! If something must never happen twice, a lock is not enough. Keep a record of what was done, as a
@@ -55,52 +56,52 @@ use crate::error::StoreError;
 /// A lock for each key. See the [module](self).
 #[async_trait]
 pub trait DistributedLock: Send + Sync + 'static {
-    /// Takes the lock of `key`. If another owner has the lock, this waits for up to `wait`. If the
-    /// lock is not free by then, this returns `None`.
+    /// Acquires the lock of `key`. If another owner holds the lock, this waits for up to `wait`. If
+    /// the lock is not free by then, this returns `None`.
     ///
     /// The lock is free again when its guard is released or dropped. If the process of the owner
     /// dies, a lock on a server is free again after `ttl`.
     ///
     /// # Errors
     ///
-    /// The lock does not work, for example because its server cannot be reached. It is unknown
+    /// The lock is unavailable, for example because its server cannot be reached. It is unknown
     /// whether the lock is free.
     async fn try_acquire(
         &self,
         key: &str,
         ttl: Duration,
         wait: Duration,
-    ) -> Result<Option<Box<dyn Guard>>, StoreError>;
+    ) -> Result<Option<Box<dyn LockGuard>>, StoreError>;
 
     /// Checks whether the lock works again after a failure. A lock with a network connection can
     /// open a new connection here. By default, this takes the lock of the key `probe` for a moment.
     ///
     /// # Errors
     ///
-    /// The lock does not work.
+    /// The lock is unavailable.
     async fn probe(&self) -> Result<(), StoreError> {
         let acquired = self.try_acquire("probe", Duration::from_secs(1), Duration::ZERO);
         acquired.await.map(drop)
     }
 }
 
-/// A lock that is held. Dropping the guard frees the lock.
-#[must_use = "the lock is free again as soon as its guard is dropped"]
+/// A lock that is held. Dropping the guard releases the lock.
+#[must_use = "the lock is released as soon as its guard is dropped"]
 #[async_trait]
-pub trait Guard: Send + Sync {
-    /// Keeps the lock for another `ttl` from now. Returns false if the lock was lost. Then its
+pub trait LockGuard: Send + Sync {
+    /// Extends the lock to `ttl` from now. Returns false if the lock was lost. Then its
     /// `ttl` has expired, and another owner may have taken the lock.
     ///
     /// # Errors
     ///
-    /// The lock server has not answered. The owner still has the lock, at least until the previous
+    /// The lock server did not reply. The owner still has the lock, at least until the previous
     /// `ttl` expires.
     async fn renew(&self, ttl: Duration) -> Result<bool, StoreError>;
 
-    /// Frees the lock, and waits until that is done. Returns false if the lock was lost before.
+    /// Releases the lock, and waits until that is done. Returns false if the lock was lost before.
     ///
     /// # Errors
     ///
-    /// The lock server has not answered. The lock is free at the latest when its `ttl` expires.
+    /// The lock server did not reply. The lock is free at the latest when its `ttl` expires.
     async fn release(self: Box<Self>) -> Result<bool, StoreError>;
 }

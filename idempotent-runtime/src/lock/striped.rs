@@ -9,7 +9,7 @@ use std::{
 use async_trait::async_trait;
 use tokio::sync::Mutex;
 
-use super::{DistributedLock, Guard, in_process::acquire};
+use super::{DistributedLock, LockGuard, in_process::acquire};
 use crate::error::StoreError;
 
 const STRIPES: usize = 256;
@@ -18,7 +18,8 @@ const STRIPES: usize = 256;
 ///
 /// This type needs the same memory for any number of keys. But two keys can share a lock, and then
 /// only one of them can be held at a time. If an owner needs two keys at a time, use
-/// [`InProcessLock`](super::InProcessLock). With a `StripedLock` the owner could wait for itself.
+/// [`InProcessLock`](super::InProcessLock). With a `StripedLock` the owner could deadlock with
+/// itself.
 ///
 /// Each process assigns the keys to the locks at random. So a client cannot choose keys that block
 /// the keys of other clients. The `ttl` has no effect. Clones share their locks.
@@ -44,7 +45,7 @@ pub struct StripedLock {
 }
 
 impl StripedLock {
-    /// 256 locks that nobody holds.
+    /// Creates 256 unlocked stripes.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -67,7 +68,7 @@ impl DistributedLock for StripedLock {
         key: &str,
         _ttl: Duration,
         wait: Duration,
-    ) -> Result<Option<Box<dyn Guard>>, StoreError> {
+    ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
         let [stripe, ..] = self.hasher.hash_one(key).to_le_bytes();
         // The index is always valid, because there are 256 locks and a byte has 256 values.
         let lock = Arc::clone(&self.stripes[usize::from(stripe)]);

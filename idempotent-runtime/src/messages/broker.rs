@@ -21,10 +21,10 @@ pub(super) const EVENTS: &str = "events";
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest and the longest backoff before a lost connection is opened again.
-pub(super) const MIN_PAUSE: Duration = Duration::from_millis(500);
-pub(super) const MAX_PAUSE: Duration = Duration::from_secs(10);
+pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(500);
+pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// After this many deliveries without an acknowledgement, a message becomes a dead letter. Without
-/// this limit, a message that crashes the process would be delivered for ever.
+/// this limit, a message that crashes the process would be delivered forever.
 pub(super) const DELIVERY_LIMIT: i32 = 20;
 /// A message is a suspect after this many deliveries without an acknowledgement: it may be the
 /// cause of the crashes or the lost connections. One such delivery is normal after a restart.
@@ -55,7 +55,7 @@ pub(super) struct Dispatcher<DB: SqlDatabase> {
 pub(super) struct FailedDelivery {
     pub(super) failure: Failure,
     /// The backoff before the next delivery. `None` for a dead letter.
-    pub(super) pause: Option<Duration>,
+    pub(super) backoff: Option<Duration>,
 }
 
 impl<DB: SqlDatabase> Dispatcher<DB> {
@@ -94,18 +94,19 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
                 return Ok(());
             };
             drop(turn);
-            let pause = self.consumer.count_failure(message, &failure);
+            let backoff = self.consumer.count_failure(message, &failure);
             // Restarts during an outage must not make a dead letter. So after half of its
             // deliveries the message is copied, and the broker counts from 0 again.
             let can_wait = earlier_deliveries < DELIVERY_LIMIT / 2;
-            let (Failure::Outage(reason), Some(pause), true) = (&failure, pause, can_wait) else {
-                return Err(FailedDelivery { failure, pause });
+            let is_outage = matches!(failure, Failure::Outage(_));
+            let Some(backoff) = backoff.filter(|_| is_outage && can_wait) else {
+                return Err(FailedDelivery { failure, backoff });
             };
             if !is_waiting {
-                tracing::warn!("the {message:?} waits for the database: {reason}");
+                tracing::warn!("the {message:?} waits for the database: {failure}");
                 is_waiting = true;
             }
-            if !self.wait(pause).await || !can_acknowledge() {
+            if !self.wait(backoff).await || !can_acknowledge() {
                 return Ok(());
             }
         }
@@ -114,21 +115,24 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
     /// Reports that the broker has stored the copy of a failed message.
     pub(super) fn report_copy(&self, message: &Message, failed: &FailedDelivery) {
         let failure = &failed.failure;
-        let Some(pause) = failed.pause else {
+        let Some(backoff) = failed.backoff else {
             metrics::inbox("inbox.dead_lettered");
             tracing::error!("the {message:?} is now a dead letter: {failure}");
             return;
         };
-        // A message without a handler is delivered again and again until a replica has one, so only
+        // A message without a handler is redelivered until a replica has one, so only
         // the first time is logged.
-        if self.consumer.handles(&message.event_type) || message.unhandled_for == pause {
-            tracing::warn!("the {message:?} is delivered again in {pause:.1?}: {failure}");
+        if self.consumer.handles(&message.event_type) || message.unhandled_for == backoff {
+            tracing::warn!("the {message:?} is delivered again in {backoff:.1?}: {failure}");
         }
     }
 
-    /// Returns false if the shutdown begins before the pause is over.
-    pub(super) async fn wait(&self, pause: Duration) -> bool {
-        self.stop.run_until_cancelled(sleep(pause)).await.is_some()
+    /// Returns false if the shutdown begins before the backoff is over.
+    pub(super) async fn wait(&self, backoff: Duration) -> bool {
+        self.stop
+            .run_until_cancelled(sleep(backoff))
+            .await
+            .is_some()
     }
 
     /// Waits for the running handlers.
@@ -151,7 +155,7 @@ impl FailedDelivery {
         if unhandled_ms > 0 {
             headers.push((UNHANDLED_MS, unhandled_ms.to_string()));
         }
-        if self.pause.is_none() {
+        if self.backoff.is_none() {
             headers.push((REASON, self.failure.short_reason()));
         }
         headers

@@ -31,10 +31,10 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// many times while the handler of the same message runs, the handler may be the cause, and it
 /// counts as one.
 const MAX_OUTAGES: u32 = 5;
-/// If this process has no handler for a message, the message is delivered again after this time at
+/// If this process has no handler for a message, the message is redelivered after this time at
 /// the latest. The time is short, because a new replica may have a handler.
-pub(super) const MAX_UNHANDLED_PAUSE: Duration = Duration::from_secs(30);
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const MAX_UNHANDLED_BACKOFF: Duration = Duration::from_secs(30);
+const OUTAGE_BACKOFF: Duration = Duration::from_secs(1);
 /// The consumer counts the database failures of each message: see `MAX_OUTAGES`. When this many
 /// messages have a count, all counts are deleted, to limit the memory.
 const MAX_COUNTED_MESSAGES: usize = 1024;
@@ -48,7 +48,7 @@ const MAX_COUNTED_MESSAGES: usize = 1024;
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
-/// use idempotent_runtime::{MessageBusSettings, messages::{Consumer, Delivery, Event, Inbox, Message}};
+/// use idempotent_runtime::messages::{Consumer, Delivery, Event, Inbox, Message, MessageBusSettings};
 /// use serde::{Deserialize, Serialize};
 /// # use sqlx::sqlite::SqlitePoolOptions;
 ///
@@ -98,29 +98,34 @@ type Handler<DB> =
     Box<dyn Fn(&Message) -> Result<(Message, HandlerCall<DB>), Failure> + Send + Sync>;
 type HandlerCall<DB> = Box<dyn FnOnce(Tx<DB>) -> BoxFuture<'static, Outcome> + Send>;
 
-/// What a handler gets: an event and its message. The fields of the event can be read directly,
-/// because this type derefs to the event.
+/// How a successful delivery has ended.
+enum Handled {
+    Processed,
+    Duplicate,
+}
+
+/// An event and its message, as a handler receives them. Dereferences to the event.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Delivery<E> {
     /// The event.
     pub event: E,
-    /// The message of the event. Its id stays the same if the message is delivered again. So use
+    /// The message of the event. Its id stays the same if the message is redelivered. So use
     /// the id as the idempotency key if you call another service.
     pub message: Message,
 }
 
 impl<DB: SqlDatabase> Consumer<DB> {
-    /// A consumer without handlers.
+    /// Creates a consumer without handlers.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): settings are out of their bounds. The error
+    /// [`Configuration`](ErrorKind::Configuration): settings are out of range. The error
     /// names all of them.
     pub fn new(mut inbox: Inbox<DB>, mut settings: MessageBusSettings) -> Result<Self, Error> {
         let problems = settings.problems();
         if !problems.is_empty() {
-            let reason = format!("the consumer has wrong settings: {}", problems.join("; "));
+            let reason = format!("the consumer has invalid settings: {}", problems.join("; "));
             return Err(Error::new(ErrorKind::Configuration, reason));
         }
         metrics::describe_inbox();
@@ -162,13 +167,11 @@ impl<DB: SqlDatabase> Consumer<DB> {
                 fact: event.fact(),
                 ..message.clone()
             };
-            let (handler, delivery) = (
-                Arc::clone(&handler),
-                Delivery {
-                    event,
-                    message: message.clone(),
-                },
-            );
+            let handler = Arc::clone(&handler);
+            let delivery = Delivery {
+                event,
+                message: message.clone(),
+            };
             let call: HandlerCall<DB> = Box::new(move |tx| Box::pin(handler(delivery, tx)));
             Ok((message, call))
         };
@@ -182,7 +185,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
     ///
     /// # Errors
     ///
-    /// Do not acknowledge a message that has failed: deliver it again after the pause that
+    /// Do not acknowledge a message that has failed: deliver it again after the backoff that
     /// [`count_failure`](Self::count_failure) returns. It is also an error if this process has no
     /// handler for the message, because another replica may have a handler.
     pub async fn deliver(&self, message: &Message) -> Outcome {
@@ -209,14 +212,14 @@ impl<DB: SqlDatabase> Consumer<DB> {
             .await
             .unwrap_or_else(|_| Err(Failure::Temporary("the handler has panicked".to_owned())));
         metrics::inbox(match outcome {
-            Ok(Some(())) => "inbox.processed",
-            Ok(None) => "inbox.duplicate",
+            Ok(Handled::Processed) => "inbox.processed",
+            Ok(Handled::Duplicate) => "inbox.duplicate",
             Err(_) => "inbox.failed",
         });
         // The text of a failure is not recorded, because it can quote the payload.
         match outcome {
-            Ok(Some(())) => span.record("processed"),
-            Ok(None) => span.record("duplicate"),
+            Ok(Handled::Processed) => span.record("processed"),
+            Ok(Handled::Duplicate) => span.record("duplicate"),
             Err(Failure::Permanent(_)) => span.record_failure("Permanent"),
             Err(Failure::Temporary(_)) => span.record_failure("Temporary"),
             Err(Failure::Outage(_)) => span.record_failure("Outage"),
@@ -226,38 +229,31 @@ impl<DB: SqlDatabase> Consumer<DB> {
         outcome.map(drop)
     }
 
-    /// Counts the failure in `message`, and returns the pause before the next delivery. `None`
-    /// means that the message must not be delivered again: store it as a dead letter.
+    /// Counts the failure in `message`, and returns the backoff before the next delivery. `None`
+    /// means that the message must not be redelivered: store it as a dead letter.
     ///
-    /// The pauses grow with each failure. They are partly random, so that messages that fail at the
-    /// same time are not all delivered again at the same time.
+    /// The backoff grows with each failure. It has jitter, so that messages that fail together are
+    /// not all redelivered together.
     pub fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
-        let (min_pause, max_pause) = (
-            self.settings.retry_min_interval,
-            self.settings.retry_max_interval,
-        );
+        let min_backoff = self.settings.retry_min_interval;
+        let max_backoff = self.settings.retry_max_interval;
         match failure {
-            Failure::Outage(_) => return Some(clock::jittered(OUTAGE_PAUSE)),
+            Failure::Outage(_) => return Some(clock::jittered(OUTAGE_BACKOFF)),
             Failure::Temporary(_) if !self.handles(&message.event_type) => {
                 let waited = message.unhandled_for;
-                let pause = clock::jittered(waited.max(min_pause).min(MAX_UNHANDLED_PAUSE));
-                message.unhandled_for += pause;
-                return (waited < self.settings.unhandled_timeout).then_some(pause);
+                let backoff = clock::jittered(waited.max(min_backoff).min(MAX_UNHANDLED_BACKOFF));
+                message.unhandled_for += backoff;
+                return (waited < self.settings.unhandled_timeout).then_some(backoff);
             }
-            _ => message.failures = message.failures.saturating_add(1),
+            _ => message.record_failure(),
         }
         message.unhandled_for = Duration::ZERO;
         let is_last = message.failures > self.settings.retry_limit;
         (!is_last && matches!(failure, Failure::Temporary(_)))
-            .then(|| clock::backoff(min_pause, max_pause, message.failures))
+            .then(|| clock::backoff(min_backoff, max_backoff, message.failures))
     }
 
-    /// Returns `None` if this message was handled before.
-    async fn handle(
-        &self,
-        handler: &Handler<DB>,
-        message: &Message,
-    ) -> Result<Option<()>, Failure> {
+    async fn handle(&self, handler: &Handler<DB>, message: &Message) -> Result<Handled, Failure> {
         let (message, call) = handler(message)?;
         let limit = self.settings.handler_timeout;
         let mut has_begun = false;
@@ -273,7 +269,9 @@ impl<DB: SqlDatabase> Consumer<DB> {
             Err(Failure::Outage(reason)) if has_begun && self.is_last_outage(&message.id) => {
                 Err(Failure::Temporary(reason))
             }
-            outcome => outcome,
+            Err(failure) => Err(failure),
+            Ok(Some(())) => Ok(Handled::Processed),
+            Ok(None) => Ok(Handled::Duplicate),
         }
     }
 
@@ -287,7 +285,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         count.is_multiple_of(MAX_OUTAGES)
     }
 
-    /// Fails if a type of event has two handlers.
+    /// Fails if an event type has two handlers.
     pub(super) fn check(&self) -> Result<(), Error> {
         self.conflict.map_or(Ok(()), |event_type| {
             Err(Error::new(ErrorKind::Configuration, format!(
@@ -301,7 +299,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         self.handlers.contains_key(event_type)
     }
 
-    /// The types of events that have a handler.
+    /// Returns the event types that have a handler.
     pub fn event_types(&self) -> impl Iterator<Item = &'static str> {
         self.handlers.keys().copied()
     }

@@ -7,7 +7,7 @@ use sqlx::{Pool, SqlSafeStr as _, SqlStr};
 use tokio::time::sleep;
 
 use super::outcome::{Failure, describe};
-pub(super) use crate::store::sql::{Enqueued, TIMEOUT, Value, within};
+pub(super) use crate::store::sql::{OutboxRow, TIMEOUT, Value, within};
 use crate::{
     clock::jittered,
     error::Error,
@@ -23,17 +23,26 @@ use crate::{
 
 /// A statement that conflicts with other transactions is sent up to this many times.
 const MAX_ATTEMPTS: usize = 10;
-const CONFLICT_PAUSE: Duration = Duration::from_millis(10);
+const CONFLICT_BACKOFF: Duration = Duration::from_millis(10);
 /// If a message is delivered twice at the same time, the second delivery waits up to this time for
 /// the end of the first.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// An SQL statement in two versions: the first for PostgreSQL, the second for SQLite. Both have the
-/// same parameters.
-pub(super) type Statement = [&'static str; 2];
+/// An SQL statement in both dialects. Both versions have the same parameters.
+#[derive(Clone, Copy)]
+pub(super) struct Statement {
+    pub(super) postgres: &'static str,
+    pub(super) sqlite: &'static str,
+}
 
-pub(super) fn text<DB: SqlDatabase>([postgres, sqlite]: Statement) -> &'static str {
-    if DB::ONE_WRITER { sqlite } else { postgres }
+impl Statement {
+    pub(super) const fn sql<DB: SqlDatabase>(self) -> &'static str {
+        if DB::ONE_WRITER {
+            self.sqlite
+        } else {
+            self.postgres
+        }
+    }
 }
 
 /// Reads and writes one table. Uses the connection pool of the application.
@@ -79,7 +88,7 @@ impl<DB: SqlDatabase> Database<DB> {
         values: &[Value<'_>],
         send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
     ) -> Result<T, Failure> {
-        let statement = text::<DB>(statement).into_sql_str();
+        let statement = statement.sql::<DB>().into_sql_str();
         let write = || async {
             let wait = if DB::ONE_WRITER {
                 TRANSACTION_QUEUE_TIMEOUT
@@ -90,7 +99,7 @@ impl<DB: SqlDatabase> Database<DB> {
             let written = within(TIMEOUT, send(&mut connection.0, &statement, values)).await;
             connection.close_if_read_only(written)
         };
-        repeat_after_conflict(write).await
+        retry_on_conflict(write).await
     }
 
     /// Returns the number that the statement selects.
@@ -109,12 +118,12 @@ impl<DB: SqlDatabase> Database<DB> {
         values: &[Value<'_>],
         send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
     ) -> Result<T, Failure> {
-        let statement = text::<DB>(statement).into_sql_str();
+        let statement = statement.sql::<DB>().into_sql_str();
         let select = || async {
             let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
             within(TIMEOUT, send(&mut connection.0, &statement, values)).await
         };
-        repeat_after_conflict(select).await
+        retry_on_conflict(select).await
     }
 
     /// Begins a transaction and runs `insert` in it. Returns `None` if the row exists already. If
@@ -122,7 +131,7 @@ impl<DB: SqlDatabase> Database<DB> {
     /// transaction.
     ///
     /// PostgreSQL rolls the transaction back if nothing happens in it for `idle_timeout`. Otherwise
-    /// a process that hangs would block the next delivery of its message for ever.
+    /// a process that hangs would block the next delivery of its message forever.
     pub(super) async fn begin(
         &self,
         idle_timeout: Duration,
@@ -154,7 +163,7 @@ impl<DB: SqlDatabase> Database<DB> {
                 }
             }
         };
-        repeat_after_conflict(begin_and_insert).await
+        retry_on_conflict(begin_and_insert).await
     }
 }
 
@@ -165,11 +174,11 @@ pub(super) async fn migrate<DB: SqlDatabase>(
     columns: &[&str],
     schema: Statement,
 ) -> Result<(), Error> {
-    let schema = text::<DB>(schema).into_sql_str();
+    let schema = schema.sql::<DB>().into_sql_str();
     migrate_table(pool, &Table::named(table), columns, schema).await
 }
 
-async fn repeat_after_conflict<T, F>(statement: impl Fn() -> F) -> Result<T, Failure>
+async fn retry_on_conflict<T, F>(statement: impl Fn() -> F) -> Result<T, Failure>
 where
     F: Future<Output = sqlx::Result<T>>,
 {
@@ -177,9 +186,9 @@ where
     loop {
         match statement().await {
             Err(error) if is_conflict(&error) && attempts.next().is_some() => {
-                sleep(jittered(CONFLICT_PAUSE)).await;
+                sleep(jittered(CONFLICT_BACKOFF)).await;
             }
-            answer => return answer.map_err(|error| outage(&error)),
+            result => return result.map_err(|error| outage(&error)),
         }
     }
 }

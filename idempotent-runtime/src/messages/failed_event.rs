@@ -15,22 +15,22 @@ use crate::{
     store::SqlDatabase,
 };
 
-const STATS: Statement = [
-    include_str!("sql/postgres/stats.sql"),
-    include_str!("sql/sqlite/stats.sql"),
-];
-const LIST: Statement = [
-    include_str!("sql/postgres/list_failed.sql"),
-    include_str!("sql/sqlite/list_failed.sql"),
-];
-const RETRY: Statement = [
-    include_str!("sql/postgres/retry.sql"),
-    include_str!("sql/sqlite/retry.sql"),
-];
-const DISCARD: Statement = [
-    include_str!("sql/postgres/discard.sql"),
-    include_str!("sql/sqlite/discard.sql"),
-];
+const STATS: Statement = Statement {
+    postgres: include_str!("sql/postgres/stats.sql"),
+    sqlite: include_str!("sql/sqlite/stats.sql"),
+};
+const LIST: Statement = Statement {
+    postgres: include_str!("sql/postgres/list_failed.sql"),
+    sqlite: include_str!("sql/sqlite/list_failed.sql"),
+};
+const RETRY: Statement = Statement {
+    postgres: include_str!("sql/postgres/retry.sql"),
+    sqlite: include_str!("sql/sqlite/retry.sql"),
+};
+const DISCARD: Statement = Statement {
+    postgres: include_str!("sql/postgres/discard.sql"),
+    sqlite: include_str!("sql/sqlite/discard.sql"),
+};
 
 const PAGE_SIZE: u16 = 100;
 

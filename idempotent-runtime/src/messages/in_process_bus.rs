@@ -14,23 +14,22 @@ use super::{
 };
 use crate::{metrics, store::SqlDatabase};
 
-/// If the bus has no consumers, an event is delivered again after this pause.
-const UNSUBSCRIBED_PAUSE: Duration = Duration::from_secs(5);
+/// If the bus has no consumers, an event is redelivered after this backoff.
+const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 
 /// Delivers the events of a [`Relay`](super::Relay) to the consumers in this process.
 ///
 /// An event stays in the outbox until the handlers of all its consumers have succeeded. So it is
-/// not lost if the process dies. If a handler fails, the event is delivered again after a pause,
+/// not lost if the process dies. If a handler fails, the event is redelivered after a backoff,
 /// and other events do not wait for it. After the last retry the event becomes a dead letter in the
-/// outbox. The [settings](crate::MessageBusSettings) say how many retries there are, and how long
-/// the pauses are.
+/// outbox. The [settings](crate::messages::MessageBusSettings) set the retry limit and the backoff.
 ///
-/// An event without a handler in this process is also delivered again, because another replica may
+/// An event without a handler in this process is also redelivered, because another replica may
 /// have a handler.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
-/// use idempotent_runtime::{MessageBusSettings, Transport};
+/// use idempotent_runtime::messages::{MessageBusSettings, Transport};
 /// use idempotent_runtime::messages::{Consumer, Delivery, Event, Inbox, InProcessBus, Outbox, Relay};
 /// use serde::{Deserialize, Serialize};
 /// # use sqlx::sqlite::SqlitePoolOptions;
@@ -50,7 +49,7 @@ const UNSUBSCRIBED_PAUSE: Duration = Duration::from_secs(5);
 /// # let (done, invoiced) = tokio::sync::oneshot::channel();
 /// # let done = std::sync::Mutex::new(Some(done));
 /// let settings = MessageBusSettings::default().enable_inbox(true);
-/// let inbox = Inbox::by_settings(pool.clone(), "billing", &settings, Transport::InProcess).await?;
+/// let inbox = Inbox::from_settings(pool.clone(), "billing", &settings, Transport::InProcess).await?;
 /// let billing = Consumer::new(inbox, settings)?.on(move |placed: Delivery<OrderPlaced>, tx| {
 ///     // .. write the invoice through `tx`
 /// #   drop(tx);
@@ -71,8 +70,8 @@ const UNSUBSCRIBED_PAUSE: Duration = Duration::from_secs(5);
 ///
 /// # Duplicates
 ///
-/// With this bus, [`Inbox::by_settings`](super::Inbox::by_settings) makes an inbox that is off by
-/// default. Then a handler can run twice for one event:
+/// With this bus, [`Inbox::from_settings`](super::Inbox::from_settings) creates an inbox that is
+/// off by default. Then a handler can run twice for one event:
 ///
 /// - The process dies before the event is deleted from the outbox.
 /// - Another consumer of the event fails.
@@ -80,7 +79,7 @@ const UNSUBSCRIBED_PAUSE: Duration = Duration::from_secs(5);
 ///   relay cannot renew the lease meanwhile.
 ///
 /// If a second run would do harm, turn the inbox on with
-/// [`enable_inbox`](crate::MessageBusSettings::enable_inbox), or make it with
+/// [`enable_inbox`](crate::messages::MessageBusSettings::enable_inbox), or create it with
 /// [`Inbox::new`](super::Inbox::new).
 #[derive(Debug, Clone, Default)]
 pub struct InProcessBus {
@@ -126,7 +125,7 @@ impl<DB: SqlDatabase> Subscriber for Consumer<DB> {
 }
 
 impl InProcessBus {
-    /// A bus without consumers.
+    /// Creates a bus without consumers.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -184,7 +183,8 @@ impl Publisher for InProcessBus {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         let mut deliveries = JoinQueue::with_capacity(messages.len());
         for message in messages {
-            let (bus, message) = (self.clone(), message.clone());
+            let bus = self.clone();
+            let message = message.clone();
             deliveries.spawn(async move { bus.publish(&message).await });
         }
         let outcomes = deliveries.join_all().await;
@@ -197,18 +197,18 @@ impl Publisher for InProcessBus {
     }
 
     /// Counts the failure for each consumer, because their settings for retries can differ. Returns
-    /// the longest of their pauses.
+    /// the longest of their backoffs.
     fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
         let counted = self.consumers(&message.event_type).map(|consumer| {
             let mut message = message.clone();
             (consumer.count_failure(&mut message, failure), message)
         });
-        let longest = counted.max_by_key(|(pause, _)| *pause);
-        let Some((pause, counted)) = longest else {
-            message.unhandled_for += UNSUBSCRIBED_PAUSE;
-            return Some(UNSUBSCRIBED_PAUSE);
+        let longest = counted.max_by_key(|(backoff, _)| *backoff);
+        let Some((backoff, counted)) = longest else {
+            message.unhandled_for += UNSUBSCRIBED_BACKOFF;
+            return Some(UNSUBSCRIBED_BACKOFF);
         };
         *message = counted;
-        pause
+        backoff
     }
 }

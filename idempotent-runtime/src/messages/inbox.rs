@@ -1,6 +1,6 @@
 //! The inbox: a handler takes effect once for each message, however often the message is delivered.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use sqlx::Pool;
@@ -19,10 +19,10 @@ use crate::{
 };
 
 const TABLE: &str = "inbox_messages";
-const SCHEMA: Statement = [
-    include_str!("sql/postgres/inbox_schema.sql"),
-    include_str!("sql/sqlite/inbox_schema.sql"),
-];
+const SCHEMA: Statement = Statement {
+    postgres: include_str!("sql/postgres/inbox_schema.sql"),
+    sqlite: include_str!("sql/sqlite/inbox_schema.sql"),
+};
 const COLUMNS: &[&str] = &[
     "consumer",
     "message_id",
@@ -30,22 +30,16 @@ const COLUMNS: &[&str] = &[
     "fact",
     "processed_at",
 ];
-const CHECK: &str = "INSERT INTO inbox_messages (consumer, message_id, event_type, fact) SELECT '', '', '', NULL WHERE false";
+const CHECK: &str = include_str!("sql/inbox_check.sql");
 /// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
 /// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
-const INSERT: &str = "INSERT INTO inbox_messages (consumer, message_id, event_type, fact) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING RETURNING CAST(1 AS bigint)";
+const INSERT: &str = include_str!("sql/inbox_insert.sql");
 /// `ARRAY` makes PostgreSQL run the inner `SELECT` only once, so that its `LIMIT` holds.
 /// `SKIP LOCKED` leaves out rows that another replica is deleting.
-const PURGE: Statement = [
-    "DELETE FROM inbox_messages WHERE consumer = $2 AND message_id = ANY (ARRAY (
-        SELECT message_id FROM inbox_messages
-        WHERE consumer = $2 AND processed_at <= statement_timestamp() - make_interval(secs => $1)
-        ORDER BY processed_at LIMIT 5000 FOR UPDATE SKIP LOCKED))",
-    "DELETE FROM inbox_messages WHERE consumer = $2 AND message_id IN (
-        SELECT message_id FROM inbox_messages
-        WHERE consumer = $2 AND processed_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) - $1
-        LIMIT 500)",
-];
+const PURGE: Statement = Statement {
+    postgres: include_str!("sql/postgres/inbox_purge.sql"),
+    sqlite: include_str!("sql/sqlite/inbox_purge.sql"),
+};
 const PURGE_INTERVAL: Duration = Duration::from_hours(1);
 /// A handler may not run longer than this, because RabbitMQ waits only 30 minutes for an
 /// acknowledgement.
@@ -59,6 +53,8 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 /// stored if, and only if, the writes of the handler are committed. If the id is stored already,
 /// `process` skips the message. In both cases, acknowledge the message after `process` has
 /// returned.
+///
+/// Clones are cheap, and share the connection pool.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -92,21 +88,21 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 /// partition it by another column: PostgreSQL could not find a duplicate in another partition.
 #[derive(Debug)]
 pub struct Inbox<DB: SqlDatabase> {
-    database: Database<DB>,
+    database: Arc<Database<DB>>,
     /// The name of the consumer.
     pub(super) consumer: String,
-    is_on: bool,
+    is_enabled: bool,
     /// PostgreSQL rolls back a transaction that gets no statement for this time, because its
     /// process may have lost the connection. For a `Consumer` this is its `handler_timeout`.
     pub(super) handler_timeout: Duration,
     pub(super) retention: Duration,
-    next_purge: Mutex<Instant>,
+    next_purge: Arc<Mutex<Instant>>,
 }
 
 impl<DB: SqlDatabase> Inbox<DB> {
     /// The SQL that creates the table. Use it in your own migrations, instead of
     /// [`migrate`](Self::migrate).
-    pub const SCHEMA: &'static str = if DB::ONE_WRITER { SCHEMA[1] } else { SCHEMA[0] };
+    pub const SCHEMA: &'static str = SCHEMA.sql::<DB>();
 
     /// Creates the table `inbox_messages` if it is missing.
     ///
@@ -130,20 +126,20 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// [`Store`](ErrorKind::Store): the table is missing or cannot be used. If the database cannot
     /// be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, consumer: &str) -> Result<Self, Error> {
-        let inbox = Self::open(pool, consumer, true)?;
+        let inbox = Self::open(pool, consumer)?;
         inbox.database.check(CHECK).await?;
         Ok(inbox)
     }
 
     /// Opens the inbox like [`new`](Self::new) if the setting
-    /// [`enable_inbox`](MessageBusSettings::enable_inbox) is on. Otherwise makes an inbox that
+    /// [`enable_inbox`](MessageBusSettings::enable_inbox) is on. Otherwise creates an inbox that
     /// [skips no duplicates](NoopInbox). By default the setting is on with a broker, and off with
     /// an [`InProcessBus`](super::InProcessBus).
     ///
     /// # Errors
     ///
     /// The same errors as [`new`](Self::new).
-    pub async fn by_settings(
+    pub async fn from_settings(
         pool: Pool<DB>,
         consumer: &str,
         settings: &MessageBusSettings,
@@ -161,16 +157,16 @@ impl<DB: SqlDatabase> Inbox<DB> {
         NoopInbox::new(pool, consumer)
     }
 
-    fn open(pool: Pool<DB>, consumer: &str, is_on: bool) -> Result<Self, Error> {
+    fn open(pool: Pool<DB>, consumer: &str) -> Result<Self, Error> {
         check_name("name of the consumer", consumer)
             .map_err(|failure| Error::new(ErrorKind::Configuration, failure.to_string()))?;
         Ok(Self {
-            database: Database::new(pool, TABLE),
+            database: Arc::new(Database::new(pool, TABLE)),
             consumer: consumer.to_owned(),
-            is_on,
+            is_enabled: true,
             handler_timeout: MAX_HANDLER_TIMEOUT,
             retention: Duration::from_hours(7 * 24),
-            next_purge: Mutex::new(clock::now()),
+            next_purge: Arc::new(Mutex::new(clock::now())),
         })
     }
 
@@ -207,7 +203,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
         F: Future<Output = Result<T, E>>,
         E: Into<Failure>,
     {
-        let Some(Staged { tx, transaction }) = self.try_begin(message).await? else {
+        let Some(InboxTransaction { tx, transaction }) = self.try_begin(message).await? else {
             return Ok(None);
         };
         match handler(tx).await {
@@ -226,12 +222,15 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// handled before.
     ///
     /// Use this instead of [`process`](Self::process) if your handler is not one function. Write
-    /// through the transaction, and then [complete](Staged::complete) it.
+    /// through the transaction, and then [complete](InboxTransaction::complete) it.
     ///
     /// # Errors
     ///
     /// The database has failed, or the message id is not valid: see [`process`](Self::process).
-    pub async fn try_begin(&self, message: &Message) -> Result<Option<Staged<DB>>, Failure> {
+    pub async fn try_begin(
+        &self,
+        message: &Message,
+    ) -> Result<Option<InboxTransaction<DB>>, Failure> {
         check_name("message id", &message.id)?;
         if let Some(fact) = &message.fact {
             check_name("fact of the event", fact)?;
@@ -242,9 +241,9 @@ impl<DB: SqlDatabase> Inbox<DB> {
             Value::Text(&message.event_type),
             Value::OptionalText(message.fact.as_deref()),
         ];
-        let insert = self.is_on.then_some((INSERT, &values[..]));
+        let insert = self.is_enabled.then_some((INSERT, &values[..]));
         let begun = self.database.begin(self.handler_timeout, insert).await?;
-        Ok(begun.map(|(tx, transaction)| Staged { tx, transaction }))
+        Ok(begun.map(|(tx, transaction)| InboxTransaction { tx, transaction }))
     }
 
     /// Deletes the message ids of this consumer that are older than the
@@ -273,7 +272,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
         let now = clock::now();
         {
             let mut next_purge = self.next_purge.lock();
-            if !self.is_on || now < *next_purge {
+            if !self.is_enabled || now < *next_purge {
                 return;
             }
             *next_purge = now + PURGE_INTERVAL;
@@ -298,45 +297,60 @@ impl<DB: SqlDatabase> Inbox<DB> {
 
     /// True if duplicates are skipped.
     #[must_use]
-    pub fn is_on(&self) -> bool {
-        self.is_on
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 }
 
-/// An inbox that is turned off, for handlers that may run twice without harm. It does not recognise
+impl<DB: SqlDatabase> Clone for Inbox<DB> {
+    fn clone(&self) -> Self {
+        Self {
+            database: Arc::clone(&self.database),
+            consumer: self.consumer.clone(),
+            is_enabled: self.is_enabled,
+            handler_timeout: self.handler_timeout,
+            retention: self.retention,
+            next_purge: Arc::clone(&self.next_purge),
+        }
+    }
+}
+
+/// A disabled inbox, for handlers that may run twice without harm. It does not recognise
 /// duplicates, so the handler runs for each delivery. The handler still gets a transaction.
 #[derive(Debug)]
 pub struct NoopInbox;
 
 impl NoopInbox {
-    /// An inbox for handlers that may run twice without harm. It does not skip duplicates, and
-    /// needs no table.
+    /// Creates an inbox that does not skip duplicates, and needs no table.
     ///
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the name is empty or longer than 255 bytes.
     #[expect(clippy::new_ret_no_self, reason = "`Consumer::new` needs an `Inbox`")]
     pub fn new<DB: SqlDatabase>(pool: Pool<DB>, consumer: &str) -> Result<Inbox<DB>, Error> {
-        Inbox::open(pool, consumer, false)
+        Ok(Inbox {
+            is_enabled: false,
+            ..Inbox::open(pool, consumer)?
+        })
     }
 }
 
-/// A message that is being handled: see [`Inbox::try_begin`]. If you drop this value, the
-/// transaction is rolled back, and the next delivery of the message is handled.
+/// The transaction in which a message is handled: see [`Inbox::try_begin`]. If you drop this value,
+/// the transaction is rolled back, and the next delivery of the message is handled.
 #[derive(Debug)]
-pub struct Staged<DB: SqlDatabase> {
+pub struct InboxTransaction<DB: SqlDatabase> {
     /// Write through this transaction.
     pub tx: Tx<DB>,
     transaction: HandlerTransaction<DB>,
 }
 
-impl<DB: SqlDatabase> Staged<DB> {
+impl<DB: SqlDatabase> InboxTransaction<DB> {
     /// Commits your writes together with the message id. Acknowledge the message after that.
     ///
     /// # Errors
     ///
-    /// The commit has failed, or the answer of the database was lost. Do not acknowledge the
-    /// message. If only the answer was lost and the commit has succeeded, the next delivery is
+    /// The commit has failed, or the reply of the database was lost. Do not acknowledge the
+    /// message. If only the reply was lost and the commit has succeeded, the next delivery is
     /// skipped.
     pub async fn complete(self) -> Outcome {
         drop(self.tx);

@@ -30,7 +30,7 @@ pub(super) const MAX_NAME_LENGTH: usize = 255;
 /// To publish the event, its type needs [`Serialize`]. To handle the event, its type needs
 /// `Deserialize`.
 pub trait Event: Send + 'static {
-    /// The name of this type of event. With RabbitMQ it is also the routing key, and with NATS the
+    /// The name of this event type. With RabbitMQ it is also the routing key, and with NATS the
     /// end of the subject.
     const TYPE: &'static str;
 
@@ -65,25 +65,25 @@ pub struct Message {
     /// How often the relay could not publish this message, or the consumer could not handle it.
     pub(super) failures: u32,
     /// How long this message has waited for a replica that has a handler for it. During a
-    /// deployment, only the new replicas may have one. This is the sum of the pauses between its
+    /// deployment, only the new replicas may have one. This is the sum of the backoffs between its
     /// deliveries. A start time would be wrong, because the clocks of the replicas differ.
     pub(super) unhandled_for: Duration,
 }
 
 impl Message {
-    /// A message that carries this event, with a new id.
+    /// Creates a message that carries this event, with a new id.
     ///
     /// # Errors
     ///
-    /// The event cannot be written as JSON.
+    /// The event cannot be serialized as JSON.
     pub fn of<E: Event + Serialize>(event: &E) -> serde_json::Result<Self> {
-        // An id of version 7 begins with the time. So new rows are next to each other in the index,
-        // which makes inserts fast.
+        // A UUID of version 7 begins with the time. So new rows are next to each other in the
+        // index, which makes inserts fast.
         let id = Uuid::now_v7().to_string();
         Ok(Self::new(id, E::TYPE, serde_json::to_vec(event)?))
     }
 
-    /// A message with an id of your own. The body is JSON.
+    /// Creates a message with the given id. The body is JSON.
     pub fn new(
         id: impl Into<String>,
         event_type: impl Into<String>,
@@ -120,8 +120,21 @@ impl Message {
         self
     }
 
-    /// Checks the message id, the event type and the header names. A broker refuses empty and very
-    /// long texts there.
+    /// Returns how many failures were counted for this message. Outages do not count.
+    #[must_use]
+    pub fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Adds one to [`failures`](Self::failures). Call this in your own
+    /// [`Publisher::count_failure`](super::Publisher::count_failure). The relay stores the new
+    /// count in the outbox.
+    pub fn record_failure(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Checks the message id, the event type and the header names. A broker rejects empty and very
+    /// long strings there.
     pub(super) fn check(&self) -> Result<(), Failure> {
         check_name("message id", &self.id)?;
         check_name("event type", &self.event_type)?;

@@ -17,8 +17,8 @@
 //!   to an [`InProcessBus`].
 //! - An [`Inbox`] stores the id of each message in the transaction of its handler, and skips
 //!   duplicates.
-//! - A [`Consumer`] calls the handler for each type of event, and decides when a failed message is
-//!   delivered again.
+//! - A [`Consumer`] calls the handler for each event type, and decides when a failed message is
+//!   redelivered.
 //!
 //! With the feature `rabbitmq`, `RabbitPublisher` publishes the events to RabbitMQ, and `RabbitMq`
 //! delivers the messages of a queue to a consumer. With the feature `nats`, `NatsPublisher` and
@@ -66,9 +66,10 @@ pub use self::{
         FailedEvent, FailedEventFilter, FailedEventId, FailedEventPage, FailedState, OutboxStats,
     },
     in_process_bus::InProcessBus,
-    inbox::{Inbox, NoopInbox, Staged},
+    inbox::{Inbox, InboxTransaction, NoopInbox},
     message::{Event, Message},
     outbox::{Outbox, OutboxStatement},
     outcome::{Failure, Outcome},
     relay::{Publisher, Relay},
 };
+pub use crate::settings::{MessageBusSettings, Transport};

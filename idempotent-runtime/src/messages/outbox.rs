@@ -7,7 +7,7 @@ use sqlx::{Connection as _, Pool, SqlSafeStr as _};
 use tokio::sync::Notify;
 
 use super::{
-    database::{Database, Statement, TIMEOUT, Value, migrate, text, within},
+    database::{Database, Statement, TIMEOUT, Value, migrate, within},
     message::{Event, Message},
 };
 use crate::{
@@ -18,17 +18,17 @@ use crate::{
 };
 
 const TABLE: &str = "outbox_messages";
-const SCHEMA: Statement = [
-    include_str!("sql/postgres/outbox_schema.sql"),
-    include_str!("sql/sqlite/outbox_schema.sql"),
-];
-const CHECK: &str = "UPDATE outbox_messages SET namespace = namespace, message_id = message_id, event_type = event_type, body = body, headers = headers, ordering_key = ordering_key, attempts = attempts, failures = failures, due_at = due_at, leased_by = leased_by, last_error = last_error, dead_at = dead_at, paused_at = paused_at, unhandled_ms = unhandled_ms WHERE false";
-const INSERT: &str = "INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key) VALUES ($1, $2, $3, $4, $5, $6)";
+const SCHEMA: Statement = Statement {
+    postgres: include_str!("sql/postgres/outbox_schema.sql"),
+    sqlite: include_str!("sql/sqlite/outbox_schema.sql"),
+};
+const CHECK: &str = include_str!("sql/outbox_check.sql");
+const INSERT: &str = include_str!("sql/outbox_insert.sql");
 /// Like [`INSERT`], but with the body in hex, so that all parameters have one type.
-const INSERT_FROM_TEXT: Statement = [
-    include_str!("sql/postgres/insert_from_text.sql"),
-    include_str!("sql/sqlite/insert_from_text.sql"),
-];
+const INSERT_FROM_TEXT: Statement = Statement {
+    postgres: include_str!("sql/postgres/insert_from_text.sql"),
+    sqlite: include_str!("sql/sqlite/insert_from_text.sql"),
+};
 const COLUMNS: &[&str] = &[
     "id",
     "namespace",
@@ -60,7 +60,7 @@ pub type SqliteOutbox = Outbox<sqlx::Sqlite>;
 /// writes to.
 ///
 /// [`publish`](Self::publish) stores the event in your transaction. After the commit a
-/// [`Relay`](super::Relay) publishes the event, and tries again until the broker has stored it.
+/// [`Relay`](super::Relay) publishes the event, and retries until the broker has stored it.
 /// Then the relay deletes the event from the table. So an event is published if, and only if, your
 /// transaction commits. It can be published more than once, always with the same id.
 ///
@@ -100,7 +100,7 @@ pub struct Outbox<DB: SqlDatabase> {
 impl<DB: SqlDatabase> Outbox<DB> {
     /// The SQL that creates the table. Use it in your own migrations, instead of
     /// [`migrate`](Self::migrate).
-    pub const SCHEMA: &'static str = if DB::ONE_WRITER { SCHEMA[1] } else { SCHEMA[0] };
+    pub const SCHEMA: &'static str = SCHEMA.sql::<DB>();
 
     /// Creates the table `outbox_messages` if it is missing.
     ///
@@ -137,15 +137,14 @@ impl<DB: SqlDatabase> Outbox<DB> {
         })
     }
 
-    /// Publishes the event if, and only if, this transaction commits. Returns the id of the
-    /// message.
+    /// Publishes the event if, and only if, this transaction commits. Returns the message id.
     ///
     /// `transaction` is the [`Tx`](crate::Tx) of a handler, or a transaction that you have begun
     /// with `pool.begin()`.
     ///
     /// # Errors
     ///
-    /// The database has failed. [`Encode`](sqlx::Error::Encode): the event cannot be written as
+    /// The database has failed. [`Encode`](sqlx::Error::Encode): the event cannot be serialized as
     /// JSON, or `transaction` is a connection without an open transaction. After an error do not
     /// commit, because the event is not stored.
     pub async fn publish<E: Event + Serialize>(
@@ -158,7 +157,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         Ok(message.id)
     }
 
-    /// Like [`publish`](Self::publish), but for a message that you have made yourself, with
+    /// Like [`publish`](Self::publish), but for a message that you have built yourself, with
     /// headers, your own id or an [ordering key](Message::ordered_by).
     ///
     /// # Errors
@@ -235,7 +234,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         ];
         self.stored.notify_one();
         Ok(OutboxStatement {
-            sql: text::<DB>(INSERT_FROM_TEXT),
+            sql: INSERT_FROM_TEXT.sql::<DB>(),
             values,
         })
     }

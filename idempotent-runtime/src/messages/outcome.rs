@@ -37,10 +37,10 @@ pub type Outcome = Result<(), Failure>;
 pub enum Failure {
     /// A retry cannot help. The message becomes a dead letter.
     Permanent(String),
-    /// The message is delivered again after a pause. After too many failures it becomes a dead
+    /// The message is redelivered after a backoff. After too many failures it becomes a dead
     /// letter.
     Temporary(String),
-    /// The database or the broker cannot be reached. The message is delivered again after a pause,
+    /// The database or the broker cannot be reached. The message is redelivered after a backoff,
     /// and this does not count as a failure. But the message may cause the outage itself. So if
     /// five outages happen while a [`Consumer`](super::Consumer) handles the same message, they
     /// count as one failure.
@@ -51,7 +51,7 @@ impl Failure {
     /// The first 1000 characters of the reason. They are stored with the failed message.
     pub(super) fn short_reason(&self) -> String {
         // RabbitMQ limits the total size of the headers of a message. PostgreSQL cannot store the
-        // character NUL in a text.
+        // character NUL in a string.
         self.to_string()
             .replace('\0', "")
             .chars()
@@ -114,7 +114,7 @@ fn source<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'stat
     error.source()
 }
 
-/// True if SQLite has refused a write because another connection is writing.
+/// True if SQLite has rejected a write because another connection is writing.
 fn is_locked_file(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(DatabaseError::code);
     matches!(code.as_deref(), Some("5" | "261" | "517"))

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::{
-    database::{Enqueued, Statement, Value},
+    database::{OutboxRow, Statement, Value},
     message::Message,
     outbox::Outbox,
     outcome::{Failure, Outcome},
@@ -32,63 +32,50 @@ use crate::{clock, error::Error, metrics, settings::in_bounds, store::SqlDatabas
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the lease, `$4` the
 /// length of the lease, `$5` the maximum size of all bodies, `$6` the [`Relay::next_key`].
-const LEASE: Statement = [
-    include_str!("sql/postgres/lease.sql"),
-    include_str!("sql/sqlite/lease.sql"),
-];
-const RENEW: Statement = [
-    "UPDATE outbox_messages SET paused_at = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $3)
-    WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))",
-    "UPDATE outbox_messages SET paused_at = CAST(unixepoch('subsec') * 1000 AS INTEGER), due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $3
-    WHERE leased_by = $1 AND id IN (SELECT value FROM json_each($2))",
-];
+const LEASE: Statement = Statement {
+    postgres: include_str!("sql/postgres/lease.sql"),
+    sqlite: include_str!("sql/sqlite/lease.sql"),
+};
+const RENEW: Statement = Statement {
+    postgres: include_str!("sql/postgres/renew.sql"),
+    sqlite: include_str!("sql/sqlite/renew.sql"),
+};
 /// Deletes published messages, except those that another relay has leased meanwhile. That relay is
 /// publishing them again, and later messages with the same ordering key must wait for it.
-const DELETE: Statement = [
-    "DELETE FROM outbox_messages
-    WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))",
-    "DELETE FROM outbox_messages WHERE leased_by = $1 AND id IN (SELECT value FROM json_each($2))",
-];
-const WRITE_FAILURES: Statement = [
-    include_str!("sql/postgres/write_failures.sql"),
-    include_str!("sql/sqlite/write_failures.sql"),
-];
+const DELETE: Statement = Statement {
+    postgres: include_str!("sql/postgres/delete_published.sql"),
+    sqlite: include_str!("sql/sqlite/delete_published.sql"),
+};
+const WRITE_FAILURES: Statement = Statement {
+    postgres: include_str!("sql/postgres/write_failures.sql"),
+    sqlite: include_str!("sql/sqlite/write_failures.sql"),
+};
 /// A failed message waits from `paused_at` to `due_at` before it is published again. If somebody
-/// sets the clock of the database back, a stored pause seems to begin in the future, and would last
-/// too long. This statement ends such pauses.
+/// sets the clock of the database back, a stored backoff seems to begin in the future, and would
+/// last too long. This statement ends such backoffs.
 ///
 /// `clock_timestamp()` reads the clock again for each row. With the time at which the statement
-/// began, a pause that another relay writes meanwhile would seem to begin in the future.
+/// began, a backoff that another relay writes meanwhile would seem to begin in the future.
 ///
 /// The condition on `ordering_key` is always true. It lets the database search the index by
 /// `due_at`.
-const END_FUTURE_PAUSES: Statement = [
-    "UPDATE outbox_messages SET due_at = clock_timestamp() WHERE id = ANY (ARRAY (
-        SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND num_nulls(ordering_key) IN (0, 1) AND dead_at IS NULL AND due_at > statement_timestamp()
-            AND coalesce(paused_at, enqueued_at) > clock_timestamp()
-        LIMIT 5000 FOR UPDATE SKIP LOCKED))",
-    "UPDATE outbox_messages SET due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    WHERE namespace = $1 AND (ordering_key IS NULL) IN (0, 1) AND dead_at IS NULL AND due_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
-        AND coalesce(paused_at, enqueued_at) > CAST(unixepoch('subsec') * 1000 AS INTEGER)",
-];
+const END_FUTURE_BACKOFFS: Statement = Statement {
+    postgres: include_str!("sql/postgres/end_future_backoffs.sql"),
+    sqlite: include_str!("sql/sqlite/end_future_backoffs.sql"),
+};
 /// Deletes expired dead letters.
-const PURGE: Statement = [
-    "DELETE FROM outbox_messages WHERE id = ANY (ARRAY (
-        SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND dead_at <= clock_timestamp() - make_interval(secs => $2)
-        LIMIT 5000 FOR UPDATE SKIP LOCKED))",
-    "DELETE FROM outbox_messages WHERE id IN (
-        SELECT id FROM outbox_messages
-        WHERE namespace = $1 AND dead_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) - $2
-        LIMIT 500)",
-];
-const COUNT: Statement =
-    ["SELECT count(*) FROM outbox_messages WHERE namespace = $1 AND dead_at IS NULL"; 2];
-const AGE_IN_MS: Statement = [
-    "SELECT coalesce(1000 * extract(epoch FROM clock_timestamp() - min(enqueued_at)), 0)::bigint FROM outbox_messages WHERE namespace = $1 AND dead_at IS NULL",
-    "SELECT coalesce(CAST(unixepoch('subsec') * 1000 AS INTEGER) - min(enqueued_at), 0) FROM outbox_messages WHERE namespace = $1 AND dead_at IS NULL",
-];
+const PURGE: Statement = Statement {
+    postgres: include_str!("sql/postgres/purge_dead_letters.sql"),
+    sqlite: include_str!("sql/sqlite/purge_dead_letters.sql"),
+};
+const COUNT: Statement = Statement {
+    postgres: include_str!("sql/count_pending.sql"),
+    sqlite: include_str!("sql/count_pending.sql"),
+};
+const AGE_IN_MS: Statement = Statement {
+    postgres: include_str!("sql/postgres/oldest_age.sql"),
+    sqlite: include_str!("sql/sqlite/oldest_age.sql"),
+};
 
 /// The relay reads the next batch from the database while the broker confirms the previous one.
 const BATCHES_AT_ONCE: usize = 2;
@@ -103,14 +90,14 @@ const MAX_BATCH_SIZE: i64 = 8 << 20;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MIN_LEASE: Duration = Duration::from_millis(100);
 const DAY: Duration = Duration::from_hours(24);
-/// The pause after the first failure. It becomes longer with each further failure.
-const MIN_PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause of the relay while the broker or the database cannot be reached.
-const MAX_OUTAGE_PAUSE: Duration = Duration::from_secs(10);
-/// The longest pause before a message that the broker has not accepted is published again.
-const MAX_PAUSE: Duration = Duration::from_mins(1);
-/// One year. The database could not store the date at which a much longer pause ends.
-const MAX_PAUSE_IN_TABLE: Duration = Duration::from_hours(365 * 24);
+/// The backoff after the first failure. It grows with each further failure.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+/// The longest backoff of the relay while the broker or the database cannot be reached.
+const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(10);
+/// The longest backoff before a message that the broker has not accepted is published again.
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
+/// One year. The database could not store the date at which a much longer backoff ends.
+const MAX_BACKOFF_IN_TABLE: Duration = Duration::from_hours(365 * 24);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Publishes messages to a broker.
@@ -121,28 +108,44 @@ pub trait Publisher: Send + Sync + 'static {
     /// `Ok` means that the broker has stored the message. Then the relay deletes it from the
     /// outbox.
     ///
-    /// Other replicas do not publish these messages until this future ends. So use a time limit, in
+    /// Other replicas do not publish these messages until this future ends. So use a timeout, in
     /// case the broker never answers.
     ///
     /// # Errors
     ///
-    /// Return a [`Failure::Outage`] if the broker cannot be reached. Then the relay pauses, and
+    /// Return a [`Failure::Outage`] if the broker cannot be reached. Then the relay backs off, and
     /// publishes all of these messages later. Any other error counts as a failure of each message.
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure>;
 
-    /// Counts the failure in `message`, and returns the pause before the message is published
+    /// Counts the failure in `message`, and returns the backoff before the message is published
     /// again. `None` means that the message stays in the outbox as a dead letter. The relay does
     /// not call this method after an [outage](Failure::Outage).
     ///
     /// By default, a message is published again after each temporary failure, without a limit. Only
-    /// a [permanent](Failure::Permanent) failure makes it a dead letter. The pauses grow from 1 s
+    /// a [permanent](Failure::Permanent) failure makes it a dead letter. The backoff grows from 1 s
     /// to 1 min.
+    ///
+    /// If you override this method, call [`Message::record_failure`] to count the failure. This
+    /// policy gives up after ten failures:
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use idempotent_runtime::messages::{Failure, Message};
+    /// # struct Kafka;
+    /// # impl Kafka {
+    /// fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
+    ///     message.record_failure();
+    ///     let can_retry = matches!(failure, Failure::Temporary(_)) && message.failures() < 10;
+    ///     can_retry.then_some(Duration::from_secs(5))
+    /// }
+    /// # }
+    /// ```
     fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
         if let Failure::Permanent(_) = failure {
             return None;
         }
-        message.failures = message.failures.saturating_add(1);
-        Some(clock::backoff(MIN_PAUSE, MAX_PAUSE, message.failures))
+        message.record_failure();
+        Some(clock::backoff(MIN_BACKOFF, MAX_BACKOFF, message.failures))
     }
 }
 
@@ -170,7 +173,7 @@ pub trait Publisher: Send + Sync + 'static {
 /// While the broker or the database cannot be reached, all messages wait.
 ///
 /// If the broker does not accept a message, for example because no queue receives it, the relay
-/// publishes the message again later. The pauses grow up to a minute. Only messages with the same
+/// publishes the message again later. The backoff grows up to a minute. Only messages with the same
 /// ordering key wait for this message.
 ///
 /// If the broker will never accept a message, the message becomes a dead letter: its row stays in
@@ -222,7 +225,7 @@ impl Batch {
 }
 
 impl<DB: SqlDatabase> Relay<DB> {
-    /// Makes a relay. It publishes nothing until you call [`run`](Self::run).
+    /// Creates a relay. It publishes nothing until you call [`run`](Self::run).
     #[must_use]
     pub fn new(outbox: &Outbox<DB>, publisher: impl Publisher) -> Self {
         Self {
@@ -263,7 +266,7 @@ impl<DB: SqlDatabase> Relay<DB> {
     }
 
     /// How often the relay looks for messages that other processes have stored, and for messages
-    /// whose pause has ended. Default 1 s. A message that this process stores through the same
+    /// whose backoff has ended. Default 1 s. A message that this process stores through the same
     /// [`Outbox`] or a clone of it is usually published immediately after its commit. If the
     /// transaction stays open for long after it has stored the message, the relay finds the message
     /// at the next interval.
@@ -294,7 +297,8 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// expired.
     pub async fn run(self, shutdown: impl Future) {
         metrics::describe_outbox();
-        let (stop, turns) = (CancellationToken::new(), Semaphore::new(BATCHES_AT_ONCE));
+        let stop = CancellationToken::new();
+        let turns = Semaphore::new(BATCHES_AT_ONCE);
         let loops = (0..MAX_SLOW_BATCHES).map(|_| self.publish_batches(&stop, &turns));
         let stopping = async {
             shutdown.await;
@@ -315,22 +319,22 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// permit, so that another loop can begin the next batch.
     async fn publish_batches(&self, stop: &CancellationToken, turns: &Semaphore) {
         let mut turn = turns.acquire().await;
-        let mut pause = MIN_POLL_INTERVAL;
+        let mut interval = MIN_POLL_INTERVAL;
         let mut is_last = stop.is_cancelled();
         while !is_last {
             // The last batch has the messages that were stored shortly before the shutdown.
             is_last = stop.is_cancelled();
-            let outage_pause = match self.lease_batch().await {
+            let outage_backoff = match self.lease_batch().await {
                 Ok(batch) if batch.rows.is_empty() => {
                     select! {
-                        () = self.outbox.stored.notified() => pause = MIN_POLL_INTERVAL,
-                        () = sleep(pause) => pause = (pause * 2).min(self.poll),
+                        () = self.outbox.stored.notified() => interval = MIN_POLL_INTERVAL,
+                        () = sleep(interval) => interval = (interval * 2).min(self.poll),
                         () = stop.cancelled() => {}
                     }
                     None
                 }
                 Ok(batch) => {
-                    pause = MIN_POLL_INTERVAL;
+                    interval = MIN_POLL_INTERVAL;
                     let mut publishing = pin!(self.publish_batch(&batch));
                     if let Ok(published) = timeout(SLOW_BATCH, &mut publishing).await {
                         published
@@ -346,8 +350,8 @@ impl<DB: SqlDatabase> Relay<DB> {
                 }
                 Err(outage) => Some(count_outage(&self.database_outages, &outage)),
             };
-            if let Some(pause) = outage_pause {
-                is_last |= stop.run_until_cancelled(sleep(pause)).await.is_none();
+            if let Some(backoff) = outage_backoff {
+                is_last |= stop.run_until_cancelled(sleep(backoff)).await.is_none();
             }
         }
         drop(turn);
@@ -374,14 +378,14 @@ impl<DB: SqlDatabase> Relay<DB> {
             .write(LEASE, &values, DB::messages)
             .await?;
         end_outage(&self.database_outages);
-        leased.sort_unstable_by_key(|row| row.0);
+        leased.sort_unstable_by_key(|row| row.id);
         let mut batch = Batch {
             lease,
             rows: Vec::new(),
             messages: Vec::new(),
         };
         for row in leased {
-            let id = row.0;
+            let id = row.id;
             let (message, checked) = read(row);
             if let Err(failure) = checked {
                 let failed = self.failed_row(id, &message, &failure);
@@ -395,11 +399,11 @@ impl<DB: SqlDatabase> Relay<DB> {
         Ok(batch)
     }
 
-    /// Publishes a batch. If the broker cannot be reached, returns the pause before the next
+    /// Publishes a batch. If the broker cannot be reached, returns the backoff before the next
     /// attempt.
     async fn publish_batch(&self, batch: &Batch) -> Option<Duration> {
         select! {
-            outage_pause = self.publish_and_delete(batch) => outage_pause,
+            outage_backoff = self.publish_and_delete(batch) => outage_backoff,
             never = self.renew_lease(batch) => match never {},
         }
     }
@@ -425,7 +429,8 @@ impl<DB: SqlDatabase> Relay<DB> {
         if !outcomes.iter().all(is_outage) {
             end_outage(&self.broker_outages);
         }
-        let (mut stored, mut failed) = (Vec::new(), Vec::new());
+        let mut stored = Vec::new();
+        let mut failed = Vec::new();
         for ((id, message), outcome) in rows.iter().zip(messages).zip(outcomes) {
             match outcome {
                 Ok(()) => stored.push(*id),
@@ -447,17 +452,17 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// this message.
     fn failed_row(&self, id: i64, message: &Message, failure: &Failure) -> Json {
         let mut counted = message.clone();
-        let pause = match failure {
-            Failure::Outage(_) => Some(clock::jittered(MIN_PAUSE)),
+        let backoff = match failure {
+            Failure::Outage(_) => Some(clock::jittered(MIN_BACKOFF)),
             _ => self.publisher.count_failure(&mut counted, failure),
         };
         let is_first = message.failures == 0 && counted.failures == 1;
-        if pause.is_none() {
+        if backoff.is_none() {
             metrics::outbox_dead_letter();
             tracing::error!(
                 "the {message:?} has failed and is now a dead letter. To publish it again, use the admin pages or `Outbox::retry`: {failure}"
             );
-        } else if is_first || Some(counted.unhandled_for) == pause {
+        } else if is_first || Some(counted.unhandled_for) == backoff {
             tracing::warn!("the {message:?} has failed and is published again later: {failure}");
         }
         json!({
@@ -465,8 +470,8 @@ impl<DB: SqlDatabase> Relay<DB> {
             "reason": failure.short_reason(),
             "failures": counted.failures,
             "unhandled_ms": u64::try_from(counted.unhandled_for.as_millis()).unwrap_or(u64::MAX),
-            "pause": pause.unwrap_or_default().min(MAX_PAUSE_IN_TABLE).as_secs_f64(),
-            "is_dead": pause.is_none(),
+            "backoff": backoff.unwrap_or_default().min(MAX_BACKOFF_IN_TABLE).as_secs_f64(),
+            "is_dead": backoff.is_none(),
         })
     }
 
@@ -514,7 +519,7 @@ impl<DB: SqlDatabase> Relay<DB> {
                 );
             }
             // The metrics need the number of waiting messages, and counting reads all of them. If
-            // this takes long, the pause is longer too, to limit the load on the database.
+            // this takes long, the interval is longer too, to limit the load on the database.
             sleep(MAINTENANCE_INTERVAL.max(begun.elapsed() * 20)).await;
         }
     }
@@ -529,7 +534,7 @@ impl<DB: SqlDatabase> Relay<DB> {
         );
         if count > 0 {
             while database
-                .write(END_FUTURE_PAUSES, &[self.namespace()], DB::execute)
+                .write(END_FUTURE_BACKOFFS, &[self.namespace()], DB::execute)
                 .await?
                 > 0
             {}
@@ -550,29 +555,28 @@ fn end_outage(outages: &AtomicU32) {
     }
 }
 
-/// Counts the outage, and returns the pause before the next attempt.
+/// Counts the outage, and returns the backoff before the next attempt.
 fn count_outage(outages: &AtomicU32, outage: &Failure) -> Duration {
     let outages = outages.fetch_add(1, Ordering::Relaxed).saturating_add(1);
     if outages == 1 {
         tracing::warn!("the relay cannot publish, and the messages wait in the outbox: {outage}");
     }
-    clock::backoff(MIN_PAUSE, MAX_OUTAGE_PAUSE, outages)
+    clock::backoff(MIN_BACKOFF, MAX_OUTAGE_BACKOFF, outages)
 }
 
 /// Converts a row to a message, and checks whether a broker would accept this message.
 /// [`Outbox::send`] stores only such messages, but another program may have written the row.
-fn read(row: Enqueued) -> (Message, Outcome) {
-    let (_, id, event_type, body, headers, ordering_key, failures, unhandled_ms) = row;
-    let headers = serde_json::from_str(&headers);
+fn read(row: OutboxRow) -> (Message, Outcome) {
+    let headers = serde_json::from_str(&row.headers);
     let checked = headers.as_ref().map(drop).map_err(|error| {
         Failure::Permanent(format!("the headers are not a JSON list of pairs: {error}"))
     });
     let message = Message {
         headers: headers.unwrap_or_default(),
-        ordering_key,
-        failures: failures.try_into().unwrap_or(u32::MAX),
-        unhandled_for: Duration::from_millis(unhandled_ms.try_into().unwrap_or_default()),
-        ..Message::new(id, event_type, body)
+        ordering_key: row.ordering_key,
+        failures: row.failures.try_into().unwrap_or(u32::MAX),
+        unhandled_for: Duration::from_millis(row.unhandled_ms.try_into().unwrap_or_default()),
+        ..Message::new(row.message_id, row.event_type, row.body)
     };
     let checked = checked.and_then(|()| message.check());
     (message, checked)

@@ -50,7 +50,7 @@ pub fn header<T: DeserializeOwned>() -> T {
     }))
 }
 
-/// The Schema Object of [`ProblemDetails`](crate::ProblemDetails).
+/// The Schema Object of [`ProblemDetails`](crate::protocol::ProblemDetails).
 #[must_use]
 pub fn problem<T: DeserializeOwned>() -> T {
     convert(json!({
@@ -59,9 +59,9 @@ pub fn problem<T: DeserializeOwned>() -> T {
         "required": ["type", "title", "status", "detail"],
         "properties": {
             "type": { "type": "string", "description": "A URI that identifies the kind of problem." },
-            "title": { "type": "string", "description": "A short summary for people." },
+            "title": { "type": "string", "description": "A short, human-readable summary." },
             "status": { "type": "integer", "description": "The status of this response." },
-            "detail": { "type": "string", "description": "An explanation for people." },
+            "detail": { "type": "string", "description": "A human-readable explanation." },
             "retry": {
                 "type": "string",
                 "enum": ["same-key", "new-key", "never"],

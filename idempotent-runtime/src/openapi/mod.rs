@@ -1,8 +1,9 @@
 //! What `#[idempotent]` adds to an OpenAPI document: see [`guide::openapi`](crate::guide::openapi).
 //!
 //! aide knows a handler only by its types. So the attribute puts one of these markers into the
-//! return type of the handler, as the second parameter of [`Run`](crate::Run). A marker does not
-//! change how the handler runs. You write it only in a trait that declares a handler.
+//! return type of the handler, as the second parameter of
+//! [`HandlerFuture`](crate::handler::HandlerFuture). A marker does not change how the handler runs.
+//! You write it only in a trait that declares a handler.
 
 #[doc(hidden)]
 pub mod document;

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{
     conflict,
-    open_journal::{Version, open_journal},
+    open_journal::{JournalVersion, open_journal},
     require_written,
 };
 use crate::{
@@ -62,7 +62,7 @@ impl IdempotencyRuntime {
     pub async fn decide(
         &self,
         id: StorageKey,
-        version: Version,
+        version: JournalVersion,
         decision: Decision,
     ) -> Result<(), Error> {
         // Results and bodies can contain personal data, so they are not logged.
@@ -172,7 +172,7 @@ async fn close(
     let lifetime = WEEK.max(clock::from_millis(journal.content.retention_ms));
     match store.swap(&id, expected, Some(new), lifetime).await? {
         // The command was sent twice, because the first reply was lost.
-        Swap::Refused {
+        Swap::Rejected {
             stored: Some(stored),
         } if stored.token() == token => Ok(()),
         swap => require_written(id, &swap),

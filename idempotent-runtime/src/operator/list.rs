@@ -29,7 +29,7 @@ pub struct JournalFilter {
     route: Option<String>,
     last_step: Option<String>,
     in_doubt: Option<bool>,
-    after: Option<Cursor>,
+    after: Option<JournalCursor>,
     page_size: Option<usize>,
 }
 
@@ -39,37 +39,38 @@ impl JournalFilter {
         Self::default()
     }
 
-    /// Only journals that were opened at least this long ago.
+    /// Selects only journals that were opened at least this long ago.
     pub fn older_than(mut self, age: Duration) -> Self {
         self.older_than = age;
         self
     }
 
-    /// Only journals with this [route](super::Label::route), such as `POST /orders/{id}`.
+    /// Selects only journals with this [route](super::JournalLabel::route), such as
+    /// `POST /orders/{id}`.
     pub fn route(mut self, route: impl Into<String>) -> Self {
         self.route = Some(route.into());
         self
     }
 
-    /// Only journals whose last step has this name.
+    /// Selects only journals whose last step has this name.
     pub fn last_step(mut self, name: impl Into<String>) -> Self {
         self.last_step = Some(name.into());
         self
     }
 
-    /// Only journals with a step in doubt, or only those without one.
+    /// Selects only journals with a step in doubt, or only those without one.
     pub fn in_doubt(mut self, in_doubt: bool) -> Self {
         self.in_doubt = Some(in_doubt);
         self
     }
 
     /// Continues after an earlier page, with its [`next`](JournalPage::next).
-    pub fn after(mut self, cursor: Cursor) -> Self {
+    pub fn after(mut self, cursor: JournalCursor) -> Self {
         self.after = Some(cursor);
         self
     }
 
-    /// The most journals on a page. Default 100, from 1 to 1,000.
+    /// Sets the maximum number of journals on a page. Default: 100, from 1 to 1,000.
     pub fn page_size(mut self, size: usize) -> Self {
         self.page_size = Some(size);
         self
@@ -129,21 +130,21 @@ pub struct JournalPage {
     /// The journals, oldest first.
     pub journals: Vec<OpenJournal>,
     /// Pass this to [`JournalFilter::after`] to get the next page. `None` on the last page.
-    pub next: Option<Cursor>,
+    pub next: Option<JournalCursor>,
 }
 
-/// The end of a page. It stays valid while journals are opened and closed, and can be written as a
-/// string and parsed again.
+/// The end of a page. It stays valid while journals are opened and closed, and round-trips through
+/// `Display` and `FromStr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cursor(ListPosition);
+pub struct JournalCursor(ListPosition);
 
-impl fmt::Display for Cursor {
+impl fmt::Display for JournalCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", self.0.opened_at, self.0.key)
     }
 }
 
-impl FromStr for Cursor {
+impl FromStr for JournalCursor {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
@@ -196,7 +197,7 @@ impl IdempotencyRuntime {
         }
         let last = found.keys().nth(page_size - 1).copied();
         Ok(JournalPage {
-            next: last.filter(|_| found.len() > page_size).map(Cursor),
+            next: last.filter(|_| found.len() > page_size).map(JournalCursor),
             journals: found.into_values().take(page_size).collect(),
         })
     }

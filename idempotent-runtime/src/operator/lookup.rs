@@ -23,6 +23,7 @@ pub enum KeyState {
     /// yet.
     Running,
     /// The request has a final response. A retry gets it, or a 409 if its body was not stored.
+    #[non_exhaustive]
     Finished {
         /// The status of the response.
         status: StatusCode,
@@ -52,7 +53,7 @@ pub enum KeyState {
 /// quotes if it is a `serde_json::Value`. For the keys of `once`, use
 /// [`id_of_once`](Self::id_of_once).
 impl IdempotencyRuntime {
-    /// Says what happened to a key. `None` means that the key is free: no request has used it, the
+    /// Returns the state of a key. `None` means that the key is free: no request has used it, the
     /// last request has failed, or its record has expired. A running handler with `transaction`
     /// cannot be seen either, before it commits.
     ///
@@ -112,7 +113,7 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// As [`forget`](Self::forget).
+    /// Same as [`forget`](Self::forget).
     pub async fn forget_by_id(&self, id: StorageKey) -> Result<Option<KeyState>, Error> {
         for (store, entry) in self.entries(id).await? {
             let Some(state) = state(&entry)? else {
@@ -131,7 +132,7 @@ impl IdempotencyRuntime {
                 };
                 // If the key is free, the reply to the deletion was lost, or the record has just
                 // expired.
-                if swap != (Swap::Refused { stored: None }) {
+                if swap != (Swap::Rejected { stored: None }) {
                     require_written(id, &swap)?;
                 }
                 tracing::info!(key = %id, "an operator has removed a record, so its request can run again");
@@ -145,7 +146,7 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// As [`find`](Self::find).
+    /// Same as [`find`](Self::find).
     pub async fn id_of(
         &self,
         caller: Option<&Subject>,
@@ -174,12 +175,12 @@ impl IdempotencyRuntime {
         route: &str,
         key: &str,
     ) -> Result<[StorageKey; 4], Error> {
-        let refuse = |reason| Err(Error::new(ErrorKind::Configuration, reason));
+        let reject = |reason| Err(Error::new(ErrorKind::Configuration, reason));
         let Some((method, place)) = route.split_once(' ') else {
-            return refuse("a route needs a method, for example `POST /payments`");
+            return reject("a route needs a method, for example `POST /payments`");
         };
         if !self.inner.scope_headers.is_empty() {
-            return refuse(
+            return reject(
                 "the key cannot be looked up: the runtime has `scope_headers`, so the key also depends on the headers of its request. Use the id from a log line or from `journals`",
             );
         }
@@ -190,12 +191,11 @@ impl IdempotencyRuntime {
         let header = (Part::Key, &*header);
         // Most storage keys contain the route. Some contain the path instead, for example those of
         // a fallback handler, which has no route.
-        let (route, path) = (Part::Route, Part::Path);
         let possible = [
-            (header, route),
-            (header, path),
-            (argument, route),
-            (argument, path),
+            (header, Part::Route),
+            (header, Part::Path),
+            (argument, Part::Route),
+            (argument, Part::Path),
         ];
         Ok(possible.map(|((key_part, key), place_part)| {
             let mut scope = Scope::new();

@@ -1,13 +1,13 @@
 //! For operators and reconciliation jobs: see unfinished requests, and decide them.
 //!
-//! | to | call |
-//! |---|---|
-//! | list open journals | [`IdempotencyRuntime::journals`] |
-//! | count them | [`IdempotencyRuntime::journal_stats`] |
-//! | read one | [`IdempotencyRuntime::journal`] |
-//! | decide one | [`IdempotencyRuntime::decide`] |
-//! | see what happened to a key | [`IdempotencyRuntime::find`], [`find_by_id`](IdempotencyRuntime::find_by_id) |
-//! | let a finished request run again | [`IdempotencyRuntime::forget`], [`forget_by_id`](IdempotencyRuntime::forget_by_id) |
+//! * [`IdempotencyRuntime::journals`] lists open journals.
+//! * [`IdempotencyRuntime::journal_stats`] counts them.
+//! * [`IdempotencyRuntime::journal`] reads one journal.
+//! * [`IdempotencyRuntime::decide`] applies a [`Decision`] to it.
+//! * [`IdempotencyRuntime::find`] and [`find_by_id`](IdempotencyRuntime::find_by_id) return the
+//!   state of a key.
+//! * [`IdempotencyRuntime::forget`] and [`forget_by_id`](IdempotencyRuntime::forget_by_id) let a
+//!   finished request run again.
 //!
 //! The id of a request is its [`StorageKey`]. Log lines show it in the field `key`.
 //!
@@ -25,7 +25,7 @@
 //!     let charge = journal.step_in_doubt().filter(|step| step.name == "charge");
 //!     let key = charge.and_then(|step| step.provider_key.as_deref());
 //!     let (Some(version), Some(key)) = (journal.version, key) else {
-//!         return Ok(()); // No charge is in doubt, or it may still be on its way.
+//!         return Ok(()); // No charge is in doubt, or it may still be in flight.
 //!     };
 //!     let decision = match find_charge(key).await? {
 //!         Some(charge) => Decision::StepResult(charge),
@@ -44,13 +44,13 @@ mod open_journal;
 
 pub use self::{
     decide::Decision,
-    list::{Cursor, JournalFilter, JournalPage},
+    list::{JournalCursor, JournalFilter, JournalPage},
     lookup::KeyState,
-    open_journal::{OpenJournal, RecordedStep, Version},
+    open_journal::{JournalVersion, OpenJournal, RecordedStep},
 };
 pub use crate::{
-    engine::journal_gauges::JournalStats,
-    store::journal::{Label, StepKind},
+    engine::{Health, StoreHealth, journal_gauges::JournalStats},
+    store::journal::{JournalLabel, StepKind},
 };
 use crate::{
     error::{Error, ErrorKind},
@@ -81,6 +81,6 @@ fn conflict(id: StorageKey) -> Error {
 fn require_written(id: StorageKey, swap: &Swap) -> Result<(), Error> {
     match swap {
         Swap::Written { .. } => Ok(()),
-        Swap::Refused { .. } => Err(conflict(id)),
+        Swap::Rejected { .. } => Err(conflict(id)),
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     storage_key::StorageKey,
     store::{
         Entry, Store,
-        journal::{Journal, Label, Step, StepKind},
+        journal::{Journal, JournalLabel, Step, StepKind},
     },
 };
 
@@ -31,14 +31,14 @@ pub struct OpenJournal {
     /// The version for [`decide`](IdempotencyRuntime::decide). `None` while a request is running,
     /// and until `call_timeout` and `call_grace_period` have passed since the last try of a step in
     /// doubt.
-    pub version: Option<Version>,
+    pub version: Option<JournalVersion>,
     /// The route, the subject and the reference.
-    pub label: Label,
+    pub label: JournalLabel,
     /// When the first effect began.
     pub opened_at: SystemTime,
     /// The time since `opened_at`.
     pub age: Duration,
-    /// True while a request holds the lease. After a crash, this lasts until the lease is over.
+    /// True while a request holds the lease. After a crash, this lasts until the lease expires.
     pub is_running: bool,
     /// The steps in their order. There is at least one.
     pub steps: Vec<RecordedStep>,
@@ -68,17 +68,17 @@ pub struct RecordedStep {
     pub result: Option<Value>,
 }
 
-/// The version of a journal. It can be written as a string and parsed again.
+/// The version of a journal. It round-trips through `Display` and `FromStr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Version(pub(super) Token);
+pub struct JournalVersion(pub(super) Token);
 
-impl fmt::Display for Version {
+impl fmt::Display for JournalVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", const_hex::display(self.0.as_bytes()))
     }
 }
 
-impl FromStr for Version {
+impl FromStr for JournalVersion {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
@@ -142,7 +142,9 @@ impl OpenJournal {
         };
         Self {
             id,
-            version: journal.is_quiet().then_some(Version(journal.version)),
+            version: journal
+                .is_quiet()
+                .then_some(JournalVersion(journal.version)),
             label: journal.content.label.clone(),
             opened_at: time(journal.opened_at),
             age: journal.age(),

@@ -10,11 +10,11 @@ use super::{HOUR, SECOND, Setting};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Transport {
-    /// A broker. It delivers a message again until a consumer acknowledges it.
+    /// A broker. It redelivers a message until a consumer acknowledges it.
     Broker,
     /// An [`InProcessBus`](crate::messages::InProcessBus), which calls the handlers in this
-    /// process. It delivers a message again only after a handler has failed, or after a restart if
-    /// the process has died.
+    /// process. It redelivers a message only after a handler has failed, or after a restart if the
+    /// process has died.
     InProcess,
 }
 
@@ -22,9 +22,8 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const MAX_PREFIX_LENGTH: usize = 100;
 
 settings! {
-    /// How a consumer treats its messages. Each setting has a default. If values are out of their
-    /// bounds, [`Consumer::new`](crate::messages::Consumer::new) returns one error that names all
-    /// of them.
+    /// How a consumer treats its messages. Each setting has a default. If values are out of range,
+    /// [`Consumer::new`](crate::messages::Consumer::new) returns one error that names all of them.
     ///
     /// | setting | default | bounds |
     /// |---|---|---|
@@ -37,7 +36,7 @@ settings! {
     /// | `handler_timeout` | 5 min | 1 s to 25 min |
     /// | `endpoint_prefix` | none | up to 100 letters, digits, `-`, `_` and `.` |
     ///
-    /// In a configuration file durations are texts with a unit, as in
+    /// In a configuration file durations are strings with a unit, as in
     /// [`Settings`](crate::Settings).
     MessageBusSettings {
         enable_inbox: Option<bool> = None;
@@ -46,7 +45,7 @@ settings! {
         retry_max_interval: Duration = 30 * SECOND, MILLISECOND..=24 * HOUR;
         unhandled_timeout: Duration = HOUR, Duration::ZERO..=7 * 24 * HOUR;
         prefetch: u16 = 10, 1..=1000;
-        // RabbitMQ delivers a message again if it gets no acknowledgement within 30 minutes. So a
+        // RabbitMQ redelivers a message if it gets no acknowledgement within 30 minutes. So a
         // handler must end earlier.
         handler_timeout: Duration = Duration::from_mins(5), SECOND..=Duration::from_mins(25);
         endpoint_prefix: String = String::new();
@@ -54,29 +53,56 @@ settings! {
 }
 
 impl MessageBusSettings {
-    setters! {
-        /// How often a message is delivered again if its handler fails. Default 5, from 0 to 20.
-        /// After that the message becomes a dead letter, with the reason.
-        retry_limit: u32,
-        /// The pause before the first retry. Each further pause is twice as long. Default 1 s.
-        retry_min_interval: Duration,
-        /// The longest pause before a retry. Default 30 s.
-        retry_max_interval: Duration,
-        /// How long a message is delivered again if there is no handler for it. Default 1 h, at
-        /// most 7 days. After that the message becomes a dead letter, with the reason. These
-        /// deliveries do not count towards the [`retry_limit`](Self::retry_limit).
-        ///
-        /// During a deployment old and new replicas share their messages, and only the new ones
-        /// have a handler for a new type of event. So this time must be longer than a deployment
-        /// takes.
-        unhandled_timeout: Duration,
-        /// How many messages are handled at the same time. Default 10, from 1 to 1000. Each of them
-        /// uses a connection of the database pool, so the pool must have more connections than this
-        /// number. With a smaller pool, the consumer handles fewer messages and logs a warning.
-        prefetch: u16,
-        /// How long a handler may take for one message. Default 5 min, from 1 s to 25 min. After
-        /// that the handler is stopped, and the message has failed.
-        handler_timeout: Duration,
+    /// How many times a message is redelivered if its handler fails. Default 5, from 0 to 20. After
+    /// that the message becomes a dead letter, with the reason.
+    #[must_use]
+    pub fn retry_limit(mut self, retry_limit: u32) -> Self {
+        self.retry_limit = retry_limit;
+        self
+    }
+
+    /// The backoff before the first retry. It doubles with each retry. Default 1 s.
+    #[must_use]
+    pub fn retry_min_interval(mut self, retry_min_interval: Duration) -> Self {
+        self.retry_min_interval = retry_min_interval;
+        self
+    }
+
+    /// The maximum backoff. Default 30 s.
+    #[must_use]
+    pub fn retry_max_interval(mut self, retry_max_interval: Duration) -> Self {
+        self.retry_max_interval = retry_max_interval;
+        self
+    }
+
+    /// How long a message is redelivered if there is no handler for it. Default 1 h, at most 7
+    /// days. After that the message becomes a dead letter, with the reason. These deliveries do not
+    /// count towards the [`retry_limit`](Self::retry_limit).
+    ///
+    /// During a deployment old and new replicas share their messages, and only the new ones
+    /// have a handler for a new type of event. So this time must be longer than a deployment
+    /// takes.
+    #[must_use]
+    pub fn unhandled_timeout(mut self, unhandled_timeout: Duration) -> Self {
+        self.unhandled_timeout = unhandled_timeout;
+        self
+    }
+
+    /// How many messages are handled at the same time. Default 10, from 1 to 1000. Each of them
+    /// uses a connection of the database pool, so the pool must have more connections than this
+    /// number. With a smaller pool, the consumer handles fewer messages and logs a warning.
+    #[must_use]
+    pub fn prefetch(mut self, prefetch: u16) -> Self {
+        self.prefetch = prefetch;
+        self
+    }
+
+    /// How long a handler may take for one message. Default 5 min, from 1 s to 25 min. After
+    /// that the handler is stopped, and the message has failed.
+    #[must_use]
+    pub fn handler_timeout(mut self, handler_timeout: Duration) -> Self {
+        self.handler_timeout = handler_timeout;
+        self
     }
 
     /// Whether an [`Inbox`](crate::messages::Inbox) skips messages that were handled before.
@@ -88,7 +114,7 @@ impl MessageBusSettings {
         self
     }
 
-    /// The start of the names of all queues, such as `staging.`. Default: nothing.
+    /// The prefix of all queue names, such as `staging.`. Default: none.
     #[must_use]
     pub fn endpoint_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.endpoint_prefix = prefix.into();
@@ -104,7 +130,8 @@ impl MessageBusSettings {
 
     fn other_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let (min, max) = (self.retry_min_interval, self.retry_max_interval);
+        let min = self.retry_min_interval;
+        let max = self.retry_max_interval;
         if max < min {
             problems.push(format!(
                 "`retry_max_interval` is {}, less than `retry_min_interval`, which is {}",

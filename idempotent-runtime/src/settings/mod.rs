@@ -25,7 +25,7 @@ macro_rules! settings {
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub struct $settings {
             $(pub(crate) $name: $type,)*
-            /// A sentence for each value that could not be read from a configuration file.
+            /// An error message for each value that could not be read from a configuration file.
             unreadable: Vec<String>,
         }
 
@@ -52,7 +52,7 @@ macro_rules! settings {
         }
 
         impl $settings {
-            /// Returns a sentence for each value that is wrong.
+            /// Returns an error message for each invalid value.
             pub(crate) fn problems(&self) -> Vec<String> {
                 let mut problems = self.unreadable.clone();
                 $($(problems.extend(
@@ -62,18 +62,6 @@ macro_rules! settings {
                 problems
             }
         }
-    };
-}
-
-/// Defines a method for each setting that sets its value.
-macro_rules! setters {
-    ($($(#[$doc:meta])* $name:ident: $type:ty,)*) => {
-        $($(#[$doc])*
-        #[must_use]
-        pub fn $name(mut self, $name: $type) -> Self {
-            self.$name = $name;
-            self
-        })*
     };
 }
 
@@ -88,20 +76,19 @@ pub use self::message_bus::{MessageBusSettings, Transport};
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum OnStoreFailure {
-    /// If the store fails, the handler runs without protection against duplicates. This is counted
-    /// and logged.
+    /// Fail open: the handler runs without a claim, so a duplicate may run too. This is counted and
+    /// logged.
     Open,
-    /// If the store fails, the client gets a 503 with `Retry-After: 1`, and the handler does not
-    /// run.
+    /// Fail closed: the client gets a 503 with `Retry-After: 1`, and the handler does not run.
     Closed,
 }
 
-/// What happens to a retry if nobody knows how the earlier attempt ended. This is the case if the
-/// process of the earlier attempt died, or could not reach the store for longer than the lease.
+/// What happens to a retry if the outcome of the earlier attempt is unknown. This is the case if
+/// the process of the earlier attempt died, or could not reach the store for longer than the lease.
 ///
 /// Set this option on a handler: `#[idempotent(on_lost_run = "unknown")]`. A panic then counts as a
 /// lost run too. A [`MemoryStore`](crate::MemoryStore) does not survive a crash, so there it only
-/// covers panics. It has no effect beside [`Steps`](crate::Steps).
+/// covers panics. It has no effect on a handler with [`Steps`](crate::Steps).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnLostRun {
@@ -124,8 +111,8 @@ pub(crate) const LEASE_BOUNDS: RangeInclusive<Duration> = SECOND..=HOUR;
 pub(crate) const WAIT_BOUNDS: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_mins(1);
 
 settings! {
-    /// The settings of a runtime. Each one has a default. If values are out of their bounds,
-    /// [`build`](crate::Builder::build) returns one error that names all of them.
+    /// The settings of a runtime. Each one has a default. If values are out of range,
+    /// [`build`](crate::RuntimeBuilder::build) returns one error that names all of them.
     ///
     /// | setting | default | bounds |
     /// |---|---|---|
@@ -147,7 +134,7 @@ settings! {
     /// | `replay_header` | `X-Idempotent-Replay` | a header name |
     ///
     /// A configuration file can set them too, in any format that `serde` reads. There, durations
-    /// are texts with a unit, such as `"24h"`, `"5s"` or `"1h 30m"`:
+    /// are strings with a unit, such as `"24h"`, `"5s"` or `"1h 30m"`:
     ///
     /// ```
     /// use std::time::Duration;
@@ -183,71 +170,147 @@ settings! {
 }
 
 impl Settings {
-    setters! {
-        /// How long the record of a finished request is kept. Default 24 h, from 1 h to 168 h.
-        /// Handlers with the option `key` ignore this setting: their default is a week.
-        retention: Duration,
-        /// How long a claim stays valid after its process has died. After this time a retry can run
-        /// the handler. While a handler runs, its claim is renewed after each third of this time.
-        /// Default 30 s, from 1 s to 1 h. A [`MemoryStore`](crate::MemoryStore) needs no lease,
-        /// because its claims disappear together with the process.
-        lease: Duration,
-        /// How long a duplicate waits for the first request with the same key. After this time the
-        /// duplicate gets a
-        /// 409. Default 5 s, from 0 to 60 s.
-        wait: Duration,
-        /// How long a request waits until the store has answered one command. Default 1 s, from
-        /// 1 ms to 60 s. A store that is always slower, such as a database, can ask for [more
-        /// time](crate::store::Store::timeout). If the process was suspended meanwhile, for example
-        /// with its virtual machine, the answer may have arrived but was not read yet. Then the
-        /// request waits once more for this time.
-        store_timeout: Duration,
-        /// How long the store may answer neither a command nor a new handshake before it counts as
-        /// down. The period begins when a command has failed, and requests wait during it. Default
-        /// 2 s, from 100 ms to 60 s. A store that refuses connections is down at once.
-        store_grace_period: Duration,
-        /// The largest request body of a request with a key. Default 16 MiB. A request with a
-        /// larger body gets a 413. A higher `DefaultBodyLimit` raises this limit, and a lower one
-        /// still applies. This limit applies even if the handler does not read the body, because
-        /// the body is always compared with the body of a retry.
-        max_request_bytes: usize,
-        /// How long a request with a key or a transaction waits for each KiB of its body. Default
-        /// 30 s, from 1 s to 1 h. After this time the request gets a 408. With the option `key`, or
-        /// without a key, the extractor or the handler gets a read error instead.
-        upload_timeout: Duration,
-        /// The largest response body that is stored. Default 1 MiB. The first client still gets a
-        /// larger response, but a retry gets a 409. The store must return a stored response within
-        /// `store_timeout`, so raise that timeout together with this limit.
-        max_response_bytes: usize,
-        /// How many handlers of requests with a key run at the same time. Default 4096. Further
-        /// requests get a 503. A caller also gets a 503 if it already uses as many slots as are
-        /// still free, so one caller gets at most half of them. All work of `once` counts as one
-        /// caller. This does not apply to a shared scope.
-        max_in_flight: usize,
-        /// How many duplicates wait for the same key at the same time. Default 1000. Further
-        /// duplicates get a 409 at once.
-        max_waiters_per_key: usize,
-        /// How long one try of [`Steps::call`](crate::Steps::call) may take. After this time the
-        /// call is cancelled, and its step is in doubt. Default 30 s, from 1 ms to 1 h.
-        call_timeout: Duration,
-        /// How long a call can still take effect at its provider after `call_timeout`. An operator
-        /// can decide a step in doubt only after both times have passed, and retries stop that much
-        /// before the provider forgets the key. Default 60 s, from 1 ms to 24 h.
-        call_grace_period: Duration,
-        /// How many open journals one caller may have. Then the first step of a new request fails
-        /// with a 429. Retries are never stopped, and a shared scope has no limit. The limit is
-        /// approximate: concurrent requests can exceed it. Callers that are identified by `Basic`
-        /// credentials share 65,536 counters, because the store must not get a full digest of a
-        /// password. Default 10,000, because the sender of a webhook is a single caller.
-        max_open_journals_per_caller: usize,
-        /// What happens to a request if the store fails before the handler has run. Default
-        /// [`OnStoreFailure::Open`]. Handlers with the option `required` or `key`, and protocols
-        /// that require a key, ignore this setting, and their requests get a 503.
-        on_store_failure: OnStoreFailure,
-        /// The header with the key. Default `Idempotency-Key`.
-        header: HeaderName,
-        /// The header that marks a replay. Default `X-Idempotent-Replay`.
-        replay_header: HeaderName,
+    /// How long the record of a finished request is kept. Default 24 h, from 1 h to 168 h.
+    /// Handlers with the option `key` ignore this setting: their default is a week.
+    #[must_use]
+    pub fn retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
+    }
+
+    /// How long a claim stays valid after its process has died. After this time a retry can run
+    /// the handler. While a handler runs, its claim is renewed after each third of this time.
+    /// Default 30 s, from 1 s to 1 h. A [`MemoryStore`](crate::MemoryStore) needs no lease,
+    /// because its claims disappear together with the process.
+    #[must_use]
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.lease = lease;
+        self
+    }
+
+    /// How long a duplicate waits for the first request with the same key. Then it gets a 409.
+    /// Default 5 s, from 0 to 60 s.
+    #[must_use]
+    pub fn wait(mut self, wait: Duration) -> Self {
+        self.wait = wait;
+        self
+    }
+
+    /// How long a request waits until the store has answered one command. Default 1 s, from
+    /// 1 ms to 60 s. A store that is always slower, such as a database, can ask for [more
+    /// time](crate::store::Store::timeout). If the process was suspended meanwhile, for example
+    /// with its virtual machine, the answer may have arrived but was not read yet. Then the
+    /// request waits once more for this time.
+    #[must_use]
+    pub fn store_timeout(mut self, store_timeout: Duration) -> Self {
+        self.store_timeout = store_timeout;
+        self
+    }
+
+    /// How long the store may answer neither a command nor a new handshake before it counts as
+    /// down. The period begins when a command has failed, and requests wait during it. Default
+    /// 2 s, from 100 ms to 60 s. A store that refuses connections is down at once.
+    #[must_use]
+    pub fn store_grace_period(mut self, store_grace_period: Duration) -> Self {
+        self.store_grace_period = store_grace_period;
+        self
+    }
+
+    /// The largest request body of a request with a key. Default 16 MiB. A request with a
+    /// larger body gets a 413. A higher `DefaultBodyLimit` raises this limit, and a lower one
+    /// still applies. This limit applies even if the handler does not read the body, because
+    /// the body is always compared with the body of a retry.
+    #[must_use]
+    pub fn max_request_bytes(mut self, max_request_bytes: usize) -> Self {
+        self.max_request_bytes = max_request_bytes;
+        self
+    }
+
+    /// How long a request with a key or a transaction waits for each KiB of its body. Default
+    /// 30 s, from 1 s to 1 h. After this time the request gets a 408. With the option `key`, or
+    /// without a key, the extractor or the handler gets a read error instead.
+    #[must_use]
+    pub fn upload_timeout(mut self, upload_timeout: Duration) -> Self {
+        self.upload_timeout = upload_timeout;
+        self
+    }
+
+    /// The largest response body that is stored. Default 1 MiB. The first client still gets a
+    /// larger response, but a retry gets a 409. The store must return a stored response within
+    /// `store_timeout`, so raise that timeout together with this limit.
+    #[must_use]
+    pub fn max_response_bytes(mut self, max_response_bytes: usize) -> Self {
+        self.max_response_bytes = max_response_bytes;
+        self
+    }
+
+    /// How many handlers of requests with a key run at the same time. Default 4096. Further
+    /// requests get a 503. A caller also gets a 503 if it already uses as many slots as are
+    /// still free, so one caller gets at most half of them. All work of `once` counts as one
+    /// caller. This does not apply to a shared scope.
+    #[must_use]
+    pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
+        self.max_in_flight = max_in_flight;
+        self
+    }
+
+    /// How many duplicates wait for the same key at the same time. Default 1000. Further
+    /// duplicates get a 409 at once.
+    #[must_use]
+    pub fn max_waiters_per_key(mut self, max_waiters_per_key: usize) -> Self {
+        self.max_waiters_per_key = max_waiters_per_key;
+        self
+    }
+
+    /// How long one attempt of [`Steps::call`](crate::Steps::call) may take. After this time the
+    /// call is cancelled, and its step is in doubt. Default 30 s, from 1 ms to 1 h.
+    #[must_use]
+    pub fn call_timeout(mut self, call_timeout: Duration) -> Self {
+        self.call_timeout = call_timeout;
+        self
+    }
+
+    /// How long a call can still take effect at its provider after `call_timeout`. An operator
+    /// can decide a step in doubt only after both times have passed, and retries stop that much
+    /// before the provider forgets the key. Default 60 s, from 1 ms to 24 h.
+    #[must_use]
+    pub fn call_grace_period(mut self, call_grace_period: Duration) -> Self {
+        self.call_grace_period = call_grace_period;
+        self
+    }
+
+    /// How many open journals one caller may have. Then the first step of a new request fails
+    /// with a 429. Retries are never stopped, and a shared scope has no limit. The limit is
+    /// approximate: concurrent requests can exceed it. Callers that are identified by `Basic`
+    /// credentials share 65,536 counters, because the store must not get a full digest of a
+    /// password. Default 10,000, because the sender of a webhook is a single caller.
+    #[must_use]
+    pub fn max_open_journals_per_caller(mut self, max_open_journals_per_caller: usize) -> Self {
+        self.max_open_journals_per_caller = max_open_journals_per_caller;
+        self
+    }
+
+    /// What happens to a request if the store fails before the handler has run. Default
+    /// [`OnStoreFailure::Open`]. Handlers with the option `required` or `key`, and protocols
+    /// that require a key, ignore this setting, and their requests get a 503.
+    #[must_use]
+    pub fn on_store_failure(mut self, on_store_failure: OnStoreFailure) -> Self {
+        self.on_store_failure = on_store_failure;
+        self
+    }
+
+    /// The header with the key. Default `Idempotency-Key`.
+    #[must_use]
+    pub fn header(mut self, header: HeaderName) -> Self {
+        self.header = header;
+        self
+    }
+
+    /// The header that marks a replay. Default `X-Idempotent-Replay`.
+    #[must_use]
+    pub fn replay_header(mut self, replay_header: HeaderName) -> Self {
+        self.replay_header = replay_header;
+        self
     }
 
     /// How long a call can take effect after it began.
@@ -323,8 +386,8 @@ macro_rules! parsed_settings {
 
 parsed_settings!(bool, u16, u32, usize, String, HeaderName);
 
-/// Reads a value from a configuration file. A number may be written as a text, because formats such
-/// as environment variables contain only texts.
+/// Reads a value from a configuration file. A number may be written as a string, because formats
+/// such as environment variables contain only strings.
 fn read<T: Setting>(
     name: &str,
     value: Option<Value>,
@@ -359,11 +422,9 @@ fn check_range<T: Setting + PartialOrd>(
     range: &RangeInclusive<T>,
 ) -> Option<String> {
     (!range.contains(value)).then(|| {
-        let (value, min, max) = (
-            value.to_text(),
-            range.start().to_text(),
-            range.end().to_text(),
-        );
+        let value = value.to_text();
+        let min = range.start().to_text();
+        let max = range.end().to_text();
         format!("`{name}` is {value}, not between {min} and {max}")
     })
 }

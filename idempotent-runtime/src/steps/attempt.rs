@@ -1,4 +1,4 @@
-//! How far one run of a handler has come in its journal.
+//! The progress of one run of a handler through its journal.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub(super) struct Progress {
 pub(crate) enum Ending {
     /// Neither this attempt nor an earlier one has reached a step.
     NoSteps,
-    /// The last step has failed, the handler has panicked, or a recorded step was not met. No
+    /// The last step has failed, the handler has panicked, or a recorded step was not reached. No
     /// response is final.
     Incomplete,
     /// All steps have returned `Ok`.
@@ -42,7 +42,7 @@ pub(crate) enum Ending {
     Finished,
 }
 
-/// Is told the name of a step and what happens to it. A crash test puts it into the extensions of a
+/// A callback for the events of each step. A crash test puts it into the extensions of a
 /// request.
 pub(crate) type Observer = Arc<dyn Fn(&str, StepEvent<'_>) + Send + Sync>;
 
@@ -58,8 +58,8 @@ pub(crate) enum StepEvent<'a> {
         )]
         &'a super::StepError,
     ),
-    /// The handler has returned before it met this recorded step.
-    NotMet,
+    /// The handler has returned before it reached this recorded step.
+    NotReached,
     /// All steps have succeeded, but the response after this last one is not final.
     LeftOpen,
 }
@@ -93,9 +93,9 @@ impl Attempt {
                     key = %request.key,
                     handler = request.policy.handler,
                     step = step.name,
-                    "a retry has returned before it met a recorded step, so its response is not stored and the journal stays open: read what can change between attempts in `steps.value`"
+                    "a retry has returned before it reached a recorded step, so its response is not stored and the journal stays open: read what can change between attempts in `steps.value`"
                 );
-                self.notify(&step.name, StepEvent::NotMet);
+                self.notify(&step.name, StepEvent::NotReached);
             }
             return Ending::Incomplete;
         }

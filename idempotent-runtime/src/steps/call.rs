@@ -47,8 +47,8 @@ impl<'a, T, E> Call<'a, T, E> {
         }
     }
 
-    /// Names the errors which prove that the provider has not seen the key, such as a refused
-    /// connection. A timeout or a 500 is no such proof.
+    /// Identifies the errors that prove that the provider has not seen the key, such as a refused
+    /// connection. A timeout or a 500 does not prove this.
     ///
     /// Such an error removes the step from the journal, unless an earlier try is in doubt. The call
     /// still returns the error, unless you add [`or_result`](Self::or_result).
@@ -92,10 +92,10 @@ impl<T, E> Call<'_, T, E, true> {
 }
 
 impl<T, E, const HAS_NO_EFFECT_IF: bool> Call<'_, T, E, HAS_NO_EFFECT_IF> {
-    /// The least time for which the provider promises to remember a key. Default 24 hours. Use zero
+    /// Sets how long the provider guarantees to retain a key. Default: 24 hours. Use zero
     /// for a provider without idempotency keys.
     ///
-    /// A call in doubt runs again only within this time after its first try, less
+    /// A call in doubt runs again only within this time after its first try, minus
     /// [`call_timeout`](crate::Settings::call_timeout) and
     /// [`call_grace_period`](crate::Settings::call_grace_period). Later retries get a 409 until an
     /// [operator](crate::operator) decides.
@@ -165,7 +165,7 @@ async fn write_ahead(
     step.last_try = None;
     current.write().await?;
 
-    // Only the answer to the write has the current time of the store.
+    // Only the reply to the write has the current time of the store.
     if was_in_doubt && current.journal.needs_decision() {
         let message = "may have taken effect, and cannot run again, because the provider may have forgotten its key: ask the provider, and call `IdempotencyRuntime::decide`";
         return Err(current.error(StepErrorKind::OutcomeUnknown, message));

@@ -1,4 +1,4 @@
-//! What all kinds of steps do: meet the journal, write to it, and read the result back.
+//! What all kinds of steps do: match the journal, write to it, and read the result back.
 
 use std::{error::Error, sync::Arc};
 
@@ -97,7 +97,7 @@ impl<'a> CurrentStep<'a> {
         drop(progress);
 
         if let Some(error) = input_error {
-            let message = "did not run, because its input cannot be written as JSON";
+            let message = "did not run, because its input cannot be serialized as JSON";
             return Err(current.error_from(StepErrorKind::Misuse, message, error));
         }
         if !unfinished.is_same(&current.step) {
@@ -139,7 +139,7 @@ impl<'a> CurrentStep<'a> {
 
     pub(super) fn set_result(&mut self, value: &impl Serialize) -> Result<(), StepError> {
         let json = serde_json::to_string(value).map_err(|error| {
-            let message = "has a result that cannot be written as JSON: change its type";
+            let message = "has a result that cannot be serialized as JSON: change its type";
             self.error_from(StepErrorKind::InvalidResult, message, error)
         })?;
         if json.len() > self.request.engine.settings.max_response_bytes {
@@ -185,7 +185,7 @@ impl<'a> CurrentStep<'a> {
         self.confirm(swap)
     }
 
-    /// Handles the answer to a write of the journal.
+    /// Handles the reply to a write of the journal.
     pub(super) fn confirm(&mut self, swap: store::Result<Swap>) -> Result<(), StepError> {
         let Swap::Written { at } = swap.map_err(|error| self.store_failed(error))? else {
             let message = "was not stored, because the journal has changed, or the lease has expired: a retry continues from the journal";
@@ -244,7 +244,7 @@ impl<'a> CurrentStep<'a> {
         } else if recorded.kind != self.step.kind {
             format!("ran it as a step of the kind `{:?}`", recorded.kind)
         } else {
-            "ran it with another input".to_owned()
+            "ran it with a different input".to_owned()
         };
         let message = format!(
             "did not run, because this retry has diverged: an earlier attempt {difference}. Read what can change between attempts in `steps.value`"

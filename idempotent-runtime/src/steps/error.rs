@@ -17,7 +17,7 @@ pub struct StepError {
 }
 
 /// The kinds of [`StepError`], with the status of their responses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StepErrorKind {
     /// Your function has returned an error, which is the [`source`](std::error::Error::source). A
@@ -29,7 +29,7 @@ pub enum StepErrorKind {
     /// An earlier try may have taken effect, and the provider may have forgotten its key. An
     /// [operator](crate::operator) must decide. 409.
     OutcomeUnknown,
-    /// The journal has another step, or another input, at this position. The step did not run. 409.
+    /// The journal has a different step or input, at this position. The step did not run. 409.
     Diverged,
     /// A retry or an operator has taken over the key, or an earlier write of this request was
     /// stored without a reply. The retry of the client continues from the journal. 409.
@@ -41,20 +41,20 @@ pub enum StepErrorKind {
     /// did not run. 429.
     TooManyJournals,
     /// The result is larger than [`max_response_bytes`](crate::Settings::max_response_bytes), or
-    /// cannot be written as JSON and read back. 500.
+    /// does not round-trip through JSON. 500.
     InvalidResult,
-    /// The step cannot run as the service is written. The message says what to change. 500.
+    /// The service uses the API incorrectly. The message says what to change. 500.
     Misuse,
 }
 
 impl StepError {
-    /// What kind of failure this is.
+    /// Returns the kind of this error.
     #[must_use]
     pub fn kind(&self) -> StepErrorKind {
         self.kind
     }
 
-    /// The name of the step.
+    /// Returns the name of the step.
     #[must_use]
     pub fn step(&self) -> &str {
         &self.step

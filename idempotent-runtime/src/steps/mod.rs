@@ -28,7 +28,7 @@ use crate::store::{EntryVersion, journal::StepKind};
 /// stopped.
 ///
 /// - Every effect goes into a step.
-/// - `Ok` is the provider's answer, and every retry sees the same answer: a declined card is an
+/// - `Ok` is the provider's result, and every retry sees the same result: a declined card is an
 ///   `Ok`.
 /// - `Err` means "try again later".
 ///
@@ -53,11 +53,11 @@ use crate::store::{EntryVersion, journal::StepKind};
 /// [`IdempotencyLayer`](crate::IdempotencyLayer). Helper functions take a `&mut Steps`. A request
 /// without a key gets a 400, and while the store is down requests get a 503.
 ///
-/// The store keeps the steps of a key in a journal. A retry must meet them in the same order, with
+/// The store keeps the steps of a key in a journal. A retry must reach them in the same order, with
 /// the same names and inputs. The journal stays open, and [operators](crate::operator) can see it,
-/// until the handler has met all steps and returns a final response: a 2xx (or what your `verdict`
-/// stores), a 402, or any response after [`finish`](Self::finish). Retries get that response for a
-/// week.
+/// until the handler has reached all steps and returns a final response: a 2xx (or what your
+/// `verdict` stores), a 402, or any response after [`finish`](Self::finish). Retries get that
+/// response for a week.
 ///
 /// The [guide](crate::guide::steps) shows a fallback provider and a refund.
 pub struct Steps {
@@ -76,10 +76,10 @@ impl Steps {
     /// effect. For a provider without idempotency keys, set [`key_lifetime`](Call::key_lifetime) to
     /// zero.
     ///
-    /// `input` is everything that the call sends, such as the amount. A retry with another input is
-    /// rejected, so do not use a `HashSet`, whose order changes. The result is stored as JSON, and
-    /// the handler always gets it as read back from this JSON. A try is cancelled after the
-    /// [`call_timeout`](crate::Settings::call_timeout).
+    /// `input` is everything that the call sends, such as the amount. A retry with a different
+    /// input is rejected, so do not use a `HashSet`, whose order changes. The result is stored as
+    /// JSON, and the handler always gets it as read back from this JSON. A try is cancelled after
+    /// the [`call_timeout`](crate::Settings::call_timeout).
     ///
     /// # Errors
     ///
@@ -104,8 +104,8 @@ impl Steps {
     /// Once the request has had an effect, every retry gets the same value. `read` itself must have
     /// no effect.
     ///
-    /// `input` is what the value is read for, such as the item whose price it is. A retry with
-    /// another input is rejected, so that it cannot use the old value for something else.
+    /// `input` is what the value is read for, such as the item whose price it is. A retry with a
+    /// different input is rejected, so that it cannot use the old value for something else.
     ///
     /// ```
     /// # use idempotent_runtime::{StepError, Steps};
@@ -120,7 +120,7 @@ impl Steps {
     ///
     /// # Errors
     ///
-    /// As [`call`](Self::call), but a value is never in doubt.
+    /// Same as [`call`](Self::call), but a value is never in doubt.
     pub async fn value<T, E, Fut>(
         &mut self,
         name: &str,
@@ -157,7 +157,8 @@ impl Steps {
     }
 
     /// Makes the response of the handler final, whatever its status. Call this after a refund, for
-    /// example. It has no effect if the last step has failed, or if a recorded step was not met.
+    /// example. It has no effect if the last step has failed, or if a recorded step was not
+    /// reached.
     pub fn finish(&mut self) {
         self.attempt.progress.lock().is_finished = true;
     }

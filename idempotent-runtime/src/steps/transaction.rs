@@ -22,7 +22,7 @@ impl Steps {
     /// stored. Your rows and the result are committed together, so the step takes effect exactly
     /// once and is never in doubt. If `work` returns `Err`, the transaction is rolled back.
     ///
-    /// The [store](crate::Builder::store) of the runtime must be a `PostgresStore` or an
+    /// The [store](crate::RuntimeBuilder::store) of the runtime must be a `PostgresStore` or an
     /// `SqliteStore`, and the transaction runs in its pool. `input` is as in [`call`](Self::call).
     /// Do not call other services in `work`, and do not send `COMMIT` or `ROLLBACK`.
     ///
@@ -46,7 +46,8 @@ impl Steps {
     ///
     /// # Errors
     ///
-    /// As [`call`](Self::call). With another store, the kind is [`Misuse`](StepErrorKind::Misuse).
+    /// Same as [`call`](Self::call). With another store, the kind is
+    /// [`Misuse`](StepErrorKind::Misuse).
     pub async fn transaction<DB, T, E>(
         &mut self,
         name: &str,
@@ -102,7 +103,7 @@ fn journal_database<DB: SqlDatabase>(step: &CurrentStep<'_>) -> Result<SqlStore<
     let store = step.request.store().sql_store();
     store.and_then(|store| store.downcast_ref().cloned()).ok_or_else(|| {
         let message = format!(
-            "did not run, because its transaction must also write the journal, which is not in {0}: give `Builder::store` a store in your {0} database",
+            "did not run, because its transaction must also write the journal, which is not in {0}: give `RuntimeBuilder::store` a store in your {0} database",
             DB::NAME
         );
         step.error(StepErrorKind::Misuse, &message)

@@ -1,4 +1,4 @@
-//! Makes a store from your cache and your lock.
+//! A store built from a cache and a lock.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::{runtime::Handle, time::timeout};
 use super::{Entry, EntryVersion, Put, StorageKey, Store, StoreError, Swap, Token, format};
 use crate::{
     clock,
-    lock::{DistributedLock, Guard, StripedLock},
+    lock::{DistributedLock, LockGuard, StripedLock},
     metrics::RouteMetrics,
     store,
 };
@@ -20,8 +20,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// If a process dies, its locks expire after this time. It is longer than `WRITE_TIMEOUT`, so that
 /// no lock expires during a write.
 const LOCK_TTL: Duration = Duration::from_secs(20);
-/// How long a command waits for the lock of its key. The time limit of the command is longer, so
-/// the command still gives an answer if the lock stays busy.
+/// How long a command waits for the lock of its key. The timeout of the command is longer, so
+/// the command still gives a reply if the lock stays busy.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 /// While a command waits for the lock of a key, it reads the entry of this key again at this
 /// interval. If another request has stored a record in the meantime, the command no longer needs
@@ -31,10 +31,10 @@ const LOCK_INTERVAL: Duration = Duration::from_millis(10);
 /// valid claim. The engine uses it only to see that the lease has not expired.
 const LEASE_LEFT: Duration = Duration::from_millis(100);
 const BUSY: &str = "other requests hold the lock of this key for too long";
-/// Some caches refuse a shorter expiry.
+/// Some caches reject a shorter expiry.
 const MIN_EXPIRY: Duration = Duration::from_millis(1);
 
-/// A cache of your own, in which a [`LockedStore`] keeps claims and records.
+/// A cache in which a [`LockedStore`] keeps claims and records.
 ///
 /// Implement [`get`](Self::get), [`set`](Self::set) and [`remove`](Self::remove) as `async fn`. The
 /// other methods have defaults.
@@ -84,7 +84,7 @@ pub trait Cache: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The cache does not work. Choose the error as in [`Store::probe`]: a timeout is
+    /// The cache is unavailable. Choose the error as in [`Store::probe`]: a timeout is
     /// [`StoreError::no_answer`].
     fn probe(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
         async { self.get("probe").await.map(drop) }
@@ -152,7 +152,7 @@ pub trait Cache: Send + Sync + 'static {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// // With several replicas, use a lock that all of them share.
 /// let store = LockedStore::new(MyCache::default()).lock(InProcessLock::new());
-/// let runtime = IdempotencyRuntime::builder().caller(Caller::shared()).store(store).build()?;
+/// let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store).build()?;
 /// let app = Router::new().route("/shout", post(shout)).layer(Extension(runtime));
 ///
 /// let attempt = || Request::post("/shout").header("Idempotency-Key", "k").body(Body::from("tea"));
@@ -169,7 +169,7 @@ pub struct LockedStore<C> {
 }
 
 impl<C: Cache> LockedStore<C> {
-    /// Makes a store that uses this cache and [its lock](Cache::lock).
+    /// Creates a store that uses this cache and [its lock](Cache::lock).
     pub fn new(cache: C) -> Self {
         RouteMetrics::unknown().begin_failures(&["read", "write", "lock"]);
         Self {
@@ -188,7 +188,7 @@ impl<C: Cache> LockedStore<C> {
         }
     }
 
-    async fn acquire(&self, key: &str) -> Result<Option<Box<dyn Guard>>, StoreError> {
+    async fn acquire(&self, key: &str) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
         static PROCESS_LOCK: Lazy<StripedLock> = Lazy::new(|| {
             tracing::warn!(
                 "a `LockedStore` without a lock protects only one process: if there are several replicas, add a lock that they share, such as `RedisLock`"
@@ -216,7 +216,7 @@ impl<C: Cache> LockedStore<C> {
         &self,
         key: &str,
         may_change: impl Fn(&Entry) -> bool,
-    ) -> Result<(Option<Entry>, Option<Box<dyn Guard>>), StoreError> {
+    ) -> Result<(Option<Entry>, Option<Box<dyn LockGuard>>), StoreError> {
         let deadline = clock::now() + LOCK_TIMEOUT;
         let mut guard = None;
         loop {
@@ -232,7 +232,7 @@ impl<C: Cache> LockedStore<C> {
     /// Writes an entry, or removes the stored one if `entry` is `None`. Then releases the lock.
     async fn write(
         &self,
-        guard: Box<dyn Guard>,
+        guard: Box<dyn LockGuard>,
         key: String,
         entry: Option<Entry>,
         lifetime: Duration,
@@ -288,7 +288,7 @@ fn lease_key(key: &str) -> String {
 /// done, even if the caller is dropped before. Otherwise the change could overwrite the entry of
 /// another request.
 async fn finish(
-    guard: Box<dyn Guard>,
+    guard: Box<dyn LockGuard>,
     change: impl Future<Output = Result<(), StoreError>> + Send + 'static,
 ) -> Result<(), StoreError> {
     let change = Handle::current().spawn(async move {
@@ -301,7 +301,7 @@ async fn finish(
     let changed = async { change.await.unwrap_or_else(ended) };
     let changed = counted("write", "the cache could not be written", changed).await;
     // The cache was read without an error just before, so only writes fail. Retries still get their
-    // records. A write without an answer does not show that the cache is read-only.
+    // records. A write without a reply does not show that the cache is read-only.
     changed.map_err(|error| {
         if error.is_no_answer() {
             error
@@ -312,7 +312,7 @@ async fn finish(
 }
 
 /// Runs a command. If the command fails, counts the failure and returns an error with the message
-/// `failure`. A command that is dropped before its answer also counts as a failure.
+/// `failure`. A command that is dropped before its reply also counts as a failure.
 async fn counted<T>(
     operation: &'static str,
     failure: &'static str,
@@ -334,7 +334,7 @@ impl<C: Cache> Store for LockedStore<C> {
         let key = key.to_string();
         let may_write = |stored: &Entry| entry.may_replace(stored);
         match self.read_locked(&key, may_write).await? {
-            (Some(stored), _) if !may_write(&stored) => Ok(Put::Refused { stored }),
+            (Some(stored), _) if !may_write(&stored) => Ok(Put::Rejected { stored }),
             (stored, Some(guard)) => {
                 self.write(guard, key, Some(entry), lifetime).await?;
                 Ok(Put::Written {
@@ -372,7 +372,7 @@ impl<C: Cache> Store for LockedStore<C> {
         let is_expected = |stored: &Entry| stored.version() == expected;
         let (stored, guard) = self.read_locked(&key, is_expected).await?;
         if !stored.as_ref().is_some_and(is_expected) {
-            return Ok(Swap::Refused { stored });
+            return Ok(Swap::Rejected { stored });
         }
         let guard = guard.ok_or_else(|| StoreError::busy(BUSY))?;
         self.write(guard, key, new, lifetime).await?;
@@ -388,7 +388,7 @@ impl<C: Cache> Store for LockedStore<C> {
             .map_err(|error| error.with_message("the cache does not work"))?;
         if let Some(lock) = &self.lock {
             // The lock may use another server than the cache.
-            store::probe::set_reachable(false);
+            store::probe::reset_reachable();
             lock.probe()
                 .await
                 .map_err(|error| error.with_message("the lock does not work"))?;

@@ -1,5 +1,5 @@
-//! The steps of a request in a store: claim the key, renew the claim, then replace the claim by a
-//! record or release it. All stores share this code. These functions never change a journal.
+//! The lifecycle of a claim: claim the key, renew the claim, then replace the claim with a record
+//! or release it. All stores share this code. These functions never change a journal.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use super::{
     Claim, Entry, Fingerprint, JournalEntry, Put, Record, StorageKey, Store, StoreError, Token,
 };
 
-/// The answer to [`claim`].
+/// The result of [`claim`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClaimOutcome {
     /// The request may run.
@@ -25,19 +25,19 @@ pub enum ClaimOutcome {
         /// request cannot be read, because it is in a transaction that is still open.
         lease_left: Option<Duration>,
     },
-    /// The lease of another request with this key has expired. Nobody knows whether that request
-    /// has succeeded. This is only possible if the store keeps claims longer than their lease, as
-    /// with `on_lost_run = "unknown"`.
+    /// The lease of another request with this key has expired. The outcome of that request is
+    /// unknown. This is only possible if the store keeps claims longer than their lease, as with
+    /// `on_lost_run = "unknown"`.
     LeaseExpired {
         /// The fingerprint of the other request.
         fingerprint: Fingerprint,
     },
 }
 
-/// The answer to [`renew`].
+/// The result of [`renew`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RenewOutcome {
-    /// The lease of the claim has started again.
+    /// The lease was renewed.
     Renewed,
     /// The store had no entry for this key any more, so the claim was written again.
     Restored,
@@ -49,7 +49,7 @@ pub enum RenewOutcome {
     Completed(Arc<Record>),
 }
 
-/// The answer to [`complete`], which stores the record of a successful request.
+/// The result of [`complete`], which stores the record of a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CompleteOutcome {
     /// The record is stored.
@@ -64,7 +64,7 @@ pub enum CompleteOutcome {
 }
 
 /// Claims the key for a request. Also succeeds if the store already has a claim of the same
-/// request. This happens if the answer to an earlier command was lost.
+/// request. This happens if the reply to an earlier command was lost.
 ///
 /// The store keeps the claim for `lifetime`. If `lifetime` is longer than the lease, a request that
 /// arrives after the lease gets [`ClaimOutcome::LeaseExpired`].
@@ -85,18 +85,18 @@ pub async fn claim(
 pub(crate) fn claim_outcome(put: Put, fingerprint: Fingerprint) -> ClaimOutcome {
     match put {
         Put::Written { .. } => ClaimOutcome::Claimed,
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Journal(journal),
         } => ClaimOutcome::Journal(journal),
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Record { record, .. },
         } => ClaimOutcome::Completed(record),
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Claim(other),
         } if other.lease.is_zero() => ClaimOutcome::LeaseExpired {
             fingerprint: other.fingerprint,
         },
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Claim(other),
         } => ClaimOutcome::InProgress {
             fingerprint: other.fingerprint,
@@ -109,7 +109,7 @@ pub(crate) fn claim_outcome(put: Put, fingerprint: Fingerprint) -> ClaimOutcome 
     }
 }
 
-/// Starts the lease of a claim again. If the claim has expired and the store has removed it, writes
+/// Renews the lease of a claim. If the claim has expired and the store has removed it, writes
 /// the claim again.
 ///
 /// # Errors
@@ -129,13 +129,13 @@ pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {
     match put {
         Put::Written { replaced: Some(_) } => RenewOutcome::Renewed,
         Put::Written { replaced: None } => RenewOutcome::Restored,
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Journal(journal),
         } => RenewOutcome::Journal(journal),
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Record { record, .. },
         } => RenewOutcome::Completed(record),
-        Put::Refused {
+        Put::Rejected {
             stored: Entry::Claim(_),
         }
         | Put::Locked => RenewOutcome::Lost,
@@ -147,8 +147,7 @@ pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {
 ///
 /// # Errors
 ///
-/// The store has failed, but it may have stored the record. You can safely call this function
-/// again.
+/// The store has failed, but it may have stored the record. It is safe to retry.
 pub async fn complete(
     store: &dyn Store,
     key: &StorageKey,
@@ -156,42 +155,25 @@ pub async fn complete(
     record: Arc<Record>,
     retention: Duration,
 ) -> Result<CompleteOutcome, StoreError> {
-    Ok(
-        match store
-            .put(key, Entry::Record { token, record }, retention)
-            .await?
-        {
-            Put::Refused {
-                stored:
-                    Entry::Record {
-                        token: other,
-                        record,
-                    },
-            } if other != token => CompleteOutcome::Completed(record),
-            Put::Written {
-                replaced: Some(other),
-            } if other != token => CompleteOutcome::ReplacedOther,
-            Put::Refused {
-                stored: Entry::Journal(journal),
-            } => CompleteOutcome::Journal(journal),
-            Put::Written { .. }
-            | Put::Refused {
-                stored: Entry::Record { .. },
-            } => CompleteOutcome::Stored,
-            Put::Refused {
-                stored: Entry::Claim(_),
-            } => {
-                return Err(StoreError::unavailable(
-                    "the store has refused to replace a claim by a record: its `put` does not keep the rules of `Entry::may_replace`",
-                ));
-            }
-            Put::Locked => {
-                return Err(StoreError::unavailable(
-                    "the record was not stored, because an open transaction has locked its key",
-                ));
-            }
+    let entry = Entry::Record { token, record };
+    match store.put(key, entry, retention).await? {
+        Put::Written {
+            replaced: Some(other),
+        } if other != token => Ok(CompleteOutcome::ReplacedOther),
+        Put::Written { .. } => Ok(CompleteOutcome::Stored),
+        Put::Rejected { stored } => match stored {
+            // An earlier attempt stored this record, but its reply was lost.
+            Entry::Record { token: owner, .. } if owner == token => Ok(CompleteOutcome::Stored),
+            Entry::Record { record, .. } => Ok(CompleteOutcome::Completed(record)),
+            Entry::Journal(journal) => Ok(CompleteOutcome::Journal(journal)),
+            Entry::Claim(_) => Err(StoreError::unavailable(
+                "the store did not replace a claim with a record: its `put` must follow the rules of `Entry::may_replace`",
+            )),
         },
-    )
+        Put::Locked => Err(StoreError::unavailable(
+            "the record was not stored, because an open transaction has locked its key",
+        )),
+    }
 }
 
 /// Removes the claim of a request that did not succeed, so that a retry can run. If another request
@@ -199,8 +181,7 @@ pub async fn complete(
 ///
 /// # Errors
 ///
-/// The store has failed, but it may have removed the claim. You can safely call this function
-/// again.
+/// The store has failed, but it may have removed the claim. It is safe to retry.
 pub async fn release(
     store: &dyn Store,
     key: &StorageKey,

@@ -48,10 +48,10 @@ struct Response<'a> {
     /// field required. Otherwise serde would accept a damaged record without it.
     #[serde(deserialize_with = "Option::deserialize")]
     body: Option<usize>,
-    /// When the request has ended, in seconds since 1970.
+    /// When the request has ended, in seconds since the Unix epoch.
     #[serde(default, skip_serializing_if = "is_default")]
     seconds: u64,
-    /// True if nobody knows whether the request has taken effect.
+    /// True if the outcome of the request is unknown.
     #[serde(default, skip_serializing_if = "is_default")]
     is_unknown: bool,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -103,7 +103,7 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
     // Most headers need less than 256 bytes, so the bytes are rarely copied.
     bytes.reserve(256 + response.body.unwrap_or_default());
     serde_json::to_writer(&mut bytes, &response).map_err(|error| {
-        StoreError::unavailable("the response cannot be written as JSON").because(error)
+        StoreError::unavailable("the response cannot be serialized as JSON").because(error)
     })?;
     bytes.push(b'\n');
     bytes.extend_from_slice(record.body.as_deref().unwrap_or_default());
@@ -121,7 +121,7 @@ fn first_line(kind: &str, token: Token, fingerprint: Fingerprint, kept: Duration
     line
 }
 
-/// Reads an entry from bytes. Error texts say that the value is stored at `place`.
+/// Reads an entry from bytes. Error messages say that the value is stored at `location`.
 ///
 /// The bytes of a claim do not say how much of its lease is left. The function `lease_left` of the
 /// store computes this. Its argument is the time that the store keeps the claim after its lease,
@@ -132,11 +132,11 @@ fn first_line(kind: &str, token: Token, fingerprint: Fingerprint, kept: Duration
 /// This version of the library cannot read the value. Do not treat the key as free, because the
 /// value may be a record.
 pub(crate) fn read(
-    place: impl fmt::Display,
+    location: impl fmt::Display,
     value: &Bytes,
     lease_left: impl FnOnce(Duration) -> Duration,
 ) -> Result<Entry, StoreError> {
-    parse(value, lease_left).ok_or_else(|| unreadable(place, value))
+    parse(value, lease_left).ok_or_else(|| unreadable(location, value))
 }
 
 fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option<Entry> {
@@ -197,14 +197,14 @@ fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option
 }
 
 /// The error for a value that this version cannot read.
-pub(crate) fn unreadable(place: impl fmt::Display, value: &[u8]) -> StoreError {
+pub(crate) fn unreadable(location: impl fmt::Display, value: &[u8]) -> StoreError {
     let reason = match value.strip_prefix(b"IDP") {
         None => "another program has written this value: give each service its own namespace",
         Some([b'1', ..]) => "this value is damaged: delete it if its request can safely run again",
         Some(_) => "another version of this library wrote this value: upgrade all replicas",
     };
     StoreError::unreadable(format!(
-        "the value at {place} cannot be read, because {reason}"
+        "the value at {location} cannot be read, because {reason}"
     ))
 }
 
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_a_later_version_adds_are_ignored() {
+    fn fields_that_a_later_version_adds_are_ignored() {
         let [.., (text, entry)] = samples();
         let later = text.replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
         assert_ne!(later, text);

@@ -43,7 +43,7 @@ pub(crate) struct Content {
     /// Replaces the number of the week in new provider keys, after an operator has given up the old
     /// keys.
     pub(crate) salt: Option<u128>,
-    pub(crate) label: Label,
+    pub(crate) label: JournalLabel,
     /// The `retention` of the request, for a record that an operator writes.
     pub(crate) retention_ms: i64,
     pub(crate) steps: Vec<Step>,
@@ -72,7 +72,7 @@ impl Owner {
 /// Tells an operator which request a journal belongs to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Label {
+pub struct JournalLabel {
     /// The method and the route, such as `POST /orders/{id}`, or `once`. For a handler without a
     /// route, the name of the handler follows the method.
     pub route: String,
@@ -84,7 +84,7 @@ pub struct Label {
 }
 
 /// The kinds of steps.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StepKind {
@@ -232,10 +232,10 @@ impl Journal {
         match swap.await? {
             Swap::Written { at } => self.stamp(at),
             // The command was sent twice, because the first reply was lost.
-            Swap::Refused {
+            Swap::Rejected {
                 stored: Some(Entry::Journal(stored)),
             } if stored.version == self.version => *self = Self::read(&stored)?,
-            refused @ Swap::Refused { .. } => return Ok(refused),
+            rejected @ Swap::Rejected { .. } => return Ok(rejected),
         }
         Ok(Swap::Written {
             at: self.written_at,

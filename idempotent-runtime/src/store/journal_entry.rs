@@ -52,7 +52,7 @@ impl JournalEntry {
 }
 
 /// Whether a journal has recorded an effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum JournalState {
     /// No step has taken effect. The journal is not listed, and expires like a record.
     Empty,
@@ -63,7 +63,7 @@ pub enum JournalState {
 }
 
 impl JournalState {
-    /// True if the journal is listed. An open journal never expires and is never evicted.
+    /// Returns `true` if the journal is listed. An open journal never expires and is never evicted.
     #[must_use]
     pub fn is_open(self) -> bool {
         self != Self::Empty
@@ -116,7 +116,7 @@ pub enum JournalSet {
 }
 
 impl JournalSet {
-    /// True if `journal` belongs to this set.
+    /// Returns `true` if `journal` belongs to this set.
     #[must_use]
     pub fn contains(self, journal: &JournalEntry) -> bool {
         match self {

@@ -46,8 +46,8 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 
 /// Keeps claims and records in the memory of this process. All clones share the same entries.
 ///
-/// The records are lost when the process ends. A full store removes old records or refuses requests
-/// with new keys: see [`when_full`](Self::when_full). The store never removes the claim of a
+/// The records are lost when the process ends. A full store evicts old records or rejects requests
+/// with new keys: see [`when_full`](Self::when_full). The store never evicts the claim of a
 /// running handler.
 ///
 /// Journals, and the records that close them, are never evicted either. Once they use half of
@@ -58,7 +58,7 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 ///
 /// let store = MemoryStore::new()
 ///     .max_bytes(64 << 20)
-///     .when_full(WhenFull::Refuse);
+///     .when_full(WhenFull::Reject);
 /// assert!(store.is_empty());
 /// ```
 #[derive(Clone)]
@@ -78,12 +78,12 @@ pub struct MemoryStore {
 
 /// What a [`MemoryStore`] does when its records need more than
 /// [`max_bytes`](MemoryStore::max_bytes).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum WhenFull {
-    /// The oldest records are removed before their retention is over. If a client retries a request
-    /// whose record was removed, the handler runs again. The metric `idempotency.evicted` counts
-    /// the removed records, and `idempotency.effective_retention` shows how old they were.
+    /// The oldest records are evicted before their retention expires. If a client retries a request
+    /// whose record was evicted, the handler runs again. The metric `idempotency.evicted` counts
+    /// the evicted records, and `idempotency.effective_retention` shows how old they were.
     ///
     /// Records above 4 KiB get at most half of a full store, so a few large responses cannot evict
     /// all other records. Beyond that, the oldest of them lose their response. A retry of such a
@@ -95,12 +95,12 @@ pub enum WhenFull {
     ///
     /// The responses of requests that are already running are still stored, until the store is an
     /// eighth larger than `max_bytes`. After that, new records are stored without their response. A
-    /// retry is then refused, and the handler does not run.
-    Refuse,
+    /// retry is then rejected, and the handler does not run.
+    Reject,
 }
 
 impl MemoryStore {
-    /// A store of at most 256 MiB that removes the oldest records when it is full.
+    /// Creates a store of at most 256 MiB that evicts the oldest records when it is full.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -129,8 +129,8 @@ impl MemoryStore {
         })
     }
 
-    /// The memory for all records, in bytes. Default 256 MiB. The real use of memory may be 10 %
-    /// higher.
+    /// Sets the memory limit for all records, in bytes. Default: 256 MiB. Actual memory use may be
+    /// 10 % higher.
     #[must_use]
     pub fn max_bytes(mut self, bytes: usize) -> Self {
         if bytes < MIN_USEFUL_BYTES {
@@ -143,14 +143,14 @@ impl MemoryStore {
         self
     }
 
-    /// What happens when the store is full. Default [`WhenFull::Evict`].
+    /// Sets the policy for a full store. Default: [`WhenFull::Evict`].
     #[must_use]
     pub fn when_full(mut self, when_full: WhenFull) -> Self {
         self.when_full = when_full;
         self
     }
 
-    /// The number of entries. An expired record is counted until it is removed, which
+    /// Returns the number of entries. An expired record is counted until it is removed, which
     /// can take a minute.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -160,20 +160,20 @@ impl MemoryStore {
             .sum()
     }
 
-    /// True if there are no entries.
+    /// Returns `true` if there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The number of claims. Each claim belongs to a running request.
+    /// Returns the number of claims. Each claim belongs to a running request.
     #[must_use]
     pub fn in_progress(&self) -> usize {
         let shards = self.shards.iter().map(Mutex::lock);
         shards.map(|shard| shard.claims.len()).sum()
     }
 
-    /// How many bytes of memory all records need.
+    /// Returns the memory use of all records, in bytes.
     #[must_use]
     pub fn stored_bytes(&self) -> usize {
         self.stored_bytes.load(Relaxed)
@@ -198,7 +198,7 @@ impl MemoryStore {
     fn fit(&self, record: Arc<Record>) -> Arc<Record> {
         let room = match self.when_full {
             WhenFull::Evict => self.room_for_large_records(),
-            WhenFull::Refuse => self
+            WhenFull::Reject => self
                 .max_bytes
                 .saturating_add(self.max_bytes / 8)
                 .saturating_sub(self.stored_bytes()),
@@ -238,7 +238,7 @@ impl MemoryStore {
         true
     }
 
-    /// Removes the oldest records while the store is full. With [`WhenFull::Refuse`], removes only
+    /// Evicts the oldest records while the store is full. With [`WhenFull::Reject`], removes only
     /// expired records.
     fn make_room(&self, now: Instant) {
         while self.is_full() {
@@ -256,7 +256,7 @@ impl MemoryStore {
             if let Some((_, oldest)) = shard.records.front()
                 && !oldest.is_expired(now)
             {
-                if self.when_full == WhenFull::Refuse {
+                if self.when_full == WhenFull::Reject {
                     return;
                 }
                 metrics::evicted(1);
@@ -296,7 +296,7 @@ impl MemoryStore {
     /// Fails if `new` begins work for which there is no room. The outcome of work that has already
     /// begun is always accepted.
     fn check_room(&self, new: &Entry, stored: Option<&Entry>) -> Result<(), StoreError> {
-        let rejects_new_keys = self.when_full == WhenFull::Refuse && self.is_full();
+        let rejects_new_keys = self.when_full == WhenFull::Reject && self.is_full();
         let has_no_room_for_journals =
             rejects_new_keys || self.pinned_bytes.load(Relaxed) > self.max_bytes / 2;
         match (new, stored) {
@@ -482,7 +482,7 @@ impl Store for MemoryStore {
         self.make_room(now);
         let mut shard = self.shard(key);
         let stored = match self.read(&shard, key, now) {
-            Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Refused { stored }),
+            Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Rejected { stored }),
             stored => stored,
         };
         self.check_room(&entry, stored.as_ref())?;
@@ -518,7 +518,7 @@ impl Store for MemoryStore {
         let mut shard = self.shard(key);
         let stored = self.read(&shard, key, now);
         if stored.as_ref().map(Entry::version) != Some(expected) {
-            return Ok(Swap::Refused { stored });
+            return Ok(Swap::Rejected { stored });
         }
         let at = self.time();
         let Some(mut new) = new else {

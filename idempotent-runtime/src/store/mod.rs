@@ -11,8 +11,8 @@
 //!
 //! A store must have three methods. [`get`](Store::get) reads an entry. [`put`](Store::put) writes
 //! an entry if this entry may replace the stored one. [`remove`](Store::remove) removes a claim.
-//! The functions of the module [`claim_rules`] use `put` and `remove` for the steps in the picture:
-//! claim, renew, complete and release.
+//! The functions of the module [`claim_rules`] use `put` and `remove` for the transitions in the
+//! diagram: claim, renew, complete and release.
 //!
 //! The other methods are optional. [`swap`](Store::swap) lets
 //! operators decide and forget keys. [Steps](crate::Steps) need a store that also [keeps
@@ -23,7 +23,7 @@
 //!
 //! A service can use the cache that it already has as a store. See [`Cache`] and [`LockedStore`].
 //!
-//! # A store of your own
+//! # Custom stores
 //!
 //! Implement the three methods, and test your store with `testing::contract` (feature `testing`).
 //! This store keeps its entries in a map:
@@ -56,11 +56,16 @@
 //!         Ok(entries.get(key).and_then(Stored::read))
 //!     }
 //!
-//!     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put, StoreError> {
+//!     async fn put(
+//!         &self,
+//!         key: &StorageKey,
+//!         entry: Entry,
+//!         lifetime: Duration,
+//!     ) -> Result<Put, StoreError> {
 //!         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
 //!         let stored = entries.get(key).and_then(Stored::read);
 //!         match stored {
-//!             Some(stored) if !entry.may_replace(&stored) => Ok(Put::Refused { stored }),
+//!             Some(stored) if !entry.may_replace(&stored) => Ok(Put::Rejected { stored }),
 //!             stored => {
 //!                 entries.insert(*key, Stored { entry, written: Instant::now(), lifetime });
 //!                 Ok(Put::Written { replaced: stored.map(|claim| claim.token()) })
@@ -68,7 +73,11 @@
 //!         }
 //!     }
 //!
-//!     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
+//!     async fn remove(
+//!         &self,
+//!         key: &StorageKey,
+//!         token: Token,
+//!     ) -> Result<Option<Entry>, StoreError> {
 //!         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
 //!         let stored = entries.get(key).and_then(Stored::read);
 //!         if matches!(&stored, Some(Entry::Claim(claim)) if claim.token == token) {
@@ -116,6 +125,7 @@ pub use self::sql::PostgresStore;
 #[cfg(feature = "sqlite")]
 pub use self::sql::SqliteStore;
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::sql::{SqlDatabase, SqlStore, Table};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
@@ -135,9 +145,14 @@ pub type Result<T> = std::result::Result<T, StoreError>;
 
 /// Keeps one [`Entry`] under each key.
 ///
-/// The engine may drop the future of `put` or `remove` before it ends. The store may still carry
-/// out that command later, but it should not do so after a newer command with the same token.
-/// Otherwise a claim could come back after its release.
+/// The engine may drop the future of `put` or `remove` before it ends. The store may still execute
+/// that command later, but it should not do so after a newer command with the same token. Otherwise
+/// a claim could come back after its release.
+///
+/// # Errors
+///
+/// A method returns a [`StoreError`] if the store fails or an entry is unreadable. A failed write
+/// may still have been applied. Never report a failure as a free key: the request would run again.
 #[async_trait]
 pub trait Store: Any + Send + Sync {
     /// Returns the entry under `key`, unless it has expired.
@@ -193,16 +208,16 @@ pub trait Store: Any + Send + Sync {
         Err(StoreError::unsupported("this store has no journals"))
     }
 
-    /// True if the store keeps an [`Entry::Journal`], and implements [`swap`](Self::swap),
-    /// [`list_journals`](Self::list_journals), [`count_journals`](Self::count_journals) and
-    /// [`namespace`](Self::namespace). Other stores never get a journal, and only serve requests
-    /// without steps.
+    /// Returns `true` if the store keeps an [`Entry::Journal`], and implements
+    /// [`swap`](Self::swap), [`list_journals`](Self::list_journals),
+    /// [`count_journals`](Self::count_journals) and [`namespace`](Self::namespace). Other stores
+    /// never get a journal, and only serve requests without steps.
     fn has_journals(&self) -> bool {
         false
     }
 
-    /// The name of the service. Provider keys depend on it, so that two services with one account
-    /// at a provider never send the same key.
+    /// Returns the name of the service. Provider keys depend on it, so that two services with one
+    /// account at a provider never send the same key.
     #[expect(
         clippy::unnecessary_literal_bound,
         reason = "stores return a borrowed name"
@@ -212,7 +227,7 @@ pub trait Store: Any + Send + Sync {
     }
 
     /// Waits until the entry under `key` has changed. This method is optional. Without it, a
-    /// duplicate waits longer, until the engine asks the store again.
+    /// duplicate waits longer, until the engine polls the store.
     async fn changed(&self, key: &StorageKey) {
         let _ = key;
         pending::<()>().await;
@@ -244,20 +259,20 @@ pub trait Store: Any + Send + Sync {
         Ok(0)
     }
 
-    /// True if the entries are in the memory of this process. Such a store always answers, and its
-    /// claims need no renewal because they disappear together with the process.
+    /// Returns `true` if the entries are in the memory of this process. Such a store always
+    /// answers, and its claims need no renewal because they disappear together with the process.
     fn is_in_process(&self) -> bool {
         false
     }
 
-    /// How long one command may take while the store is healthy. The engine waits for this time or
+    /// Returns the timeout of one command on a healthy store. The engine waits for this time or
     /// for [`Settings::store_timeout`](crate::Settings::store_timeout), whichever is longer.
     fn timeout(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// The SQL store in which the transactions of handlers and steps run. A store that wraps
-    /// another store forwards this method. Other stores keep the default.
+    /// Returns the SQL store in which the transactions of handlers and steps run. A store that
+    /// wraps another store forwards this method. Other stores keep the default.
     fn sql_store(&self) -> Option<&dyn Any> {
         None
     }
@@ -333,7 +348,9 @@ impl<S: Store + ?Sized> Store for Arc<S> {
     }
 }
 
-/// What is stored under a key.
+/// The value that is stored under a key.
+///
+/// This enum is exhaustive, because a store must handle every kind of entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     /// A request with this key is running.
@@ -350,9 +367,10 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// True if `put` may replace the `stored` entry by this one. Nothing replaces a record, so the
-    /// first success wins. A record replaces every claim. A claim replaces only a claim with the
-    /// same token. `put` writes a journal only under a free key, and never replaces one.
+    /// Returns `true` if `put` may replace the `stored` entry by this one. Nothing replaces a
+    /// record, so the first success wins. A record replaces every claim. A claim replaces only a
+    /// claim with the same token. `put` writes a journal only under a free key, and never replaces
+    /// one.
     //
     // Three scripts repeat this rule: `put.lua`, and the `put.sql` of each database. Change all of
     // them together.
@@ -365,7 +383,7 @@ impl Entry {
         }
     }
 
-    /// The token of the request that has written this entry, or the version of a journal.
+    /// Returns the token of the request that wrote this entry, or the version of a journal.
     #[must_use]
     pub fn token(&self) -> Token {
         match self {
@@ -375,7 +393,7 @@ impl Entry {
         }
     }
 
-    /// The value that [`Store::swap`] compares.
+    /// Returns the value that [`Store::swap`] compares.
     #[must_use]
     pub fn version(&self) -> EntryVersion {
         match self {
@@ -411,15 +429,15 @@ impl Entry {
 pub struct Claim {
     /// A unique number, by which the request recognizes its own claim.
     pub token: Token,
-    /// The digest of the request. Another request with the same key but a different digest is
-    /// refused, even while the first request still runs.
+    /// The digest of the request. The same key with a different payload is
+    /// rejected, even while the first request still runs.
     pub fingerprint: Fingerprint,
     /// How long the claim is valid unless it is renewed. In a claim that a store returns, this is
     /// the remaining time, or zero if the lease has expired.
     pub lease: Duration,
 }
 
-/// The answer to [`Store::put`].
+/// The result of [`Store::put`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Put {
     /// The entry was written.
@@ -428,7 +446,7 @@ pub enum Put {
         replaced: Option<Token>,
     },
     /// Nothing was written, because the new entry may not replace the stored one.
-    Refused {
+    Rejected {
         /// The stored entry.
         stored: Entry,
     },
@@ -449,7 +467,7 @@ pub enum EntryVersion {
     Record(Token),
 }
 
-/// The answer to [`Store::swap`].
+/// The result of [`Store::swap`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Swap {
     /// The entry was replaced or deleted.
@@ -459,7 +477,7 @@ pub enum Swap {
         at: UnixMillis,
     },
     /// Nothing was changed, because the key is free or its entry has another version.
-    Refused {
+    Rejected {
         /// The stored entry.
         stored: Option<Entry>,
     },

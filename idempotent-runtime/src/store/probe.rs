@@ -55,9 +55,18 @@ fn too_slow() -> StoreError {
     StoreError::busy("the store is reachable, but too slow for `store_grace_period`")
 }
 
-/// Tells the running probe whether its server is known to be reachable. Does nothing outside a
-/// probe.
-pub(super) fn set_reachable(is_reachable: bool) {
+/// Tells the running probe that its server is reachable. Does nothing outside a probe.
+#[cfg(feature = "redis")]
+pub(super) fn mark_reachable() {
+    set_reachable(true);
+}
+
+/// Tells the running probe that it continues with a server that has not replied yet.
+pub(super) fn reset_reachable() {
+    set_reachable(false);
+}
+
+fn set_reachable(is_reachable: bool) {
     IS_REACHABLE
         .try_with(|cell| cell.set(is_reachable))
         .unwrap_or_default();

@@ -50,7 +50,7 @@ use crate::steps::{Observer, StepErrorKind, StepEvent};
 /// # async fn main() {
 /// let set_up = async || {
 ///     let charges = Charges::default();
-///     let runtime = IdempotencyRuntime::embedded(Caller::shared());
+///     let runtime = IdempotencyRuntime::in_memory(Caller::shared());
 ///     let app = Router::new().route("/pay", post(pay)).layer(Extension(runtime));
 ///     (app.with_state(charges.clone()), charges)
 /// };
@@ -145,8 +145,8 @@ impl Round {
             StepEvent::ResultStored => self.pass(format!(
                 "a crash after the result of the step `{step}` was stored"
             )),
-            StepEvent::NotMet => self.problems.push(format!(
-                "the retry has diverged: it returned before it met the step `{step}`"
+            StepEvent::NotReached => self.problems.push(format!(
+                "the retry has diverged: it returned before it reached the step `{step}`"
             )),
             StepEvent::Error(error)
                 if matches!(error.kind(), Diverged | InvalidResult | Misuse) =>
@@ -156,7 +156,7 @@ impl Round {
             StepEvent::LeftOpen => self.problems.push(format!(
                 "the response after the step `{step}` is not final, so the journal stays open: call `steps.finish()` before the handler returns it"
             )),
-StepEvent::Error(_) => {}
+            StepEvent::Error(_) => {}
         }
     }
 

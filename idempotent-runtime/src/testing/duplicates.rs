@@ -14,7 +14,7 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 use tower_service::Service as _;
 
-use crate::http::RouteObserver;
+use crate::{http::RouteObserver, idempotency_key::KeySource};
 
 const CONCURRENT_REQUESTS: usize = 8;
 const MAX_SHOWN_CHARACTERS: usize = 400;
@@ -28,7 +28,7 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 /// 1. the request eight times at once. The handler must run once. The other requests must get its
 ///    response, or a 409 if the handler is slow;
 /// 2. the request again, which must get a replay with the same status and body;
-/// 3. the same key with a different body, which must get a 4xx other than 401 and 403. This is
+/// 3. the same key with a different payload, which must get a 4xx other than 401 and 403. This is
 ///    skipped for a handler with the option `key`, because such a handler does not compare bodies.
 ///
 /// It uses the header names of the route's runtime. It cannot see your database, so also assert
@@ -45,7 +45,7 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {
-/// let runtime = IdempotencyRuntime::embedded(Caller::shared());
+/// let runtime = IdempotencyRuntime::in_memory(Caller::shared());
 /// let app = Router::new().route("/orders", post(create_order)).layer(Extension(runtime));
 /// let request = Request::post("/orders").header("Idempotency-Key", "k").body(Body::from("tea"));
 /// let response = assert_idempotent(app, request.unwrap()).await;
@@ -86,20 +86,20 @@ async fn check(app: Router, request: Request) -> Result<Reply, String> {
     };
     let replay_header = &runtime.settings.replay_header;
     if !retry.has_header(replay_header) {
-        if !route.key_is_argument {
+        if route.key_source == KeySource::Header {
             client.check_key(&runtime.settings.header)?;
         }
         return Err(explain_missing_replay(&concurrent, &retry));
     }
     let first = check_replays(concurrent, retry, replay_header)?;
-    if !route.key_is_argument {
+    if route.key_source == KeySource::Header {
         client.check_different_body(&body, replay_header).await?;
     }
     Ok(first)
 }
 
 fn explain_unguarded(reply: &Reply) -> String {
-    if reply.is_problem("runtime-missing") {
+    if reply.is_problem("misconfigured") {
         // The extractor of a `Tx` rejects the request before the observer sees it.
         format!(
             "the route has no runtime, or its setup does not fit the handler: {ADD_RUNTIME}, and read the log of `idempotent_runtime`"
@@ -120,7 +120,7 @@ fn explain_missing_replay(concurrent: &[Reply], retry: &Reply) -> String {
     let reason = if retry.is_problem("caller-unidentified") {
         "the caller is unidentified: add the option `subject = ..` to the attribute, or insert a `Subject` in your authentication middleware"
     } else if retry.is_problem("response-unavailable") {
-        "the response cannot be replayed: check that it is no stream, and fits into `max_response_bytes`"
+        "the response cannot be replayed: check that it is not a stream, and fits into `max_response_bytes`"
     } else if retry.head.status.is_redirection() {
         "a redirect is not recorded, so the handler runs again: return `(Verdict::Store, redirect)`"
     } else if !retry.is_error() {

@@ -1,4 +1,4 @@
-//! A store that fails when a test says so.
+//! Fault injection for stores.
 
 use std::{
     any::Any,
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
-    /// The request puts its claim. It repeats this command if it gets no answer.
+    /// The request puts its claim. It retries this command if it gets no reply.
     Claim,
     /// The request puts its claim again, to renew the lease. The store has confirmed the claim
     /// before.
@@ -62,35 +62,35 @@ impl Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// The command is not carried out, and its caller gets an error.
+    /// The command is not executed, and its caller gets an error.
     Fail,
-    /// The command is carried out, but its caller gets an error.
+    /// The command is executed, but its caller gets an error.
     LoseReply,
-    /// The command is carried out after this time, unless its caller drops it before.
+    /// The command is executed after this time, unless its caller drops it before.
     Delay(Duration),
-    /// The command is carried out at once, and answered after this time.
+    /// The command is executed at once, and answered after this time.
     DelayReply(Duration),
-    /// The caller gets an error at once, but the command is carried out after this time.
+    /// The caller gets an error at once, but the command is executed after this time.
     Late(Duration),
-    /// The command is not carried out, and its caller never gets an answer.
+    /// The command is not executed, and its caller never gets a reply.
     Hang,
 }
 
-/// Wraps a store. Its commands fail, are late or lose their answers when a test says so.
+/// Wraps a store and injects faults: errors, delays and lost replies.
 ///
 /// Clones share the store and the faults, so a test can keep a clone, and change the faults while a
 /// runtime uses the store. Without a fault, every command works as usual.
 ///
 /// ```
-/// use idempotent_runtime::testing::{Fault, Faulty, LeasedStore, Operation};
+/// use idempotent_runtime::testing::{Fault, FaultyStore, LeasedStore, Operation};
 ///
-/// let store = Faulty::new(LeasedStore::new());
-/// // The next claim is written, but the service does not get the answer.
+/// let store = FaultyStore::new(LeasedStore::new());
+/// // The next claim is written, but the service does not get the reply.
 /// store.next(Operation::Claim, Fault::LoseReply);
 /// // Records cannot be written until `heal` is called.
 /// store.always(Operation::Complete, Fault::Fail);
 /// ```
-pub struct Faulty<S: ?Sized> {
+pub struct FaultyStore<S: ?Sized> {
     store: Arc<S>,
     faults: Arc<Mutex<Faults>>,
 }
@@ -104,10 +104,10 @@ struct Faults {
     /// The requests whose claim the store has confirmed. If they put a claim again, it is a
     /// renewal.
     claimed: HashSet<Token>,
-    awaits: bool,
+    yields: bool,
 }
 
-impl<S> Faulty<S> {
+impl<S> FaultyStore<S> {
     /// Wraps `store`, which has no faults at first.
     pub fn new(store: S) -> Self {
         Self::from(Arc::new(store))
@@ -115,7 +115,7 @@ impl<S> Faulty<S> {
 }
 
 /// For a store that is shared already, such as an `Arc<dyn Store>`.
-impl<S: ?Sized> From<Arc<S>> for Faulty<S> {
+impl<S: ?Sized> From<Arc<S>> for FaultyStore<S> {
     fn from(store: Arc<S>) -> Self {
         Self {
             store,
@@ -124,11 +124,11 @@ impl<S: ?Sized> From<Arc<S>> for Faulty<S> {
     }
 }
 
-impl<S: ?Sized> Faulty<S> {
-    /// Every command lets other tasks run first, as if the store were behind a network.
+impl<S: ?Sized> FaultyStore<S> {
+    /// Makes every command yield to the scheduler first, as if the store were behind a network.
     #[must_use]
-    pub fn awaiting(self) -> Self {
-        self.faults.lock().awaits = true;
+    pub fn yielding(self) -> Self {
+        self.faults.lock().yields = true;
         self
     }
 
@@ -160,7 +160,7 @@ impl<S: ?Sized> Faulty<S> {
         self.faults.lock().always.insert(operation, fault);
     }
 
-    /// Every command has this fault.
+    /// Injects this fault into every command.
     pub fn down(&self, fault: Fault) {
         for operation in Operation::ALL {
             self.always(operation, fault);
@@ -174,7 +174,7 @@ impl<S: ?Sized> Faulty<S> {
         faults.always.clear();
     }
 
-    /// How many commands for this operation were sent. Failed ones count too.
+    /// Returns the number of commands sent for this operation, including failed ones.
     #[must_use]
     pub fn seen(&self, operation: Operation) -> usize {
         self.faults
@@ -185,7 +185,7 @@ impl<S: ?Sized> Faulty<S> {
             .unwrap_or_default()
     }
 
-    /// The wrapped store, which has no faults.
+    /// Returns the wrapped store, which has no faults.
     #[must_use]
     pub fn store(&self) -> &S {
         &self.store
@@ -198,7 +198,7 @@ impl<S: ?Sized> Faulty<S> {
         operation: Operation,
         command: impl Future<Output = Result<T, StoreError>> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let (fault, awaits) = {
+        let (fault, yields) = {
             let mut faults = self.faults.lock();
             *faults.seen.entry(operation).or_default() += 1;
             let next = faults
@@ -206,9 +206,9 @@ impl<S: ?Sized> Faulty<S> {
                 .get_mut(&operation)
                 .and_then(VecDeque::pop_front);
             let fault = next.unwrap_or_else(|| faults.always.get(&operation).copied());
-            (fault, faults.awaits)
+            (fault, faults.yields)
         };
-        if awaits {
+        if yields {
             task::yield_now().await;
         }
         match fault {
@@ -239,9 +239,10 @@ impl<S: ?Sized> Faulty<S> {
 }
 
 #[async_trait]
-impl<S: Store + ?Sized> Store for Faulty<S> {
+impl<S: Store + ?Sized> Store for FaultyStore<S> {
     async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        let (store, key) = (Arc::clone(&self.store), *key);
+        let store = Arc::clone(&self.store);
+        let key = *key;
         self.send(Operation::Read, async move { store.get(&key).await })
             .await
     }
@@ -260,7 +261,8 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
             Some(token) if self.faults.lock().claimed.contains(&token) => Operation::Renew,
             Some(_) => Operation::Claim,
         };
-        let (store, key) = (Arc::clone(&self.store), *key);
+        let store = Arc::clone(&self.store);
+        let key = *key;
         let put = async move { store.put(&key, entry, lifetime).await };
         let put = self.send(operation, put).await?;
         if matches!(put, Put::Written { .. }) {
@@ -270,7 +272,8 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
-        let (store, key) = (Arc::clone(&self.store), *key);
+        let store = Arc::clone(&self.store);
+        let key = *key;
         let remove = async move { store.remove(&key, token).await };
         self.send(Operation::Release, remove).await
     }
@@ -288,7 +291,8 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
             Some(new) if new.version() == expected => Operation::Renew,
             Some(_) => Operation::Journal,
         };
-        let (store, key) = (Arc::clone(&self.store), *key);
+        let store = Arc::clone(&self.store);
+        let key = *key;
         let swap = async move { store.swap(&key, expected, new, lifetime).await };
         self.send(operation, swap).await
     }
@@ -340,7 +344,7 @@ impl<S: Store + ?Sized> Store for Faulty<S> {
     }
 }
 
-impl<S: ?Sized> Clone for Faulty<S> {
+impl<S: ?Sized> Clone for FaultyStore<S> {
     fn clone(&self) -> Self {
         Self {
             store: Arc::clone(&self.store),
@@ -349,8 +353,8 @@ impl<S: ?Sized> Clone for Faulty<S> {
     }
 }
 
-impl<S: ?Sized> fmt::Debug for Faulty<S> {
+impl<S: ?Sized> fmt::Debug for FaultyStore<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Faulty").finish_non_exhaustive()
+        f.debug_struct("FaultyStore").finish_non_exhaustive()
     }
 }

@@ -19,18 +19,19 @@ use crate::{
 /// A store in memory that behaves like a store on a server: its claims have a lease. To test
 /// several replicas of a service, give each runtime a clone of one `LeasedStore`.
 ///
-/// It uses the clock of Tokio, which a test can pause. It never removes expired entries, so do not
-/// use it in a service. To make it fail, wrap it in a [`Faulty`](super::Faulty).
+/// It uses Tokio's clock, which a test can pause. It never removes expired entries, so do not
+/// use it in a service. To make it fail, wrap it in a [`FaultyStore`](super::FaultyStore).
 ///
 /// ```
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, testing::LeasedStore};
 ///
 /// let store = LeasedStore::new();
 /// let replica = || {
-///     let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+///     let builder = IdempotencyRuntime::builder(Caller::shared());
 ///     builder.store(store.clone()).build()
 /// };
-/// let (one, two) = (replica()?, replica()?);
+/// let one = replica()?;
+/// let two = replica()?;
 /// # drop((one, two));
 /// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
@@ -40,11 +41,25 @@ pub struct LeasedStore {
     clock: StoreClock,
 }
 
-/// An entry, when it was written, and its lifetime.
-type StoredEntry = (Entry, Instant, Duration);
+#[derive(Debug)]
+struct StoredEntry {
+    entry: Entry,
+    written_at: Instant,
+    lifetime: Duration,
+}
+
+impl StoredEntry {
+    fn new(entry: Entry, lifetime: Duration) -> Self {
+        Self {
+            entry,
+            written_at: clock::now(),
+            lifetime,
+        }
+    }
+}
 
 impl LeasedStore {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -56,15 +71,15 @@ impl LeasedStore {
     }
 
     /// Returns the entry with the rest of its lease, or `None` if it has expired.
-    fn read(&self, (entry, written, lifetime): &StoredEntry) -> Option<Entry> {
-        let age = written.elapsed();
-        let mut entry = entry.clone();
+    fn read(&self, stored: &StoredEntry) -> Option<Entry> {
+        let age = stored.written_at.elapsed();
+        let mut entry = stored.entry.clone();
         match &mut entry {
             Entry::Claim(claim) => claim.lease = claim.lease.saturating_sub(age),
             Entry::Journal(journal) => journal.read_at = self.clock.now(),
             Entry::Record { .. } => {}
         }
-        (age < *lifetime).then_some(entry)
+        (age < stored.lifetime).then_some(entry)
     }
 
     fn journals(&self) -> Vec<(StorageKey, JournalEntry)> {
@@ -97,13 +112,13 @@ impl Store for LeasedStore {
     ) -> store::Result<Put> {
         let mut entries = self.entries.lock();
         let replaced = match entries.get(key).and_then(|stored| self.read(stored)) {
-            Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Refused { stored }),
+            Some(stored) if !entry.may_replace(&stored) => return Ok(Put::Rejected { stored }),
             stored => stored.map(|claim| claim.token()),
         };
         if let Entry::Journal(journal) = &mut entry {
             journal.stamp(self.clock.now());
         }
-        entries.insert(*key, (entry, clock::now(), lifetime));
+        entries.insert(*key, StoredEntry::new(entry, lifetime));
         Ok(Put::Written { replaced })
     }
 
@@ -126,7 +141,7 @@ impl Store for LeasedStore {
         let mut entries = self.entries.lock();
         let stored = entries.get(key).and_then(|stored| self.read(stored));
         if stored.as_ref().map(Entry::version) != Some(expected) {
-            return Ok(Swap::Refused { stored });
+            return Ok(Swap::Rejected { stored });
         }
         let at = self.clock.now();
         entries.remove(key);
@@ -134,7 +149,7 @@ impl Store for LeasedStore {
             if let Entry::Journal(journal) = &mut new {
                 journal.stamp(at);
             }
-            entries.insert(*key, (new, clock::now(), lifetime));
+            entries.insert(*key, StoredEntry::new(new, lifetime));
         }
         Ok(Swap::Written { at })
     }

@@ -9,7 +9,7 @@ use sqlx::{Connection as _, SqlSafeStr as _, Transaction};
 use sqlx_core::transaction::TransactionManager as _;
 use tokio::time::sleep;
 
-use super::{Lent, TransactionStore, Tx, tx::depth};
+use super::{TransactionStore, Tx, TxReceiver, tx::depth};
 use crate::{
     error::StoreError,
     record::Token,
@@ -17,13 +17,13 @@ use crate::{
     store::{
         self, Entry, EntryVersion, Put, SqlDatabase, SqlStore, Store, Swap,
         sql::{
-            SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WriterTurn, close, within,
+            SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close, within,
             within_or_close,
         },
     },
 };
 
-/// How long a request without a key waits for the answer to its commit. Its client cannot find out
+/// How long a request without a key waits for the reply to its commit. Its client cannot find out
 /// later whether the transaction was committed, so this is long.
 const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
 const LOCKED_ROW_INTERVAL: Duration = Duration::from_millis(5);
@@ -35,26 +35,29 @@ const NOT_COMMITTED: &str = "the transaction of a handler cannot be committed: i
 /// transaction is rolled back.
 #[derive(Debug)]
 pub(crate) struct HandlerTransaction<DB: SqlDatabase> {
-    lent: Lent<DB>,
-    turn: WriterTurn,
+    receiver: TxReceiver<DB>,
+    permit: WritePermit,
 }
 
 impl<DB: SqlDatabase> HandlerTransaction<DB> {
-    pub(crate) fn new(transaction: Transaction<'static, DB>, turn: WriterTurn) -> (Tx<DB>, Self) {
-        let (tx, lent) = Tx::lend(transaction);
-        (tx, Self { lent, turn })
+    pub(crate) fn new(
+        transaction: Transaction<'static, DB>,
+        permit: WritePermit,
+    ) -> (Tx<DB>, Self) {
+        let (tx, receiver) = Tx::lend(transaction);
+        (tx, Self { receiver, permit })
     }
 
     pub(crate) async fn begin(store: &SqlStore<DB>) -> Result<(Tx<DB>, Self), StoreError> {
         let connection = store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-        let (transaction, turn) = store.pool.begin(connection, store.idle_timeout).await?;
-        Ok(Self::new(transaction, turn))
+        let (transaction, permit) = store.pool.begin(connection, store.idle_timeout).await?;
+        Ok(Self::new(transaction, permit))
     }
 
-    fn take_back(&mut self) -> Result<(Transaction<'static, DB>, WriterTurn), StoreError> {
-        let transaction = self.lent.take_back();
+    fn take_back(&mut self) -> Result<(Transaction<'static, DB>, WritePermit), StoreError> {
+        let transaction = self.receiver.take_back();
         let transaction = transaction.ok_or_else(|| StoreError::rolled_back(STILL_IN_USE))?;
-        Ok((transaction, self.turn.take()))
+        Ok((transaction, self.permit.take()))
     }
 
     /// # Errors
@@ -62,7 +65,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
     /// transaction may have been committed. After any other error, it was not committed.
     pub(crate) async fn commit(mut self, limit: Duration) -> Result<(), StoreError> {
-        let (transaction, _turn) = self.take_back()?;
+        let (transaction, _permit) = self.take_back()?;
         let mut transaction = guard(transaction, close::<DB>);
         let committed = async {
             check_savepoints::<DB>(&mut transaction).await?;
@@ -82,7 +85,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     ///
     /// # Errors
     ///
-    /// As [`commit`](Self::commit).
+    /// Same as [`commit`](Self::commit).
     pub(crate) async fn commit_with_journal(
         mut self,
         store: &SqlStore<DB>,
@@ -90,7 +93,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         expected: EntryVersion,
         journal: &Entry,
     ) -> Result<Swap, StoreError> {
-        let (transaction, _turn) = self.take_back()?;
+        let (transaction, _permit) = self.take_back()?;
         let mut transaction = guard(transaction, close::<DB>);
         let swap = async {
             check_savepoints::<DB>(&mut transaction).await?;
@@ -125,7 +128,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     }
 
     pub(crate) async fn roll_back(mut self) {
-        if let Ok((transaction, _turn)) = self.take_back() {
+        if let Ok((transaction, _permit)) = self.take_back() {
             roll_back(transaction).await;
         }
     }
@@ -148,7 +151,7 @@ pub(crate) struct OpenTransaction<DB: SqlDatabase> {
     tx: Mutex<Option<Tx<DB>>>,
     /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and
     /// after its end.
-    lent: Mutex<Option<HandlerTransaction<DB>>>,
+    transaction: Mutex<Option<HandlerTransaction<DB>>>,
 }
 
 impl<DB: SqlDatabase> OpenTransaction<DB> {
@@ -156,7 +159,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         Self {
             store,
             tx: Mutex::default(),
-            lent: Mutex::default(),
+            transaction: Mutex::default(),
         }
     }
 
@@ -174,21 +177,21 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         tx.expect("the transaction has not begun, or the handler has its `Tx` already")
     }
 
-    fn lend(&self, (tx, lent): (Tx<DB>, HandlerTransaction<DB>)) {
+    fn lend(&self, (tx, transaction): (Tx<DB>, HandlerTransaction<DB>)) {
         *self.tx.lock() = Some(tx);
-        *self.lent.lock() = Some(lent);
+        *self.transaction.lock() = Some(transaction);
     }
 
     fn take_back(&self) -> Result<HandlerTransaction<DB>, StoreError> {
         // If the handler has not taken the `Tx`, it is still here. Dropping it returns the
-        // transaction to `lent`.
+        // transaction to `transaction`.
         drop(self.tx.lock().take());
-        let lent = self.lent.lock().take();
-        lent.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
+        let transaction = self.transaction.lock().take();
+        transaction.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
     }
 
     async fn commit_with_record(&self, key: &StorageKey, record: &Entry) -> store::Result<Put> {
-        let (mut transaction, _turn) = self.take_back()?.take_back()?;
+        let (mut transaction, _permit) = self.take_back()?.take_back()?;
         let recorded = async {
             check_savepoints::<DB>(&mut transaction).await?;
             tracing::trace!(%key, "recording in the transaction");
@@ -230,23 +233,23 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         if DB::ONE_WRITER {
             // If the key is taken already, this request need not wait for other writers. So this is
             // checked first.
-            let found = self.store.find_refusal(&mut connection, key, claim);
-            if let Some(refusal) = within(TIMEOUT, found).await? {
-                return Ok(refusal);
+            let found = self.store.find_rejection(&mut connection, key, claim);
+            if let Some(rejection) = within(TIMEOUT, found).await? {
+                return Ok(rejection);
             }
         }
         let begun = self.store.pool.begin(connection, self.store.idle_timeout);
-        let (transaction, turn) = begun.await?;
+        let (transaction, permit) = begun.await?;
         tracing::trace!(%key, "claiming in the transaction");
-        // After an error, or if the client leaves meanwhile, the connection is closed, because its
-        // last command may never get an answer.
+        // After an error, or if the client disconnects meanwhile, the connection is closed, because
+        // its last command may never get a reply.
         let mut transaction = guard(transaction, close::<DB>);
         let claimed = self.store.write(&mut transaction, key, claim, lifetime);
         let put = within(TIMEOUT, claimed).await?.unwrap_or(Put::Locked);
         let transaction = ScopeGuard::into_inner(transaction);
         if let Put::Written { .. } = put {
             tracing::trace!(%key, "claimed in the transaction");
-            self.lend(HandlerTransaction::new(transaction, turn));
+            self.lend(HandlerTransaction::new(transaction, permit));
         } else {
             abandon(transaction).await;
         }
@@ -339,14 +342,14 @@ async fn check_savepoints<DB: SqlDatabase>(
     ))
 }
 
-/// The error if a commit has failed, or has got no answer.
+/// The error if a commit fails or times out.
 fn not_committed(error: impl Into<StoreError>) -> StoreError {
     use SqlErrorKind::{Busy, Conflict, NoFreeConnection, Outage};
     let error = error.into();
     match SqlErrorKind::of_source(&error) {
         Conflict => StoreError::unavailable(Conflict.advice()),
         Outage | NoFreeConnection | Busy => {
-            StoreError::unavailable("the commit of a transaction has failed or has got no answer")
+            StoreError::unavailable("the commit of a transaction failed or timed out")
         }
         _ => StoreError::rolled_back(NOT_COMMITTED),
     }
@@ -367,8 +370,8 @@ async fn roll_back<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
         while depth::<DB>(&transaction) > 0 {
             DB::TransactionManager::rollback(&mut transaction).await?;
         }
-        // If the handler has not finished a `COPY`, the server sends one answer too many. Then each
-        // later command would get the answer to the command before it. This query detects that.
+        // If the handler has not finished a `COPY`, the server sends one reply too many. Then each
+        // later command would get the reply to the command before it. This query detects that.
         DB::number(&mut transaction, &"SELECT 1::bigint".into_sql_str(), &[]).await
     };
     if let Ok(1) = within(TIMEOUT, rolled_back).await {

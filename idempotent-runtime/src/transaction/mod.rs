@@ -1,5 +1,4 @@
-//! Commits the claim, the writes of the handler and the record of its response together, or none of
-//! them.
+//! Commits the claim, the handler's writes and the recorded response atomically.
 //!
 //! ```text
 //! BEGIN ──► claim ──► the handler writes through its Tx ──success──► record ──► COMMIT ──► response
@@ -19,7 +18,11 @@ use async_trait::async_trait;
 #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
 pub use self::orm::{SeaOrmSavepoint, SeaOrmTx};
 #[cfg(feature = "_sql")]
-pub use self::tx::{EndedByHand, Lent, Tx};
+#[doc(hidden)]
+pub use self::tx::EndedByHand;
+#[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+pub use self::tx::{Tx, TxReceiver};
 #[cfg(feature = "_sql")]
 pub(crate) use self::{
     commit::{HandlerTransaction, OpenTransaction, abandon},

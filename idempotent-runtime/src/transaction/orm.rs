@@ -1,4 +1,4 @@
-//! A [`Tx`] as a connection of SeaORM.
+//! A [`Tx`] as a SeaORM connection.
 
 use std::{
     fmt::{Debug, Display},
@@ -27,7 +27,7 @@ const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its
 const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and set it on the connections of the store's pool";
 
 impl<DB: Database> Tx<DB> {
-    /// Borrows this transaction as a connection of SeaORM 2 (feature `sea-orm`). This sends nothing
+    /// Borrows this transaction as a SeaORM 2 connection (feature `sea-orm`). This sends nothing
     /// to the database, and you can call it any number of times.
     ///
     /// The [guide](crate::guide::sea_orm) has examples.
@@ -44,7 +44,7 @@ impl<DB: Database> Tx<DB> {
     }
 }
 
-/// A [`Tx`] as a connection of SeaORM, from [`Tx::sea_orm`].
+/// A [`Tx`] as a SeaORM connection, from [`Tx::sea_orm`].
 ///
 /// Its writes are committed or rolled back with the `Tx`. Concurrent statements run one at a time.
 /// [`begin`](TransactionTrait::begin) and [`transaction`](TransactionTrait::transaction) open a

@@ -40,7 +40,7 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 ///     let insert = sqlx::query("INSERT INTO orders (item) VALUES ('tea')");
 ///     match insert.execute(&mut *tx).await {
 ///         Ok(_) => Ok(StatusCode::CREATED),
-///         Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR), // and nothing has happened
+///         Err(_) => Err(StatusCode::INTERNAL_SERVER_ERROR), // rolls back
 ///     }
 /// }
 ///
@@ -49,11 +49,12 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 /// // A unit test lends the handler a transaction, and looks at what was written.
 /// let mut transaction = SqlitePool::connect("sqlite::memory:").await?.begin().await?;
 /// sqlx::raw_sql("CREATE TABLE orders (item TEXT)").execute(&mut *transaction).await?;
-/// let (tx, lent) = Tx::lend(transaction);
+/// let (tx, receiver) = Tx::lend(transaction);
 /// assert_eq!(create_order(tx.into()).original().await, Ok(StatusCode::CREATED));
 ///
-/// let mut transaction = lent.take_back().expect("the handler has returned");
-/// let orders: i64 = sqlx::query_scalar("SELECT count(*) FROM orders").fetch_one(&mut *transaction).await?;
+/// let mut transaction = receiver.take_back().expect("the handler has returned");
+/// let count = sqlx::query_scalar("SELECT count(*) FROM orders");
+/// let orders: i64 = count.fetch_one(&mut *transaction).await?;
 /// assert_eq!(orders, 1);
 /// # Ok(())
 /// # }
@@ -61,10 +62,10 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 pub struct Tx<DB: Database> {
     /// `None` only while this is dropped.
     transaction: Option<Transaction<'static, DB>>,
-    /// When the `Tx` is dropped, it sends the transaction through this channel to its [`Lent`].
-    /// From there, the library takes the transaction and commits it, or a unit test reads what the
-    /// handler wrote. Without a channel, the transaction is rolled back.
-    lender: Option<Sender<Transaction<'static, DB>>>,
+    /// When the `Tx` is dropped, it sends the transaction through this channel to its
+    /// [`TxReceiver`]. From there, the library takes the transaction and commits it, or a unit test
+    /// reads what the handler wrote. Without a channel, the transaction is rolled back.
+    sender: Option<Sender<Transaction<'static, DB>>>,
     /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends
     /// the whole transaction, and each later write would be committed immediately.
     has_ended: bool,
@@ -74,8 +75,8 @@ pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an ear
 const DROPPED: &str = "the `Tx` was used after it was dropped";
 
 impl<DB: Database> Tx<DB> {
-    /// The transaction itself, for functions that need a `&mut Transaction`. They cannot commit it,
-    /// because they do not own it.
+    /// Returns the underlying transaction, for functions that need a `&mut Transaction`. They
+    /// cannot commit it, because they do not own it.
     ///
     /// # Panics
     ///
@@ -96,7 +97,7 @@ impl<DB: Database> Tx<DB> {
     ///
     /// # Errors
     ///
-    /// The database refuses the savepoint. PostgreSQL does this after a statement has failed
+    /// The database rejects the savepoint. PostgreSQL does this after a statement has failed
     /// outside of a savepoint.
     pub async fn savepoint(&mut self) -> Result<Transaction<'_, DB>, sqlx::Error> {
         let is_open = !self.has_ended();
@@ -148,14 +149,14 @@ impl<DB: Database> Tx<DB> {
         }
     }
 
-    /// A `Tx` for a unit test. After the handler has returned, the test can read what it wrote
-    /// through [`Lent`].
+    /// Creates a `Tx` for a unit test. After the handler has returned, the test can read what it
+    /// wrote through [`TxReceiver`].
     #[must_use]
-    pub fn lend(transaction: Transaction<'static, DB>) -> (Self, Lent<DB>) {
-        let (lender, lent) = channel();
+    pub fn lend(transaction: Transaction<'static, DB>) -> (Self, TxReceiver<DB>) {
+        let (sender, receiver) = channel();
         let mut tx = Self::from(transaction);
-        tx.lender = Some(lender);
-        (tx, Lent(Mutex::new(lent)))
+        tx.sender = Some(sender);
+        (tx, TxReceiver(Mutex::new(receiver)))
     }
 }
 
@@ -181,7 +182,7 @@ impl<DB: Database> From<Transaction<'static, DB>> for Tx<DB> {
     fn from(transaction: Transaction<'static, DB>) -> Self {
         Self {
             transaction: Some(transaction),
-            lender: None,
+            sender: None,
             has_ended: false,
         }
     }
@@ -204,8 +205,8 @@ impl<DB: Database> DerefMut for Tx<DB> {
 
 impl<DB: Database> Drop for Tx<DB> {
     fn drop(&mut self) {
-        if let (Some(lender), Some(transaction)) = (self.lender.take(), self.transaction.take()) {
-            drop(lender.send(transaction));
+        if let (Some(sender), Some(transaction)) = (self.sender.take(), self.transaction.take()) {
+            drop(sender.send(transaction));
         }
     }
 }
@@ -216,24 +217,24 @@ impl<DB: Database> fmt::Debug for Tx<DB> {
     }
 }
 
-/// Takes back the transaction that [`Tx::lend`] has lent.
-pub struct Lent<DB: Database>(Mutex<Receiver<Transaction<'static, DB>>>);
+/// Receives the transaction of a [`Tx`] when that `Tx` is dropped. See [`Tx::lend`].
+pub struct TxReceiver<DB: Database>(Mutex<Receiver<Transaction<'static, DB>>>);
 
-impl<DB: Database> Lent<DB> {
-    /// The transaction with everything that the handler wrote. Call this only after the `Tx` is
-    /// dropped. An earlier call returns `None`, and the transaction is then rolled back as soon as
-    /// the `Tx` is dropped.
+impl<DB: Database> TxReceiver<DB> {
+    /// Returns the transaction with everything that the handler wrote. Call this only after the
+    /// `Tx` is dropped. An earlier call returns `None`, and the transaction is then rolled back as
+    /// soon as the `Tx` is dropped.
     #[must_use]
     pub fn take_back(&self) -> Option<Transaction<'static, DB>> {
-        let mut lent = self.0.lock();
-        lent.close();
-        lent.try_recv().ok()
+        let mut receiver = self.0.lock();
+        receiver.close();
+        receiver.try_recv().ok()
     }
 }
 
-impl<DB: Database> fmt::Debug for Lent<DB> {
+impl<DB: Database> fmt::Debug for TxReceiver<DB> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Lent<{}>", DB::NAME)
+        write!(f, "TxReceiver<{}>", DB::NAME)
     }
 }
 

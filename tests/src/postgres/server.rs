@@ -225,7 +225,7 @@ impl Drop for PostgresServer {
     }
 }
 
-/// The folder of the programs, and the user that runs them. PostgreSQL refuses to run as root.
+/// The folder of the programs, and the user that runs them. PostgreSQL does not run as root.
 #[derive(Debug)]
 struct Programs {
     dir: Option<PathBuf>,

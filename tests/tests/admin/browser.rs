@@ -48,8 +48,7 @@ async fn service() {
         .call_timeout(Duration::from_secs(5))
         .call_grace_period(Duration::from_millis(1));
     let store = SqliteStore::new(pool.clone(), "tests").await.unwrap();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(settings)
         .store(store)
         .build()
@@ -68,6 +67,7 @@ async fn service() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a browser")]
 async fn a_killed_payment_is_decided_and_finishes_with_one_charge() {
     let file = SqliteFile::new();
     let pool = file.pool();

@@ -10,7 +10,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::{keyed, send},
     redis::RedisServer,
-    service::{PANIC, Service},
+    service::{Run, Service},
     wait::eventually,
 };
 use serde_json::json;
@@ -134,11 +134,12 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
     let server = RedisServer::start();
     let cache = RedisCache::connect(&server.url(), "tests").await.unwrap();
     let store = LockedStore::new(cache).lock(InProcessLock::new());
-    let replica = Service::on([store]).replica().plan(0, PANIC);
+    let replica = Service::on([store]).replica().next_run(Run::new().panics());
     let app = replica.app.clone();
     drop(tokio::spawn(async move { send(&app, keyed("/unknown", "k", "")).await }).await);
     let olga = async |_: Parts| Ok::<_, ()>(Operator::decider("olga"));

@@ -4,10 +4,9 @@ use std::{future::pending, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::{
-    MessageBusSettings,
     messages::{
         Consumer, Delivery, Event, FailedEventFilter, FailedEventId, Failure, Inbox, Message,
-        Outbox, Outcome, Publisher, Relay,
+        MessageBusSettings, Outbox, Outcome, Publisher, Relay,
     },
     store::SqlDatabase,
 };

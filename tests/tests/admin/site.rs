@@ -14,7 +14,7 @@ use idempotent_runtime::{
     admin::{Admin, Operator},
     idempotent,
     store::Store,
-    testing::Faulty,
+    testing::FaultyStore,
 };
 use idempotent_tests::{
     http::{Reply, keyed, send},
@@ -50,7 +50,7 @@ async fn authorize(request: Parts) -> Result<Operator, StatusCode> {
 pub(crate) struct Site {
     pub(crate) admin: Admin,
     pub(crate) runtime: IdempotencyRuntime,
-    pub(crate) store: Faulty<dyn Store>,
+    pub(crate) store: FaultyStore<dyn Store>,
 }
 
 /// A journal that can be decided.
@@ -86,13 +86,12 @@ impl Stuck {
 
 impl From<Service> for Site {
     fn from(service: Service) -> Self {
-        let store = Faulty::from(service.next_store());
+        let store = FaultyStore::from(service.next_store());
         let settings = service
             .settings
             .call_timeout(Duration::from_secs(2))
             .call_grace_period(Duration::from_millis(1));
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::subject())
+        let runtime = IdempotencyRuntime::builder(Caller::subject())
             .settings(settings)
             .store(store.clone())
             .build()

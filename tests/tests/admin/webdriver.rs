@@ -28,6 +28,7 @@ pub(crate) struct Browser {
 impl Browser {
     #[expect(clippy::expect_used, reason = "the message says what to install")]
     pub(crate) async fn start() -> Self {
+        idempotent_tests::require_servers("chromedriver");
         let profile = tempfile::tempdir().unwrap();
         let mut driver = Command::new("chromedriver")
             .arg("--port=0")

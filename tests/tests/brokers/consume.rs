@@ -2,9 +2,8 @@
 
 use std::{slice, sync::mpsc, time::Duration};
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Inbox, Message, Publisher as _},
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Inbox, Message, MessageBusSettings, Publisher as _,
 };
 use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
 use tokio::time::Instant;
@@ -111,7 +110,7 @@ async fn a_message_with_a_permanent_failure_is_a_dead_letter_at_once<B: Broker>(
     for (id, body, reason) in [
         (
             "one",
-            r#"{"item": "tea", "refuses": true}"#,
+            r#"{"item": "tea", "rejects": true}"#,
             "nobody ordered this",
         ),
         ("one", "{no JSON", "not a valid event `paid`"),

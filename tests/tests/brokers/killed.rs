@@ -5,9 +5,8 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Inbox, Nats, Outbox, RabbitMq},
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Inbox, MessageBusSettings, Nats, Outbox, RabbitMq,
 };
 use idempotent_tests::{
     postgres::PostgresDatabase,
@@ -214,6 +213,7 @@ async fn a_message_that_ends_its_consumer_is_the_only_dead_letter<B: Broker>() {
 
 /// Each hundredth event fails once, so the kills also hit the retry stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn ten_thousand_events_have_one_effect_each_when_nats_and_the_consumer_are_killed() {
     let database = PostgresDatabase::new().await;
     let mut broker = TestStream::with_own_server().await;

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Inbox},
-};
+use idempotent_runtime::messages::{Consumer, Delivery, Inbox, MessageBusSettings};
 use idempotent_tests::{postgres::PostgresServer, wait::eventually};
 use sqlx::postgres::PgPoolOptions;
 use tokio::{

@@ -2,10 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Event, Failure, Inbox},
-};
+use idempotent_runtime::messages::{Consumer, Delivery, Event, Failure, Inbox, MessageBusSettings};
 use idempotent_tests::{sqlite::SqliteFile, wait::eventually};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -30,7 +27,7 @@ pub(crate) struct Paid {
     /// How many calls fail.
     pub(crate) fails: usize,
     /// Returns a permanent failure.
-    pub(crate) refuses: bool,
+    pub(crate) rejects: bool,
     /// Returns an error of the database connection.
     pub(crate) breaks: bool,
     /// The time between two statements, in milliseconds.
@@ -139,7 +136,7 @@ macro_rules! payments {
                             sqlx::query_scalar("SELECT count(*) FROM payments WHERE item = $1");
                         let count: i64 = count.bind(&paid.item).fetch_one(&mut *tx).await?;
                         assert!(count > 0, "the transaction does not see its own row");
-                        if paid.refuses {
+                        if paid.rejects {
                             return Err(Failure::Permanent("nobody ordered this".to_owned()));
                         }
                         if paid.breaks {

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Failure, Message, Outbox, Publisher as _},
-};
+use idempotent_runtime::messages::{Failure, Message, MessageBusSettings, Outbox, Publisher as _};
 use idempotent_tests::{proxy::Then, wait::eventually};
 use sqlx::{Sqlite, SqlitePool};
 use tokio::time::{Instant, sleep};
@@ -149,7 +146,7 @@ async fn an_event_waits_in_the_outbox_until_a_queue_receives_it<B: Broker>() {
     relay.end().await;
 }
 
-/// There are more refused messages than a relay publishes at a time.
+/// There are more rejected messages than a relay publishes at a time.
 async fn a_full_queue_does_not_delay_others<B: Broker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
     let outbox = outbox(&payments).await;

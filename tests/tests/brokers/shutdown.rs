@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{ErrorKind, MessageBusSettings, messages::Delivery};
+use idempotent_runtime::{
+    ErrorKind,
+    messages::{Delivery, MessageBusSettings},
+};
 use idempotent_tests::wait::eventually;
 use tokio::time::Instant;
 
@@ -147,17 +150,17 @@ async fn a_configuration_error_ends_the_consumer_at_once<B: Broker>() {
         .consumer("billing", MessageBusSettings::default())
         .await;
     let consumer = consumer.on(async |_: Delivery<Paid>, _| Ok(()));
-    let refused = B::Source::new(B::UNREACHABLE, "billing")
+    let rejected = B::Source::new(B::UNREACHABLE, "billing")
         .unwrap()
         .run(consumer, std::future::pending::<()>())
         .await;
     assert!(
-        refused
+        rejected
             .unwrap_err()
             .to_string()
             .contains("two handlers for `paid`")
     );
-    let refused = B::Source::new("secret:5672", "billing").err().unwrap();
-    assert_eq!(refused.kind(), ErrorKind::Configuration);
-    assert!(!refused.to_string().contains("secret"), "{refused}");
+    let rejected = B::Source::new("secret:5672", "billing").err().unwrap();
+    assert_eq!(rejected.kind(), ErrorKind::Configuration);
+    assert!(!rejected.to_string().contains("secret"), "{rejected}");
 }

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Event, Message},
-};
+use idempotent_runtime::messages::{Consumer, Delivery, Event, Message, MessageBusSettings};
 use idempotent_tests::wait::eventually;
 use serde::Deserialize;
 use sqlx::Sqlite;

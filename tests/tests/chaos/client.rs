@@ -164,8 +164,8 @@ async fn send_to(cluster: &Cluster, url: &str, key: &str, timeout: Ms) -> Outcom
     let kind = problem["type"].as_str().unwrap_or("no type").to_owned();
     match status {
         201 => Outcome::Created { is_replay, body },
-        409 if kind.ends_with(":in-flight") => Outcome::Refused(format!("409 {kind}")),
-        503 => Outcome::Refused(format!("503 {kind}")),
+        409 if kind.ends_with(":in-flight") => Outcome::Rejected(format!("409 {kind}")),
+        503 => Outcome::Rejected(format!("503 {kind}")),
         _ => Outcome::Wrong(format!("{status} {body}")),
     }
 }

@@ -71,7 +71,7 @@ pub(crate) enum Outcome {
         body: String,
     },
     /// The client must retry. Contains the status and the type of the problem.
-    Refused(String),
+    Rejected(String),
     /// The client gave up, or the connection was closed.
     NoResponse(&'static str),
     /// A response that no client may get.
@@ -292,7 +292,7 @@ impl fmt::Display for Outcome {
                 is_replay: false,
                 body,
             } => write!(f, "response {body}"),
-            Self::Refused(reason) => write!(f, "refused with {reason}"),
+            Self::Rejected(reason) => write!(f, "rejected with {reason}"),
             Self::NoResponse(reason) => write!(f, "no response, {reason}"),
             Self::Wrong(response) => write!(f, "WRONG {response}"),
         }

@@ -145,7 +145,7 @@ async fn results(cluster: &Cluster, random: &mut Random) -> Results {
 async fn replay(cluster: &Cluster, replica: usize, key: &str) -> Attempt {
     let mut attempt = send(cluster, replica, key, 5000).await;
     for _ in 0..2 {
-        if !matches!(attempt.outcome, Outcome::Refused(_)) {
+        if !matches!(attempt.outcome, Outcome::Rejected(_)) {
             break;
         }
         attempt = send(cluster, replica, key, 5000).await;

@@ -43,7 +43,7 @@ async fn each_attempt_has_the_whole_body() {
 }
 
 #[tokio::test]
-async fn a_stream_is_refused_before_anything_is_sent() {
+async fn a_stream_is_rejected_before_anything_is_sent() {
     let server = Server::new([status(201)]).await;
     let stream = Body::wrap(http_body_util::Full::new(bytes::Bytes::from("tea")));
     let error = client(quick())

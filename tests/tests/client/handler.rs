@@ -10,7 +10,7 @@ use idempotent_runtime::{
     Caller, IdempotencyRuntime, Settings, Verdict, client::ResponseExt, idempotent,
 };
 use idempotent_tests::{
-    http::{Embedded, Runs},
+    http::{InMemory, Runs},
     proxy::{Proxy, Then},
     work::works,
 };
@@ -22,7 +22,7 @@ use crate::{
 
 /// A service behind a proxy.
 async fn service(runs: &Runs, settings: Settings) -> (Proxy, String) {
-    let app = Embedded::with(Caller::shared(), settings).on(works(runs));
+    let app = InMemory::with(Caller::shared(), settings).on(works(runs));
     let proxy = Proxy::to(listen(app).await);
     let url = format!("http://{}/", proxy.address());
     (proxy, url)
@@ -82,7 +82,7 @@ fn always(_: &Parts) -> Verdict {
 async fn a_recorded_error_is_final() {
     let runs = Runs::default();
     let app = Router::new().route("/", post(decline));
-    let url = run(Embedded::shared().on(app.with_state(runs.clone()))).await;
+    let url = run(InMemory::shared().on(app.with_state(runs.clone()))).await;
     let response = client(quick()).post(url).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (502, 2));
     assert!(response.replayed() && response.settled());
@@ -96,8 +96,7 @@ async fn nothing() {}
 #[tokio::test]
 async fn a_service_that_is_not_set_up_is_not_retried() {
     let bare = || Router::new().route("/", post(nothing));
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::subject())
+    let runtime = IdempotencyRuntime::builder(Caller::subject())
         .problem_base("https://docs.example.com/errors#")
         .build()
         .unwrap();

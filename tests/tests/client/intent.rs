@@ -5,7 +5,7 @@ use idempotent_runtime::{
     client::{ClientExt, Intent, ResponseExt},
 };
 use idempotent_tests::{
-    http::{Embedded, Runs, until},
+    http::{InMemory, Runs, until},
     work::works,
 };
 use reqwest::{Body, Client, header};
@@ -18,7 +18,7 @@ use crate::{
 #[tokio::test]
 async fn a_new_process_gets_the_answer_to_the_request_of_a_dead_one() {
     let runs = Runs::default();
-    let url = run(Embedded::shared().on(works(&runs))).await;
+    let url = run(InMemory::shared().on(works(&runs))).await;
     let request = client(quick()).post(url).body("300").build().unwrap();
     let stored = serde_json::to_string(&Intent::new(&request).unwrap()).unwrap();
 
@@ -156,7 +156,7 @@ fn what_cannot_be_sent_again_is_not_stored() {
 }
 
 #[test]
-fn a_damaged_intent_is_refused() {
+fn a_damaged_intent_is_rejected() {
     let request = Client::new()
         .post("http://127.0.0.1/")
         .header(header::ACCEPT, "text/plain");

@@ -127,7 +127,7 @@ async fn a_server_can_have_another_header_for_it() {
 }
 
 #[tokio::test]
-async fn a_malformed_key_is_refused_before_anything_is_sent() {
+async fn a_malformed_key_is_rejected_before_anything_is_sent() {
     let server = Server::new([status(201)]).await;
     let client = client(quick());
     let long = "k".repeat(256);

@@ -104,7 +104,7 @@ async fn a_server_that_cannot_be_reached_is_retried() {
     };
     let (response, ()) = tokio::join!(client.post(url).send(), back);
     assert!(response.unwrap().attempts() > 1);
-    assert_eq!(proxy.connections(), 1, "the others were refused");
+    assert_eq!(proxy.connections(), 1, "the others were rejected");
 }
 
 #[test]

@@ -17,10 +17,10 @@ async fn no_secret_is_logged() {
         .body("body-secret");
     request.send().await.unwrap();
 
-    let again = log.with("sent again after a pause");
+    let again = log.with("sent again after a backoff");
     assert_eq!(again.len(), 2, "{again:?}");
     assert!(
-        again[0].contains("503") && again[1].contains("broke off"),
+        again[0].contains("503") && again[1].contains("was interrupted"),
         "{again:?}"
     );
     assert_eq!(log.with("given up").len(), 1);

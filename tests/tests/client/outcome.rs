@@ -27,12 +27,12 @@ async fn a_request_that_is_still_in_progress_is_retried() {
     let seen = server.seen();
     assert!(seen.iter().all(|attempt| attempt.key() == seen[0].key()));
 
-    for refusal in [422, 400] {
-        server.follow([status(refusal), status(201)]);
+    for rejection in [422, 400] {
+        server.follow([status(rejection), status(201)]);
         let response = client.post(server.url()).send().await.unwrap();
         assert_eq!(
             (response.status().as_u16(), response.attempts()),
-            (refusal, 1)
+            (rejection, 1)
         );
         assert!(response.settled());
     }
@@ -120,7 +120,7 @@ async fn a_request_that_was_not_handled_is_not_settled() {
         status(307),
         status(308),
         problem(500, "urn:idempotency:caller-unidentified"),
-        problem(500, "urn:idempotency:runtime-missing"),
+        problem(500, "urn:idempotency:misconfigured"),
     ] {
         let what = format!("{answer:?}");
         let server = Server::new([answer]).await;
@@ -183,20 +183,20 @@ async fn an_unfinished_request_is_retried_after_a_temporary_failure() {
 /// Some servers record errors too, and send the same one for each attempt.
 #[tokio::test]
 async fn a_replayed_error_is_final() {
-    for refusal in [500, 503, 429] {
-        let replay = with(refusal, "x-idempotent-replay: true\nretry-after: 1");
-        let server = Server::new([status(refusal), replay, status(201)]).await;
+    for rejection in [500, 503, 429] {
+        let replay = with(rejection, "x-idempotent-replay: true\nretry-after: 1");
+        let server = Server::new([status(rejection), replay, status(201)]).await;
         let response = client(quick()).post(server.url()).send().await.unwrap();
         assert_eq!(
             (response.status().as_u16(), response.attempts()),
-            (refusal, 2)
+            (rejection, 2)
         );
-        assert!(response.replayed() && response.settled(), "{refusal}");
+        assert!(response.replayed() && response.settled(), "{rejection}");
     }
 }
 
 #[tokio::test]
-async fn the_body_of_a_refusal_is_still_there() {
+async fn the_body_of_a_rejection_is_still_there() {
     let server = Server::new([problem(409, "urn:idempotency:response-unavailable")]).await;
     let response = client(quick()).post(server.url()).send().await.unwrap();
     let text = response.text().await.unwrap();
@@ -209,9 +209,9 @@ async fn without_the_middleware_the_status_and_headers_count() {
     let server = Server::new([with(201, "x-idempotent-replay: true"), status(503)]).await;
     let replay = http.post(server.url()).send().await.unwrap();
     assert!(replay.replayed() && replay.settled());
-    let refusal = http.post(server.url()).send().await.unwrap();
-    assert!(!refusal.replayed() && !refusal.settled());
-    assert_eq!(refusal.attempts(), 1);
+    let rejection = http.post(server.url()).send().await.unwrap();
+    assert!(!rejection.replayed() && !rejection.settled());
+    assert_eq!(rejection.attempts(), 1);
 }
 
 /// The documentation recommends this policy, because a POST that becomes a GET does no work.

@@ -46,8 +46,7 @@ const CONNECTIONS: u32 = 3;
 #[ignore = "other tests run it in a process of its own"]
 async fn serve_until_the_process_is_killed() {
     let arguments: Arguments = arguments();
-    let builder = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let builder = IdempotencyRuntime::builder(Caller::shared())
         .settings(
             Settings::default()
                 .lease(arguments.mode.lease())

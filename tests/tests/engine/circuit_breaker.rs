@@ -1,10 +1,15 @@
 //! While the store is down, requests do not wait for it. They use it again soon after it works.
 
 use idempotent_runtime::{
-    Settings, StoreHealth,
+    Settings,
+    operator::StoreHealth,
     testing::{Fault, Operation},
 };
-use idempotent_tests::{log::Log, service::Service};
+use idempotent_tests::{
+    http::Outcome::{self, Replayed},
+    log::Log,
+    service::{Run, Service},
+};
 use tokio::time::{Instant, advance, sleep};
 
 use super::millis;
@@ -17,7 +22,7 @@ async fn a_store_that_hangs_delays_only_the_first_request() {
     for n in 0..50 {
         let began = Instant::now();
         let reply = one.spawn_with("/", &format!("k{n}"), "x").await.unwrap();
-        assert_eq!(reply.outcome(), (201, false));
+        reply.assert_fresh(201);
         let limit = if n == 0 { 2100 } else { 1 };
         assert!(
             began.elapsed() <= millis(limit),
@@ -56,7 +61,7 @@ async fn a_store_that_works_again_is_used_within_two_seconds() {
         let health = one.runtime.health().await;
         assert_eq!((health.pending_writes, health.pending_bytes), (0, 0));
         let reply = service.replica().spawn_with("/", "k3", "x").await.unwrap();
-        assert_eq!(reply.outcome(), (201, true), "{fault:?}");
+        assert_eq!(reply.outcome(), Replayed(201), "{fault:?}");
     }
 }
 
@@ -69,7 +74,7 @@ async fn a_standstill_of_the_process_is_no_outage_of_the_store() {
     let reply = one.spawn_with("/closed", "k", "x");
     sleep(millis(1)).await;
     advance(millis(500)).await;
-    assert_eq!(reply.await.unwrap().outcome(), (201, false));
+    reply.await.unwrap().assert_fresh(201);
     assert_eq!(one.link.seen(Operation::Probe), 0);
 }
 
@@ -106,10 +111,10 @@ async fn after_one_failed_claim_the_request_still_runs_with_a_claim() {
     let service = Service::default();
     let one = service.replica();
     one.link.next(Operation::Claim, Fault::Fail);
-    assert_eq!(one.send("/closed", "x").await.outcome(), (201, false));
+    one.send("/closed", "x").await.assert_fresh(201);
     assert_eq!(one.link.seen(Operation::Probe), 1);
     let reply = one.spawn_with("/", "other", "x").await.unwrap();
-    assert_eq!(reply.outcome(), (201, false));
+    reply.assert_fresh(201);
     assert!(one.runtime.health().await.is_guarded());
 }
 
@@ -130,7 +135,7 @@ async fn nothing_runs_without_a_claim_while_probes_succeed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_closed_handler_refuses_requests_until_the_store_works() {
+async fn a_closed_handler_rejects_requests_until_the_store_works() {
     let service = Service::default();
     let one = service.replica();
     one.link.down(Fault::Hang);
@@ -143,7 +148,7 @@ async fn a_closed_handler_refuses_requests_until_the_store_works() {
     }
     one.link.heal();
     sleep(millis(2000)).await;
-    assert_eq!(one.send("/closed", "x").await.outcome(), (201, false));
+    one.send("/closed", "x").await.assert_fresh(201);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -184,8 +189,8 @@ async fn one_slow_answer_does_not_open_the_circuit() {
     one.link.next(Operation::Claim, Fault::Delay(millis(300)));
     let slow = one.spawn_with("/closed", "slow", "x");
     sleep(millis(50)).await;
-    assert_eq!(one.send("/closed", "x").await.outcome(), (201, false));
-    assert_eq!(slow.await.unwrap().outcome(), (201, false));
+    one.send("/closed", "x").await.assert_fresh(201);
+    slow.await.unwrap().assert_fresh(201);
     assert_eq!(one.link.seen(Operation::Probe), 0);
     assert!(one.runtime.health().await.is_guarded());
 }
@@ -198,7 +203,7 @@ async fn a_store_with_slow_connections_is_used_again() {
     one.link.next(Operation::Claim, Fault::Hang);
     one.link
         .always(Operation::Probe, Fault::Delay(millis(1000)));
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
     sleep(millis(3000)).await;
     assert!(one.runtime.health().await.is_guarded());
 }
@@ -209,11 +214,14 @@ async fn a_silent_store_is_down_only_after_the_grace_period() {
         let service = Service::default();
         let settings = Settings::default().store_grace_period(millis(5000));
         let one = service.replica_with(settings);
-        assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+        one.send("/", "x").await.assert_fresh(201);
         one.link.next(Operation::Claim, Fault::Hang);
         one.link
             .next(Operation::Probe, Fault::Delay(millis(silence)));
-        assert_eq!(one.send("/", "x").await.outcome(), (201, is_replay));
+        assert_eq!(
+            one.send("/", "x").await.outcome(),
+            Outcome::new(201, is_replay)
+        );
     }
 }
 
@@ -221,14 +229,14 @@ async fn a_silent_store_is_down_only_after_the_grace_period() {
 async fn a_store_that_answers_a_command_during_the_grace_period_is_not_down() {
     let service = Service::default();
     let one = service.replica_with(Settings::default());
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
     one.link.always(Operation::Probe, Fault::Hang);
     one.link.next(Operation::Claim, Fault::Hang);
     let retry = one.spawn("/", "x");
     sleep(millis(900)).await;
     one.link.next(Operation::Claim, Fault::Delay(millis(500)));
     one.spawn_with("/", "other", "x").await.unwrap();
-    assert_eq!(retry.await.unwrap().outcome(), (201, true));
+    retry.await.unwrap().assert_replayed(201);
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,9 +254,11 @@ async fn the_error_of_a_probe_is_logged_when_it_changes() {
 #[tokio::test(start_paused = true)]
 async fn failing_renewals_and_their_probes_back_off() {
     let settings = Settings::default().lease(millis(1000));
-    let one = Service::default().replica_with(settings).plan(4000, 201);
+    let one = Service::default()
+        .replica_with(settings)
+        .next_run(Run::new().delay_ms(4000));
     one.link.always(Operation::Renew, Fault::Fail);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
     let [renewals, probes] = [Operation::Renew, Operation::Probe].map(|sent| one.link.seen(sent));
     assert!(
         renewals <= 12 && probes <= 3,

@@ -8,7 +8,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{hang_up, keyed, until},
-    service::{LEASE, PANIC, Service},
+    service::{LEASE, Run, Service},
 };
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use super::millis;
 #[tokio::test(start_paused = true)]
 async fn draining_waits_for_running_handlers_with_and_without_a_client() {
     let service = Service::default();
-    let one = service.replica().plan_others(2000, 201);
+    let one = service.replica().other_runs(Run::new().delay_ms(2000));
     let waiting = one.spawn_with("/", "a", "x");
     hang_up(&one.app, keyed("/", "b", "x"), millis(100)).await;
     assert_eq!(one.runtime.in_flight(), 2);
@@ -52,7 +52,7 @@ async fn draining_waits_for_the_release_of_a_claim_without_a_client() {
 #[tokio::test(start_paused = true)]
 async fn draining_does_not_wait_for_a_lease_after_a_slow_release() {
     let service = Service::default();
-    let one = service.replica().plan(0, 502);
+    let one = service.replica().next_run(Run::new().status(502));
     one.link
         .next(Operation::Release, Fault::DelayReply(millis(700)));
     assert_eq!(one.send("/unknown", "x").await.status, 502);
@@ -64,7 +64,9 @@ async fn draining_does_not_wait_for_a_lease_after_a_slow_release() {
 #[tokio::test(start_paused = true)]
 async fn draining_waits_for_the_release_after_a_panic() {
     let service = Service::default();
-    let one = service.replica().plan(500, PANIC);
+    let one = service
+        .replica()
+        .next_run(Run::new().delay_ms(500).panics());
     one.link.next(Operation::Release, Fault::Delay(millis(80)));
     let panicking = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
@@ -75,10 +77,7 @@ async fn draining_waits_for_the_release_after_a_panic() {
 
 async fn the_key_is_free(service: &Service) {
     let start = Instant::now();
-    assert_eq!(
-        service.replica().send("/", "x").await.outcome(),
-        (201, false)
-    );
+    service.replica().send("/", "x").await.assert_fresh(201);
     assert!(
         start.elapsed() < millis(10),
         "a request has waited {:?}",

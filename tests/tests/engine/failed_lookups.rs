@@ -71,12 +71,12 @@ async fn only_an_unknown_name_is_an_outage_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_store_that_answers_a_command_during_the_lookup_is_not_down() {
     let one = replica(UNKNOWN_NAME);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
     one.link.next(Operation::Claim, Fault::Delay(millis(50)));
     let other = one.spawn_with("/", "other", "x");
     sleep(millis(10)).await;
     one.link.next(Operation::Claim, Fault::Fail);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, true));
+    one.send("/", "x").await.assert_replayed(201);
     other.await.unwrap();
 }
 

@@ -7,7 +7,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::until,
     log::Log,
-    service::{LEASE, PANIC, Service},
+    service::{LEASE, Run, Service},
 };
 use tokio::{
     runtime::{Builder, Runtime},
@@ -24,7 +24,7 @@ async fn a_hundred_handlers_keep_their_claims_for_ten_leases() {
     let two = service.replica_with(settings());
     let runs: Vec<_> = (0..100)
         .map(|n| {
-            let one = one.clone().plan(10_000, 201);
+            let one = one.clone().next_run(Run::new().delay_ms(10_000));
             one.spawn_with("/closed", &format!("k{n}"), "x")
         })
         .collect();
@@ -37,7 +37,7 @@ async fn a_hundred_handlers_keep_their_claims_for_ten_leases() {
         }
     }
     for run in runs {
-        assert_eq!(run.await.unwrap().outcome(), (201, false));
+        run.await.unwrap().assert_fresh(201);
     }
     assert_eq!(service.runs.count(), 100);
 }
@@ -54,22 +54,22 @@ async fn a_failed_handler_does_not_wait_for_its_renewal() {
     };
     let one = service
         .replica_with(settings().lease(millis(30_000)))
-        .plan(28_000, 502);
+        .next_run(Run::new().delay_ms(28_000).status(502));
     one.link.always(Operation::Renew, Fault::Hang);
     let start = Instant::now();
     assert_eq!(one.send("/", "x").await.status, 502);
     assert!(start.elapsed() < millis(29_100), "{:?}", start.elapsed());
-    // The claim is still in the store, so a retry is refused, but it does not wait longer than
+    // The claim is still in the store, so a retry is rejected, but it does not wait longer than
     // `wait`.
     let start = Instant::now();
     assert_eq!(one.send("/", "x").await.status, 409);
     assert!(start.elapsed() < millis(1100), "{:?}", start.elapsed());
     one.runtime.drain(millis(60_000)).await.unwrap();
     assert_eq!(log.with("has lost its claim"), [""; 0]);
-    assert_eq!(
-        one.plan(0, 201).send("/", "x").await.outcome(),
-        (201, false)
-    );
+    one.next_run(Run::new())
+        .send("/", "x")
+        .await
+        .assert_fresh(201);
 }
 
 /// A service can build its `IdempotencyRuntime` in another Tokio runtime than its server, and end
@@ -85,23 +85,29 @@ fn claims_are_renewed_in_a_second_tokio_runtime() {
     }
     let (service, one, two) = tokio_runtime().block_on(async {
         let service = Service::default();
-        let (one, two) = (service.replica().plan(9000, 201), service.replica());
+        let (one, two) = (
+            service.replica().next_run(Run::new().delay_ms(9000)),
+            service.replica(),
+        );
         (service, one, two)
     });
     tokio_runtime().block_on(async {
         let first = one.spawn("/", "x");
         until(|| service.runs.count() == 1).await;
         sleep(LEASE * 2).await;
-        assert_eq!(two.send("/", "x").await.outcome(), (201, true));
-        assert_eq!(first.await.unwrap().outcome(), (201, false));
+        two.send("/", "x").await.assert_replayed(201);
+        first.await.unwrap().assert_fresh(201);
     });
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_claim_is_renewed_after_its_run() {
     let service = Service::default();
-    let one = service.replica().plan(1500, 201).plan(0, 502);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    let one = service
+        .replica()
+        .next_run(Run::new().delay_ms(1500))
+        .next_run(Run::new().status(502));
+    one.send("/", "x").await.assert_fresh(201);
     let renewed = one.link.seen(Operation::Renew);
     assert_eq!(renewed, 1);
     assert_eq!(
@@ -121,13 +127,13 @@ async fn the_handler_can_see_that_its_lease_was_lost() {
         (Fault::Hang, 4500, true),
     ] {
         let service = Service::default();
-        let one = service.replica().plan(6000, 201);
+        let one = service.replica().next_run(Run::new().delay_ms(6000));
         let run = one.spawn("/", "x");
         until(|| service.runs.count() == 1).await;
         one.link.down(fault);
         sleep(millis(cut)).await;
         one.link.heal();
-        assert_eq!(run.await.unwrap().outcome(), (201, false));
+        run.await.unwrap().assert_fresh(201);
         assert_eq!(one.leases_lost(), [lost], "{fault:?} for {cut} ms");
     }
 }
@@ -136,12 +142,17 @@ async fn the_handler_can_see_that_its_lease_was_lost() {
 #[tokio::test(start_paused = true)]
 async fn a_release_waits_for_the_renewal_that_was_sent_before() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(1010, 502), service.replica());
+    let (one, two) = (
+        service
+            .replica()
+            .next_run(Run::new().delay_ms(1010).status(502)),
+        service.replica(),
+    );
     one.link.next(Operation::Renew, Fault::Delay(millis(50)));
     assert_eq!(one.send("/", "x").await.status, 502);
     sleep(millis(100)).await;
     let began = Instant::now();
-    assert_eq!(two.send("/", "x").await.outcome(), (201, false));
+    two.send("/", "x").await.assert_fresh(201);
     let waited = began.elapsed();
     assert!(
         waited < millis(10),
@@ -153,7 +164,12 @@ async fn a_release_waits_for_the_renewal_that_was_sent_before() {
 #[tokio::test(start_paused = true)]
 async fn no_claim_is_renewed_after_a_panic_in_an_outage() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(1500, PANIC), service.replica());
+    let (one, two) = (
+        service
+            .replica()
+            .next_run(Run::new().delay_ms(1500).panics()),
+        service.replica(),
+    );
     let died = one.spawn("/closed", "x");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Fail);
@@ -162,11 +178,11 @@ async fn no_claim_is_renewed_after_a_panic_in_an_outage() {
     one.link.heal();
     sleep(millis(2000)).await;
     let began = Instant::now();
-    assert_eq!(two.send("/closed", "x").await.outcome(), (201, false));
+    two.send("/closed", "x").await.assert_fresh(201);
     assert!(began.elapsed() < millis(100), "{:?}", began.elapsed());
 }
 
-/// The store refuses the record, and accepts other commands.
+/// The store rejects the record, and accepts other commands.
 #[tokio::test(start_paused = true)]
 async fn a_claim_is_renewed_until_its_record_is_stored() {
     let service = Service::default();
@@ -174,7 +190,7 @@ async fn a_claim_is_renewed_until_its_record_is_stored() {
     let one = service.replica_with(settings());
     let two = service.replica_with(settings());
     one.link.always(Operation::Complete, Fault::Fail);
-    assert_eq!(one.send("/closed", "x").await.outcome(), (201, false));
+    one.send("/closed", "x").await.assert_fresh(201);
     for _ in 0..20 {
         sleep(millis(10_000)).await;
         let reply = two.send("/closed", "x").await;
@@ -182,7 +198,7 @@ async fn a_claim_is_renewed_until_its_record_is_stored() {
     }
     one.link.heal();
     sleep(millis(2000)).await;
-    assert_eq!(two.send("/closed", "x").await.outcome(), (201, true));
+    two.send("/closed", "x").await.assert_replayed(201);
 }
 
 /// After an outage 20,000 responses wait for the store. At ten milliseconds each they take longer
@@ -194,20 +210,20 @@ async fn a_claim_is_renewed_before_waiting_responses_are_stored() {
     one.link.down(Fault::Fail);
     for n in 0..20_000 {
         let reply = one.spawn_with("/", &format!("k{n}"), "x").await.unwrap();
-        assert_eq!(reply.outcome(), (201, false));
+        reply.assert_fresh(201);
     }
     one.link.heal();
     for operation in Operation::ALL {
         one.link.always(operation, Fault::Delay(millis(10)));
     }
     until(|| one.link.seen(Operation::Complete) > 0).await;
-    let one = one.plan(10_000, 201);
+    let one = one.next_run(Run::new().delay_ms(10_000));
     let runs = service.runs.count();
     let first = one.spawn("/", "x");
     sleep(millis(4000)).await;
     assert_eq!(service.runs.count(), runs + 1);
     let second = two.spawn("/", "x");
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     drop(second.await.unwrap());
     assert_eq!(one.leases_lost().last(), Some(&false));
     assert_eq!(service.runs.count(), runs + 1);

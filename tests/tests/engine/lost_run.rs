@@ -8,8 +8,11 @@ use idempotent_runtime::{
     testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::{
-    http::until,
-    service::{LEASE, PANIC, Service},
+    http::{
+        Outcome::{self, Fresh},
+        until,
+    },
+    service::{LEASE, Run, Service},
     store::HOUR,
 };
 use tokio::time::sleep;
@@ -43,10 +46,13 @@ fn services() -> [Service; 2] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_the_death_of_a_replica_retries_are_refused() {
+async fn after_the_death_of_a_replica_retries_are_rejected() {
     for mut service in services() {
         service.settings = service.settings.retention(HOUR);
-        let (one, two) = (service.replica().plan(60_000, 201), service.replica());
+        let (one, two) = (
+            service.replica().next_run(Run::new().delay_ms(60_000)),
+            service.replica(),
+        );
         let died = one.spawn("/unknown", "x");
         until(|| service.runs.count() == 1).await;
         one.link.down(Fault::Hang);
@@ -66,10 +72,8 @@ async fn after_the_death_of_a_replica_retries_are_refused() {
         } else {
             (201, 2)
         };
-        assert_eq!(
-            (late.outcome(), service.runs.count()),
-            ((status, false), runs)
-        );
+        late.assert_fresh(status);
+        assert_eq!(service.runs.count(), runs);
     }
 }
 
@@ -78,7 +82,12 @@ async fn after_the_death_of_a_replica_retries_are_refused() {
 async fn the_outcome_is_known_when_the_replica_is_connected_again() {
     for status in [201, 502] {
         for service in services() {
-            let (one, two) = (service.replica().plan(5000, status), service.replica());
+            let (one, two) = (
+                service
+                    .replica()
+                    .next_run(Run::new().delay_ms(5000).status(status)),
+                service.replica(),
+            );
             let first = one.spawn("/unknown", "x");
             until(|| service.runs.count() == 1).await;
             one.link.down(Fault::Fail);
@@ -87,10 +96,10 @@ async fn the_outcome_is_known_when_the_replica_is_connected_again() {
             assert_eq!(early.problem(), "urn:idempotency:outcome-unknown");
             one.link.heal();
             let first = first.await.unwrap();
-            assert_eq!(first.outcome(), (status, false));
+            first.assert_fresh(status);
             sleep(millis(100)).await;
             let late = two.send("/unknown", "x").await;
-            assert_eq!(late.outcome(), (201, status == 201));
+            assert_eq!(late.outcome(), Outcome::new(201, status == 201));
             assert_eq!(service.effects.count(), 1);
         }
     }
@@ -101,11 +110,14 @@ async fn the_outcome_is_known_when_the_replica_is_connected_again() {
 #[tokio::test(start_paused = true)]
 async fn a_claim_that_arrives_after_its_release_is_released_again() {
     for service in services() {
-        let (one, two) = (service.replica().plan(0, 502), service.replica());
+        let (one, two) = (
+            service.replica().next_run(Run::new().status(502)),
+            service.replica(),
+        );
         one.link.next(Operation::Claim, Fault::Late(millis(200)));
         assert_eq!(one.send("/unknown", "x").await.status, 502);
         sleep(LEASE + millis(300)).await;
-        assert_eq!(two.send("/unknown", "x").await.outcome(), (201, false));
+        two.send("/unknown", "x").await.assert_fresh(201);
     }
 }
 
@@ -113,17 +125,20 @@ async fn a_claim_that_arrives_after_its_release_is_released_again() {
 /// unknown outcome.
 #[tokio::test(start_paused = true)]
 async fn a_renewal_that_arrives_after_the_run_does_not_change_its_outcome() {
-    for (status, retry) in [(502, 201), (PANIC, 409)] {
+    for (run, retry) in [(Run::new().status(502), 201), (Run::new().panics(), 409)] {
         for service in services() {
-            let (one, two) = (service.replica().plan(1500, status), service.replica());
+            let (one, two) = (
+                service.replica().next_run(run.delay_ms(1500)),
+                service.replica(),
+            );
             one.link.next(Operation::Renew, Fault::Late(millis(1000)));
             drop(one.spawn("/unknown", "x").await);
             assert!(one.link.seen(Operation::Renew) > 1);
             sleep(LEASE * 3).await;
             assert_eq!(
                 two.send("/unknown", "x").await.outcome(),
-                (retry, false),
-                "{status}"
+                Fresh(retry),
+                "{run:?}"
             );
         }
     }
@@ -133,7 +148,10 @@ async fn a_renewal_that_arrives_after_the_run_does_not_change_its_outcome() {
 #[tokio::test(start_paused = true)]
 async fn a_response_that_is_stored_late_is_replayed() {
     for service in services() {
-        let (one, two) = (service.replica().plan(1000, 201), service.replica());
+        let (one, two) = (
+            service.replica().next_run(Run::new().delay_ms(1000)),
+            service.replica(),
+        );
         let first = one.spawn("/unknown", "x");
         until(|| service.runs.count() == 1).await;
         one.link.down(Fault::Fail);
@@ -144,6 +162,7 @@ async fn a_response_that_is_stored_late_is_replayed() {
         one.link.heal();
         sleep(millis(2000)).await;
         let late = two.send("/unknown", "x").await;
-        assert_eq!((late.outcome(), late.body), ((201, true), first.body));
+        late.assert_replayed(201);
+        assert_eq!(late.body, first.body);
     }
 }

@@ -8,20 +8,20 @@ use std::{
 use async_trait::async_trait;
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, OnStoreFailure, Settings, StorageKey, idempotent,
-    store::{Claim, Entry, Fingerprint, Put, Record, Store, StoreError, Token},
-    testing::{Fault, Faulty, LeasedStore},
+    Caller, IdempotencyRuntime, OnStoreFailure, Settings, idempotent,
+    store::{Claim, Entry, Fingerprint, Put, Record, StorageKey, Store, StoreError, Token},
+    testing::{Fault, FaultyStore, LeasedStore},
 };
 use idempotent_tests::{
     http::{Runs, keyed, send, until},
-    service::Service,
+    service::{Run, Service},
 };
 use tokio::time::Instant;
 
 use super::millis;
 
 #[idempotent]
-async fn by_settings(State(runs): State<Runs>) -> String {
+async fn from_settings(State(runs): State<Runs>) -> String {
     runs.add().to_string()
 }
 
@@ -49,16 +49,15 @@ async fn required_open(State(runs): State<Runs>) -> String {
 #[tokio::test(start_paused = true)]
 async fn the_settings_and_the_handler_decide_whether_it_runs_without_the_store() {
     for (setting, default) in [(OnStoreFailure::Open, 200), (OnStoreFailure::Closed, 503)] {
-        let store = Faulty::new(LeasedStore::new());
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
+        let store = FaultyStore::new(LeasedStore::new());
+        let runtime = IdempotencyRuntime::builder(Caller::shared())
             .settings(Settings::default().on_store_failure(setting))
             .store(store.clone())
             .build()
             .unwrap();
         let runs = Runs::default();
         let app = Router::new()
-            .route("/by_settings", post(by_settings))
+            .route("/from_settings", post(from_settings))
             .route("/open", post(open))
             .route("/closed", post(closed))
             .route("/required", post(required))
@@ -67,7 +66,7 @@ async fn the_settings_and_the_handler_decide_whether_it_runs_without_the_store()
             .layer(Extension(runtime));
         store.down(Fault::Fail);
         for (path, status) in [
-            ("/by_settings", default),
+            ("/from_settings", default),
             ("/open", 200),
             ("/closed", 503),
             ("/required", 503),
@@ -84,23 +83,21 @@ async fn the_settings_and_the_handler_decide_whether_it_runs_without_the_store()
 #[tokio::test(start_paused = true)]
 async fn a_response_does_not_wait_for_a_store_that_failed_during_the_run() {
     let service = Service::default();
-    let one = service.replica().plan(50, 201);
+    let one = service.replica().next_run(Run::new().delay_ms(50));
     let reply = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Hang);
     let start = Instant::now();
     let reply = reply.await.unwrap();
     assert!(start.elapsed() < millis(1000), "{:?}", start.elapsed());
-    assert_eq!(
-        (reply.outcome(), reply.text().as_str()),
-        ((201, false), "run 1")
-    );
+    reply.assert_fresh(201);
+    assert_eq!(reply.text().as_str(), "run 1");
     assert_eq!(reply.headers["location"], "/orders/1");
 }
 
 /// Another program, or another version of this library, has written the entry.
 #[tokio::test(start_paused = true)]
-async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
+async fn a_key_with_an_unreadable_entry_is_rejected_and_disturbs_no_other_key() {
     /// The first key that is claimed has an entry that cannot be used.
     #[derive(Clone)]
     struct OneBadKey {
@@ -142,7 +139,7 @@ async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
     let unreadable = || Err(StoreError::unreadable("the key has a list"));
     let record = || {
         let record = Arc::new(Record::new(UNKNOWN, StatusCode::OK, [], None));
-        Ok(Put::Refused {
+        Ok(Put::Rejected {
             stored: Entry::Record {
                 token: Token::unique(),
                 record,
@@ -155,7 +152,7 @@ async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
             fingerprint: UNKNOWN,
             lease: millis(1),
         };
-        Ok(Put::Refused {
+        Ok(Put::Rejected {
             stored: Entry::Claim(claim),
         })
     };
@@ -173,7 +170,7 @@ async fn a_key_with_an_unreadable_entry_is_refused_and_disturbs_no_other_key() {
             let bad = one.send("/", "x").await;
             assert_eq!(bad.problem(), "urn:idempotency:store-unavailable");
             let other = one.spawn_with("/", &n.to_string(), "x").await.unwrap();
-            assert_eq!(other.outcome(), (201, false));
+            other.assert_fresh(201);
         }
         assert_eq!(
             (service.runs.count(), one.guarded()),

@@ -7,8 +7,11 @@ use idempotent_runtime::{
     testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::{
-    http::until,
-    service::{LEASE, Service},
+    http::{
+        Outcome::{Fresh, Replayed},
+        until,
+    },
+    service::{LEASE, Run, Service},
     store::HOUR,
 };
 use tokio::time::sleep;
@@ -17,12 +20,12 @@ use super::millis;
 
 /// A succeeds, and its record cannot be stored until its lease is over.
 #[tokio::test(start_paused = true)]
-async fn a_response_is_stored_however_long_the_store_refuses_it() {
+async fn a_response_is_stored_however_long_the_store_rejects_it() {
     let service = Service::default();
     let (one, two) = (service.replica(), service.replica());
     one.link.always(Operation::Complete, Fault::Fail);
     let a = one.send("/closed", "x").await;
-    assert_eq!(a.outcome(), (201, false));
+    a.assert_fresh(201);
     sleep(LEASE * 4).await;
     // The claim was renewed, because the store accepts other commands.
     let b = two.send("/closed", "x").await;
@@ -30,7 +33,8 @@ async fn a_response_is_stored_however_long_the_store_refuses_it() {
     one.link.heal();
     sleep(millis(1500)).await;
     let c = two.send("/closed", "x").await;
-    assert_eq!((c.outcome(), c.body), ((201, true), a.body));
+    c.assert_replayed(201);
+    assert_eq!(c.body, a.body);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -39,8 +43,10 @@ async fn a_response_is_stored_however_long_the_store_refuses_it() {
 #[tokio::test(start_paused = true)]
 async fn a_failure_does_not_remove_the_record_of_another_run() {
     let service = Service::default();
-    let one = service.replica().plan(4000, 201);
-    let two = service.replica().plan(2000, 502);
+    let one = service.replica().next_run(Run::new().delay_ms(4000));
+    let two = service
+        .replica()
+        .next_run(Run::new().delay_ms(2000).status(502));
     let a = one.spawn("/closed", "x");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Fail);
@@ -52,9 +58,13 @@ async fn a_failure_does_not_remove_the_record_of_another_run() {
     sleep(millis(700)).await;
     let b = b.await.unwrap();
     let c = two.send("/closed", "x").await;
-    assert_eq!(a.outcome(), (201, false));
-    assert_eq!(b.outcome(), (201, true), "the client gets the success of A");
-    assert_eq!(c.outcome(), (201, true));
+    a.assert_fresh(201);
+    assert_eq!(
+        b.outcome(),
+        Replayed(201),
+        "the client gets the success of A"
+    );
+    c.assert_replayed(201);
     assert_eq!((&b.body, &c.body), (&a.body, &a.body));
     assert_eq!((service.runs.count(), service.effects.count()), (2, 1));
 }
@@ -64,10 +74,10 @@ async fn a_failure_does_not_remove_the_record_of_another_run() {
 async fn two_successful_runs_have_one_response() {
     for a_first in [true, false] {
         let service = Service::default();
-        let one = service.replica().plan(5000, 201);
+        let one = service.replica().next_run(Run::new().delay_ms(5000));
         let two = service
             .replica()
-            .plan(if a_first { 4000 } else { 500 }, 201);
+            .next_run(Run::new().delay_ms(if a_first { 4000 } else { 500 }));
         let a = one.spawn("/closed", "x");
         until(|| service.runs.count() == 1).await;
         one.link.down(Fault::Fail);
@@ -88,8 +98,10 @@ async fn two_successful_runs_have_one_response() {
 #[tokio::test(start_paused = true)]
 async fn a_failed_run_gets_the_response_of_a_successful_one() {
     let service = Service::default();
-    let one = service.replica().plan(5000, 502);
-    let two = service.replica().plan(500, 201);
+    let one = service
+        .replica()
+        .next_run(Run::new().delay_ms(5000).status(502));
+    let two = service.replica().next_run(Run::new().delay_ms(500));
     let a = one.spawn("/closed", "x");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Fail);
@@ -97,7 +109,8 @@ async fn a_failed_run_gets_the_response_of_a_successful_one() {
     let b = two.send("/closed", "x").await;
     one.link.heal();
     let a = a.await.unwrap();
-    assert_eq!((a.outcome(), b.outcome()), ((201, true), (201, false)));
+    a.assert_replayed(201);
+    b.assert_fresh(201);
     assert_eq!(a.body, b.body);
 }
 
@@ -106,13 +119,16 @@ async fn a_failed_run_gets_the_response_of_a_successful_one() {
 async fn a_claim_that_the_store_has_lost_is_restored() {
     let store = LeasedStore::new();
     let service = Service::on([store.clone()]);
-    let (one, two) = (service.replica().plan(4000, 201), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().delay_ms(4000)),
+        service.replica(),
+    );
     let a = one.spawn("/closed", "x");
     until(|| service.runs.count() == 1).await;
     store.clear();
     sleep(millis(1100)).await;
     let b = two.send("/closed", "x").await;
-    assert_eq!(b.outcome(), (201, true));
+    b.assert_replayed(201);
     assert_eq!(a.await.unwrap().body, b.body);
     assert_eq!(service.runs.count(), 1);
 }
@@ -121,7 +137,10 @@ async fn a_claim_that_the_store_has_lost_is_restored() {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_has_met_a_claim_never_runs_without_one() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(1000, 201), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().delay_ms(1000)),
+        service.replica(),
+    );
     let a = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     let b = two.spawn("/", "x");
@@ -130,7 +149,7 @@ async fn a_request_that_has_met_a_claim_never_runs_without_one() {
     two.link.down(Fault::Fail);
     let b = b.await.unwrap();
     assert_eq!(b.problem(), "urn:idempotency:in-flight");
-    assert_eq!(a.await.unwrap().outcome(), (201, false));
+    a.await.unwrap().assert_fresh(201);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -138,17 +157,19 @@ async fn a_request_that_has_met_a_claim_never_runs_without_one() {
 #[tokio::test(start_paused = true)]
 async fn a_process_runs_a_key_once_while_the_store_is_down() {
     let service = Service::default();
-    let one = service.replica().plan(1000, 201);
+    let one = service.replica().next_run(Run::new().delay_ms(1000));
     let a = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Fail);
     let (c, other) = (one.spawn("/", "x"), one.send("/", "another body").await);
     assert_eq!(other.problem(), "urn:idempotency:key-reused");
     let (a, c) = (a.await.unwrap(), c.await.unwrap());
-    assert_eq!((a.outcome(), c.outcome()), ((201, false), (201, true)));
+    a.assert_fresh(201);
+    c.assert_replayed(201);
     assert_eq!(a.body, c.body);
     let later = one.send("/", "x").await;
-    assert_eq!((later.outcome(), later.body), ((201, true), a.body));
+    later.assert_replayed(201);
+    assert_eq!(later.body, a.body);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -159,12 +180,13 @@ async fn the_response_of_a_run_without_a_claim_is_stored_after_the_outage() {
     let (one, two) = (service.replica(), service.replica());
     one.link.down(Fault::Fail);
     let a = one.send("/", "x").await;
-    assert_eq!(a.outcome(), (201, false));
+    a.assert_fresh(201);
     sleep(millis(5000)).await;
     one.link.heal();
     sleep(millis(2000)).await;
     let b = two.send("/", "x").await;
-    assert_eq!((b.outcome(), b.body), ((201, true), a.body));
+    b.assert_replayed(201);
+    assert_eq!(b.body, a.body);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -172,7 +194,10 @@ async fn the_response_of_a_run_without_a_claim_is_stored_after_the_outage() {
 #[tokio::test(start_paused = true)]
 async fn a_run_without_a_claim_gets_one_after_the_outage() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(6000, 201), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().delay_ms(6000)),
+        service.replica(),
+    );
     one.link.down(Fault::Fail);
     let a = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
@@ -180,13 +205,14 @@ async fn a_run_without_a_claim_gets_one_after_the_outage() {
     one.link.heal();
     sleep(millis(1500)).await;
     let b = two.send("/", "x").await;
-    assert_eq!((b.outcome(), b.body), ((201, true), a.await.unwrap().body));
+    b.assert_replayed(201);
+    assert_eq!(b.body, a.await.unwrap().body);
     assert_eq!(service.runs.count(), 1);
 }
 
 /// The store has written the claim of A, but A got no answer.
 #[tokio::test(start_paused = true)]
-async fn a_refused_request_releases_its_key() {
+async fn a_rejected_request_releases_its_key() {
     let service = Service::default();
     let (one, two) = (service.replica(), service.replica());
     one.link.always(Operation::Claim, Fault::LoseReply);
@@ -194,7 +220,7 @@ async fn a_refused_request_releases_its_key() {
     assert_eq!(a.problem(), "urn:idempotency:store-unavailable");
     until(|| one.link.seen(Operation::Release) == 1).await;
     let b = two.send("/closed", "x").await;
-    assert_eq!(b.outcome(), (201, false));
+    b.assert_fresh(201);
 }
 
 /// The claim of A arrives after its release. With `on_lost_run = "unknown"` it would stay for the
@@ -209,7 +235,7 @@ async fn a_claim_that_arrives_after_its_release_is_released_too() {
     one.link.heal();
     sleep(LEASE + millis(1000)).await;
     let b = two.send("/unknown", "x").await;
-    assert_eq!(b.outcome(), (201, false));
+    b.assert_fresh(201);
 }
 
 /// A later write would create the record again.
@@ -219,7 +245,7 @@ async fn no_response_is_stored_after_its_retention() {
     service.settings = service.settings.retention(HOUR);
     let (one, two) = (service.replica(), service.replica());
     one.link.down(Fault::Fail);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
     assert_eq!(one.runtime.health().await.pending_writes, 1);
     sleep(HOUR + millis(1000)).await;
     let reported = one.link.seen(Operation::Complete);
@@ -227,7 +253,7 @@ async fn no_response_is_stored_after_its_retention() {
     sleep(millis(2000)).await;
     assert_eq!(one.runtime.health().await.pending_writes, 0);
     assert_eq!(one.link.seen(Operation::Complete), reported);
-    assert_eq!(two.send("/", "x").await.outcome(), (201, false));
+    two.send("/", "x").await.assert_fresh(201);
     assert_eq!(service.runs.count(), 2);
 }
 
@@ -238,13 +264,13 @@ async fn a_record_that_is_stored_late_expires_in_time() {
     service.settings = service.settings.retention(HOUR);
     let (one, two) = (service.replica(), service.replica());
     one.link.down(Fault::Fail);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
     sleep(HOUR / 2).await;
     one.link.heal();
     sleep(HOUR / 3).await;
-    assert_eq!(two.send("/", "x").await.outcome(), (201, true));
+    two.send("/", "x").await.assert_replayed(201);
     sleep(HOUR / 6).await;
-    assert_eq!(two.send("/", "x").await.outcome(), (201, false));
+    two.send("/", "x").await.assert_fresh(201);
 }
 
 /// The answer to the claim of A arrives after its lease. B has taken the key over.
@@ -258,7 +284,9 @@ async fn a_request_does_not_run_with_an_expired_claim() {
                 .store_timeout(millis(5000))
         };
         let one = service.replica_with(settings());
-        let two = service.replica_with(settings()).plan(time, 201);
+        let two = service
+            .replica_with(settings())
+            .next_run(Run::new().delay_ms(time));
         one.link
             .next(Operation::Claim, Fault::DelayReply(millis(2000)));
         let a = one.spawn("/", "x");
@@ -267,7 +295,7 @@ async fn a_request_does_not_run_with_an_expired_claim() {
         let a = a.await.unwrap();
         assert_eq!(a.is_replay(), replays, "{time}");
         assert_eq!(a.status, if replays { 201 } else { 409 }, "{time}");
-        assert_eq!(b.await.unwrap().outcome(), (201, false), "{time}");
+        assert_eq!(b.await.unwrap().outcome(), Fresh(201), "{time}");
         assert_eq!(service.runs.count(), 1, "{time}");
     }
 }
@@ -285,5 +313,5 @@ async fn no_request_runs_if_each_claim_takes_longer_than_its_lease() {
     }
     assert_eq!(one.send("/", "x").await.status, 503);
     assert_eq!(service.runs.count(), 0);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+    one.send("/", "x").await.assert_fresh(201);
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use idempotent_runtime::testing::{Fault, Operation};
 use idempotent_tests::{
-    http::{keyed, send},
+    http::{Outcome::Replayed, keyed, send},
     random::Random,
-    service::Service,
+    service::{Run, Service},
 };
 use tokio::{task::JoinSet, time::sleep};
 
@@ -35,7 +35,7 @@ async fn each_key_takes_effect_once() {
         let mut random = Random::new(seed);
         for _ in 0..4 * KEYS {
             let status = if random.between(0, 3) == 0 { 502 } else { 201 };
-            one = one.plan(random.between(0, 299), status);
+            one = one.next_run(Run::new().delay_ms(random.between(0, 299)).status(status));
         }
         let mut requests = JoinSet::new();
         for key in 0..KEYS {
@@ -81,7 +81,7 @@ async fn each_key_takes_effect_once() {
                 let replayed = (reply.outcome(), reply.text());
                 assert_eq!(
                     replayed,
-                    ((201, true), answer.clone()),
+                    (Replayed(201), answer.clone()),
                     "seed {seed}: k{key}"
                 );
             }

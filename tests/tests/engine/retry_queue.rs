@@ -7,11 +7,11 @@ use axum::{Extension, Router, http::StatusCode, routing::post};
 use futures_util::FutureExt;
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, Settings, idempotent,
-    testing::{Fault, Faulty, LeasedStore, Operation},
+    testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::{
     http::{keyed, send, until},
-    service::Service,
+    service::{Run, Service},
 };
 use tokio::{
     task::unconstrained,
@@ -25,26 +25,29 @@ async fn draining_waits_until_all_responses_are_stored() {
     let service = Service::default();
     let one = service.replica();
     one.link.down(Fault::Fail);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
-    let refused = one.runtime.drain(Duration::from_secs(5)).await;
-    assert!(refused.unwrap_err().to_string().contains("1 handler"));
+    one.send("/", "x").await.assert_fresh(201);
+    let rejected = one.runtime.drain(Duration::from_secs(5)).await;
+    assert!(rejected.unwrap_err().to_string().contains("1 handler"));
     one.link.heal();
     one.runtime.drain(Duration::from_secs(5)).await.unwrap();
     let reply = service.replica().send("/", "x").await;
-    assert_eq!(reply.outcome(), (201, true));
+    reply.assert_replayed(201);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_release_is_repeated_too() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(0, 502), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().status(502)),
+        service.replica(),
+    );
     for _ in 0..2 {
         one.link.next(Operation::Release, Fault::Fail);
     }
     assert_eq!(one.send("/closed", "x").await.status, 502);
     sleep(millis(500)).await;
     assert_eq!(one.link.seen(Operation::Release), 3);
-    assert_eq!(two.send("/closed", "x").await.outcome(), (201, false));
+    two.send("/closed", "x").await.assert_fresh(201);
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,8 +57,8 @@ async fn the_release_after_a_panic_is_repeated_too() {
         sleep(millis(100)).await;
         panic!("the test wants it")
     }
-    let store = Faulty::new(LeasedStore::new()).awaiting();
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
+    let store = FaultyStore::new(LeasedStore::new()).yielding();
+    let runtime = IdempotencyRuntime::builder(Caller::shared());
     let runtime = runtime.store(store.clone()).build().unwrap();
     let app = Router::new()
         .route("/", post(panics))
@@ -86,20 +89,21 @@ async fn large() -> (StatusCode, [(&'static str, &'static str); 1], Vec<u8>) {
 async fn the_memory_of_waiting_responses_is_limited() {
     let build = |store| {
         let settings = Settings::default().max_response_bytes(2 * MIB);
-        let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+        let builder = IdempotencyRuntime::builder(Caller::shared());
         builder.settings(settings).store(store).build().unwrap()
     };
     let app = |runtime| {
         let routes = Router::new().route("/", post(large));
         routes.layer(Extension(runtime))
     };
-    let link = Faulty::new(LeasedStore::new()).awaiting();
+    let link = FaultyStore::new(LeasedStore::new()).yielding();
     let runtime = build(link.clone());
     let one = app(runtime.clone());
     link.down(Fault::Fail);
     for n in 0..100 {
         let reply = send(&one, keyed("/", &format!("k{n}"), "")).await;
-        assert_eq!((reply.outcome(), reply.body.len()), ((201, false), MIB));
+        reply.assert_fresh(201);
+        assert_eq!(reply.body.len(), MIB);
     }
     let health = runtime.health().await;
     assert_eq!(health.pending_writes, 100);
@@ -127,12 +131,12 @@ async fn the_memory_of_waiting_responses_is_limited() {
     assert_eq!(runtime.health().await.pending_bytes, 0);
 }
 
-/// The store accepts claims and refuses records, so every request leaves a waiting response.
+/// The store accepts claims and rejects records, so every request leaves a waiting response.
 #[tokio::test(start_paused = true)]
-async fn requests_are_refused_when_their_response_would_not_fit() {
-    let link = Faulty::new(LeasedStore::new()).awaiting();
+async fn requests_are_rejected_when_their_response_would_not_fit() {
+    let link = FaultyStore::new(LeasedStore::new()).yielding();
     let settings = Settings::default().max_response_bytes(32 * MIB);
-    let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+    let builder = IdempotencyRuntime::builder(Caller::shared());
     let runtime = builder
         .settings(settings)
         .store(link.clone())
@@ -178,7 +182,7 @@ async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
         assert!(unconstrained(request).now_or_never().is_none());
     }
     replica.link.next(Operation::Complete, Fault::Fail);
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     sleep(Duration::from_secs(5)).await;
     assert!(service.replica().send("/", "x").await.is_replay());
 }
@@ -198,5 +202,5 @@ async fn a_long_queue_gives_no_unknown_outcome_to_a_request_that_never_ran() {
     drop(claiming);
     sleep(Duration::from_mins(1)).await;
     let retry = replica.send("/unknown", "x").await;
-    assert_eq!(retry.outcome(), (201, false), "{}", retry.text());
+    retry.assert_fresh(201);
 }

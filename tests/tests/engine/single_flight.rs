@@ -8,7 +8,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{hang_up, keyed, until},
-    service::{PANIC, Service},
+    service::{Run, Service},
 };
 use tokio::time::sleep;
 
@@ -17,7 +17,7 @@ use super::millis;
 #[tokio::test(start_paused = true)]
 async fn duplicates_of_one_process_ask_the_store_once() {
     let service = Service::default();
-    let one = service.replica().plan(1000, 201);
+    let one = service.replica().next_run(Run::new().delay_ms(1000));
     let replies: Vec<_> = (0..20).map(|_| one.spawn("/", "x")).collect();
     let mut replayed = 0;
     for reply in replies {
@@ -35,14 +35,17 @@ async fn duplicates_of_one_process_ask_the_store_once() {
 #[tokio::test(start_paused = true)]
 async fn only_one_request_of_a_process_waits_for_another_replica() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(1000, 201), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().delay_ms(1000)),
+        service.replica(),
+    );
     let first = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     let replies: Vec<_> = (0..20).map(|_| two.spawn("/", "x")).collect();
     for reply in replies {
-        assert_eq!(reply.await.unwrap().outcome(), (201, true));
+        reply.await.unwrap().assert_replayed(201);
     }
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     // It asks again after longer and longer pauses.
     assert!(
         two.link.seen(Operation::Claim) <= 12,
@@ -54,7 +57,10 @@ async fn only_one_request_of_a_process_waits_for_another_replica() {
 #[tokio::test(start_paused = true)]
 async fn duplicates_go_on_waiting_when_the_first_one_leaves() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(2000, 201), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().delay_ms(2000)),
+        service.replica(),
+    );
     let first = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     let leaving = two.app.clone();
@@ -64,8 +70,8 @@ async fn duplicates_go_on_waiting_when_the_first_one_leaves() {
     sleep(millis(100)).await;
     let staying = two.spawn("/", "x");
     leaving.await.unwrap();
-    assert_eq!(staying.await.unwrap().outcome(), (201, true));
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    staying.await.unwrap().assert_replayed(201);
+    first.await.unwrap().assert_fresh(201);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -80,18 +86,21 @@ async fn a_retry_gets_its_response_although_another_body_came_first() {
     let wrong = two.spawn("/", "another body");
     sleep(millis(10)).await;
     let right = two.send("/", "x").await;
-    assert_eq!((right.outcome(), right.body), ((201, true), first.body));
+    right.assert_replayed(201);
+    assert_eq!(right.body, first.body);
     assert_eq!(wrong.await.unwrap().problem(), "urn:idempotency:key-reused");
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_failure_without_the_store_a_retry_runs() {
     let service = Service::default();
-    let one = service.replica().plan(100, 502);
+    let one = service
+        .replica()
+        .next_run(Run::new().delay_ms(100).status(502));
     one.link.down(Fault::Fail);
     assert_eq!(one.send("/", "x").await.status, 502);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, false));
-    assert_eq!(one.send("/", "x").await.outcome(), (201, true));
+    one.send("/", "x").await.assert_fresh(201);
+    one.send("/", "x").await.assert_replayed(201);
     assert_eq!(service.runs.count(), 2);
 }
 
@@ -101,16 +110,18 @@ async fn after_a_failure_without_the_store_a_retry_runs() {
 async fn after_a_failure_the_key_can_be_used_with_another_body() {
     let service = Service::default();
     let settings = Settings::default().store_timeout(millis(2000));
-    let one = service.replica_with(settings).plan(0, 400);
+    let one = service
+        .replica_with(settings)
+        .next_run(Run::new().status(400));
     for _ in 0..2 {
         one.link
             .next(Operation::Release, Fault::Delay(millis(1500)));
     }
     assert_eq!(one.send("/", "x").await.status, 400);
-    assert_eq!(
-        one.plan(0, 201).send("/", "y").await.outcome(),
-        (201, false)
-    );
+    one.next_run(Run::new())
+        .send("/", "y")
+        .await
+        .assert_fresh(201);
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +137,8 @@ async fn duplicates_that_do_not_wait_get_the_record_as_well() {
     let other = two.spawn("/", "another body");
     for reply in replies {
         let reply = reply.await.unwrap();
-        assert_eq!((reply.outcome(), &reply.body), ((201, true), &first.body));
+        reply.assert_replayed(201);
+        assert_eq!(&reply.body, &first.body);
     }
     assert_eq!(other.await.unwrap().problem(), "urn:idempotency:key-reused");
 }
@@ -135,7 +147,10 @@ async fn duplicates_that_do_not_wait_get_the_record_as_well() {
 async fn after_a_panic_one_waiting_duplicate_runs() {
     for is_down in [false, true] {
         let service = Service::default();
-        let one = service.replica().plan(200, PANIC).plan(200, 201);
+        let one = service
+            .replica()
+            .next_run(Run::new().delay_ms(200).panics())
+            .next_run(Run::new().delay_ms(200));
         if is_down {
             one.link.down(Fault::Fail);
         }
@@ -163,7 +178,7 @@ async fn a_client_that_leaves_causes_no_second_run() {
     ] {
         for moment in (0..420).step_by(7) {
             let service = Service::default();
-            let one = service.replica().plan(200, 201);
+            let one = service.replica().next_run(Run::new().delay_ms(200));
             if let Some(fault) = fault {
                 one.link.next(Operation::Claim, fault);
                 one.link.next(Operation::Complete, fault);
@@ -188,24 +203,23 @@ async fn a_client_that_leaves_causes_no_second_run() {
             assert_eq!(replays, expected, "{fault:?} {moment}");
             one.runtime.drain(Duration::from_secs(10)).await.unwrap();
             assert_eq!(service.effects.count(), 1, "{fault:?} {moment}");
-            assert_eq!(
-                service.replica().send("/", "x").await.outcome(),
-                (201, true)
-            );
+            service.replica().send("/", "x").await.assert_replayed(201);
         }
     }
 }
 
-/// The key is not blocked after the refusal.
+/// The key is not blocked after the rejection.
 #[tokio::test(start_paused = true)]
 async fn a_request_over_max_in_flight_leaves_its_key_free() {
     let service = Service::default();
     let settings = Settings::default().max_in_flight(1);
-    let one = service.replica_with(settings).plan(1000, 201);
+    let one = service
+        .replica_with(settings)
+        .next_run(Run::new().delay_ms(1000));
     let busy = one.spawn_with("/", "other", "x");
     until(|| service.runs.count() == 1).await;
-    let refused: Vec<_> = (0..20).map(|_| one.spawn("/", "x")).collect();
-    for reply in refused {
+    let rejected: Vec<_> = (0..20).map(|_| one.spawn("/", "x")).collect();
+    for reply in rejected {
         let reply = reply.await.unwrap();
         let problem = reply.problem();
         assert!(
@@ -215,7 +229,7 @@ async fn a_request_over_max_in_flight_leaves_its_key_free() {
             "{problem}"
         );
     }
-    assert_eq!(busy.await.unwrap().outcome(), (201, false));
+    busy.await.unwrap().assert_fresh(201);
     sleep(millis(1000)).await;
     let reply = one.send("/", "x").await;
     assert_eq!(reply.status, 201);
@@ -223,10 +237,10 @@ async fn a_request_over_max_in_flight_leaves_its_key_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_two_bodies_with_one_key_one_is_refused() {
+async fn of_two_bodies_with_one_key_one_is_rejected() {
     for down in [false, true] {
         let service = Service::default();
-        let one = service.replica().plan(100, 201);
+        let one = service.replica().next_run(Run::new().delay_ms(100));
         if down {
             one.link.down(Fault::Fail);
         }

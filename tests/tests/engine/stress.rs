@@ -13,7 +13,7 @@ use std::{
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use futures_util::FutureExt;
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, MemoryStore, Settings, idempotent, testing::Faulty,
+    Caller, IdempotencyRuntime, MemoryStore, Settings, idempotent, testing::FaultyStore,
 };
 use idempotent_tests::http::{keyed, send, until};
 
@@ -60,10 +60,9 @@ fn random_below(below: u64) -> u64 {
 }
 
 async fn storm(awaits: bool) {
-    let store = Faulty::new(MemoryStore::new());
-    let store = if awaits { store.awaiting() } else { store };
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let store = FaultyStore::new(MemoryStore::new());
+    let store = if awaits { store.yielding() } else { store };
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(
             Settings::default()
                 .max_in_flight(8)

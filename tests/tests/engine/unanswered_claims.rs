@@ -13,9 +13,9 @@ async fn a_retry_whose_claim_was_lost_is_replayed() {
     let service = Service::default();
     let one = service.replica();
     let first = one.send("/", "x").await;
-    assert_eq!(first.outcome(), (201, false));
+    first.assert_fresh(201);
     one.link.next(Operation::Claim, Fault::Hang);
-    assert_eq!(one.send("/", "x").await.outcome(), (201, true));
+    one.send("/", "x").await.assert_replayed(201);
     assert_eq!(service.runs.count(), 1);
 }
 
@@ -25,7 +25,7 @@ async fn a_request_during_the_first_probe_waits_for_its_result() {
     let one = service.replica();
     for key in ["a", "b"] {
         let first = one.spawn_with("/", key, "x").await.unwrap();
-        assert_eq!(first.outcome(), (201, false));
+        first.assert_fresh(201);
     }
     one.link.next(Operation::Claim, Fault::Hang);
     one.link.next(Operation::Probe, Fault::Delay(millis(50)));
@@ -33,9 +33,9 @@ async fn a_request_during_the_first_probe_waits_for_its_result() {
     sleep(millis(120)).await;
     let began = Instant::now();
     let after = one.spawn_with("/", "b", "x").await.unwrap();
-    assert_eq!(after.outcome(), (201, true));
+    after.assert_replayed(201);
     assert!(began.elapsed() <= millis(30), "{:?}", began.elapsed());
-    assert_eq!(lost.await.unwrap().outcome(), (201, true));
+    lost.await.unwrap().assert_replayed(201);
     assert_eq!(service.runs.count(), 2);
 }
 
@@ -47,7 +47,7 @@ async fn requests_with_lost_claims_do_not_run_beside_a_record() {
         let one = service.replica();
         let hang = || one.link.next(Operation::Claim, Fault::Hang);
         let first = one.spawn_with("/", "a", "x").await.unwrap();
-        assert_eq!(first.outcome(), (201, false));
+        first.assert_fresh(201);
         let lost = keys.iter().map(|&key| {
             hang();
             one.spawn_with("/", key, "x")
@@ -59,13 +59,13 @@ async fn requests_with_lost_claims_do_not_run_beside_a_record() {
         sleep(millis(1)).await;
         one.link.next(Operation::Claim, Fault::Delay(millis(50)));
         let answered = one.spawn_with("/", "e", "x").await.unwrap();
-        assert_eq!(answered.outcome(), (201, false));
+        answered.assert_fresh(201);
         // The first commands without an answer are sent once more on the same connection.
         (0..keys.len().clamp(1, 2)).for_each(|_| hang());
         one.link.next(Operation::Probe, Fault::Delay(millis(20)));
-        assert_eq!(again.await.unwrap().outcome(), (201, true));
+        again.await.unwrap().assert_replayed(201);
         for other in lost {
-            assert_eq!(other.await.unwrap().outcome(), (201, false));
+            other.await.unwrap().assert_fresh(201);
         }
         assert_eq!(service.runs.count(), 2 + keys.len());
     }
@@ -77,17 +77,17 @@ async fn a_request_waits_for_a_slow_record() {
     for others in [false, true] {
         let service = Service::default();
         let one = service.replica();
-        assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+        one.send("/", "x").await.assert_fresh(201);
         let slowly = || one.link.next(Operation::Claim, Fault::Delay(millis(300)));
         slowly();
         let again = one.spawn("/", "x");
         sleep(millis(50)).await;
         if others {
             let other = one.spawn_with("/", "other", "x").await.unwrap();
-            assert_eq!(other.outcome(), (201, false));
+            other.assert_fresh(201);
         }
         slowly();
-        assert_eq!(again.await.unwrap().outcome(), (201, true));
+        again.await.unwrap().assert_replayed(201);
         assert_eq!(service.runs.count(), 1 + usize::from(others));
         let probes = usize::from(!others);
         assert_eq!(one.link.seen(Operation::Probe), probes, "others: {others}");

@@ -10,13 +10,13 @@ use std::{
 
 use async_trait::async_trait;
 use idempotent_runtime::{
-    Settings, StorageKey,
-    store::{Entry, Put, Store, StoreError, Token},
+    Settings,
+    store::{Entry, Put, StorageKey, Store, StoreError, Token},
     testing::{LeasedStore, Operation},
 };
 use idempotent_tests::{
     http::{hang_up, keyed, until},
-    service::Service,
+    service::{Run, Service},
 };
 use tokio::time::sleep;
 
@@ -56,13 +56,13 @@ impl Store for WakesAlways {
 async fn wake_ups_without_a_reason_cause_no_busy_loop() {
     let store = WakesAlways::default();
     let service = Service::on([store.clone()]);
-    let first = service.replica().plan(4000, 201).spawn("/", "x");
+    let first = service
+        .replica()
+        .next_run(Run::new().delay_ms(4000))
+        .spawn("/", "x");
     until(|| service.runs.count() == 1).await;
-    assert_eq!(
-        service.replica().send("/", "x").await.outcome(),
-        (201, true)
-    );
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    service.replica().send("/", "x").await.assert_replayed(201);
+    first.await.unwrap().assert_fresh(201);
     let claims = store.claims.load(Ordering::Relaxed);
     assert!(claims < 40, "{claims} claims in four seconds");
 }
@@ -70,14 +70,17 @@ async fn wake_ups_without_a_reason_cause_no_busy_loop() {
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_whose_client_has_left_asks_no_more() {
     let service = Service::default();
-    let (one, two) = (service.replica().plan(2000, 201), service.replica());
+    let (one, two) = (
+        service.replica().next_run(Run::new().delay_ms(2000)),
+        service.replica(),
+    );
     let first = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     hang_up(&two.app, keyed("/", "k", "x"), millis(100)).await;
     let claims = two.link.seen(Operation::Claim);
     sleep(millis(1500)).await;
     assert_eq!(two.link.seen(Operation::Claim), claims);
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
 }
 
 /// The limits of waiting are for requests that wait for a run.
@@ -88,10 +91,10 @@ async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
         Settings::default().max_waiters_per_key(1),
     ] {
         let one = Service::default().replica_with(settings);
-        assert_eq!(one.send("/", "x").await.outcome(), (201, false));
+        one.send("/", "x").await.assert_fresh(201);
         let replies: Vec<_> = (0..5).map(|_| one.spawn("/", "x")).collect();
         for reply in replies {
-            assert_eq!(reply.await.unwrap().outcome(), (201, true));
+            reply.await.unwrap().assert_replayed(201);
         }
         assert!(one.link.seen(Operation::Claim) > 1);
     }

@@ -6,6 +6,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod hello;
 mod orders;
 mod databases;
 mod storm;

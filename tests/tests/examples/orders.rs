@@ -2,20 +2,25 @@
 
 use std::{collections::HashSet, net::TcpListener, process::Command};
 
-use idempotent_tests::example::{Orders, is_replay, run, workspace};
+use idempotent_tests::{
+    example::{Orders, is_replay, run, workspace},
+    http::Outcome::{self, Fresh, Replayed},
+};
 use reqwest::StatusCode;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::task::JoinSet;
 
-/// `cargo run --example orders` is the first command of a new user, so it must build quickly.
+/// A new user runs `hello` and `orders` first, so they must build quickly.
 #[test]
 fn the_first_build_has_at_most_120_crates() {
     let output = Command::new(env!("CARGO"))
         .args([
             "tree",
             "--package",
-            "idempotent-runtime",
+            "hello",
+            "--package",
+            "orders",
             "--edges",
             "normal,build,dev",
             "--prefix",
@@ -26,6 +31,7 @@ fn the_first_build_has_at_most_120_crates() {
         .unwrap();
     let printed = String::from_utf8(output.stdout).unwrap();
     let crates = printed.lines().map(|line| line.trim_end_matches(" (*)"));
+    let crates = crates.filter(|line| !line.starts_with("hello ") && !line.starts_with("orders "));
     let crates: HashSet<_> = crates.filter(|line| !line.is_empty()).collect();
     assert!((60..=120).contains(&crates.len()), "{crates:?}");
 }
@@ -108,8 +114,8 @@ async fn callers_with_the_same_key_get_different_orders() {
     let request = service
         .post("/orders", "k")
         .header("Authorization", "Basic x");
-    let refused = request.json(&json!({})).send().await.unwrap();
-    assert_eq!(refused.status(), StatusCode::UNAUTHORIZED);
+    let rejected = request.json(&json!({})).send().await.unwrap();
+    assert_eq!(rejected.status(), StatusCode::UNAUTHORIZED);
 }
 
 #[tokio::test]
@@ -124,11 +130,14 @@ async fn a_retry_after_a_failed_run_runs_again() {
             .send()
             .await
             .unwrap();
-        responses.push((response.status().as_u16(), is_replay(&response)));
+        responses.push(Outcome::new(
+            response.status().as_u16(),
+            is_replay(&response),
+        ));
     }
     assert_eq!(
         responses,
-        [(503, false), (503, false), (201, false), (201, true)]
+        [Fresh(503), Fresh(503), Fresh(201), Replayed(201)]
     );
     assert_eq!(service.rows("/orders").await.len(), 1);
 }

@@ -29,6 +29,7 @@ fn every_order_has_one_invoice_without_a_broker() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_order_has_one_invoice_with_postgresql_and_rabbitmq() {
     let database = PostgresDatabase::new().await;
     let server = block_in_place(RabbitServer::shared);

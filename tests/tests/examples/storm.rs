@@ -57,6 +57,7 @@ fn replicas_without_a_common_store_are_reported() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 fn replicas_on_redis_create_each_order_once_when_one_is_killed() {
     let redis = RedisServer::start();
     let args = ["--store", &redis.url(), "--lease", "2s"];
@@ -96,6 +97,6 @@ fn a_service_that_is_down_is_explained() {
     drop(listener);
     let (is_correct, printed) = storm(&[&format!("http://{address}")]);
     assert!(!is_correct, "{printed}");
-    let advice = format!("start one with `cargo run --example orders -- --listen {address}`");
+    let advice = format!("start one with `cargo run -p orders -- --listen {address}`");
     assert!(printed.contains(&advice), "{printed}");
 }

@@ -174,7 +174,7 @@ impl Store for Connection {
         let swap = async move { store.swap(&key, expected, new, lifetime).await };
         self.send(key, name, swap, |reply| match reply {
             Swap::Written { .. } => "written",
-            Swap::Refused { .. } => "rejected",
+            Swap::Rejected { .. } => "rejected",
         })
         .await
     }

@@ -4,8 +4,9 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyRuntime, StorageKey,
-    operator::{Decision, JournalFilter, KeyState, OpenJournal, Version},
+    Caller, ErrorKind, IdempotencyRuntime,
+    operator::{Decision, JournalFilter, JournalVersion, KeyState, OpenJournal},
+    store::StorageKey,
 };
 use serde_json::Value;
 use tokio::time::Instant;
@@ -22,7 +23,7 @@ const FAULTS: &[Fault] = &[Fault::LostCommand, Fault::LostReply];
 
 struct Finding {
     id: StorageKey,
-    version: Version,
+    version: JournalVersion,
     decision: Decision,
     key_in_doubt: Option<String>,
     purchase: usize,
@@ -38,9 +39,8 @@ pub(crate) struct Operator {
 impl Operator {
     pub(crate) fn new(world: &Arc<World>) -> Self {
         let process = Process::new(world, "operator".to_owned(), 0);
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
-            .store(Connection::new(&process, FAULTS));
+        let runtime =
+            IdempotencyRuntime::builder(Caller::shared()).store(Connection::new(&process, FAULTS));
         Self {
             process,
             runtime: runtime.build().unwrap(),

@@ -68,8 +68,7 @@ impl Replica {
             // Shorter than the delays of the connection, so that some commands time out.
             .store_timeout(Duration::from_millis(100))
             .call_grace_period(CALL_GRACE_PERIOD);
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
+        let runtime = IdempotencyRuntime::builder(Caller::shared())
             .settings(settings)
             .store(Connection::new(&process, FAULTS));
         let runtime = runtime.build().unwrap();

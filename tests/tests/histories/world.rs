@@ -9,8 +9,7 @@ use std::{
 };
 
 use idempotent_runtime::{
-    StorageKey,
-    store::{Entry, Store as _},
+    store::{Entry, StorageKey, Store as _},
     testing::LeasedStore,
 };
 use idempotent_tests::random::Random;

@@ -20,7 +20,11 @@ use axum::{
 };
 use http_body::{Frame, SizeHint};
 use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
-use idempotent_tests::http::{Embedded, Runs, chunked, keyed, post as post_to, send};
+use idempotent_tests::http::{
+    InMemory,
+    Outcome::{Fresh, Replayed},
+    Runs, chunked, keyed, post as post_to, send,
+};
 
 const MIB: usize = 1024 * 1024;
 
@@ -59,8 +63,8 @@ async fn form(State(runs): State<Runs>, mut form: Multipart) -> Result<String, R
     Ok(format!("{} {read}", runs.add()))
 }
 
-fn app(settings: Settings) -> (Embedded, Router, Runs) {
-    let embedded = Embedded::with(Caller::shared(), settings);
+fn app(settings: Settings) -> (InMemory, Router, Runs) {
+    let in_memory = InMemory::with(Caller::shared(), settings);
     let runs = Runs::default();
     let router = Router::new()
         .route("/json", post(json))
@@ -71,7 +75,7 @@ fn app(settings: Settings) -> (Embedded, Router, Runs) {
         .route("/large", post(json).layer(DefaultBodyLimit::max(32 * MIB)))
         .route("/unlimited", post(json).layer(DefaultBodyLimit::disable()))
         .with_state(runs.clone());
-    (embedded.clone(), embedded.on(router), runs)
+    (in_memory.clone(), in_memory.on(router), runs)
 }
 
 /// A JSON string with this number of bytes.
@@ -81,7 +85,7 @@ fn text(bytes: usize) -> String {
 
 #[tokio::test]
 async fn the_limit_of_the_extractor_is_the_same_with_and_without_a_key() {
-    let (embedded, app, runs) = app(Settings::default());
+    let (in_memory, app, runs) = app(Settings::default());
     for (path, fits, too_large) in [
         ("/json", 2 * MIB, 2 * MIB + 1),
         ("/small", 64, 65),
@@ -111,15 +115,15 @@ async fn the_limit_of_the_extractor_is_the_same_with_and_without_a_key() {
             if path != "/unlimited" {
                 assert_eq!(send(&app, plain(too_large)).await.status, 413);
             }
-            assert_eq!(embedded.store.in_progress(), 0, "nothing was claimed");
+            assert_eq!(in_memory.store.in_progress(), 0, "nothing was claimed");
             assert_eq!(
                 send(&app, keyed(path, &key, body(fits))).await.outcome(),
-                (200, false),
+                Fresh(200),
                 "{path} {known}"
             );
             assert_eq!(
                 send(&app, keyed(path, &key, body(fits))).await.outcome(),
-                (200, true),
+                Replayed(200),
                 "{path} {known}"
             );
         }
@@ -129,7 +133,7 @@ async fn the_limit_of_the_extractor_is_the_same_with_and_without_a_key() {
 
 #[tokio::test]
 async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
-    let (embedded, app, runs) = app(Settings::default().max_request_bytes(100_000));
+    let (in_memory, app, runs) = app(Settings::default().max_request_bytes(100_000));
     for path in ["/raw", "/unread", "/unlimited"] {
         for known in [true, false] {
             let body = |bytes| {
@@ -140,14 +144,14 @@ async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
                 }
             };
             let key = format!("{path}{known}");
-            let refused = send(&app, keyed(path, &key, body(100_001))).await;
-            assert_eq!(refused.status, 413, "{path} {known}");
-            assert_eq!(refused.headers["content-type"], "application/problem+json");
-            assert!(refused.text().contains("100000"), "{}", refused.text());
+            let rejected = send(&app, keyed(path, &key, body(100_001))).await;
+            assert_eq!(rejected.status, 413, "{path} {known}");
+            assert_eq!(rejected.headers["content-type"], "application/problem+json");
+            assert!(rejected.text().contains("100000"), "{}", rejected.text());
             let first = send(&app, keyed(path, &key, body(100_000))).await;
             assert_eq!(
                 first.outcome(),
-                (200, false),
+                Fresh(200),
                 "{path} {known}: {}",
                 first.text()
             );
@@ -170,7 +174,7 @@ async fn a_body_without_a_limit_of_its_own_has_max_request_bytes() {
             );
         }
     }
-    assert_eq!((runs.count(), embedded.store.in_progress()), (6, 0));
+    assert_eq!((runs.count(), in_memory.store.in_progress()), (6, 0));
     let small = Settings::default().max_request_bytes(10);
     let (_, app, _) = self::app(small);
     assert_eq!(
@@ -200,18 +204,16 @@ async fn a_form_that_is_read_by_the_handler_keeps_its_limit() {
     };
     assert_eq!(send(&app, request(3 * MIB)).await.status, 413);
     let first = send(&app, request(MIB)).await;
-    assert_eq!(
-        (first.outcome(), first.text()),
-        ((200, false), format!("1 {MIB}"))
-    );
+    first.assert_fresh(200);
+    assert_eq!(first.text(), format!("1 {MIB}"));
     assert!(send(&app, request(MIB)).await.is_replay());
     assert_eq!(runs.count(), 1);
 }
 
 /// The server stops reading soon after the limit.
 #[tokio::test]
-async fn an_endless_body_is_refused_at_the_limit() {
-    let (embedded, app, runs) = app(Settings::default());
+async fn an_endless_body_is_rejected_at_the_limit() {
+    let (in_memory, app, runs) = app(Settings::default());
     let endless = |read: Arc<AtomicUsize>| {
         let chunk = Bytes::from(vec![b'x'; 64 * 1024]);
         Body::from_stream(futures_util::stream::repeat_with(move || {
@@ -235,11 +237,10 @@ async fn an_endless_body_is_refused_at_the_limit() {
         let read = read.load(Ordering::Relaxed);
         assert!(read <= limit + 128 * 1024, "{path}: read {read}");
     }
-    assert_eq!((runs.count(), embedded.store.len()), (0, 0));
-    assert_eq!(
-        send(&app, keyed("/json", "k", text(10))).await.outcome(),
-        (200, false)
-    );
+    assert_eq!((runs.count(), in_memory.store.len()), (0, 0));
+    send(&app, keyed("/json", "k", text(10)))
+        .await
+        .assert_fresh(200);
 }
 
 #[tokio::test]
@@ -253,7 +254,7 @@ async fn the_limit_of_the_service_applies_if_the_extractor_leaves_the_body_unrea
                 post(async |_: Bytes| ()).layer(IdempotencyLayer::default()),
             )
             .layer(DefaultBodyLimit::max(limit));
-        let app = Embedded::shared().on(routes.with_state(Runs::default()));
+        let app = InMemory::shared().on(routes.with_state(Runs::default()));
         for path in ["/raw", "/unread", "/layer"] {
             let chunks = Runs::default();
             let counter = chunks.clone();
@@ -279,7 +280,7 @@ async fn the_limit_of_the_service_applies_if_the_extractor_leaves_the_body_unrea
 
 #[tokio::test]
 async fn a_limit_of_a_layer_has_the_same_status() {
-    let (embedded, app, _) = app(Settings::default());
+    let (in_memory, app, _) = app(Settings::default());
     let app = app.layer(tower_http::limit::RequestBodyLimitLayer::new(100_000));
     for path in ["/raw", "/unread"] {
         for body in [Body::from(text(100_001)), chunked(text(100_001))] {
@@ -287,12 +288,12 @@ async fn a_limit_of_a_layer_has_the_same_status() {
             assert_eq!(reply.status, 413, "{path}");
         }
     }
-    assert_eq!(embedded.store.len(), 0);
+    assert_eq!(in_memory.store.len(), 0);
 }
 
 #[tokio::test]
 async fn a_body_that_breaks_off_claims_nothing() {
-    let (embedded, app, runs) = app(Settings::default());
+    let (in_memory, app, runs) = app(Settings::default());
     for path in ["/json", "/raw", "/unread"] {
         let chunks = [
             Ok(Bytes::from_static(b"\"half")),
@@ -305,7 +306,7 @@ async fn a_body_that_breaks_off_claims_nothing() {
             "{path}"
         );
     }
-    assert_eq!((runs.count(), embedded.store.len()), (0, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (0, 0));
 }
 
 #[tokio::test]
@@ -356,7 +357,7 @@ impl http_body::Body for WrongLength {
 }
 
 #[tokio::test]
-async fn a_body_that_is_longer_than_it_says_is_refused_at_the_limit() {
+async fn a_body_that_is_longer_than_it_says_is_rejected_at_the_limit() {
     let (_, app, runs) = app(Settings::default().max_request_bytes(3000));
     for path in ["/raw", "/unread"] {
         let reply = send(

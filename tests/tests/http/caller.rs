@@ -12,7 +12,7 @@ use axum::{
 };
 use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, Subject, idempotent};
 use idempotent_tests::{
-    http::{Embedded, Reply, Runs, keyed, post as post_to, send},
+    http::{InMemory, Outcome::Fresh, Reply, Runs, keyed, post as post_to, send},
     log::Log,
 };
 use serde_json::json;
@@ -45,7 +45,7 @@ async fn as_user(app: &Router, authorization: &str) -> Reply {
 #[tokio::test]
 async fn callers_do_not_share_records() {
     let runs = Runs::default();
-    let app = Embedded::with(Caller::authorization(), Settings::default()).on(router(&runs));
+    let app = InMemory::with(Caller::authorization(), Settings::default()).on(router(&runs));
     let a = as_user(&app, "Bearer a").await;
     let b = as_user(&app, "Bearer b").await;
     assert!(!a.is_replay() && !b.is_replay() && a.body != b.body);
@@ -83,7 +83,7 @@ async fn callers_do_not_share_records() {
 async fn neither_keys_nor_bodies_nor_callers_are_logged() {
     let (log, _guard) = Log::begin();
     let router = router(&Runs::default());
-    let app = Embedded::with(Caller::authorization(), Settings::default()).on(router);
+    let app = InMemory::with(Caller::authorization(), Settings::default()).on(router);
     let request = |body| keyed("/orders", "secret-key", body);
     for body in ["secret-body", "secret-body", "another secret-body"] {
         send(
@@ -98,7 +98,7 @@ async fn neither_keys_nor_bodies_nor_callers_are_logged() {
 }
 
 #[tokio::test]
-async fn a_function_that_finds_the_caller_can_refuse_the_request() {
+async fn a_function_that_finds_the_caller_can_reject_the_request() {
     let runs = Runs::default();
     let caller =
         Caller::from_fn(
@@ -110,14 +110,14 @@ async fn a_function_that_finds_the_caller_can_refuse_the_request() {
                 _ => Ok(None),
             },
         );
-    let embedded = Embedded::with(caller, Settings::default());
-    let app = embedded.on(router(&runs));
-    let refused = send(&app, with(keyed("/orders", "k", "{}"), "x-user", "expired")).await;
+    let in_memory = InMemory::with(caller, Settings::default());
+    let app = in_memory.on(router(&runs));
+    let rejected = send(&app, with(keyed("/orders", "k", "{}"), "x-user", "expired")).await;
     assert_eq!(
-        (refused.status.as_u16(), refused.text().as_str()),
+        (rejected.status.as_u16(), rejected.text().as_str()),
         (401, "log in again")
     );
-    assert_eq!((runs.count(), embedded.store.len()), (0, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (0, 0));
     assert_eq!(send(&app, keyed("/orders", "k", "{}")).await.status, 500);
     assert_eq!(
         send(&app, with(keyed("/orders", "k", "{}"), "x-user", " "))
@@ -126,12 +126,9 @@ async fn a_function_that_finds_the_caller_can_refuse_the_request() {
         500,
         "a blank subject is none"
     );
-    assert_eq!(
-        send(&app, with(keyed("/orders", "k", "{}"), "x-user", "a"))
-            .await
-            .outcome(),
-        (200, false)
-    );
+    send(&app, with(keyed("/orders", "k", "{}"), "x-user", "a"))
+        .await
+        .assert_fresh(200);
 }
 
 #[derive(Clone)]
@@ -165,10 +162,10 @@ async fn own(State(runs): State<Runs>, user: AuthedUser, body: String) -> String
 #[tokio::test]
 async fn a_subject_from_the_arguments_replaces_the_caller() {
     let runs = Runs::default();
-    // This function would refuse every request.
+    // This function would reject every request.
     let caller = Caller::from_fn(|_| Err(StatusCode::IM_A_TEAPOT.into_response()));
     let router = Router::new().route("/", post(own)).with_state(runs.clone());
-    let app = Embedded::with(caller, Settings::default()).on(router);
+    let app = InMemory::with(caller, Settings::default()).on(router);
     let of = |user| with(keyed("/", "k", "x"), "x-user", user);
     let (one, two) = (send(&app, of("1")).await, send(&app, of("2")).await);
     assert!(!one.is_replay() && !two.is_replay());
@@ -188,15 +185,12 @@ async fn a_blank_subject_is_not_replaced_by_another_caller() {
     let router = Router::new()
         .route("/", post(named))
         .with_state(runs.clone());
-    let app = Embedded::with(Caller::shared(), Settings::default()).on(router);
+    let app = InMemory::with(Caller::shared(), Settings::default()).on(router);
     assert_eq!(
         send(&app, keyed("/", "k", "")).await.problem(),
         "urn:idempotency:caller-unidentified"
     );
-    assert_eq!(
-        send(&app, keyed("/", "k", "ann")).await.outcome(),
-        (200, false)
-    );
+    send(&app, keyed("/", "k", "ann")).await.assert_fresh(200);
     assert_eq!(runs.count(), 1);
 }
 
@@ -211,15 +205,13 @@ async fn a_caller_whom_the_extractors_reject_sees_no_replay() {
     let router = Router::new()
         .route("/", post(gated))
         .with_state(runs.clone());
-    let app = Embedded::shared().on(router);
+    let app = InMemory::shared().on(router);
     let of = |user| with(keyed("/", "k", "x"), "x-user", user);
     let first = send(&app, of("1")).await;
     assert_eq!(first.status, 200);
     let revoked = send(&app, of("revoked")).await;
-    assert_eq!(
-        (revoked.outcome(), revoked.body.is_empty()),
-        ((403, false), true)
-    );
+    revoked.assert_fresh(403);
+    assert!(revoked.body.is_empty());
     assert!(send(&app, of("1")).await.is_replay());
     assert_eq!(runs.count(), 1);
 }
@@ -249,7 +241,7 @@ async fn only_callers_without_credentials_are_identified_by_their_address() {
     let caller = Caller::subject()
         .credential_headers(["x-session"])
         .or(Caller::peer());
-    let app = Embedded::with(caller, Settings::default()).on(router(&runs));
+    let app = InMemory::with(caller, Settings::default()).on(router(&runs));
     assert!(!send(&app, from("192.0.2.1", &[])).await.is_replay());
     assert!(
         send(&app, from("192.0.2.1", &[])).await.is_replay(),
@@ -297,9 +289,9 @@ async fn only_callers_without_credentials_are_identified_by_their_address() {
 }
 
 #[tokio::test]
-async fn a_server_without_connection_information_refuses_requests_with_a_key() {
+async fn a_server_without_connection_information_rejects_requests_with_a_key() {
     let runs = Runs::default();
-    let app = Embedded::with(Caller::peer(), Settings::default()).on(router(&runs));
+    let app = InMemory::with(Caller::peer(), Settings::default()).on(router(&runs));
     let reply = send(&app, keyed("/orders", "k", "{}")).await;
     assert_eq!(
         (reply.status.as_u16(), reply.problem().as_str()),
@@ -316,8 +308,7 @@ async fn a_server_without_connection_information_refuses_requests_with_a_key() {
 #[tokio::test]
 async fn scope_headers_separate_tenants() {
     let runs = Runs::default();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .scope_headers(["X-Tenant", "api-version"])
         .build()
         .unwrap();
@@ -339,18 +330,17 @@ async fn scope_headers_separate_tenants() {
 #[tokio::test]
 async fn the_host_can_separate_tenants_over_http_2_too() {
     let runs = Runs::default();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .scope_headers(["host"])
         .build()
         .unwrap();
     let app = router(&runs).layer(Extension(runtime));
     let one = send(&app, keyed("https://a.example/orders", "k", "")).await;
     let other = send(&app, keyed("https://b.example/orders", "k", "")).await;
-    assert_eq!(one.outcome(), (200, false));
+    one.assert_fresh(200);
     assert_eq!(
         other.outcome(),
-        (200, false),
+        Fresh(200),
         "the response belongs to another tenant"
     );
 }
@@ -359,11 +349,11 @@ async fn the_host_can_separate_tenants_over_http_2_too() {
 async fn the_address_can_come_from_mock_connect_info() {
     let runs = Runs::default();
     let peer: SocketAddr = "192.0.2.1:4000".parse().unwrap();
-    let app = Embedded::with(Caller::peer(), Settings::default())
+    let app = InMemory::with(Caller::peer(), Settings::default())
         .on(router(&runs))
         .layer(MockConnectInfo(peer));
     let reply = send(&app, keyed("/orders", "k", "")).await;
-    assert_eq!(reply.outcome(), (200, false), "{}", reply.text());
+    reply.assert_fresh(200);
 }
 
 #[tokio::test]
@@ -373,7 +363,7 @@ async fn credential_headers_count_whatever_the_order_of_the_calls() {
     let caller = Caller::subject()
         .credential_headers(["x-token"])
         .or(Caller::peer());
-    let app = Embedded::with(caller, Settings::default()).on(router(&runs));
+    let app = InMemory::with(caller, Settings::default()).on(router(&runs));
     let mut request = keyed("/orders", "k", "");
     drop(
         request
@@ -392,7 +382,7 @@ async fn credential_headers_count_whatever_the_order_of_the_calls() {
 async fn the_address_of_a_proxy_identifies_nobody() {
     let (log, _guard) = Log::begin();
     let caller = Caller::subject().or(Caller::peer());
-    let app = Embedded::with(caller, Settings::default()).on(router(&Runs::default()));
+    let app = InMemory::with(caller, Settings::default()).on(router(&Runs::default()));
     for header in [
         "forwarded",
         "x-forwarded-for",
@@ -415,7 +405,7 @@ async fn the_address_of_a_proxy_identifies_nobody() {
 
 #[tokio::test]
 async fn a_missing_json_value_is_no_subject() {
-    let app = Embedded::with(Caller::subject(), Settings::default()).on(router(&Runs::default()));
+    let app = InMemory::with(Caller::subject(), Settings::default()).on(router(&Runs::default()));
     let claims = json!({ "blank": " ", "name": "null" });
     for (subject, status) in [
         (Subject::new(&claims["missing"]), 500),

@@ -2,14 +2,14 @@
 
 use axum::{Extension, Json, Router, body::Body, extract::Request, routing::post as on_post};
 use idempotent_runtime::{IdempotencyContext, IdempotencyKey, IdempotencyRuntime, idempotent};
-use idempotent_tests::http::{Embedded, keyed, post, send};
+use idempotent_tests::http::{InMemory, keyed, post, send};
 use serde_json::{Value, json};
 
 #[idempotent]
 async fn contextual(context: IdempotencyContext, body: String) -> Json<Value> {
     Json(json!({
         "key": context.key().map(|key| key.as_str()),
-        "guarded": context.guarded(),
+        "guarded": context.is_guarded(),
         "body": body,
     }))
 }
@@ -21,8 +21,8 @@ async fn contextual_last(context: IdempotencyContext) -> Json<Value> {
 
 #[tokio::test]
 async fn the_context_has_the_key_and_shows_whether_the_store_guards_the_run() {
-    let embedded = Embedded::shared();
-    let app = embedded.on(Router::new()
+    let in_memory = InMemory::shared();
+    let app = in_memory.on(Router::new()
         .route("/a", on_post(contextual))
         .route("/b", on_post(contextual_last)));
     let first = send(&app, keyed("/a", "\"k\"", "x")).await;
@@ -65,10 +65,10 @@ async fn order(context: IdempotencyContext, request: Request) -> String {
 
 #[tokio::test]
 async fn a_request_that_is_passed_on_has_a_context_of_its_own() {
-    let app = Embedded::shared().on(Router::new().route("/orders", on_post(order)));
+    let app = InMemory::shared().on(Router::new().route("/orders", on_post(order)));
     let reply = send(&app, keyed("/orders", "outer", "x")).await;
     assert_eq!(reply.text(), r#"Some("outer") Some("inner")"#);
-    let app = Embedded::shared().on(Router::new().route("/orders", on_post(order)));
+    let app = InMemory::shared().on(Router::new().route("/orders", on_post(order)));
     let reply = send(&app, post("/orders").body(Body::empty()).unwrap()).await;
     assert_eq!(reply.text(), r#"None Some("inner")"#);
 }

@@ -8,7 +8,7 @@ use std::{
 
 use axum::{Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::idempotent;
-use idempotent_tests::http::{Embedded, Runs, hang_up, keyed, send, until};
+use idempotent_tests::http::{InMemory, Runs, hang_up, keyed, send, until};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -38,20 +38,20 @@ async fn nap(State(counts): State<Counts>, body: String) -> (StatusCode, String)
 }
 
 struct Fixture {
-    embedded: Embedded,
+    in_memory: InMemory,
     app: Router,
     counts: Counts,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let embedded = Embedded::shared();
+        let in_memory = InMemory::shared();
         let counts = Counts::default();
-        let app = embedded.on(Router::new()
+        let app = in_memory.on(Router::new()
             .route("/", post(nap))
             .with_state(counts.clone()));
         Self {
-            embedded,
+            in_memory,
             app,
             counts,
         }
@@ -59,14 +59,14 @@ impl Fixture {
 
     /// The numbers of begun runs, ended runs, claims, records and running requests.
     fn state(&self) -> (usize, usize, usize, usize, usize) {
-        let in_progress = self.embedded.store.in_progress();
-        let records = self.embedded.store.len().saturating_sub(in_progress);
+        let in_progress = self.in_memory.store.in_progress();
+        let records = self.in_memory.store.len().saturating_sub(in_progress);
         (
             self.counts.began.count(),
             self.counts.ended.count(),
             in_progress,
             records,
-            self.embedded.runtime.in_flight(),
+            self.in_memory.runtime.in_flight(),
         )
     }
 }
@@ -100,7 +100,7 @@ fn a_handler_finishes_after_a_timeout() {
                 () = tokio::time::sleep(Duration::from_millis(10)) => {}
             }
             until(|| it.state() == (2, 2, 0, 2, 0)).await;
-            assert_eq!(send(&app, keyed("/", "a", "60")).await.outcome(), (201, true));
+            send(&app, keyed("/", "a", "60")).await.assert_replayed(201);
         });
     });
 }
@@ -117,10 +117,9 @@ fn a_panic_without_a_client_frees_the_key() {
             )
             .await;
             until(|| it.state() == (1, 0, 0, 0, 0)).await;
-            assert_eq!(
-                send(&it.app, keyed("/", "k", "400 panic")).await.outcome(),
-                (201, false)
-            );
+            send(&it.app, keyed("/", "k", "400 panic"))
+                .await
+                .assert_fresh(201);
         });
     });
 }
@@ -288,8 +287,8 @@ fn no_wake_up_is_lost_when_a_handler_moves_to_another_task() {
     on_each_runtime(|runtime| {
         let (sender, wakers) = std::sync::mpsc::channel();
         let counts = Counts::default();
-        let embedded = Embedded::shared();
-        let app = embedded.on(Router::new()
+        let in_memory = InMemory::shared();
+        let app = in_memory.on(Router::new()
             .route("/", post(handed_over))
             .with_state((counts.clone(), sender)));
         runtime.block_on(async {
@@ -302,7 +301,7 @@ fn no_wake_up_is_lost_when_a_handler_moves_to_another_task() {
                 drop(run);
                 wake.join().unwrap();
             }
-            until(|| counts.ended.count() == 500 && embedded.runtime.in_flight() == 0).await;
+            until(|| counts.ended.count() == 500 && in_memory.runtime.in_flight() == 0).await;
         });
     });
 }
@@ -323,7 +322,7 @@ fn a_handler_can_read_the_task_locals_of_its_request() {
         runtime.block_on(async {
             let counts = Counts::default();
             let app =
-                Embedded::shared().on(Router::new().route("/", post(local)).with_state(counts));
+                InMemory::shared().on(Router::new().route("/", post(local)).with_state(counts));
             let reply = TENANT.scope(7, send(&app, keyed("/", "k", ""))).await;
             assert_eq!(reply.text(), "7");
         });

@@ -14,7 +14,11 @@ use futures_util::StreamExt as _;
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use idempotent_runtime::idempotent;
-use idempotent_tests::http::{Embedded, Runs, chunked, keyed, post as post_to, send};
+use idempotent_tests::http::{
+    InMemory,
+    Outcome::{Fresh, Replayed},
+    Runs, chunked, keyed, post as post_to, send,
+};
 use serde::{Deserialize, Serialize};
 
 const MIB: usize = 1024 * 1024;
@@ -156,7 +160,7 @@ async fn every_extractor_sees_the_whole_request() {
         .nest("/nested", Router::new().route("/whole", post(whole)))
         .layer(axum::extract::connect_info::MockConnectInfo(7_u8))
         .layer(Extension(Note("note".to_owned())));
-    let app = Embedded::shared().on(router);
+    let app = InMemory::shared().on(router);
     let order = r#"{"n":5}"#;
     let long = "x".repeat(100_000);
     let cases = [
@@ -209,20 +213,20 @@ async fn every_extractor_sees_the_whole_request() {
             let first = send(&app, request(key.clone())).await;
             assert_eq!(
                 (first.outcome(), first.text().as_str()),
-                ((200, false), answer),
+                (Fresh(200), answer),
                 "{path}: with a key"
             );
             let again = send(&app, request(key)).await;
             assert_eq!(
                 (again.outcome(), again.text().as_str()),
-                ((200, true), answer),
+                (Replayed(200), answer),
                 "{path}: again"
             );
         }
     }
-    let refused = send(&app, keyed("/validated", "zero", r#"{"n":0}"#)).await;
+    let rejected = send(&app, keyed("/validated", "zero", r#"{"n":0}"#)).await;
     assert_eq!(
-        (refused.status.as_u16(), refused.text().as_str()),
+        (rejected.status.as_u16(), rejected.text().as_str()),
         (422, "n is zero")
     );
 }
@@ -237,7 +241,7 @@ async fn trailers(State(runs): State<Runs>, request: Request) -> String {
 #[tokio::test]
 async fn a_handler_sees_the_trailers_of_a_request() {
     let routes = Router::new().route("/trailers", post(trailers));
-    let app = Embedded::shared().on(routes.with_state(Runs::default()));
+    let app = InMemory::shared().on(routes.with_state(Runs::default()));
     let body = || {
         let mut trailers = HeaderMap::new();
         trailers.insert("x-sum", "7".parse().unwrap());
@@ -280,7 +284,7 @@ async fn peek_in_a_task(State(runs): State<Runs>, _body: PartlyRead) -> String {
 #[tokio::test(start_paused = true)]
 async fn a_request_does_not_hang_when_its_extractor_stops_reading() {
     let runs = Runs::default();
-    let app = Embedded::shared().on(Router::new()
+    let app = InMemory::shared().on(Router::new()
         .route("/", post(peek_in_a_task))
         .with_state(runs.clone()));
     let (sender, receiver) = tokio::sync::mpsc::channel::<Result<Bytes, Infallible>>(1);
@@ -297,8 +301,5 @@ async fn a_request_does_not_hang_when_its_extractor_stops_reading() {
     let request = keyed("/", "k", Body::from_stream(Box::pin(body)));
     let reply = tokio::time::timeout(Duration::from_mins(1), send(&app, request)).await;
     sending.await.unwrap();
-    assert_eq!(
-        reply.expect("the request does not hang").outcome(),
-        (200, false)
-    );
+    reply.expect("the request does not hang").assert_fresh(200);
 }

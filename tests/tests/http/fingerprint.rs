@@ -8,7 +8,11 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::idempotent;
-use idempotent_tests::http::{Embedded, Runs, keyed, post as post_to, send};
+use idempotent_tests::http::{
+    InMemory,
+    Outcome::{Fresh, Replayed},
+    Runs, keyed, post as post_to, send,
+};
 
 #[idempotent]
 async fn create(State(runs): State<Runs>, body: Bytes) -> String {
@@ -42,7 +46,7 @@ fn app() -> (Router, Runs) {
         .route("/form", post(form))
         .route("/tickets/{id}/close", post(close))
         .with_state(runs.clone());
-    (Embedded::shared().on(router), runs)
+    (InMemory::shared().on(router), runs)
 }
 
 #[tokio::test]
@@ -69,10 +73,8 @@ async fn a_body_is_the_same_in_one_piece_or_in_chunks() {
             };
             let first = send(&app, request()).await;
             sent += 1;
-            assert_eq!(
-                (first.outcome(), first.text()),
-                ((200, false), format!("{sent} {}", body.len()))
-            );
+            first.assert_fresh(200);
+            assert_eq!(first.text(), format!("{sent} {}", body.len()));
             assert!(
                 send(&app, request()).await.is_replay(),
                 "{} bytes by {chunk}",
@@ -158,17 +160,14 @@ async fn a_retry_is_recognized_by_a_release_that_ignores_other_members() {
         format!("{} {body}", runs.add())
     }
     let runs = Runs::default();
-    let embedded = Embedded::shared();
+    let in_memory = InMemory::shared();
     let releases = [post(lenient), post(other), post(strict)].map(|handler| {
         let router = Router::new().route("/", handler);
-        embedded.on(router.with_state(runs.clone()))
+        in_memory.on(router.with_state(runs.clone()))
     });
     for (n, first) in releases.iter().enumerate() {
         let (key, body) = (n.to_string(), r#"{"a":1,"sentAt":"09:00"}"#);
-        assert_eq!(
-            send(first, keyed("/", &key, body)).await.outcome(),
-            (200, false)
-        );
+        send(first, keyed("/", &key, body)).await.assert_fresh(200);
         for later in &releases {
             assert!(send(later, keyed("/", &key, body)).await.is_replay(), "{n}");
             let reply = send(later, keyed("/", &key, r#"{"a":2,"sentAt":"09:00"}"#)).await;
@@ -186,7 +185,7 @@ async fn a_retry_is_recognized_by_a_release_that_ignores_other_members() {
 
 /// The status is 422, because 503 would ask the client to try again for ever.
 #[tokio::test]
-async fn another_body_is_refused_even_if_it_is_not_json() {
+async fn another_body_is_rejected_even_if_it_is_not_json() {
     for (one, other) in [
         (r#"{"a":1}"#, "a=1"),
         ("a=1", r#"{"a":1}"#),
@@ -195,7 +194,7 @@ async fn another_body_is_refused_even_if_it_is_not_json() {
     ] {
         let (app, runs) = app();
         let first = send(&app, keyed("/lenient", "k", one)).await;
-        assert_eq!(first.outcome(), (200, false), "{one}");
+        assert_eq!(first.outcome(), Fresh(200), "{one}");
         let reply = send(&app, keyed("/lenient", "k", other)).await;
         assert_eq!(reply.status, 422, "{one} then {other}: {}", reply.text());
         assert_eq!(runs.count(), 1);
@@ -205,12 +204,9 @@ async fn another_body_is_refused_even_if_it_is_not_json() {
 #[tokio::test]
 async fn path_and_query_are_part_of_the_request() {
     let (app, runs) = app();
-    assert_eq!(
-        send(&app, keyed("/tickets/1/close", "k", ""))
-            .await
-            .outcome(),
-        (200, false)
-    );
+    send(&app, keyed("/tickets/1/close", "k", ""))
+        .await
+        .assert_fresh(200);
     assert_eq!(
         send(&app, keyed("/tickets/2/close", "k", "")).await.status,
         422
@@ -246,10 +242,8 @@ async fn a_form_is_the_same_with_another_boundary() {
             .unwrap()
     };
     let first = send(&app, form("one", "x")).await;
-    assert_eq!(
-        (first.outcome(), first.text().as_str()),
-        ((200, false), "1x")
-    );
+    first.assert_fresh(200);
+    assert_eq!(first.text().as_str(), "1x");
     assert!(send(&app, form("two", "x")).await.is_replay());
     assert_eq!(send(&app, form("three", "y")).await.status, 422);
     assert_eq!(runs.count(), 1);
@@ -284,9 +278,9 @@ async fn an_ambiguous_boundary_is_part_of_the_payload() {
     ] {
         let (app, _) = app();
         for (boundary, body, expected) in [
-            ("aaa", first, (200, false)),
-            ("aaa", first, (200, true)),
-            ("bbb", second, (422, false)),
+            ("aaa", first, Fresh(200)),
+            ("aaa", first, Replayed(200)),
+            ("bbb", second, Fresh(422)),
         ] {
             let content_type = format!("multipart/form-data; {parameters}").replace('?', boundary);
             let mut request = keyed("/form", "k", body.clone());
@@ -336,7 +330,7 @@ async fn raw(State(runs): State<Runs>, request: Request) -> String {
 #[tokio::test]
 async fn encoded_bodies_are_compared_as_they_were_sent() {
     let runs = Runs::default();
-    let app = Embedded::shared().on(Router::new().route("/", post(raw)).with_state(runs.clone()));
+    let app = InMemory::shared().on(Router::new().route("/", post(raw)).with_state(runs.clone()));
     let request = || {
         let mut request = keyed("/", "k", vec![0x1f, 0x8b, 0x08, 0x00, 0xff]);
         request

@@ -10,8 +10,9 @@ use axum::{
     routing::{any, post},
 };
 use idempotent_runtime::{
-    Builder, Caller, IdempotencyRuntime, Protocol, Settings, Verdict, idempotent,
-    testing::{Fault, Faulty, LeasedStore, Operation},
+    Caller, IdempotencyRuntime, RuntimeBuilder, Settings, Verdict, idempotent,
+    protocol::Protocol,
+    testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::http::{Runs, keyed, send};
 use tokio::time::{sleep, timeout};
@@ -41,13 +42,9 @@ async fn pay(Extension(runs): Extension<Runs>) -> Response {
     notify(().into()).await.into_response()
 }
 
-fn app(builder: Builder, runs: &Runs) -> (Router, IdempotencyRuntime) {
+fn app(builder: RuntimeBuilder, runs: &Runs) -> (Router, IdempotencyRuntime) {
     let settings = Settings::default().max_in_flight(8);
-    let runtime = builder
-        .caller(Caller::shared())
-        .settings(settings)
-        .build()
-        .unwrap();
+    let runtime = builder.settings(settings).build().unwrap();
     let app = Router::new()
         .route("/credit/{id}", any(credit))
         .route("/report", post(report))
@@ -69,7 +66,7 @@ async fn flood(app: &Router) {
 async fn a_callback_is_not_repeated_by_another_safe_method_or_spelling() {
     let runs = Runs::default();
     let (app, _) = app(
-        IdempotencyRuntime::builder().protocol(Protocol::acp()),
+        IdempotencyRuntime::builder(Caller::shared()).protocol(Protocol::acp()),
         &runs,
     );
     for method in ["GET", "OPTIONS", "TRACE", "CONNECT"] {
@@ -84,7 +81,7 @@ async fn a_callback_is_not_repeated_by_another_safe_method_or_spelling() {
 #[tokio::test]
 async fn the_verdict_of_an_inner_handler_does_not_free_the_outer_key() {
     let runs = Runs::default();
-    let (app, _) = app(IdempotencyRuntime::builder(), &runs);
+    let (app, _) = app(IdempotencyRuntime::builder(Caller::shared()), &runs);
     send(&app, keyed("/pay", "k", "")).await;
     assert!(send(&app, keyed("/pay", "k", "")).await.is_replay());
     assert_eq!(runs.count(), 1);
@@ -92,7 +89,10 @@ async fn the_verdict_of_an_inner_handler_does_not_free_the_outer_key() {
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_does_not_get_all_slots_through_once() {
-    let (app, _) = app(IdempotencyRuntime::builder(), &Runs::default());
+    let (app, _) = app(
+        IdempotencyRuntime::builder(Caller::shared()),
+        &Runs::default(),
+    );
     flood(&app).await;
     sleep(SECOND * 30).await;
     assert_eq!(send(&app, keyed("/pay", "k", "")).await.status, 200);
@@ -100,10 +100,10 @@ async fn a_caller_does_not_get_all_slots_through_once() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_over_their_share_do_not_fill_the_retry_queue() {
-    let store = Faulty::new(LeasedStore::new());
+    let store = FaultyStore::new(LeasedStore::new());
     store.always(Operation::Release, Fault::Delay(SECOND / 10));
     let (app, runtime) = app(
-        IdempotencyRuntime::builder().store(store.clone()),
+        IdempotencyRuntime::builder(Caller::shared()).store(store.clone()),
         &Runs::default(),
     );
     flood(&app).await;

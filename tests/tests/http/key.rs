@@ -9,7 +9,7 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::idempotent;
-use idempotent_tests::http::{Embedded, Runs, keyed, post as post_to, send};
+use idempotent_tests::http::{InMemory, Outcome, Runs, keyed, post as post_to, send};
 
 #[idempotent]
 async fn create(State(runs): State<Runs>) -> String {
@@ -21,46 +21,44 @@ async fn strict(State(runs): State<Runs>) -> String {
     runs.add().to_string()
 }
 
-fn app(embedded: &Embedded) -> (Router, Runs) {
+fn app(in_memory: &InMemory) -> (Router, Runs) {
     let runs = Runs::default();
     let router = Router::new()
         .route("/", post(create).get(create))
         .route("/strict", post(strict).get(strict))
         .with_state(runs.clone());
-    (embedded.on(router), runs)
+    (in_memory.on(router), runs)
 }
 
 #[tokio::test]
 async fn requests_without_a_key_always_run() {
-    let embedded = Embedded::shared();
-    let (app, runs) = app(&embedded);
+    let in_memory = InMemory::shared();
+    let (app, runs) = app(&in_memory);
     for n in 1..=3 {
         let reply = send(&app, post_to("/").body(Body::empty()).unwrap()).await;
-        assert_eq!(
-            (reply.outcome(), reply.text()),
-            ((200, false), n.to_string())
-        );
+        reply.assert_fresh(200);
+        assert_eq!(reply.text(), n.to_string());
     }
-    assert_eq!((runs.count(), embedded.store.len()), (3, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (3, 0));
 }
 
 #[tokio::test]
-async fn a_missing_key_is_refused_where_the_handler_requires_one() {
-    let embedded = Embedded::shared();
-    let (app, runs) = app(&embedded);
+async fn a_missing_key_is_rejected_where_the_handler_requires_one() {
+    let in_memory = InMemory::shared();
+    let (app, runs) = app(&in_memory);
     let reply = send(&app, post_to("/strict").body(Body::empty()).unwrap()).await;
     assert_eq!(
         (reply.status.as_u16(), &*reply.problem()),
         (400, "urn:idempotency:key-missing")
     );
     assert!(reply.text().contains("idempotency-key"), "{}", reply.text());
-    assert_eq!((runs.count(), embedded.store.len()), (0, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (0, 0));
 }
 
 #[tokio::test]
 async fn safe_methods_ignore_the_key() {
-    let embedded = Embedded::shared();
-    let (app, runs) = app(&embedded);
+    let in_memory = InMemory::shared();
+    let (app, runs) = app(&in_memory);
     for path in ["/", "/strict"] {
         for _ in 0..2 {
             let request = Request::get(path).header("idempotency-key", "k");
@@ -71,13 +69,13 @@ async fn safe_methods_ignore_the_key() {
             );
         }
     }
-    assert_eq!((runs.count(), embedded.store.len()), (4, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (4, 0));
 }
 
 #[tokio::test]
-async fn malformed_keys_are_refused() {
-    let embedded = Embedded::shared();
-    let (app, runs) = app(&embedded);
+async fn malformed_keys_are_rejected() {
+    let in_memory = InMemory::shared();
+    let (app, runs) = app(&in_memory);
     let long = "k".repeat(256);
     let malformed: [&[u8]; 18] = [
         b"",
@@ -116,12 +114,12 @@ async fn malformed_keys_are_refused() {
         .header("idempotency-key", "a");
     let reply = send(&app, twice.body(Body::empty()).unwrap()).await;
     assert_eq!(reply.problem(), "urn:idempotency:key-malformed");
-    assert_eq!((runs.count(), embedded.store.len()), (0, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (0, 0));
 }
 
 #[tokio::test]
 async fn a_string_and_a_token_are_the_same_key() {
-    let (app, runs) = app(&Embedded::shared());
+    let (app, runs) = app(&InMemory::shared());
     assert!(!send(&app, keyed("/", "abc", "")).await.is_replay());
     for same in ["\"abc\"", " abc ", "\"abc\";v=1"] {
         assert!(send(&app, keyed("/", same, "")).await.is_replay(), "{same}");
@@ -142,11 +140,11 @@ async fn a_string_and_a_token_are_the_same_key() {
 /// A client that sends its key without quotes does not mean a parameter.
 #[tokio::test]
 async fn keys_that_differ_after_a_semicolon_are_two_keys() {
-    let (app, runs) = app(&Embedded::shared());
+    let (app, runs) = app(&InMemory::shared());
     for order in ["customer-7;order-1", "customer-7;order-2"] {
         for replay in [false, true] {
             let reply = send(&app, keyed("/", order, "")).await;
-            assert_eq!(reply.outcome(), (200, replay), "{order}");
+            assert_eq!(reply.outcome(), Outcome::new(200, replay), "{order}");
         }
     }
     assert_eq!(runs.count(), 2);

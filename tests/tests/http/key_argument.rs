@@ -9,7 +9,11 @@ use idempotent_runtime::{
     Caller, IdempotencyContext, IdempotencyKey, Settings, Subject, idempotent,
 };
 use idempotent_tests::{
-    http::{Embedded, Reply, Runs, chunked, post, send},
+    http::{
+        InMemory,
+        Outcome::{self, Fresh, Replayed},
+        Reply, Runs, chunked, post, send,
+    },
     log::Log,
 };
 use serde::Deserialize;
@@ -69,7 +73,7 @@ async fn upload(Path(id): Path<u32>, Extension(runs): Extension<Runs>) -> String
 #[idempotent(key = event.id, subject = "stripe")]
 async fn show_key(context: IdempotencyContext, Json(event): Json<Event>) -> String {
     drop(event);
-    format!("{:?}", context.key().map(IdempotencyKey::as_str),)
+    format!("{:?}", context.key().map(IdempotencyKey::as_str))
 }
 
 fn app(caller: Caller) -> Router {
@@ -84,7 +88,7 @@ fn app(caller: Caller) -> Router {
         .route("/untyped", on_post(untyped))
         .route("/apart", on_post(taken_apart));
     let settings = Settings::default().max_request_bytes(1024);
-    Embedded::with(caller, settings)
+    InMemory::with(caller, settings)
         .on(routes)
         .layer(Extension(Runs::default()))
 }
@@ -98,17 +102,16 @@ async fn json(app: &Router, path: &str, body: &str) -> Reply {
 async fn an_event_runs_once_although_its_body_changes() {
     let app = app(Caller::shared());
     let first = json(&app, "/webhook", r#"{"id":"evt_1","attempt":1}"#).await;
-    assert_eq!(
-        (first.outcome(), &*first.text()),
-        ((200, false), r#"run 1 of Some("evt_1")"#)
-    );
+    first.assert_fresh(200);
+    assert_eq!(first.text(), r#"run 1 of Some("evt_1")"#);
     let again = json(&app, "/webhook", r#"{"id":"evt_1","attempt":2}"#).await;
-    assert_eq!((again.outcome(), again.text()), ((200, true), first.text()));
+    again.assert_replayed(200);
+    assert_eq!(again.text(), first.text());
     // The text `null` is an id like any other.
     for other in ["evt_2", "null"] {
         for is_replay in [false, true] {
             let reply = json(&app, "/webhook", &format!(r#"{{"id":"{other}"}}"#)).await;
-            assert_eq!(reply.outcome(), (200, is_replay), "{other}");
+            assert_eq!(reply.outcome(), Outcome::new(200, is_replay), "{other}");
         }
     }
 }
@@ -118,21 +121,19 @@ async fn an_event_without_an_id_is_a_request_without_a_key() {
     let app = app(Caller::shared());
     for run in 1..=2 {
         let reply = json(&app, "/webhook", "{}").await;
-        assert_eq!(
-            (reply.outcome(), reply.text()),
-            ((200, false), format!("run {run} of None"))
-        );
+        reply.assert_fresh(200);
+        assert_eq!(reply.text(), format!("run {run} of None"));
     }
-    let refused = json(&app, "/required", "{}").await;
+    let rejected = json(&app, "/required", "{}").await;
     assert_eq!(
-        (refused.status.as_u16(), &*refused.problem()),
+        (rejected.status.as_u16(), &*rejected.problem()),
         (400, "urn:idempotency:key-missing")
     );
     for id in ["", " ", "ä", &"k".repeat(256)] {
-        let refused = json(&app, "/webhook", &format!(r#"{{"id":"{id}"}}"#)).await;
-        let problem = refused.problem();
+        let rejected = json(&app, "/webhook", &format!(r#"{{"id":"{id}"}}"#)).await;
+        let problem = rejected.problem();
         assert_eq!(
-            (refused.status.as_u16(), &*problem),
+            (rejected.status.as_u16(), &*problem),
             (400, "urn:idempotency:key-malformed")
         );
     }
@@ -142,10 +143,10 @@ async fn an_event_without_an_id_is_a_request_without_a_key() {
 async fn a_missing_member_is_no_id() {
     let app = app(Caller::shared());
     for (event, outcome) in [
-        (r#"{"sender":"a"}"#, (200, false)),
-        (r#"{"sender":"a","id":1}"#, (200, false)),
-        (r#"{"sender":"a","id":1}"#, (200, true)),
-        (r#"{"id":1}"#, (500, false)),
+        (r#"{"sender":"a"}"#, Fresh(200)),
+        (r#"{"sender":"a","id":1}"#, Fresh(200)),
+        (r#"{"sender":"a","id":1}"#, Replayed(200)),
+        (r#"{"id":1}"#, Fresh(500)),
     ] {
         drop(json(&app, "/untyped", r#"{"sender":"a"}"#).await);
         assert_eq!(
@@ -154,7 +155,7 @@ async fn a_missing_member_is_no_id() {
             "{event}"
         );
     }
-    for outcome in [(200, false), (200, true)] {
+    for outcome in [Fresh(200), Replayed(200)] {
         assert_eq!(
             json(&app, "/apart", r#"{"id":"evt_1"}"#).await.outcome(),
             outcome
@@ -174,7 +175,7 @@ macro_rules! app_with {
         let routes = Router::new()
             .route("/key", on_post(key))
             .route("/subject", on_post(subject));
-        Embedded::with(Caller::shared(), Settings::default()).on(routes)
+        InMemory::with(Caller::shared(), Settings::default()).on(routes)
     }};
 }
 
@@ -205,7 +206,7 @@ async fn the_string_null_is_a_key_and_a_subject() {
         for path in ["/key", "/subject"] {
             for is_replay in [false, true] {
                 let reply = json(&app, path, r#""null""#).await;
-                assert_eq!(reply.outcome(), (200, is_replay), "{path}");
+                assert_eq!(reply.outcome(), Outcome::new(200, is_replay), "{path}");
             }
         }
     }
@@ -216,20 +217,18 @@ async fn the_path_the_query_and_the_compared_values_must_be_equal() {
     let app = app(Caller::shared());
     let event = r#"{"id":"evt_1"}"#;
     assert_eq!(json(&app, "/webhooks/a?live=1", event).await.status, 200);
-    assert_eq!(
-        json(&app, "/webhooks/a?live=1", event).await.outcome(),
-        (200, true)
-    );
+    json(&app, "/webhooks/a?live=1", event)
+        .await
+        .assert_replayed(200);
     assert_eq!(json(&app, "/webhooks/a?live=0", event).await.status, 422);
     assert_eq!(json(&app, "/webhooks/b?live=1", event).await.status, 422);
 
     let paid =
         |amount, currency| format!(r#"{{"id":"1","amount":{amount},"currency":"{currency}"}}"#);
     assert_eq!(json(&app, "/payment", &paid(12, "3EUR")).await.status, 200);
-    assert_eq!(
-        json(&app, "/payment", &paid(12, "3EUR")).await.outcome(),
-        (200, true)
-    );
+    json(&app, "/payment", &paid(12, "3EUR"))
+        .await
+        .assert_replayed(200);
     assert_eq!(json(&app, "/payment", &paid(123, "EUR")).await.status, 422);
 }
 
@@ -240,7 +239,7 @@ async fn the_body_is_not_buffered() {
     for (run, is_replay) in [(1, false), (1, true)] {
         let request = post("/push").header("x-github-delivery", "72d3162e");
         let reply = send(&app, request.body(chunked(vec![run; 1_000_000])).unwrap()).await;
-        assert_eq!(reply.outcome(), (200, is_replay));
+        assert_eq!(reply.outcome(), Outcome::new(200, is_replay));
         assert_eq!(reply.text(), "run 1 with 1 headers, 1000000 bytes");
     }
     let without = send(&app, post("/push").body(chunked("x")).unwrap()).await;
@@ -255,9 +254,9 @@ async fn the_sender_must_be_known() {
         Caller::peer(),
         Caller::peer().or(Caller::shared()),
     ] {
-        let refused = json(&app(caller), "/uploads/7", "").await;
-        assert_eq!(refused.status, 500);
-        assert_eq!(refused.problem(), "urn:idempotency:caller-unidentified");
+        let rejected = json(&app(caller), "/uploads/7", "").await;
+        assert_eq!(rejected.status, 500);
+        assert_eq!(rejected.problem(), "urn:idempotency:caller-unidentified");
     }
     assert_eq!(log.with("add `subject = ..` to the attribute").len(), 3);
 
@@ -268,7 +267,7 @@ async fn the_sender_must_be_known() {
             .map(|sender| Subject::new(format!("{sender:?}"))))
     });
     let app = app(Caller::shared().or(by_header));
-    for (sender, outcome) in [("a", (200, false)), ("a", (200, true)), ("b", (200, false))] {
+    for (sender, outcome) in [("a", Fresh(200)), ("a", Replayed(200)), ("b", Fresh(200))] {
         let request = post("/uploads/7").header("x-sender", sender);
         let reply = send(&app, request.body(Bytes::new().into()).unwrap()).await;
         assert_eq!(reply.outcome(), outcome);
@@ -293,7 +292,10 @@ async fn a_callback_by_get_or_head_runs_once() {
         ("GET", "/uploads/8", true, "run 2 of 8"),
     ] {
         let reply = send(&app, post(path).method(method).body("".into()).unwrap()).await;
-        assert_eq!((reply.outcome(), &*reply.text()), ((200, is_replay), body));
+        assert_eq!(
+            (reply.outcome(), &*reply.text()),
+            (Outcome::new(200, is_replay), body)
+        );
     }
 }
 
@@ -303,6 +305,10 @@ async fn an_event_is_remembered_for_a_week() {
     for (hours_later, is_replay) in [(0, false), (25, true), (142, true), (2, false)] {
         tokio::time::advance(Duration::from_hours(hours_later)).await;
         let reply = json(&app, "/webhook", r#"{"id":"evt_1"}"#).await;
-        assert_eq!(reply.outcome(), (200, is_replay), "{hours_later}");
+        assert_eq!(
+            reply.outcome(),
+            Outcome::new(200, is_replay),
+            "{hours_later}"
+        );
     }
 }

@@ -16,7 +16,7 @@ use idempotent_runtime::{
     Verdict, idempotent,
 };
 use idempotent_tests::{
-    http::{Embedded, Runs, keyed, post, send},
+    http::{InMemory, Outcome::Fresh, Runs, keyed, post, send},
     log::Log,
 };
 use tokio::time::advance;
@@ -44,7 +44,7 @@ fn app(layer: IdempotencyLayer) -> Router {
     let routes = Router::new()
         .route("/sales/{id}", on_post(closure).get(closure).layer(inner))
         .route_layer(layer);
-    Embedded::shared()
+    InMemory::shared()
         .on(routes)
         .layer(Extension(Runs::default()))
 }
@@ -53,22 +53,18 @@ fn app(layer: IdempotencyLayer) -> Router {
 async fn a_closure_runs_once() {
     let app = app(IdempotencyLayer::default());
     let first = send(&app, keyed("/sales/1", "k", "tea")).await;
-    assert_eq!(
-        (first.outcome(), &*first.text()),
-        ((201, false), "run 1: tea")
-    );
+    first.assert_fresh(201);
+    assert_eq!(first.text(), "run 1: tea");
     let mut again = send(&app, keyed("/sales/1", "k", "tea")).await;
-    assert_eq!(again.outcome(), (201, true));
+    again.assert_replayed(201);
     again.headers.remove("x-idempotent-replay");
     assert_eq!(again, first, "with what the inner layer has added");
     assert_eq!(send(&app, keyed("/sales/1", "k", "milk")).await.status, 422);
     assert_eq!(send(&app, keyed("/sales/2", "k", "tea")).await.status, 422);
     for run in [2, 3] {
         let failed = send(&app, keyed("/sales/1", "other", "fail")).await;
-        assert_eq!(
-            (failed.outcome(), failed.text()),
-            ((400, false), format!("run {run}: fail"))
-        );
+        failed.assert_fresh(400);
+        assert_eq!(failed.text(), format!("run {run}: fail"));
     }
     let without = send(&app, post("/sales/1").body("tea".into()).unwrap()).await;
     assert_eq!(without.text(), "run 4: tea");
@@ -84,30 +80,22 @@ async fn the_options_of_the_layer_are_those_of_the_attribute() {
         .verdict(|_| Verdict::Store));
     let missing = send(&app, post("/sales/1").body("tea".into()).unwrap()).await;
     assert_eq!(missing.problem(), "urn:idempotency:key-missing");
-    assert_eq!(
-        send(&app, keyed("/sales/1", "k", r#"{"sentAt":1}"#))
-            .await
-            .outcome(),
-        (201, false)
-    );
-    assert_eq!(
-        send(&app, keyed("/sales/1", "k", r#"{"sentAt":2}"#))
-            .await
-            .outcome(),
-        (201, true)
-    );
-    assert_eq!(
-        send(&app, keyed("/sales/1", "f", "fail")).await.outcome(),
-        (400, false)
-    );
-    assert_eq!(
-        send(&app, keyed("/sales/1", "f", "fail")).await.outcome(),
-        (400, true)
-    );
+    send(&app, keyed("/sales/1", "k", r#"{"sentAt":1}"#))
+        .await
+        .assert_fresh(201);
+    send(&app, keyed("/sales/1", "k", r#"{"sentAt":2}"#))
+        .await
+        .assert_replayed(201);
+    send(&app, keyed("/sales/1", "f", "fail"))
+        .await
+        .assert_fresh(400);
+    send(&app, keyed("/sales/1", "f", "fail"))
+        .await
+        .assert_replayed(400);
 }
 
 fn layer() -> IdempotencyLayer {
-    IdempotencyLayer::new(Embedded::shared().runtime)
+    IdempotencyLayer::new(InMemory::shared().runtime)
 }
 
 #[tokio::test]
@@ -125,7 +113,7 @@ async fn an_attribute_or_a_second_layer_below_the_layer_is_a_500_that_is_never_s
     for path in ["/plain", "/replaced", "/twice"] {
         let without_key = post(path).body(Body::empty()).unwrap();
         for request in [keyed(path, "k", ""), keyed(path, "k", ""), without_key] {
-            assert_eq!(send(&app, request).await.outcome(), (500, false), "{path}");
+            assert_eq!(send(&app, request).await.outcome(), Fresh(500), "{path}");
         }
     }
     let logged = log.with("take the route out of the layer");
@@ -167,9 +155,7 @@ fn with_timeout(layer: IdempotencyLayer, status: u16) -> Router {
 #[tokio::test(start_paused = true)]
 async fn a_timeout_below_the_layer_is_unknown_until_the_retention_ends() {
     for status in [408, 504] {
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
-            .verdict(|_| Verdict::Release);
+        let runtime = IdempotencyRuntime::builder(Caller::shared()).verdict(|_| Verdict::Release);
         let layer = IdempotencyLayer::new(runtime.build().unwrap());
         let app = with_timeout(layer.retention(Duration::from_hours(2)).unwrap(), status);
         assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
@@ -202,10 +188,7 @@ async fn the_verdict_release_frees_the_key_after_a_timeout() {
         Router::new().route("/", carried).layer(layer()),
     ] {
         for _ in 0..2 {
-            assert_eq!(
-                send(&app, keyed("/", "k", "")).await.outcome(),
-                (504, false)
-            );
+            send(&app, keyed("/", "k", "")).await.assert_fresh(504);
         }
     }
 }
@@ -286,7 +269,7 @@ fn a_connection_leaves_no_memory_behind() {
 #[tokio::test]
 async fn a_web_socket_over_http_2_needs_no_key() {
     let routes = Router::new().route("/ws", any(async || "open"));
-    let app = Embedded::shared().on(routes.route_layer(IdempotencyLayer::default().required()));
+    let app = InMemory::shared().on(routes.route_layer(IdempotencyLayer::default().required()));
     let connect = Request::builder()
         .method("CONNECT")
         .uri("/ws")

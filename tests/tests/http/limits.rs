@@ -10,7 +10,7 @@ use std::{
 
 use axum::{Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{Caller, Settings, Subject, idempotent};
-use idempotent_tests::http::{Embedded, Reply, Runs, hang_up, keyed, send};
+use idempotent_tests::http::{InMemory, Outcome::Fresh, Reply, Runs, hang_up, keyed, send};
 use tokio::{
     task::JoinHandle,
     time::{Instant, sleep},
@@ -45,13 +45,13 @@ async fn work(State(runs): State<Runs>, body: String) -> (StatusCode, String) {
     )
 }
 
-fn app(settings: Settings) -> (Embedded, Router, Runs) {
-    let embedded = Embedded::with(Caller::shared(), settings);
+fn app(settings: Settings) -> (InMemory, Router, Runs) {
+    let in_memory = InMemory::with(Caller::shared(), settings);
     let runs = Runs::default();
-    let router = embedded.on(Router::new()
+    let router = in_memory.on(Router::new()
         .route("/", post(work))
         .with_state(runs.clone()));
-    (embedded, router, runs)
+    (in_memory, router, runs)
 }
 
 #[idempotent(wait = "0s")]
@@ -61,8 +61,8 @@ async fn impatient(State(runs): State<Runs>) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_a_waiting_time_of_zero_a_duplicate_is_refused_at_once() {
-    let app = Embedded::shared().on(Router::new()
+async fn with_a_waiting_time_of_zero_a_duplicate_is_rejected_at_once() {
+    let app = InMemory::shared().on(Router::new()
         .route("/", post(impatient))
         .with_state(Runs::default()));
     let first = spawn(&app, "k", "");
@@ -73,7 +73,7 @@ async fn with_a_waiting_time_of_zero_a_duplicate_is_refused_at_once() {
         (reply.status, at - began),
         (StatusCode::CONFLICT, Duration::ZERO)
     );
-    assert_eq!(first.await.unwrap().0.outcome(), (200, false));
+    first.await.unwrap().0.assert_fresh(200);
     assert!(spawn(&app, "k", "").await.unwrap().0.is_replay());
 }
 
@@ -108,33 +108,33 @@ async fn the_number_of_waiting_duplicates_is_limited_for_each_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn over_max_in_flight_only_new_requests_are_refused() {
-    let (embedded, app, runs) = app(Settings::default().max_in_flight(2));
+async fn over_max_in_flight_only_new_requests_are_rejected() {
+    let (in_memory, app, runs) = app(Settings::default().max_in_flight(2));
     assert_eq!(spawn(&app, "done", "1").await.unwrap().0.status, 201);
     let running = [spawn(&app, "a", "1000"), spawn(&app, "b", "1000")];
     sleep(millis(1)).await;
-    let (refused, _) = spawn(&app, "c", "1").await.unwrap();
+    let (rejected, _) = spawn(&app, "c", "1").await.unwrap();
     assert_eq!(
-        (refused.status.as_u16(), refused.problem().as_str()),
+        (rejected.status.as_u16(), rejected.problem().as_str()),
         (503, "urn:idempotency:overloaded")
     );
-    assert_eq!(refused.headers["retry-after"], "1");
+    assert_eq!(rejected.headers["retry-after"], "1");
     assert!(spawn(&app, "done", "1").await.unwrap().0.is_replay());
     let duplicate = spawn(&app, "a", "1000");
     for run in running {
-        assert_eq!(run.await.unwrap().0.outcome(), (201, false));
+        run.await.unwrap().0.assert_fresh(201);
     }
     assert!(duplicate.await.unwrap().0.is_replay());
     assert_eq!(
         spawn(&app, "c", "1").await.unwrap().0.outcome(),
-        (201, false),
-        "the key of a refused request is free"
+        Fresh(201),
+        "the key of a rejected request is free"
     );
     assert_eq!(
         (
             runs.count(),
-            embedded.runtime.in_flight(),
-            embedded.store.in_progress()
+            in_memory.runtime.in_flight(),
+            in_memory.store.in_progress()
         ),
         (4, 0, 0)
     );
@@ -154,10 +154,10 @@ async fn counted(State(runs): State<Runs>) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborted_requests_never_exceed_max_in_flight() {
-    let embedded = Embedded::with(Caller::shared(), Settings::default().max_in_flight(16));
+    let in_memory = InMemory::with(Caller::shared(), Settings::default().max_in_flight(16));
     let runs = Runs::default();
     let app = Arc::new(
-        embedded.on(Router::new()
+        in_memory.on(Router::new()
             .route("/", post(counted))
             .with_state(runs.clone())),
     );
@@ -174,7 +174,7 @@ async fn aborted_requests_never_exceed_max_in_flight() {
     for client in clients {
         client.await.unwrap();
     }
-    embedded
+    in_memory
         .runtime
         .drain(Duration::from_secs(10))
         .await
@@ -182,26 +182,26 @@ async fn aborted_requests_never_exceed_max_in_flight() {
     let max = MAX.load(Ordering::SeqCst);
     assert!((1..=16).contains(&max), "{max} at the same time");
     assert_eq!(
-        (embedded.store.in_progress(), embedded.runtime.in_flight()),
+        (in_memory.store.in_progress(), in_memory.runtime.in_flight()),
         (0, 0)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_duplicate_whose_client_has_left_does_not_run() {
-    let (embedded, app, runs) = app(Settings::default());
+    let (in_memory, app, runs) = app(Settings::default());
     let first = spawn(&app, "k", "100 1");
     sleep(millis(10)).await;
     hang_up(&app, keyed("/", "k", "100 1"), millis(500)).await;
     assert_eq!(first.await.unwrap().0.status, 500);
     sleep(Duration::from_secs(10)).await;
-    assert_eq!((runs.count(), embedded.store.len()), (1, 0));
+    assert_eq!((runs.count(), in_memory.store.len()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_caller_cannot_use_up_max_in_flight() {
-    let embedded = Embedded::with(Caller::subject(), Settings::default().max_in_flight(8));
-    let app = embedded.on(Router::new()
+    let in_memory = InMemory::with(Caller::subject(), Settings::default().max_in_flight(8));
+    let app = in_memory.on(Router::new()
         .route("/", post(work))
         .with_state(Runs::default()));
     let request = |caller: &str, key: String| {
@@ -219,6 +219,6 @@ async fn one_caller_cannot_use_up_max_in_flight() {
             assert_eq!(reply.problem(), "urn:idempotency:overloaded", "{caller}");
         }
         let other = send(&app, request("other", round.to_string())).await;
-        assert_eq!(other.outcome(), (201, false));
+        other.assert_fresh(201);
     }
 }

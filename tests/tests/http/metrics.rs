@@ -7,11 +7,11 @@ use axum::{
 };
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, MemoryStore, Settings, idempotent,
-    testing::{Fault, Faulty, Operation},
+    testing::{Fault, FaultyStore, Operation},
 };
 use idempotent_tests::{
     http::{Runs, keyed, send, until},
-    service::Service,
+    service::{Run, Service},
 };
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
@@ -73,7 +73,7 @@ impl Totals {
     }
 }
 
-fn run(test: impl AsyncFnOnce(&mut Totals, Faulty<MemoryStore>, Router)) {
+fn run(test: impl AsyncFnOnce(&mut Totals, FaultyStore<MemoryStore>, Router)) {
     let recorder = DebuggingRecorder::new();
     let mut seen = Totals(recorder.snapshotter(), BTreeMap::new());
     metrics::with_local_recorder(&recorder, || {
@@ -83,9 +83,8 @@ fn run(test: impl AsyncFnOnce(&mut Totals, Faulty<MemoryStore>, Router)) {
             .build()
             .unwrap();
         runtime.block_on(async {
-            let store = Faulty::new(MemoryStore::new());
-            let idempotency = IdempotencyRuntime::builder()
-                .caller(Caller::shared())
+            let store = FaultyStore::new(MemoryStore::new());
+            let idempotency = IdempotencyRuntime::builder(Caller::shared())
                 .settings(Settings::default().max_response_bytes(100))
                 .store(store.clone())
                 .build()
@@ -134,8 +133,7 @@ fn runs_replays_and_conflicts_are_counted() {
 #[test]
 fn requests_are_counted_by_route() {
     run(async |seen, store, _| {
-        let runtime = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
+        let runtime = IdempotencyRuntime::builder(Caller::shared())
             .store(store.clone())
             .build()
             .unwrap();
@@ -238,7 +236,7 @@ fn a_second_run_with_effect_is_counted() {
         let unguarded = spawn(app);
         tokio::time::sleep(Duration::from_millis(100)).await;
         store.heal();
-        let other_process = IdempotencyRuntime::builder().caller(Caller::shared());
+        let other_process = IdempotencyRuntime::builder(Caller::shared());
         let guarded = spawn(self::app(
             other_process.store(store.clone()).build().unwrap(),
         ));
@@ -265,7 +263,7 @@ fn a_recorder_can_be_installed_after_the_first_request() {
         .enable_all()
         .build()
         .unwrap();
-    let idempotency = IdempotencyRuntime::embedded(Caller::shared());
+    let idempotency = IdempotencyRuntime::in_memory(Caller::shared());
     let app = Router::new()
         .route("/", post(create))
         .with_state(Runs::default())
@@ -305,7 +303,10 @@ fn a_lease_that_is_lost_during_a_run_is_counted_once() {
             .unwrap();
         tokio.block_on(async {
             let service = Service::default();
-            let one = service.replica().plan(10, 201).plan(9000, 201);
+            let one = service
+                .replica()
+                .next_run(Run::new().delay_ms(10))
+                .next_run(Run::new().delay_ms(9000));
             for (lost, cut, runs) in [(0.0, 20_000, 1), (1.0, 9500, 2)] {
                 let run = one.spawn_with("/closed", &format!("k{runs}"), "x");
                 until(|| service.runs.count() == runs).await;
@@ -330,9 +331,7 @@ fn a_record_without_its_response_is_counted() {
             .unwrap()
             .block_on(async {
                 let store = MemoryStore::new().max_bytes(2000);
-                let runtime = IdempotencyRuntime::builder()
-                    .caller(Caller::shared())
-                    .store(store);
+                let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
                 let app = app(runtime.build().unwrap());
                 drop(send(&app, keyed("/", "k", "large")).await);
                 let again = send(&app, keyed("/", "k", "large")).await;

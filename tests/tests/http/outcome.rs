@@ -10,7 +10,11 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict, idempotent};
-use idempotent_tests::http::{Embedded, Runs, keyed, send};
+use idempotent_tests::http::{
+    InMemory,
+    Outcome::{self, Replayed},
+    Runs, keyed, send,
+};
 use serde::Deserialize;
 use tower_http::catch_panic::CatchPanicLayer;
 
@@ -26,21 +30,21 @@ async fn panicky(State(runs): State<Runs>, body: String) -> StatusCode {
 #[tokio::test(start_paused = true)]
 async fn a_panic_reaches_the_layers_and_frees_the_key() {
     for body in ["early", "late"] {
-        let embedded = Embedded::shared();
+        let in_memory = InMemory::shared();
         let runs = Runs::default();
-        let bare = embedded.on(Router::new()
+        let bare = in_memory.on(Router::new()
             .route("/", post(panicky))
             .with_state(runs.clone()));
         let app = bare.clone().layer(CatchPanicLayer::new());
         assert_eq!(send(&app, keyed("/", "k", body)).await.status, 500);
-        assert_eq!((embedded.store.len(), embedded.runtime.in_flight()), (0, 0));
         assert_eq!(
-            send(&app, keyed("/", "k", body)).await.outcome(),
-            (201, false)
+            (in_memory.store.len(), in_memory.runtime.in_flight()),
+            (0, 0)
         );
+        send(&app, keyed("/", "k", body)).await.assert_fresh(201);
         // Without the layer the panic reaches the task of the connection.
         let runs = Runs::default();
-        let bare = embedded.on(Router::new()
+        let bare = in_memory.on(Router::new()
             .route("/", post(panicky))
             .with_state(runs.clone()));
         let task = tokio::spawn({
@@ -48,10 +52,9 @@ async fn a_panic_reaches_the_layers_and_frees_the_key() {
             async move { send(&bare, keyed("/", "other", body)).await }
         });
         assert!(task.await.unwrap_err().is_panic());
-        assert_eq!(
-            send(&bare, keyed("/", "other", body)).await.outcome(),
-            (201, false)
-        );
+        send(&bare, keyed("/", "other", body))
+            .await
+            .assert_fresh(201);
         assert_eq!(runs.count(), 2);
     }
 }
@@ -73,9 +76,9 @@ async fn confirm(State(runs): State<Runs>, Json(body): Json<Otp>) -> Result<Stri
 
 #[tokio::test]
 async fn a_request_that_an_extractor_rejects_claims_no_key() {
-    let embedded = Embedded::shared();
+    let in_memory = InMemory::shared();
     let runs = Runs::default();
-    let app = embedded.on(Router::new()
+    let app = in_memory.on(Router::new()
         .route("/", post(confirm))
         .with_state(runs.clone()));
     for (body, status) in [("{", 400), (r#"{"other":1}"#, 422)] {
@@ -89,13 +92,10 @@ async fn a_request_that_an_extractor_rejects_claims_no_key() {
     let mut untyped = keyed("/", "k", r#"{"otp":"2222"}"#);
     untyped.headers_mut().remove("content-type");
     assert_eq!(send(&app, untyped).await.status, 415);
-    assert_eq!((runs.count(), embedded.store.len()), (0, 0));
-    assert_eq!(
-        send(&app, keyed("/", "k", r#"{"otp":"2222"}"#))
-            .await
-            .outcome(),
-        (200, false)
-    );
+    assert_eq!((runs.count(), in_memory.store.len()), (0, 0));
+    send(&app, keyed("/", "k", r#"{"otp":"2222"}"#))
+        .await
+        .assert_fresh(200);
 }
 
 #[idempotent]
@@ -125,8 +125,7 @@ async fn judged(State(runs): State<Runs>, status: String) -> Response {
 
 #[tokio::test]
 async fn a_success_is_not_repeated_when_the_verdict_panics() {
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .verdict(|_| panic!("the test wants it"))
         .build()
         .unwrap();
@@ -149,7 +148,7 @@ async fn the_verdict_decides_what_is_stored() {
         send(app, keyed(path, status, status.to_owned()))
             .await
             .outcome()
-            == (status.parse().unwrap(), true)
+            == Replayed(status.parse().unwrap())
     };
     let router = |runs: &Runs| {
         Router::new()
@@ -158,7 +157,7 @@ async fn the_verdict_decides_what_is_stored() {
             .with_state(runs.clone())
     };
     let runs = Runs::default();
-    let app = Embedded::shared().on(router(&runs));
+    let app = InMemory::shared().on(router(&runs));
     for (status, stored) in [
         ("200", true),
         ("204", true),
@@ -169,8 +168,7 @@ async fn the_verdict_decides_what_is_stored() {
     ] {
         assert_eq!(kept(&app, "/", status).await, stored, "{status}");
     }
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .verdict(|response| {
             if response.status == 303 {
                 Verdict::Store
@@ -209,12 +207,9 @@ async fn the_verdict_of_a_response_comes_before_every_function() {
         post(guarded),
         post(fail).layer(IdempotencyLayer::default().verdict(store)),
     ] {
-        let app = Embedded::shared().on(Router::new().route("/", route));
+        let app = InMemory::shared().on(Router::new().route("/", route));
         for _ in 0..2 {
-            assert_eq!(
-                send(&app, keyed("/", "k", "")).await.outcome(),
-                (200, false)
-            );
+            send(&app, keyed("/", "k", "")).await.assert_fresh(200);
         }
     }
 }
@@ -254,10 +249,10 @@ async fn a_redirect_with_a_verdict_is_replayed() {
         post(as_error),
         post(opaque),
     ] {
-        let app = Embedded::shared().on(Router::new().route("/", route));
+        let app = InMemory::shared().on(Router::new().route("/", route));
         for is_replay in [false, true] {
             let reply = send(&app, keyed("/", "k", "")).await;
-            assert_eq!(reply.outcome(), (303, is_replay));
+            assert_eq!(reply.outcome(), Outcome::new(303, is_replay));
             assert_eq!(reply.headers["location"], "/done");
         }
     }

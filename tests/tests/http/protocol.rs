@@ -7,9 +7,10 @@ use axum::{
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, OnStoreFailure, Protocol, Settings, Steps, idempotent,
+    Caller, IdempotencyRuntime, OnStoreFailure, Settings, Steps, idempotent,
     operator::KeyState,
-    testing::{Fault, Faulty, LeasedStore, Operation},
+    protocol::Protocol,
+    testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::{
     http::{Reply, keyed, post, send, until},
@@ -54,16 +55,14 @@ async fn declined(mut steps: Steps, body: String) -> Result<(), Response> {
 
 struct Api {
     app: Router,
-    store: Faulty<LeasedStore>,
+    store: FaultyStore<LeasedStore>,
     runtime: IdempotencyRuntime,
 }
 
 fn api(protocol: Protocol) -> Api {
-    let store = Faulty::new(LeasedStore::new());
+    let store = FaultyStore::new(LeasedStore::new());
     let settings = Settings::default().wait(Duration::ZERO);
-    let builder = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(store.clone());
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
     let runtime = builder
         .settings(settings)
         .protocol(protocol)
@@ -110,11 +109,9 @@ fn body(reply: &Reply) -> Value {
 async fn by_default_the_ietf_draft_applies() {
     let api = api(Protocol::default());
     let first = api.order("k", r#"{"a":1}"#).await;
-    assert_eq!(
-        (first.outcome(), first.headers.get("idempotency-key")),
-        ((200, false), None)
-    );
-    assert_eq!(api.order("k", r#"{"a":1}"#).await.outcome(), (200, true));
+    first.assert_fresh(200);
+    assert_eq!(first.headers.get("idempotency-key"), None);
+    api.order("k", r#"{"a":1}"#).await.assert_replayed(200);
     let reused = api.order("k", r#"{"a":1.0}"#).await;
     assert_eq!(
         (reused.status.as_u16(), body(&reused)["retry"].clone()),
@@ -217,7 +214,8 @@ async fn all_errors_are_written_as_the_protocol_promises() {
     );
     assert_eq!(send(&api.app, keyed("/named", "k", "")).await.status, 500);
     assert_eq!(
-        log.with("the option `name` breaks what the protocol").len(),
+        log.with("the option `name` conflicts with the protocol")
+            .len(),
         1
     );
 
@@ -233,14 +231,12 @@ async fn all_errors_are_written_as_the_protocol_promises() {
 #[tokio::test]
 async fn the_universal_commerce_protocol() {
     let (log, _guard) = Log::begin();
-    let own =
-        |problem: &idempotent_runtime::ProblemDetails| format!("{{\"code\":{:?}}}", problem.name);
-    let api = api(Protocol {
-        error_body: Some(own),
-        ..Protocol::ucp()
-    });
+    let own = |problem: &idempotent_runtime::protocol::ProblemDetails| {
+        format!("{{\"code\":{:?}}}", problem.name)
+    };
+    let api = api(Protocol::ucp().error_body(own));
     assert_eq!(api.order("k", "1").await.status, 200);
-    assert_eq!(api.order("k", "1").await.outcome(), (200, true));
+    api.order("k", "1").await.assert_replayed(200);
     let reused = api.order("k", "1.0").await;
     assert_eq!(
         (reused.status.as_u16(), body(&reused)),
@@ -250,7 +246,7 @@ async fn the_universal_commerce_protocol() {
     for (path, option) in [("/short", "`retention`"), ("/open", "`on_store_failure`")] {
         assert_eq!(send(&api.app, keyed(path, "k", "")).await.status, 500);
         assert_eq!(
-            log.with("breaks what the protocol")
+            log.with("conflicts with the protocol")
                 .iter()
                 .filter(|line| line.contains(option))
                 .count(),
@@ -268,9 +264,7 @@ fn the_retention_is_as_long_as_the_protocol_promises() {
         let settings = Settings::default()
             .retention(Duration::from_hours(retention))
             .on_store_failure(OnStoreFailure::Open);
-        let builder = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
-            .settings(settings);
+        let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
         let built = builder.protocol(Protocol::ucp()).build();
         assert_eq!(built.is_ok(), is_valid, "{retention}");
     }

@@ -18,7 +18,7 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::idempotent;
-use idempotent_tests::http::{Embedded, Reply, Runs, keyed, send};
+use idempotent_tests::http::{InMemory, Outcome, Reply, Runs, keyed, send};
 use serde_json::{Value, json};
 use tower_http::compression::CompressionLayer;
 
@@ -38,7 +38,7 @@ where
     H: axum::handler::Handler<T, Runs>,
     T: 'static,
 {
-    Embedded::shared().on(Router::new()
+    InMemory::shared().on(Router::new()
         .route("/", post(handler))
         .with_state(runs.clone()))
 }
@@ -232,7 +232,7 @@ async fn hop(State(runs): State<Runs>) -> Response {
 
 #[tokio::test]
 async fn headers_named_in_any_connection_header_are_not_replayed() {
-    let app = Embedded::shared().on(Router::new()
+    let app = InMemory::shared().on(Router::new()
         .route("/", post(hop))
         .with_state(Runs::default()));
     drop(send(&app, keyed("/", "k", "")).await);
@@ -253,7 +253,7 @@ async fn a_header_with_25_000_values_is_replayed() {
         }
         response
     }
-    let app = Embedded::shared().on(Router::new()
+    let app = InMemory::shared().on(Router::new()
         .route("/", post(linked))
         .with_state(Runs::default()));
     drop(send(&app, keyed("/", "k", "")).await);
@@ -274,11 +274,11 @@ async fn gateway(State(runs): State<Runs>) -> Response {
 
 #[tokio::test]
 async fn the_first_response_is_never_marked_as_a_replay() {
-    let app = Embedded::shared().on(Router::new()
+    let app = InMemory::shared().on(Router::new()
         .route("/", post(gateway))
         .with_state(Runs::default()));
     let first = send(&app, keyed("/", "k", "")).await;
-    assert_eq!(first.outcome(), (200, false));
+    first.assert_fresh(200);
 }
 
 #[idempotent(retention = "1h")]
@@ -288,19 +288,18 @@ async fn brief(State(runs): State<Runs>) -> String {
 
 #[tokio::test(start_paused = true)]
 async fn after_the_retention_the_key_is_free() {
-    let embedded = Embedded::shared();
+    let in_memory = InMemory::shared();
     let runs = Runs::default();
-    let app = embedded.on(Router::new()
+    let app = in_memory.on(Router::new()
         .route("/", post(brief))
         .with_state(runs.clone()));
     send(&app, keyed("/", "k", "a")).await;
     tokio::time::advance(Duration::from_secs(3599)).await;
     assert!(send(&app, keyed("/", "k", "a")).await.is_replay());
     tokio::time::advance(Duration::from_secs(2)).await;
-    assert_eq!(
-        send(&app, keyed("/", "k", "another body")).await.outcome(),
-        (200, false)
-    );
+    send(&app, keyed("/", "k", "another body"))
+        .await
+        .assert_fresh(200);
     assert_eq!(runs.count(), 2);
 }
 
@@ -320,11 +319,11 @@ async fn a_record_keeps_no_network_buffer_in_memory() {
     let routes = Router::new()
         .route("/", post(tagged))
         .with_state(Arc::clone(&buffer));
-    let app = Embedded::shared().on(routes);
+    let app = InMemory::shared().on(routes);
     let references = Arc::strong_count(&buffer);
     for is_replay in [false, true] {
         let reply = send(&app, keyed("/", "k", "")).await;
-        assert_eq!(reply.outcome(), (200, is_replay));
+        assert_eq!(reply.outcome(), Outcome::new(200, is_replay));
         assert_eq!(reply.headers["etag"], "\"7\"");
     }
     assert_eq!(Arc::strong_count(&buffer), references);

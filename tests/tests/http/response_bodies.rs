@@ -25,7 +25,11 @@ use futures_util::StreamExt as _;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use idempotent_runtime::{Caller, Settings, idempotent};
-use idempotent_tests::http::{Embedded, Runs, chunked, keyed, send};
+use idempotent_tests::http::{
+    InMemory,
+    Outcome::{Fresh, Replayed},
+    Runs, chunked, keyed, send,
+};
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
@@ -53,8 +57,8 @@ async fn huge(State(runs): State<Runs>) -> (StatusCode, Vec<u8>) {
 async fn a_slow_stream_or_a_large_response_is_not_replayed() {
     let runs = Runs::default();
     let settings = Settings::default().max_response_bytes(64);
-    let embedded = Embedded::with(Caller::shared(), settings);
-    let app = embedded.on(Router::new()
+    let in_memory = InMemory::with(Caller::shared(), settings);
+    let app = in_memory.on(Router::new()
         .route("/stream", post(stream))
         .route("/huge", post(huge))
         .with_state(runs.clone()));
@@ -65,9 +69,10 @@ async fn a_slow_stream_or_a_large_response_is_not_replayed() {
         let first = send(&app, keyed(path, "k", "")).await;
         assert_eq!((first.status.as_u16(), first.text()), (status, body));
         let again = send(&app, keyed(path, "k", "")).await;
+        again.assert_fresh(409);
         assert_eq!(
-            (again.outcome(), again.problem().as_str()),
-            ((409, false), "urn:idempotency:response-unavailable")
+            again.problem().as_str(),
+            "urn:idempotency:response-unavailable"
         );
         assert_eq!(
             again
@@ -80,7 +85,7 @@ async fn a_slow_stream_or_a_large_response_is_not_replayed() {
         let problem: Value = serde_json::from_slice(&again.body).unwrap();
         assert_eq!(problem["original_status"], status);
     }
-    assert_eq!((runs.count(), embedded.store.in_progress()), (2, 0));
+    assert_eq!((runs.count(), in_memory.store.in_progress()), (2, 0));
 }
 
 fn app<H, T>(handler: H, runs: &Runs) -> Router
@@ -88,7 +93,7 @@ where
     H: axum::handler::Handler<T, Runs>,
     T: 'static,
 {
-    Embedded::shared().on(Router::new()
+    InMemory::shared().on(Router::new()
         .route("/", post(handler))
         .with_state(runs.clone()))
 }
@@ -211,8 +216,8 @@ async fn hangs(State(runs): State<Runs>) -> Response {
 #[tokio::test(start_paused = true)]
 async fn a_response_that_hangs_delays_neither_its_headers_nor_its_key() {
     let runs = Runs::default();
-    let embedded = Embedded::shared();
-    let app = embedded.on(Router::new()
+    let in_memory = InMemory::shared();
+    let app = in_memory.on(Router::new()
         .route("/", post(hangs))
         .with_state(runs.clone()));
     let first = app.clone().oneshot(keyed("/", "k", ""));
@@ -220,7 +225,7 @@ async fn a_response_that_hangs_delays_neither_its_headers_nor_its_key() {
     let mut first = first.expect("the headers arrive in time").unwrap();
     let half = first.body_mut().frame().await.unwrap().unwrap();
     assert_eq!(half.into_data().unwrap(), "half");
-    assert_eq!(embedded.runtime.in_flight(), 0);
+    assert_eq!(in_memory.runtime.in_flight(), 0);
     let again = send(&app, keyed("/", "k", "")).await;
     assert_eq!(again.problem(), "urn:idempotency:response-unavailable");
     assert_eq!(runs.count(), 1);
@@ -239,8 +244,8 @@ async fn too_long(State(runs): State<Runs>) -> Response {
 async fn a_response_that_is_longer_than_it_says_is_not_replayed() {
     let runs = Runs::default();
     let settings = Settings::default().max_response_bytes(3000);
-    let embedded = Embedded::with(Caller::shared(), settings);
-    let app = embedded.on(Router::new()
+    let in_memory = InMemory::with(Caller::shared(), settings);
+    let app = in_memory.on(Router::new()
         .route("/", post(too_long))
         .with_state(runs.clone()));
     drop(send(&app, keyed("/", "k", "")).await);
@@ -255,7 +260,7 @@ async fn a_body_of_unknown_length_is_recorded_up_to_the_size_limit() {
         Response::new(chunked(vec![b'x'; length.parse().unwrap()]))
     }
 
-    for (length, retry) in [(1 << 20, (200, true)), ((1 << 20) + 1, (409, false))] {
+    for (length, retry) in [(1 << 20, Replayed(200)), ((1 << 20) + 1, Fresh(409))] {
         let app = app(download, &Runs::default());
         let request = || keyed("/", "k", format!("{length}"));
         let unread = app.clone().oneshot(request()).await.unwrap();

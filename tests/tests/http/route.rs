@@ -8,7 +8,11 @@ use axum::{
     routing::{post, put},
 };
 use idempotent_runtime::idempotent;
-use idempotent_tests::http::{Embedded, Runs, keyed, send};
+use idempotent_tests::http::{
+    InMemory,
+    Outcome::{self, Fresh, Replayed},
+    Runs, keyed, send,
+};
 use tower::Layer;
 
 #[idempotent]
@@ -23,7 +27,7 @@ async fn routes_and_methods_do_not_share_keys() {
         .route("/orders", post(create).put(create))
         .route("/refunds", post(create))
         .with_state(runs.clone());
-    let app = Embedded::shared().on(router);
+    let app = InMemory::shared().on(router);
     let requests = || {
         [
             ("POST", "/orders"),
@@ -38,7 +42,10 @@ async fn routes_and_methods_do_not_share_keys() {
     };
     for is_replay in [false, true] {
         for request in requests() {
-            assert_eq!(send(&app, request).await.outcome(), (200, is_replay));
+            assert_eq!(
+                send(&app, request).await.outcome(),
+                Outcome::new(200, is_replay)
+            );
         }
     }
     assert_eq!(runs.count(), 3);
@@ -56,7 +63,7 @@ async fn a_name_replaces_the_route() {
         .route("/old", post(named))
         .route("/new", post(named))
         .with_state(runs.clone());
-    let app = Embedded::shared().on(router);
+    let app = InMemory::shared().on(router);
     assert!(!send(&app, keyed("/old", "k", "")).await.is_replay());
     // The path is part of the request, so this is another request with the same key.
     assert_eq!(send(&app, keyed("/new", "k", "")).await.status, 422);
@@ -82,7 +89,7 @@ async fn nested_routers_and_fallbacks_do_not_share_keys() {
                 .with_state(runs.clone()),
         )
         .fallback_service(Router::new().fallback(create).with_state(runs.clone()));
-    let app = Embedded::shared().on(router);
+    let app = InMemory::shared().on(router);
     let paths = [
         "/v1/orders/1",
         "/v2/orders/1",
@@ -94,14 +101,14 @@ async fn nested_routers_and_fallbacks_do_not_share_keys() {
     for path in paths {
         assert_eq!(
             send(&app, keyed(path, "k", "x")).await.outcome(),
-            (200, false),
+            Fresh(200),
             "{path}"
         );
     }
     for path in paths {
         assert_eq!(
             send(&app, keyed(path, "k", "x")).await.outcome(),
-            (200, true),
+            Replayed(200),
             "{path}"
         );
     }
@@ -121,7 +128,7 @@ async fn a_route_keeps_its_keys_when_it_moves_into_a_nested_router() {
         let router = Router::new().route(path, post(create));
         router.with_state::<()>(runs.clone())
     };
-    let app = Embedded::shared();
+    let app = InMemory::shared();
     for (n, (router, path)) in [
         (here("/v1/orders"), "/v1/orders?a=b"),
         (Router::new().nest("/v1", here("/orders")), "/v1/orders?a=b"),
@@ -135,7 +142,7 @@ async fn a_route_keeps_its_keys_when_it_moves_into_a_nested_router() {
     {
         let router = router.layer(Extension(app.runtime.clone()));
         let reply = send(&router, keyed(path, "k", "x")).await;
-        assert_eq!(reply.outcome(), (200, n > 0), "{n}");
+        assert_eq!(reply.outcome(), Outcome::new(200, n > 0), "{n}");
     }
 }
 
@@ -149,7 +156,7 @@ async fn the_path_is_compared_as_the_handler_sees_it() {
     });
     let routes = Router::new().route("/tickets/{id}/close", post(create));
     let inner = rewrite.layer(routes.with_state(runs));
-    let app = Embedded::shared().on(Router::new().fallback_service(inner));
+    let app = InMemory::shared().on(Router::new().fallback_service(inner));
     let close = |ticket: &str| {
         let mut request = keyed("/close", "k", "");
         drop(
@@ -159,7 +166,7 @@ async fn the_path_is_compared_as_the_handler_sees_it() {
         );
         request
     };
-    assert_eq!(send(&app, close("1")).await.outcome(), (200, false));
+    send(&app, close("1")).await.assert_fresh(200);
     let other = send(&app, close("2")).await;
     assert_eq!(other.status, 422, "the response belongs to another ticket");
 }
@@ -174,7 +181,7 @@ async fn a_rewrite_is_not_mistaken_for_nesting() {
         ("/shops/my/orders", "/shops/1/orders", "/shops/2/orders"),
         ("/any/orders", "/eu/orders", "/us/orders"),
     ] {
-        let (embedded, runs) = (Embedded::shared(), Runs::default());
+        let (in_memory, runs) = (InMemory::shared(), Runs::default());
         let routes = Router::new()
             .nest("/shops/{id}", Router::new().route("/orders", post(create)))
             .nest_service("/eu", post(create).with_state(runs.clone()))
@@ -186,7 +193,7 @@ async fn a_rewrite_is_not_mistaken_for_nesting() {
                 *request.uri_mut() = Uri::from_static(routed);
                 request
             });
-            let app = embedded.on(Router::new().fallback_service(rewrite.layer(routes.clone())));
+            let app = in_memory.on(Router::new().fallback_service(rewrite.layer(routes.clone())));
             let reply = send(&app, keyed(sent, "k", "")).await;
             assert_eq!(reply.is_replay(), is_replay, "{sent} as {routed}");
         }
@@ -197,7 +204,7 @@ async fn a_rewrite_is_not_mistaken_for_nesting() {
 #[tokio::test]
 async fn an_absolute_uri_is_the_same_request_as_its_path() {
     let runs = Runs::default();
-    let app = Embedded::shared().on(Router::new().route("/", post(create)).with_state(runs));
+    let app = InMemory::shared().on(Router::new().route("/", post(create)).with_state(runs));
     for (path, replay) in [
         ("/", false),
         ("http://a.example/", true),
@@ -205,7 +212,7 @@ async fn an_absolute_uri_is_the_same_request_as_its_path() {
     ] {
         assert_eq!(
             send(&app, keyed(path, "k", "")).await.outcome(),
-            (200, replay),
+            Outcome::new(200, replay),
             "{path}"
         );
     }
@@ -215,7 +222,7 @@ async fn an_absolute_uri_is_the_same_request_as_its_path() {
 #[tokio::test]
 async fn a_route_keeps_its_keys_when_a_parameter_is_renamed() {
     let runs = Runs::default();
-    let embedded = Embedded::shared();
+    let in_memory = InMemory::shared();
     for (n, (before, after, path)) in [
         (
             "/orders/{id}/pay",
@@ -230,12 +237,12 @@ async fn a_route_keeps_its_keys_when_a_parameter_is_renamed() {
     {
         let release = |route| {
             let routes = Router::new().route(route, post(create));
-            embedded.on(routes.with_state(runs.clone()))
+            in_memory.on(routes.with_state(runs.clone()))
         };
         let first = send(&release(before), keyed(path, "k", "")).await;
-        assert_eq!(first.outcome(), (200, false), "{before}");
+        assert_eq!(first.outcome(), Fresh(200), "{before}");
         let again = send(&release(after), keyed(path, "k", "")).await;
-        assert_eq!(again.outcome(), (200, true), "{after}");
+        assert_eq!(again.outcome(), Replayed(200), "{after}");
         assert_eq!(runs.count(), n + 1);
     }
 }

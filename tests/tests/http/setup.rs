@@ -41,8 +41,7 @@ async fn names_of_headers_and_problems_can_be_chosen() {
     let settings = Settings::default()
         .header("x-request-key".parse().unwrap())
         .replay_header("x-replayed".parse().unwrap());
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(settings)
         .problem_base("https://example.com/problems/")
         .build()
@@ -73,12 +72,9 @@ async fn only_requests_with_a_key_need_a_runtime() {
     let reply = send(&routes(), keyed("/guarded", "k", "{}")).await;
     assert_eq!(
         (reply.status.as_u16(), &*reply.problem()),
-        (500, "urn:idempotency:runtime-missing")
+        (500, "urn:idempotency:misconfigured")
     );
-    assert_eq!(
-        send(&routes(), keyless("/guarded")).await.outcome(),
-        (201, false)
-    );
+    send(&routes(), keyless("/guarded")).await.assert_fresh(201);
 }
 
 #[test]
@@ -90,7 +86,7 @@ fn the_log_warns_once_that_the_runtime_is_missing() {
 #[ignore = "another test runs it in a process of its own, because the warning is logged once"]
 async fn call_without_a_runtime() {
     let (log, _guard) = Log::begin();
-    let runtime = IdempotencyRuntime::embedded(Caller::shared());
+    let runtime = IdempotencyRuntime::in_memory(Caller::shared());
     send(&routes().layer(Extension(runtime)), keyless("/guarded")).await;
     assert_eq!(log.with("no idempotency runtime"), [""; 0]);
 
@@ -122,7 +118,7 @@ fn allocations(runtime: &Runtime, app: &Router, path: &str) -> u64 {
 #[test]
 fn without_a_key_the_attribute_allocates_only_the_future_of_the_extractor() {
     let runtime = Builder::new_current_thread().build().unwrap();
-    let with_runtime = routes().layer(Extension(IdempotencyRuntime::embedded(Caller::shared())));
+    let with_runtime = routes().layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())));
     for app in [routes(), with_runtime] {
         let plain = allocations(&runtime, &app, "/plain");
         assert!(plain > 5, "{plain} allocations");
@@ -135,7 +131,7 @@ fn without_a_key_the_attribute_allocates_only_the_future_of_the_extractor() {
 #[ignore = "another test runs it in a process of its own, because it installs a runtime"]
 fn allocate_with_an_installed_runtime() {
     let runtime = Builder::new_current_thread().build().unwrap();
-    IdempotencyRuntime::embedded(Caller::shared())
+    IdempotencyRuntime::in_memory(Caller::shared())
         .install()
         .unwrap();
     let plain = allocations(&runtime, &routes(), "/plain");

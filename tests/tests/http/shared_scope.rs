@@ -2,7 +2,7 @@
 
 use axum::{Router, routing::post};
 use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
-use idempotent_tests::http::{Embedded, Reply, keyed, send};
+use idempotent_tests::http::{InMemory, Reply, keyed, send};
 
 const VERSION_4: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
 const VERSION_7: &str = "\"017F22E2-79B0-7CC3-98C4-DC0C0C07398F\"";
@@ -13,8 +13,8 @@ async fn checkout() {}
 #[idempotent]
 async fn account() {}
 
-fn shop() -> (Embedded, Router) {
-    let embedded = Embedded::with(Caller::subject().or(Caller::peer()), Settings::default());
+fn shop() -> (InMemory, Router) {
+    let in_memory = InMemory::with(Caller::subject().or(Caller::peer()), Settings::default());
     let routes = Router::new()
         .route("/checkout", post(checkout))
         .route(
@@ -22,8 +22,8 @@ fn shop() -> (Embedded, Router) {
             post(async || ()).layer(IdempotencyLayer::default().shared_scope()),
         )
         .route("/account", post(account));
-    let app = embedded.on(routes);
-    (embedded, app)
+    let app = in_memory.on(routes);
+    (in_memory, app)
 }
 
 async fn as_guest(app: &Router, path: &str, key: &str) -> Reply {
@@ -36,15 +36,15 @@ async fn as_guest(app: &Router, path: &str, key: &str) -> Reply {
 
 #[tokio::test]
 async fn a_guest_behind_a_proxy_is_guarded_on_routes_that_opt_in() {
-    let (embedded, app) = shop();
+    let (in_memory, app) = shop();
     for path in ["/checkout", "/layer"] {
         for key in [VERSION_4, VERSION_7] {
-            assert_eq!(as_guest(&app, path, key).await.outcome(), (200, false));
-            assert_eq!(as_guest(&app, path, key).await.outcome(), (200, true));
+            as_guest(&app, path, key).await.assert_fresh(200);
+            as_guest(&app, path, key).await.assert_replayed(200);
         }
     }
     assert_eq!(as_guest(&app, "/account", VERSION_4).await.status, 500);
-    let found = embedded
+    let found = in_memory
         .runtime
         .find(None, "POST /checkout", VERSION_4)
         .await;

@@ -11,7 +11,7 @@ use axum::{
 };
 use futures_util::{StreamExt, stream};
 use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, SqliteStore, Tx, idempotent};
-use idempotent_tests::http::{Embedded, chunked, keyed, send};
+use idempotent_tests::http::{InMemory, Outcome::Fresh, chunked, keyed, send};
 use sqlx::{Sqlite, SqlitePool, sqlite::SqliteConnectOptions};
 use tokio::time::{Instant, sleep};
 use tower_http::limit::RequestBodyLimitLayer;
@@ -47,7 +47,7 @@ fn app() -> Router {
         .route("/slow/{id}", post(slow_reader))
         .route("/text", post(text))
         .route("/unread", post(unread));
-    Embedded::shared().on(routes)
+    InMemory::shared().on(routes)
 }
 
 /// Ten chunks of `bytes`, each after a pause.
@@ -72,7 +72,7 @@ async fn an_upload_that_stalls_or_trickles_ends_and_its_retry_runs() {
             assert_eq!(start.elapsed().as_secs(), 30, "{path}");
         }
         let retry = send(&app, keyed(path, "k", slow_body(1024, 20))).await;
-        assert_eq!(retry.outcome(), (200, false), "{path}");
+        assert_eq!(retry.outcome(), Fresh(200), "{path}");
     }
 }
 
@@ -110,8 +110,7 @@ async fn a_stalled_upload_without_a_key_does_not_keep_its_transaction() {
         .create_if_missing(true);
     let pool = SqlitePool::connect_with(options).await.unwrap();
     SqliteStore::migrate(&pool).await.unwrap();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(Settings::default().upload_timeout(Duration::from_secs(1)))
         .store(SqliteStore::new(pool, "imports").await.unwrap());
     let app = Router::new()

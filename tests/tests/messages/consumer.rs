@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    MessageBusSettings, Tx,
-    messages::{Consumer, Delivery, Event, Failure, Inbox, Message},
+    Tx,
+    messages::{Consumer, Delivery, Event, Failure, Inbox, Message, MessageBusSettings},
 };
 use idempotent_tests::postgres::proxied;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -177,6 +177,7 @@ async fn a_consumer_forgets_old_messages<DB: TestDatabase>(shop: Shop<DB>) {
 
 /// The server still executes the statement, which has locked the message.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_statement_that_was_given_up_does_not_block_its_message() {
     let shop = Shop::postgres().await;
     let settings = MessageBusSettings::default().handler_timeout(Duration::from_secs(1));
@@ -194,6 +195,7 @@ async fn a_statement_that_was_given_up_does_not_block_its_message() {
 
 /// PostgreSQL does not notice that the machine of a consumer has died.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_consumer_that_is_cut_off_does_not_block_its_message() {
     let shop = Shop::postgres().await;
     let (proxy, cut_off) = proxied(&shop.url, 10);
@@ -214,6 +216,7 @@ async fn a_consumer_that_is_cut_off_does_not_block_its_message() {
 
 /// PostgreSQL reports this mistake like a failure of the connection.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_statement_with_too_few_values_is_no_outage() {
     let shop = Shop::postgres().await;
     let consumer = Consumer::new(shop.inbox().await, MessageBusSettings::default()).unwrap();

@@ -8,11 +8,9 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::{
-    MessageBusSettings, Transport,
-    messages::{
-        Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, NoopInbox, Relay,
-    },
+use idempotent_runtime::messages::{
+    Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, MessageBusSettings,
+    NoopInbox, Relay, Transport,
 };
 use serde::Deserialize;
 use sqlx::postgres::PgPoolOptions;
@@ -48,7 +46,7 @@ async fn consumer<DB: TestDatabase>(
 ) -> Consumer<DB> {
     let settings = settings();
     let pool = shop.pool.clone();
-    let inbox = Inbox::by_settings(pool, name, &settings, Transport::InProcess);
+    let inbox = Inbox::from_settings(pool, name, &settings, Transport::InProcess);
     let failures = Arc::new(AtomicU32::new(0));
     let consumer = Consumer::new(inbox.await.unwrap(), settings).unwrap();
     consumer.on(move |placed: Delivery<OrderPlaced>, mut tx| {

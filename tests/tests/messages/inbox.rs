@@ -75,6 +75,7 @@ async fn of_many_deliveries_at_the_same_time_one_takes_effect<DB: TestDatabase>(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn one_delivery_takes_effect_with_serializable_transactions() {
     let shop = Shop::serializable().await;
     let level = "SELECT count(*) FROM pg_settings WHERE name = 'default_transaction_isolation' AND setting = 'serializable' AND $1 <> ''";
@@ -229,7 +230,7 @@ async fn later_messages_are_handled<DB: TestDatabase>(shop: &Shop<DB>) {
 async fn without_an_inbox_each_delivery_takes_effect<DB: TestDatabase>(shop: Shop<DB>) {
     shop.run("DROP TABLE inbox_messages").await;
     let inbox = NoopInbox::new(shop.pool.clone(), "billing").unwrap();
-    assert!(!inbox.is_on());
+    assert!(!inbox.is_enabled());
     assert!(handle(&inbox, "1").await && handle(&inbox, "1").await);
     let message = placed("1");
     let failed = inbox.process(&message, async |mut tx| {
@@ -269,7 +270,7 @@ async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(shop: Shop<D
 }
 
 #[tokio::test]
-async fn a_message_without_a_valid_id_is_refused() {
+async fn a_message_without_a_valid_id_is_rejected() {
     let shop = Shop::sqlite().await;
     let inbox = shop.inbox().await;
     let long = "x".repeat(256);
@@ -296,6 +297,7 @@ async fn a_message_without_a_valid_id_is_refused() {
 /// Rows in different partitions can have the same `ctid`. A purge by `ctid` would delete live rows
 /// too.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     let shop = Shop::postgres().await;
     let schema = Inbox::<Postgres>::SCHEMA.replace("\n);", "\n) PARTITION BY LIST (consumer);");
@@ -324,6 +326,7 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
 /// The connection must not be used again, because the next command would read an answer to this
 /// one.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unfinished_copy_harms_no_other_message() {
     let shop = Shop::postgres().await;
     let inbox = shop.inbox().await;

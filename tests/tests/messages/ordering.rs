@@ -156,6 +156,7 @@ async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(shop: Shop<DB>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn twenty_thousand_messages_of_one_key_block_no_other() {
     let shop = Shop::postgres().await;
     shop.enqueue([message("tea").ordered_by("a")]).await;
@@ -172,6 +173,7 @@ async fn twenty_thousand_messages_of_one_key_block_no_other() {
 
 /// Two relays that lease messages of each other's keys would wait for each other.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_another_relay_has_locked_is_not_waited_for() {
     let shop = Shop::postgres().await;
     let ordered = |body: &str| message(body).ordered_by(&body[..1]);

@@ -72,7 +72,7 @@ async fn an_outage_is_logged_once() {
     assert!(logged[1].starts_with("INFO"), "{logged:#?}");
 }
 
-/// After the first outage, the broker refuses the only message, so it has stored nothing before the
+/// After the first outage, the broker rejects the only message, so it has stored nothing before the
 /// second outage.
 #[tokio::test]
 async fn each_outage_is_logged() {
@@ -102,6 +102,7 @@ async fn each_outage_is_logged() {
 
 /// The broker works, but the outbox is in a database that is down, while no message waits.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_of_the_database_and_its_end_are_logged() {
     let (log, _guard) = Log::begin();
     let mut server = PostgresServer::start();
@@ -125,6 +126,7 @@ async fn an_outage_of_the_database_and_its_end_are_logged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_message_is_published_twice_because_the_database_was_down() {
     let mut server = PostgresServer::start();
     let shop = Shop::at(server.url()).await;
@@ -146,6 +148,7 @@ async fn no_message_is_published_twice_because_the_database_was_down() {
 
 /// After a failover, the connections of the pool lead to a server that is a replica now.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_relay_replaces_connections_to_a_read_only_server() {
     let shop = Shop::postgres().await;
     let pool = PgPoolOptions::new().max_connections(2);

@@ -84,14 +84,14 @@ async fn a_message_arrives_as_it_was_sent<DB: TestDatabase>(shop: Shop<DB>) {
 
     let mut transaction = shop.begin().await;
     let nameless = message("tea").header("", "a");
-    let refused = shop
+    let rejected = shop
         .outbox
         .send(&mut transaction, &nameless)
         .await
         .unwrap_err();
     assert!(
-        refused.to_string().contains("name of a header"),
-        "{refused}"
+        rejected.to_string().contains("name of a header"),
+        "{rejected}"
     );
 }
 
@@ -127,7 +127,7 @@ async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabas
 }
 
 macro_rules! order_and_event {
-    ($test:ident, $handler:ident, $db:ident, $store:ident, $shop:expr) => {
+    ($(#[$attribute:meta])* $test:ident, $handler:ident, $db:ident, $store:ident, $shop:expr) => {
         #[idempotent(transaction)]
         async fn $handler(
             State(outbox): State<Outbox<$db>>,
@@ -143,11 +143,12 @@ macro_rules! order_and_event {
         }
 
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        $(#[$attribute])*
         async fn $test() {
             let shop = $shop.await;
             $store::migrate(&shop.pool).await.unwrap();
             let store = $store::new(shop.pool.clone(), "shop").await.unwrap();
-            let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
+            let runtime = IdempotencyRuntime::builder(Caller::shared());
             let app = Router::new()
                 .route("/orders", post($handler))
                 .with_state(shop.outbox.clone())
@@ -166,6 +167,7 @@ macro_rules! order_and_event {
     };
 }
 order_and_event!(
+    #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
     an_order_and_its_event_are_one_in_postgres,
     place_in_postgres,
     Postgres,
@@ -182,7 +184,8 @@ order_and_event!(
 
 /// sqlx silently ends the whole transaction if a savepoint cannot begin.
 #[tokio::test]
-async fn an_event_is_refused_outside_of_a_transaction() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_event_is_rejected_outside_of_a_transaction() {
     let shop = Shop::postgres().await;
     let mut transaction = shop.begin().await;
     let failed = sqlx::raw_sql("INSERT INTO nowhere VALUES (1)");

@@ -64,6 +64,7 @@ async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_message_is_published_once_with_serializable_transactions() {
     three_relays_publish_each_message_once(Shop::serializable().await).await;
 }
@@ -371,6 +372,7 @@ fn messages_are_counted() {
 
 /// The handlers of the service may use the whole pool for a long time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_relay_works_while_the_pool_is_full() {
     let shop = Shop::postgres().await;
     shop.enqueue([message("tea")]).await;

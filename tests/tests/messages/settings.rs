@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{
-    MessageBusSettings, Transport,
-    messages::{Consumer, Inbox, Relay},
-};
+use idempotent_runtime::messages::{Consumer, Inbox, MessageBusSettings, Relay, Transport};
 use idempotent_tests::log::Log;
 use sqlx::Sqlite;
 
@@ -81,9 +78,9 @@ async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
         (&off, Transport::InProcess, false, 0),
         (&off, Transport::Broker, false, 1),
     ] {
-        let inbox = Inbox::by_settings(shop.pool.clone(), "billing", settings, transport);
+        let inbox = Inbox::from_settings(shop.pool.clone(), "billing", settings, transport);
         assert_eq!(
-            inbox.await.unwrap().is_on(),
+            inbox.await.unwrap().is_enabled(),
             expected,
             "{settings:?}, {transport:?}"
         );

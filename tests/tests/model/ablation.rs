@@ -195,13 +195,13 @@ fn rule_9_unguarded_reports() {
     needed(rules, rule, Faults::REPLY_LOST, ORPHAN, 4);
 }
 
-/// Without rule 10, the claim of a refused request can block the key.
+/// Without rule 10, the claim of a rejected request can block the key.
 #[test]
-fn rule_10_refusal_releases() {
+fn rule_10_rejection_releases() {
     for (rules, steps) in both().into_iter().zip([7, 3]) {
         needed(
             rules,
-            Rule::RefusalReleases,
+            Rule::RejectionReleases,
             Faults::REPLY_LOST,
             ORPHAN,
             steps,

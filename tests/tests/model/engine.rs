@@ -99,9 +99,9 @@ impl Protocol {
     }
 
     /// The client gets an answer, and the handler does not run.
-    pub(super) fn refuse(&self, state: &mut State, i: Id, answer: Answer) {
+    pub(super) fn reject(&self, state: &mut State, i: Id, answer: Answer) {
         state.finish(i, answer);
-        if self.rules.keep(Rule::RefusalReleases) && state[i].late.is_none() {
+        if self.rules.keep(Rule::RejectionReleases) && state[i].late.is_none() {
             // Sent after the claim on the same connection. Nobody waits for the answer.
             self.on_release(state, i);
         }
@@ -110,20 +110,20 @@ impl Protocol {
     /// The store does not answer the claim.
     pub(super) fn give_up_claim(&self, state: &mut State, i: Id) {
         if self.rules.outage == Outage::Closed {
-            return self.refuse(state, i, Answer::Unavailable);
+            return self.reject(state, i, Answer::Unavailable);
         }
         if state[i].has(Mark::SawBusy) && self.rules.keep(Rule::SeenStaysGuarded) {
-            return self.refuse(state, i, Answer::Busy);
+            return self.reject(state, i, Answer::Busy);
         }
         let known = self
             .busy_in_replica(state, i)
             .filter(|_| self.rules.keep(Rule::OncePerProcess));
         match known {
             None => self.begin(state, i, Guard::Unguarded),
-            Some(j) if !self.cast.same_request(i, j) => self.refuse(state, i, Answer::Mismatch),
+            Some(j) if !self.cast.same_request(i, j) => self.reject(state, i, Answer::Mismatch),
             Some(j) => match state[j].answer {
-                Answer::Own => self.refuse(state, i, Answer::Replay(j)),
-                Answer::Replay(by) => self.refuse(state, i, Answer::Replay(by)),
+                Answer::Own => self.reject(state, i, Answer::Replay(j)),
+                Answer::Replay(by) => self.reject(state, i, Answer::Replay(by)),
                 // The client has no answer yet, because the answer depends on the last write.
                 _ => wait(state, i),
             },

@@ -1,8 +1,8 @@
 //! Four requests with one key in two processes, with several faults at the same time.
 //!
 //! The two smallest walks always run. The others visit up to 4.5 million states each, take a minute
-//! and up to 2 GB of memory together, and find nothing that three requests do not show; they run
-//! where the environment variable `IDEMPOTENT_LONG` is `1`.
+//! and up to 2 GB of memory together, and find nothing that three requests do not show. Run them
+//! with `cargo test --test model -- --ignored`.
 
 use crate::cast::Cast;
 use crate::check::walk;
@@ -27,6 +27,15 @@ const PAUSE_CRASH_UNREACHABLE: Faults = Faults {
     unreachable: 1,
     ..Faults::PAUSE_CRASH
 };
+
+/// Second runs after which two clients get different answers.
+const DISAGREEMENT: [Question<Protocol>; 5] = [
+    S1_TWO_SUCCESSES,
+    S4_CONVERTED,
+    S5_DISAGREE,
+    BY_PAUSE,
+    BY_CRASH,
+];
 
 fn questions() -> Vec<Question<Protocol>> {
     let mut all = vec![S1_TWO_SUCCESSES, S3_RAN_OVER, S4_CONVERTED];
@@ -54,10 +63,6 @@ fn finds<const N: usize>(
     assert!(walk.finite, "{faults:?} {cast:?}");
 }
 
-fn long() -> bool {
-    std::env::var_os("IDEMPOTENT_LONG").is_some_and(|value| value == "1")
-}
-
 /// After a lost lease and a crash there are second runs, but all clients get the same answer.
 #[test]
 fn lost_leases_cost_runs_but_not_answers() {
@@ -71,34 +76,27 @@ fn lost_leases_cost_runs_but_not_answers() {
 #[test]
 fn two_lost_leases_and_another_body() {
     let closed = Rules::engine().closed();
-    let left = || {
-        [
-            S1_TWO_SUCCESSES,
-            S4_CONVERTED,
-            S5_DISAGREE,
-            BY_PAUSE,
-            BY_CRASH,
-        ]
+    finds(closed, TWO_PAUSES_CRASH, Cast::FOUR_MIXED, DISAGREEMENT);
+}
+
+#[test]
+#[ignore = "long run: pass `--ignored`"]
+fn lost_leases_and_two_pairs_or_a_lost_reply() {
+    let closed = Rules::engine().closed();
+    finds(closed, TWO_PAUSES_CRASH, Cast::FOUR_PAIRS, DISAGREEMENT);
+    // If the answer to a record is lost, one lost lease is enough.
+    let faults = Faults {
+        reply_lost: 1,
+        ..Faults::PAUSE_CRASH
     };
-    finds(closed, TWO_PAUSES_CRASH, Cast::FOUR_MIXED, left());
-    if long() {
-        finds(closed, TWO_PAUSES_CRASH, Cast::FOUR_PAIRS, left());
-        // If the answer to a record is lost, one lost lease is enough.
-        let faults = Faults {
-            reply_lost: 1,
-            ..Faults::PAUSE_CRASH
-        };
-        finds(closed, faults, Cast::FOUR_MIXED, left());
-    }
+    finds(closed, faults, Cast::FOUR_MIXED, DISAGREEMENT);
 }
 
 /// If no handler runs without a claim, an unreliable network causes no second run. The plain design
 /// runs twice.
 #[test]
+#[ignore = "long run: pass `--ignored`"]
 fn an_unreliable_network() {
-    if !long() {
-        return;
-    }
     let closed = Rules::engine().closed();
     let faults = Faults {
         unreachable: 2,
@@ -121,10 +119,8 @@ fn an_unreliable_network() {
 
 /// If handlers run without a claim, only those second runs are left that nothing can prevent.
 #[test]
+#[ignore = "long run: pass `--ignored`"]
 fn fail_open_leaves_nothing_avoidable() {
-    if !long() {
-        return;
-    }
     let (open, cast) = (Rules::engine(), Cast::FOUR_MIXED);
     let inherent = [
         S1_TWO_SUCCESSES,
@@ -180,10 +176,8 @@ fn fail_open_leaves_nothing_avoidable() {
 
 /// The plain design has every second run and wrong answer that the rules prevent.
 #[test]
+#[ignore = "long run: pass `--ignored`"]
 fn the_plain_design_has_every_avoidable_case() {
-    if !long() {
-        return;
-    }
     let mut expected = [
         S1_TWO_SUCCESSES,
         S3_RAN_OVER,

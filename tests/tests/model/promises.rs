@@ -176,7 +176,7 @@ fn another_body_runs_over_the_first_only_unguarded() {
     never_among(&[Cast::TWO_BODIES], Rules::engine(), once, &[S3_RAN_OVER]);
 }
 
-/// The claim of a request without a success does not block the key. A refused request releases its
+/// The claim of a request without a success does not block the key. A rejected request releases its
 /// claim.
 #[test]
 fn no_orphan_claims() {
@@ -264,7 +264,7 @@ fn all_promises() -> Vec<Question<Protocol>> {
 /// record causes a second run.
 #[test]
 fn in_one_process() {
-    let rules = Rules::embedded();
+    let rules = Rules::in_memory();
     let casts = [Cast::PROCESS, Cast::PROCESS_OF_FOUR];
     never_among(&casts, rules, Faults::NONE, &all_promises());
     // A claim without a lease is not lost in a pause.

@@ -170,9 +170,9 @@ questions! {
         |p, s, _| p.cast.everyone().any(|i| matches!(s[i].answer, Answer::Replay(_)));
     /// A waiting request got a 409, because the first one was still running.
     REACHED_BUSY = "reached: 409 in flight", |p, s, _| answered(p, s, Answer::Busy);
-    /// A request with another body was refused.
+    /// A request with another body was rejected.
     REACHED_MISMATCH = "reached: 422", |p, s, _| answered(p, s, Answer::Mismatch);
-    /// A request was refused, because the store did not answer.
+    /// A request was rejected, because the store did not answer.
     REACHED_UNAVAILABLE = "reached: 503", |p, s, _| answered(p, s, Answer::Unavailable);
     /// A failed run was followed by a successful one.
     REACHED_RETRY = "reached: failure, then another run succeeds",

@@ -35,9 +35,9 @@ pub(crate) enum Rule {
     OncePerProcess,
     /// Rule 9: a run without a claim also sends its record or its release.
     UnguardedReports,
-    /// Rule 10: a request that is refused sends a release after its claim, because the store may
+    /// Rule 10: a request that is rejected sends a release after its claim, because the store may
     /// still carry out the claim.
-    RefusalReleases,
+    RejectionReleases,
     /// Rule 11: a request that was waiting claims the key before it runs. It is not enough that it
     /// was woken.
     ClaimAgain,
@@ -68,7 +68,7 @@ pub(crate) enum Complete {
 /// What a request does if the store does not answer its claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outage {
-    /// It is refused with 503.
+    /// It is rejected with 503.
     Closed,
     /// It runs without a claim.
     Open,
@@ -103,7 +103,7 @@ pub(crate) struct Rules {
     pub(crate) outage: Outage,
     /// True if the store is in the memory of the process. Then a crash removes the records, and a
     /// claim has no lease.
-    pub(crate) embedded: bool,
+    pub(crate) in_memory: bool,
     /// The mistake of the implementation, if it has one.
     pub(crate) mistake: Option<Mistake>,
 }
@@ -123,7 +123,7 @@ impl Rules {
                 Rule::SeenStaysGuarded,
                 Rule::OncePerProcess,
                 Rule::UnguardedReports,
-                Rule::RefusalReleases,
+                Rule::RejectionReleases,
                 Rule::ClaimAgain,
             ]),
             ..Self::plain()
@@ -136,15 +136,15 @@ impl Rules {
             kept: Flags::of(&[Rule::OneToken, Rule::ReportOnce, Rule::ClaimAgain]),
             complete: Complete::Adopt,
             outage: Outage::Open,
-            embedded: false,
+            in_memory: false,
             mistake: None,
         }
     }
 
     /// The engine with a store in the memory of its process.
-    pub(crate) fn embedded() -> Self {
+    pub(crate) fn in_memory() -> Self {
         Self {
-            embedded: true,
+            in_memory: true,
             ..Self::engine().closed()
         }
     }

@@ -94,7 +94,7 @@ impl Machine for Protocol {
             Action::Fail(i) => self.after_run(s, i, false),
             Action::Wake(i) if self.rules.keep(Rule::ClaimAgain) => s[i].phase = Phase::Claiming,
             Action::Wake(i) => self.begin(s, i, Guard::Claimed),
-            Action::TimeOut(i) => self.refuse(s, i, Answer::Busy),
+            Action::TimeOut(i) => self.reject(s, i, Answer::Busy),
             Action::Crash(replica) => self.crash(s, replica),
             Action::Pause => self.pause(s),
             Action::Tick => self.tick(s),
@@ -126,7 +126,7 @@ impl Protocol {
     fn arrive_late(&self, state: &mut State, i: Id, command: Command) {
         state[i].late = None;
         self.carry_out(state, i, command, false);
-        if self.rules.keep(Rule::RefusalReleases) && state[i].over_without_run() {
+        if self.rules.keep(Rule::RejectionReleases) && state[i].over_without_run() {
             // The release that was sent after the claim.
             self.on_release(state, i);
         }
@@ -225,12 +225,12 @@ impl Protocol {
             let hit = |replica: &u8| {
                 let mut there =
                     (self.cast.everyone()).filter(|&i| self.cast[i].replica == *replica);
-                self.rules.embedded && *replica == 0 || there.any(|i| state[i].alive())
+                self.rules.in_memory && *replica == 0 || there.any(|i| state[i].alive())
             };
             into.extend([0, 1].into_iter().filter(hit).map(Action::Crash));
         }
         if let Slot::Claim { by, left: 1.. } = state.slot
-            && !self.rules.embedded
+            && !self.rules.in_memory
         {
             if !state[by].alive() {
                 into.push(Action::Tick);

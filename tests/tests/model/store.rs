@@ -146,7 +146,7 @@ impl Protocol {
                 request.forget_tries();
             }
         }
-        if self.rules.embedded {
+        if self.rules.in_memory {
             empty(state, Cause::Crash);
         }
     }

@@ -41,6 +41,7 @@ pub(crate) fn problems(operation: &Value) -> Vec<&str> {
 }
 
 pub(crate) fn validate(document: &Value) -> Output {
+    idempotent_tests::require_servers("openapi-spec-validator");
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, document.to_string()).unwrap();
     Command::new(workspace().join("target/openapi-validator/bin/python"))

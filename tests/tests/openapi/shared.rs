@@ -1,7 +1,7 @@
 //! The promises for every library. The parent module has the handlers.
 
 use axum::{Router, routing::post};
-use idempotent_tests::http::{Embedded, keyed, send};
+use idempotent_tests::http::{InMemory, keyed, send};
 use serde_json::Value;
 
 use super::document;
@@ -71,7 +71,7 @@ fn the_users_header_and_statuses_win() {
 
 #[tokio::test]
 async fn the_schema_describes_a_real_problem() {
-    let app = Embedded::shared().on(Router::new().route("/", post(super::empty)));
+    let app = InMemory::shared().on(Router::new().route("/", post(super::empty)));
     send(&app, keyed("/", "key", "one")).await;
     let reply = send(&app, keyed("/", "key", "two")).await;
     assert_eq!(reply.status, 422);
@@ -90,6 +90,7 @@ async fn the_schema_describes_a_real_problem() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs Python")]
 fn the_document_is_valid_openapi() {
     let output = validate(&document());
     assert!(output.status.success(), "{output:?}");

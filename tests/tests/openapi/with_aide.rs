@@ -19,7 +19,9 @@ use axum::{
     response::IntoResponse,
 };
 use idempotent_runtime::{
-    IdempotencyContext, Idempotent, Run, StepError, Steps, Tx, Verdict, idempotent,
+    IdempotencyContext, StepError, Steps, Tx, Verdict,
+    handler::{HandlerFuture, Idempotent},
+    idempotent,
     openapi::RequiredKey,
 };
 use idempotent_tests::replay::{Post, protected};
@@ -100,7 +102,7 @@ async fn empty() {}
 trait Api {
     fn required(
         body: Idempotent<String>,
-    ) -> Run<impl Future<Output = String> + Send + 'static, RequiredKey>;
+    ) -> HandlerFuture<impl Future<Output = String> + Send + 'static, RequiredKey>;
 }
 
 impl Api for Order {
@@ -197,6 +199,7 @@ async fn a_described_handler_is_guarded() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs Python")]
 fn the_validator_rejects_a_missing_component() {
     let mut document = document();
     let schemas = document["components"]["schemas"].as_object_mut().unwrap();

@@ -16,7 +16,10 @@ use idempotent_runtime::{
     store::{Store as _, StoreErrorKind},
 };
 use idempotent_tests::{
-    http::{Runs, keyed, send},
+    http::{
+        Outcome::{Fresh, Replayed},
+        Runs, keyed, send,
+    },
     log::Log,
     redis::{RedisSentinel, RedisServer},
     service::{Replica, Service},
@@ -32,12 +35,13 @@ use super::{
 /// A replica with the default settings that has stored the record of the key `k`.
 async fn with_record(store: RedisStore) -> Replica {
     let replica = Service::on([store]).replica_with(Settings::default());
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
     replica
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_distant_server_replays_after_its_connections_were_lost() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -47,26 +51,28 @@ async fn a_distant_server_replays_after_its_connections_were_lost() {
         server.cli(&["CLIENT", "KILL", "TYPE", "normal"]);
         assert_eq!(
             replica.send("/", "x").await.outcome(),
-            (201, true),
+            Replayed(201),
             "{latency} ms"
         );
     }
     proxy.delay(Duration::from_millis(40));
     proxy.strand();
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    replica.send("/", "x").await.assert_replayed(201);
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_replays_after_a_pause() {
     let server = RedisServer::start();
     let replica = with_record(store(&server).await).await;
     for millis in ["1000", "1800"] {
         server.cli(&["CLIENT", "PAUSE", millis, "ALL"]);
-        assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+        replica.send("/", "x").await.assert_replayed(201);
     }
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_rejects_new_connections_is_not_down() {
     for (setting, cause) in [
         (["maxclients", "1"], "max number of clients"),
@@ -90,6 +96,7 @@ async fn a_server_that_rejects_new_connections_is_not_down() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_master_is_not_down_because_its_sentinels_hang() {
     let sentinel = RedisSentinel::start();
     let store = RedisStore::connect_sentinel(sentinel.urls(), sentinel.name(), NAMESPACE).await;
@@ -97,11 +104,12 @@ async fn a_master_is_not_down_because_its_sentinels_hang() {
     let master = sentinel.master();
     sentinel.sentinels().iter().for_each(RedisServer::freeze);
     master.cli(&["CLIENT", "PAUSE", "1300", "ALL"]);
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    replica.send("/", "x").await.assert_replayed(201);
     sentinel.sentinels().iter().for_each(RedisServer::thaw);
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_connection_of_the_application_is_down_only_after_it_is_closed() {
     for (is_closed, status) in [(false, 503), (true, 201)] {
         let server = RedisServer::start();
@@ -120,17 +128,19 @@ async fn a_connection_of_the_application_is_down_only_after_it_is_closed() {
 
 /// The proxy accepts each connection and closes it, like a load balancer without a server.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn closed_connections_are_an_outage_only_after_the_grace_period() {
     let mut server = RedisServer::start();
     let (_proxy, url) = proxied(&server);
     let replica = with_record(store_at(&url).await).await;
     server.kill();
     let start = Instant::now();
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     assert!(start.elapsed() >= Duration::from_secs(2));
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_flood_of_large_replays_repeats_no_request() {
     #[idempotent]
     async fn download(State(runs): State<Runs>) -> Vec<u8> {
@@ -139,7 +149,7 @@ async fn a_flood_of_large_replays_repeats_no_request() {
     }
 
     let server = RedisServer::start();
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared());
     let runtime = runtime.store(store(&server).await).build().unwrap();
     let runs = Runs::default();
     let app = Router::new()
@@ -148,13 +158,13 @@ async fn a_flood_of_large_replays_repeats_no_request() {
         .layer(Extension(runtime.clone()));
     let request = async |n: usize| send(&app, keyed("/", &n.to_string(), "")).await.outcome();
     for n in 0..50 {
-        assert_eq!(request(n).await, (200, false));
+        assert_eq!(request(n).await, Fresh(200));
     }
     runtime.drain(Duration::from_mins(1)).await.unwrap();
     join_all((0..50).map(async |n| {
         for _ in 0..6 {
             let outcome = request(n).await;
-            assert!(matches!(outcome, (200, true) | (503, false)), "{outcome:?}");
+            assert!(matches!(outcome, Replayed(200) | Fresh(503)), "{outcome:?}");
         }
     }))
     .await;
@@ -162,6 +172,7 @@ async fn a_flood_of_large_replays_repeats_no_request() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slow_sentinel_names_its_master() {
     let master = RedisServer::start();
     let address = format!(
@@ -193,6 +204,7 @@ async fn a_slow_cluster_node_is_busy() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_sentinel_that_hangs_does_not_hide_a_full_one() {
     let hung = RedisServer::start();
     hung.freeze();
@@ -228,6 +240,7 @@ async fn a_server_that_answers_the_handshake_is_not_down() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_webhook_does_not_run_again_while_the_server_pauses_or_hangs() {
     #[idempotent(key = event_id, subject = "provider")]
     async fn webhook(State(runs): State<Runs>, event_id: String) -> String {

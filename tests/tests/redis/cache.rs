@@ -24,6 +24,7 @@ async fn store(url: &str) -> LockedStore<RedisCache> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replay_takes_one_round_trip() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -49,6 +50,7 @@ async fn a_replay_takes_one_round_trip() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_value_of_another_program_is_unreadable_and_not_overwritten() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
@@ -87,7 +89,8 @@ fn fill(server: &RedisServer) {
 }
 
 #[tokio::test]
-async fn a_full_server_replays_records_and_refuses_new_claims() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_full_server_replays_records_and_rejects_new_claims() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
     let running = Token::unique();
@@ -129,29 +132,33 @@ async fn a_full_server_replays_records_and_refuses_new_claims() {
 
 /// Only in an outage may a handler run without a claim.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_is_no_outage() {
     let server = RedisServer::start();
     let service = Service::on([store(&server.url()).await]);
     let replica = service.replica_with(Settings::default().store_timeout(Duration::from_secs(1)));
-    assert_eq!(
-        replica.spawn_with("/", "a", "x").await.unwrap().outcome(),
-        (201, false)
-    );
+    replica
+        .spawn_with("/", "a", "x")
+        .await
+        .unwrap()
+        .assert_fresh(201);
     fill(&server);
     for _ in 0..3 {
-        let refused = replica.spawn_with("/", "b", "x").await.unwrap();
-        assert_eq!(refused.problem(), "urn:idempotency:store-unavailable");
+        let rejected = replica.spawn_with("/", "b", "x").await.unwrap();
+        assert_eq!(rejected.problem(), "urn:idempotency:store-unavailable");
         assert!(replica.spawn_with("/", "a", "x").await.unwrap().is_replay());
     }
     server.cli(&["CONFIG", "SET", "maxmemory", "0"]);
-    assert_eq!(
-        replica.spawn_with("/", "b", "x").await.unwrap().outcome(),
-        (201, false)
-    );
+    replica
+        .spawn_with("/", "b", "x")
+        .await
+        .unwrap()
+        .assert_fresh(201);
     assert_eq!(replica.guarded(), [true, true]);
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_cache_keeps_a_value_until_it_expires() {
     let server = RedisServer::start();
     let cache = RedisCache::connect(&server.url(), NAMESPACE).await.unwrap();
@@ -173,6 +180,7 @@ async fn until_guarded(replica: &Replica) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_lock_can_have_a_server_of_its_own_that_fails_or_hangs() {
     let (cache, mut server) = (RedisServer::start(), RedisServer::start());
     let lock = RedisLock::connect(&server.url(), NAMESPACE).await.unwrap();
@@ -189,7 +197,7 @@ async fn the_lock_can_have_a_server_of_its_own_that_fails_or_hangs() {
     let start = Instant::now();
     for n in 0..20 {
         let reply = replica.spawn_with("/", &n.to_string(), "x").await.unwrap();
-        assert_eq!(reply.outcome(), (201, false));
+        reply.assert_fresh(201);
     }
     // Only the first requests wait for the lock.
     assert!(
@@ -199,5 +207,5 @@ async fn the_lock_can_have_a_server_of_its_own_that_fails_or_hangs() {
     );
     server.thaw();
     until_guarded(&replica).await;
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
 }

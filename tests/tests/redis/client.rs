@@ -3,9 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    RedisStore, StorageKey,
+    RedisStore,
     store::{
-        Claim, Record, Token,
+        Claim, Record, StorageKey, Token,
         claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };

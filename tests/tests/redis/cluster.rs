@@ -3,9 +3,9 @@
 use std::{net::TcpListener, time::Duration};
 
 use idempotent_runtime::{
-    ErrorKind, RedisStore, StorageKey,
+    ErrorKind, RedisStore,
     store::{
-        StoreErrorKind, Token,
+        StorageKey, StoreErrorKind, Token,
         claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
     testing,
@@ -36,6 +36,7 @@ fn owned_by(cluster: &RedisCluster, node: usize) -> StorageKey {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_keys_of_other_nodes_can_be_used_while_one_node_is_down() {
     let mut cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
     let store = store(&cluster).await;
@@ -61,6 +62,7 @@ async fn the_keys_of_other_nodes_can_be_used_while_one_node_is_down() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_cluster_may_be_down_at_the_start_but_wrong_credentials_are_an_error() {
     let mut cluster = RedisCluster::with(&["user app on >secret ~* +@all"]);
     let with = |credentials: &str| {
@@ -119,6 +121,7 @@ impl<'a> Move<'a> {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slot_that_moves_is_no_outage() {
     let cluster = RedisCluster::start();
     let store = store(&cluster).await;
@@ -156,6 +159,7 @@ async fn a_slot_that_moves_is_no_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn stores_and_locks_keep_their_rules_in_a_cluster() {
     let cluster = RedisCluster::start();
     let store = store(&cluster).await;
@@ -165,6 +169,7 @@ async fn stores_and_locks_keep_their_rules_in_a_cluster() {
 
 /// For example a machine that is gone. The cluster works without it.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_address_that_never_answers_does_not_hide_the_cluster() {
     let cluster = RedisCluster::start();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -179,6 +184,7 @@ async fn an_address_that_never_answers_does_not_hide_the_cluster() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
     let cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
     let replica = Service::on([store(&cluster).await]).replica();

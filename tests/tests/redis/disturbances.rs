@@ -36,8 +36,7 @@ async fn create(State(effects): State<Effects>, body: String) -> (StatusCode, St
 }
 
 async fn replica(server: &RedisServer, effects: &Effects) -> (Router, IdempotencyRuntime) {
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(Settings::default().wait(Duration::from_secs(1)))
         .store(store(server).await)
         .build()
@@ -68,6 +67,7 @@ async fn client(app: Router) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_key_takes_effect_once() {
     let server = Arc::new(RedisServer::with(&["enable-debug-command yes"]));
     let effects = Effects::default();

@@ -4,10 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Extension, Router, extract::Path, http::HeaderMap, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, RedisStore, Settings, StepError, Steps, StorageKey, Subject,
-    idempotent,
+    Caller, IdempotencyRuntime, RedisStore, Settings, StepError, Steps, Subject, idempotent,
     operator::JournalFilter,
-    store::{JournalSet, Store as _},
+    store::{JournalSet, StorageKey, Store as _},
 };
 use idempotent_tests::{
     http::{Reply, Runs, keyed, send},
@@ -50,7 +49,7 @@ impl Payments {
     pub(crate) fn on(store: RedisStore) -> Self {
         // A busy machine is no outage.
         let settings = Settings::default().store_timeout(Duration::from_secs(2));
-        let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+        let builder = IdempotencyRuntime::builder(Caller::shared());
         let runtime = builder.settings(settings).store(store).build().unwrap();
         let calls = Runs::default();
         let app = Router::new()
@@ -89,6 +88,7 @@ impl Payments {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_open_journal_never_expires_and_its_record_lasts_a_week() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
@@ -98,7 +98,7 @@ async fn an_open_journal_never_expires_and_its_record_lasts_a_week() {
     open.sort();
     assert_eq!(open, [(stored(&id), -1), (index, -1)]);
 
-    assert_eq!(payments.pay("k").await.outcome(), (200, false));
+    payments.pay("k").await.assert_fresh(200);
     let [(key, millis)] = keys(&server).try_into().expect("the index is gone");
     assert_eq!(key, stored(&id));
     let week = 7 * 24 * 3_600_000;
@@ -106,6 +106,7 @@ async fn an_open_journal_never_expires_and_its_record_lasts_a_week() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_rejects_a_new_payment_and_lets_an_open_one_finish() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
@@ -117,10 +118,10 @@ async fn a_full_server_rejects_a_new_payment_and_lets_an_open_one_finish() {
         (payments.calls.count(), payments.listed().await),
         (1, vec![id])
     );
-    assert_eq!(payments.pay("open").await.outcome(), (200, false));
+    payments.pay("open").await.assert_fresh(200);
     assert_eq!(payments.listed().await, []);
     let other_replica = Payments::on(store(&server).await);
-    assert_eq!(other_replica.pay("open").await.outcome(), (200, true));
+    other_replica.pay("open").await.assert_replayed(200);
 }
 
 #[idempotent]
@@ -137,6 +138,7 @@ async fn fill_and_pay(
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_fills_up_after_the_claim_rejects_the_first_call() {
     let server = Arc::new(RedisServer::start());
     let payments = Payments::on(store(&server).await);
@@ -155,6 +157,7 @@ async fn a_server_that_fills_up_after_the_claim_rejects_the_first_call() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();
@@ -177,6 +180,7 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
@@ -202,10 +206,11 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals() {
 
     server.cli(&["SET", &key, &journal]);
     assert!(payments.listed().await.contains(&damaged));
-    assert_eq!(payments.pay("damaged").await.outcome(), (200, false));
+    payments.pay("damaged").await.assert_fresh(200);
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_call_adds_two_round_trips_and_a_replay_needs_one() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);

@@ -11,7 +11,7 @@ use std::{
 use futures_util::FutureExt as _;
 use idempotent_runtime::{
     RedisStore,
-    lock::{DistributedLock, Guard},
+    lock::{DistributedLock, LockGuard},
     store::{
         LockedStore, RedisCache, RedisLock, StoreError, StoreErrorKind, Token,
         claim_rules::ClaimOutcome,
@@ -42,13 +42,13 @@ async fn connect(url: &str) -> RedisLock {
     RedisLock::connect(url, "tests").await.unwrap()
 }
 
-type Acquired = Result<Option<Box<dyn Guard>>, StoreError>;
+type Acquired = Result<Option<Box<dyn LockGuard>>, StoreError>;
 
 async fn attempt(lock: &RedisLock, ttl: Duration, wait: Duration) -> Acquired {
     lock.try_acquire("the key", ttl, wait).await
 }
 
-async fn acquire(lock: &RedisLock, ttl: Duration) -> Option<Box<dyn Guard>> {
+async fn acquire(lock: &RedisLock, ttl: Duration) -> Option<Box<dyn LockGuard>> {
     let acquired = attempt(lock, ttl, Duration::ZERO).await;
     acquired.unwrap()
 }
@@ -67,6 +67,7 @@ async fn until_free(server: &RedisServer, within: Duration) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_has_one_owner_until_it_is_released_or_dropped() {
     let server = RedisServer::start();
     let (one, two) = (connect(&server.url()).await, connect(&server.url()).await);
@@ -94,13 +95,14 @@ async fn a_lock_has_one_owner_until_it_is_released_or_dropped() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_waiting_owner_gets_the_lock_at_once_or_gives_up_in_time() {
     let server = RedisServer::start();
     let (one, two) = (connect(&server.url()).await, connect(&server.url()).await);
     let guard = acquire(&one, TTL).await;
     let start = Instant::now();
-    let refused = attempt(&two, TTL, millis(700)).await;
-    assert!(refused.unwrap().is_none());
+    let rejected = attempt(&two, TTL, millis(700)).await;
+    assert!(rejected.unwrap().is_none());
     let waited = start.elapsed();
     assert!((millis(700)..millis(1000)).contains(&waited), "{waited:?}");
 
@@ -114,6 +116,7 @@ async fn a_waiting_owner_gets_the_lock_at_once_or_gives_up_in_time() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_first_owner_cannot_renew_or_release_a_lock_that_it_has_lost() {
     let (log, _logging) = Log::begin();
     let server = RedisServer::start();
@@ -138,6 +141,7 @@ async fn the_first_owner_cannot_renew_or_release_a_lock_that_it_has_lost() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_is_held_while_it_is_renewed() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -159,6 +163,7 @@ async fn a_lock_is_held_while_it_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_has_one_owner_although_tasks_give_up() {
     let server = RedisServer::start();
     let mut locks = Vec::new();
@@ -211,6 +216,7 @@ async fn a_lock_has_one_owner_although_tasks_give_up() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_is_an_error_and_not_a_busy_lock() {
     let mut server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -235,6 +241,7 @@ async fn an_outage_is_an_error_and_not_a_busy_lock() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lost_answer_leaves_no_lock_behind() {
     for then in [Then::Close, Then::Hang] {
         let server = RedisServer::start();
@@ -270,6 +277,7 @@ async fn hold_a_lock_until_the_process_is_killed() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_of_a_dead_process_expires() {
     let server = RedisServer::start();
     let test = "lock::hold_a_lock_until_the_process_is_killed";
@@ -280,7 +288,8 @@ async fn a_lock_of_a_dead_process_expires() {
 }
 
 #[tokio::test]
-async fn a_full_server_refuses_new_locks_and_keeps_old_ones() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_full_server_rejects_new_locks_and_keeps_old_ones() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;
     let guard = acquire(&lock, TTL).await.unwrap();
@@ -295,6 +304,7 @@ async fn a_full_server_refuses_new_locks_and_keeps_old_ones() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_value_of_another_program_is_not_overwritten() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -332,6 +342,7 @@ pub(crate) async fn locks_and_caches_work(store: &RedisStore) {
 
 /// Another owner may have had the lock in the meantime.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_renewal_does_not_take_an_expired_lock_again() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;

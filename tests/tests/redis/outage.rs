@@ -19,6 +19,7 @@ use super::client::{Client, proxied, store, store_at, stored};
 const TIMEOUT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn running_requests_restore_their_claims_after_a_restart_without_data() {
     let mut server = RedisServer::start();
     let store = store(&server).await;
@@ -38,6 +39,7 @@ async fn running_requests_restore_their_claims_after_a_restart_without_data() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_the_server_has_removed_is_restored() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -56,6 +58,7 @@ async fn a_claim_that_the_server_has_removed_is_restored() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
     let mut server = RedisServer::start();
     let store = store(&server).await;
@@ -81,6 +84,7 @@ async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_probe_succeeds_only_after_a_hung_server_works_again() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -107,6 +111,7 @@ async fn a_probe_succeeds_only_after_a_hung_server_works_again() {
 
 /// The later command is sent on a new connection, and could overtake the first one.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_command_that_was_given_up_does_not_arrive_after_a_later_one() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -128,6 +133,7 @@ async fn a_command_that_was_given_up_does_not_arrive_after_a_later_one() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_dead_connection_is_replaced_and_closed() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);

@@ -1,9 +1,9 @@
-//! A server that can be read, and refuses writes.
+//! A server that can be read, and rejects writes.
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
 use idempotent_tests::{
-    http::{keyed, send},
+    http::{Outcome::Replayed, keyed, send},
     redis::RedisServer,
 };
 
@@ -15,46 +15,45 @@ async fn echo(body: String) -> String {
 }
 
 async fn service(server: &RedisServer) -> (Router, IdempotencyRuntime) {
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared());
     let runtime = runtime.store(store(server).await).build().unwrap();
     let app = Router::new().route("/", post(echo));
     (app.layer(Extension(runtime.clone())), runtime)
 }
 
-fn refuse(server: &RedisServer) {
+fn reject(server: &RedisServer) {
     server.cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
 }
 
 #[tokio::test]
-async fn records_are_replayed_while_the_server_refuses_writes() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn records_are_replayed_while_the_server_rejects_writes() {
     let server = RedisServer::start();
     let (app, _) = service(&server).await;
-    assert_eq!(
-        send(&app, keyed("/", "k", "x")).await.outcome(),
-        (200, false)
-    );
-    refuse(&server);
+    send(&app, keyed("/", "k", "x")).await.assert_fresh(200);
+    reject(&server);
     // Other requests run without the store meanwhile.
     for n in 0..20 {
         let other = send(&app, keyed("/", &format!("k{n}"), "x")).await;
-        assert_eq!(other.outcome(), (200, false));
+        other.assert_fresh(200);
         if n % 5 == 0 {
             let again = send(&app, keyed("/", "k", "x")).await;
-            assert_eq!(again.outcome(), (200, true), "after {n}");
+            assert_eq!(again.outcome(), Replayed(200), "after {n}");
         }
     }
 }
 
 #[tokio::test]
-async fn the_health_shows_that_the_server_refuses_claims() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_health_shows_that_the_server_rejects_claims() {
     let server = RedisServer::start();
     let (app, runtime) = service(&server).await;
     assert!(runtime.health().await.is_guarded());
-    refuse(&server);
+    reject(&server);
     assert!(!runtime.health().await.is_guarded());
     for n in 0..10 {
         let reply = send(&app, keyed("/", &format!("k{n}"), "x")).await;
-        assert_eq!(reply.outcome(), (200, false));
+        reply.assert_fresh(200);
     }
     assert!(!runtime.health().await.is_guarded());
 }

@@ -8,13 +8,14 @@ use idempotent_runtime::store::{
 };
 use idempotent_tests::{
     redis::RedisServer,
-    service::Service,
+    service::{Run, Service},
     store::{claim, key, record},
 };
 
 use super::client::{Client, proxied, store, store_at};
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -41,6 +42,7 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_is_one_command_and_a_record_one_or_two() {
     // The script writes a small record with `SET`. A large one is sent by `SET`, and the script
     // renames it.
@@ -78,12 +80,13 @@ async fn commands_of(bytes: usize, sets: u32, renames: u32) {
 
 /// Most duplicates wait for another request of their process, and do not ask the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_on_two_replicas_need_few_round_trips() {
     let server = RedisServer::start();
     let [one, two] = [proxied(&server), proxied(&server)];
     let mut service = Service::on([store_at(&one.1).await, store_at(&two.1).await]);
     service.settings = service.settings.store_timeout(Duration::from_secs(1));
-    let replicas = [0, 1].map(|_| service.replica().plan_others(200, 201));
+    let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(200)));
     let mut before = 0;
     // The first round opens the connections on which waiting requests are woken.
     for key in ["a", "b"] {

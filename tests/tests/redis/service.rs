@@ -5,7 +5,7 @@ use std::time::Duration;
 use idempotent_tests::{
     http::until,
     redis::RedisServer,
-    service::{Replica, Service},
+    service::{Replica, Run, Service},
     wait::eventually,
 };
 use tokio::time::Instant;
@@ -19,6 +19,7 @@ async fn until_guarded(replica: &Replica) {
 
 /// Connections are refused in the first case. In the second one nothing arrives any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_delays_only_the_first_request() {
     for is_silent in [false, true] {
         let server = RedisServer::start();
@@ -37,7 +38,7 @@ async fn an_outage_delays_only_the_first_request() {
                 .spawn_with("/", &n.to_string(), "x")
                 .await
                 .unwrap();
-            assert_eq!(reply.outcome(), (201, false));
+            reply.assert_fresh(201);
             times.push(start.elapsed());
         }
         // The timeout of a claim is 1 s, and the grace period 2 s. On a busy machine both can
@@ -55,20 +56,22 @@ async fn an_outage_delays_only_the_first_request() {
             .await
             .unwrap();
         let retry = replicas[1].spawn_with("/", "7", "x").await.unwrap();
-        assert_eq!((retry.outcome(), service.runs.count()), ((201, true), 50));
+        retry.assert_replayed(201);
+        assert_eq!(service.runs.count(), 50);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_response_is_stored_after_the_server_has_lost_its_data() {
     let mut server = RedisServer::start();
     let service = Service::on([store(&server).await]);
-    let replica = service.replica().plan(300, 201);
+    let replica = service.replica().next_run(Run::new().delay_ms(300));
     let first = replica.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     server.kill();
     let first = first.await.unwrap();
-    assert_eq!(first.outcome(), (201, false));
+    first.assert_fresh(201);
     server.restart_empty();
     replica
         .runtime
@@ -76,5 +79,6 @@ async fn a_response_is_stored_after_the_server_has_lost_its_data() {
         .await
         .unwrap();
     let retry = service.replica().send("/", "x").await;
-    assert_eq!((retry.outcome(), retry.body), ((201, true), first.body));
+    retry.assert_replayed(201);
+    assert_eq!(retry.body, first.body);
 }

@@ -16,7 +16,7 @@ use super::{
     fake_server::{Fake, bulk},
 };
 
-async fn refused(url: &str, namespace: &str, kind: ErrorKind) -> String {
+async fn rejected(url: &str, namespace: &str, kind: ErrorKind) -> String {
     let error = RedisStore::connect(url, namespace).await;
     let error = error.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
@@ -27,11 +27,11 @@ async fn refused(url: &str, namespace: &str, kind: ErrorKind) -> String {
 async fn wrong_arguments_are_errors() {
     let configuration = ErrorKind::Configuration;
     for url in ["", "localhost", "http://localhost", "redis://localhost/x"] {
-        refused(url, NAMESPACE, configuration).await;
+        rejected(url, NAMESPACE, configuration).await;
     }
     let long = "x".repeat(65);
     for namespace in ["", "a b", "a{b", "a}b", "caf\u{e9}", "a\n", &long] {
-        let message = refused("redis://127.0.0.1:1", namespace, configuration).await;
+        let message = rejected("redis://127.0.0.1:1", namespace, configuration).await;
         assert!(message.contains("namespace"), "{message}");
     }
     let none: [&str; 0] = [];
@@ -41,7 +41,7 @@ async fn wrong_arguments_are_errors() {
     ] {
         assert_eq!(error.unwrap_err().kind(), configuration);
     }
-    let message = refused("redis://user:secret@localhost/x", NAMESPACE, configuration).await;
+    let message = rejected("redis://user:secret@localhost/x", NAMESPACE, configuration).await;
     assert!(!message.contains("secret"), "{message}");
 }
 
@@ -49,7 +49,7 @@ async fn wrong_arguments_are_errors() {
 async fn a_server_that_is_too_old_is_an_error() {
     for version in ["redis_version:6.2.14", "redis_version:5.0.7"] {
         let server = Fake::of_version(version);
-        let message = refused(&server.url(), NAMESPACE, ErrorKind::Store).await;
+        let message = rejected(&server.url(), NAMESPACE, ErrorKind::Store).await;
         let (_, version) = version.split_once(':').unwrap();
         assert!(
             message.contains(version) && message.contains("7.0"),
@@ -74,6 +74,7 @@ async fn valkey_and_servers_with_an_unknown_version_are_accepted() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn wrong_credentials_are_an_error() {
     let server = RedisServer::with(&["requirepass right", "user app on >secret ~* +@all"]);
     let (host, kind) = (server.address(), ErrorKind::Store);
@@ -83,7 +84,7 @@ async fn wrong_credentials_are_an_error() {
         format!("redis://app:wrong@{host}"),
         format!("redis://nobody:secret@{host}"),
     ] {
-        let message = refused(&url, NAMESPACE, kind).await;
+        let message = rejected(&url, NAMESPACE, kind).await;
         assert!(message.contains(&host), "{message}");
         assert!(!message.contains("wrong"), "{message}");
     }
@@ -101,6 +102,7 @@ async fn wrong_credentials_are_an_error() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_log_warns_of_a_server_that_may_remove_records() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();
@@ -119,6 +121,7 @@ async fn the_log_warns_of_a_server_that_may_remove_records() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_may_be_down_at_the_start() {
     let (log, _guard) = Log::begin();
     let mut server = RedisServer::start();
@@ -169,6 +172,7 @@ async fn a_server_that_is_too_old_is_logged_once_if_it_was_down_at_the_start() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_cannot_be_used_until_it_is_a_master() {
     let master = RedisServer::start();
     let replica = RedisServer::with(&[&format!("replicaof 127.0.0.1 {}", master.port())]);
@@ -179,12 +183,13 @@ async fn a_replica_cannot_be_used_until_it_is_a_master() {
     };
     let error = client.claim(claim(Token::unique())).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
-    assert!(error.to_string().contains("no master"), "{error}");
+    assert!(error.to_string().contains("not a master"), "{error}");
     replica.cli(&["REPLICAOF", "NO", "ONE"]);
     client.claim(claim(Token::unique())).await.unwrap();
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_application_can_pass_a_connection_of_its_own() {
     let server = RedisServer::start();
     let client = redis::Client::open(server.url()).unwrap();
@@ -198,8 +203,8 @@ async fn the_application_can_pass_a_connection_of_its_own() {
     store.probe().await.unwrap();
 
     let link = client.get_multiplexed_async_connection().await.unwrap();
-    let refused = RedisStore::from_connection(link, "a b").await;
-    assert_eq!(refused.unwrap_err().kind(), ErrorKind::Configuration);
+    let rejected = RedisStore::from_connection(link, "a b").await;
+    assert_eq!(rejected.unwrap_err().kind(), ErrorKind::Configuration);
 }
 
 /// A server with much data loads it for minutes after a restart.
@@ -211,10 +216,11 @@ async fn a_server_that_is_loading_its_data_is_down() {
         _ => None,
     });
     let replica = Service::on([store_at(&server.url()).await]).replica();
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_can_never_keep_a_record_is_an_error() {
     for config in [
         "user default on nopass ~* +@all -@scripting",
@@ -225,7 +231,7 @@ async fn a_server_that_can_never_keep_a_record_is_an_error() {
         "rename-command EVALSHA hidden",
     ] {
         let server = RedisServer::with(&[config]);
-        let message = refused(&server.url(), NAMESPACE, ErrorKind::Store).await;
+        let message = rejected(&server.url(), NAMESPACE, ErrorKind::Store).await;
         assert!(message.contains("grant the user"), "{config}: {message}");
     }
 }
@@ -234,7 +240,7 @@ async fn a_server_that_can_never_keep_a_record_is_an_error() {
 #[tokio::test]
 async fn a_proxy_without_resp3_needs_a_connection_of_the_application() {
     let proxy = Fake::start(|command| matches!(&*command[0], "HELLO" | "INFO").then(String::new));
-    let message = refused(&proxy.url(), NAMESPACE, ErrorKind::Store).await;
+    let message = rejected(&proxy.url(), NAMESPACE, ErrorKind::Store).await;
     assert!(
         message.contains("RESP3") && message.contains("from_connection"),
         "{message}"
@@ -247,6 +253,7 @@ async fn a_proxy_without_resp3_needs_a_connection_of_the_application() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_handler_runs_on_a_server_without_scripts_that_was_down_at_the_start() {
     let mut server = RedisServer::with(&["user default on nopass ~* +@all -@scripting"]);
     server.kill();

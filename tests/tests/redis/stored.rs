@@ -16,6 +16,7 @@ use idempotent_tests::{
 use super::client::{Client, keys, store, stored};
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn claims_and_records_are_readable_text() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -75,6 +76,7 @@ async fn claims_and_records_are_readable_text() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn records_and_claims_expire_in_time() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -135,6 +137,7 @@ async fn records_and_claims_expire_in_time() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_can_be_stored_for_longer_than_its_lease() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -171,6 +174,7 @@ async fn a_claim_can_be_stored_for_longer_than_its_lease() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn bodies_of_every_size_are_stored() {
     let server = RedisServer::start();
     let store = store(&server).await;

@@ -42,6 +42,7 @@ async fn is_woken(waiting: BoxFuture<'_, ()>) -> Duration {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_waiting_request_is_woken_when_the_claim_is_released_completed_or_expired() {
     let server = RedisServer::start();
     let (store, other) = (store(&server).await, store(&server).await);
@@ -62,6 +63,7 @@ async fn a_waiting_request_is_woken_when_the_claim_is_released_completed_or_expi
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_broken_connection_wakes_all_requests_and_is_replaced() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -78,6 +80,7 @@ async fn a_broken_connection_wakes_all_requests_and_is_replaced() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_request_does_not_wait_for_a_server_that_sends_no_messages() {
     let server = RedisServer::with(&["user app on >secret ~* +@all -client|tracking"]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;
@@ -86,6 +89,7 @@ async fn a_request_does_not_wait_for_a_server_that_sends_no_messages() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_connection_is_closed_together_with_the_store() {
     let server = RedisServer::start();
     let store = store(&server).await;

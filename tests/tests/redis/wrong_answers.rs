@@ -60,7 +60,7 @@ fn is_command_of_the_store(command: &[String]) -> bool {
     )
 }
 
-/// Requests run without the store or are refused, and use the store again when the server works.
+/// Requests run without the store or are rejected, and use the store again when the server works.
 #[tokio::test]
 async fn a_service_survives_every_answer_of_its_server() {
     join_all(ANSWERS.map(check_service)).await;
@@ -85,7 +85,7 @@ async fn check_service(wrong: &str) {
             is_command_of_the_store(command).then(|| answer.to_owned())
         }
     });
-    let runtime = IdempotencyRuntime::builder().caller(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared());
     let runtime = runtime
         .store(store_at(&server.url()).await)
         .build()

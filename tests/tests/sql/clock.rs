@@ -4,7 +4,11 @@
 use std::time::Duration;
 
 use idempotent_runtime::{Settings, testing::Fault};
-use idempotent_tests::{http::until, on_both, service::Replica};
+use idempotent_tests::{
+    http::until,
+    on_both,
+    service::{Replica, Run},
+};
 use tokio::time::Instant;
 
 use super::shop::Shop;
@@ -23,7 +27,7 @@ fn replica(shop: &Shop) -> Replica {
 
 /// Sends a request whose replica dies while the handler is running. Then the clock is set back.
 async fn lose_a_run(shop: &Shop, path: &str) {
-    let dying = replica(shop).plan(60_000, 201);
+    let dying = replica(shop).next_run(Run::new().delay_ms(60_000));
     let lost = dying.spawn(path, "x");
     until(|| shop.service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
@@ -42,7 +46,7 @@ async fn set_clock_back(shop: &Shop) {
 async fn after_the_clock_was_set_back_a_lost_claim_blocks_its_key_for_one_lease(shop: Shop) {
     lose_a_run(&shop, "/").await;
     let start = Instant::now();
-    assert_eq!(replica(&shop).send("/", "x").await.outcome(), (201, false));
+    replica(&shop).send("/", "x").await.assert_fresh(201);
     let waited = start.elapsed();
     assert!(
         (LEASE / 2..LEASE * 4).contains(&waited),
@@ -62,10 +66,12 @@ async fn after_the_clock_was_set_back_a_lost_run_is_still_noticed(shop: Shop) {
 }
 
 async fn after_the_clock_was_set_back_a_running_request_keeps_its_key(shop: Shop) {
-    let first = replica(&shop).plan(2500, 201).spawn("/", "x");
+    let first = replica(&shop)
+        .next_run(Run::new().delay_ms(2500))
+        .spawn("/", "x");
     until(|| shop.service.runs.count() == 1).await;
     set_clock_back(&shop).await;
-    assert_eq!(replica(&shop).send("/", "x").await.outcome(), (201, true));
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    replica(&shop).send("/", "x").await.assert_replayed(201);
+    first.await.unwrap().assert_fresh(201);
     assert_eq!(shop.service.runs.count(), 1);
 }

@@ -16,12 +16,13 @@ use super::stores;
 /// A replica with the default settings that has stored the record of the key `k`.
 async fn with_record(store: PostgresStore) -> Replica {
     let replica = Service::on([store]).replica_with(Settings::default());
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
     replica
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_pool_with_a_hook_recovers_from_an_outage_and_a_full_pooler_is_no_outage() {
     let database = PostgresDatabase::new().await;
     let (proxy, plain) = proxied(database.url(), 1);
@@ -38,16 +39,17 @@ async fn a_pool_with_a_hook_recovers_from_an_outage_and_a_full_pooler_is_no_outa
     assert!(!is_guarded().await);
     proxy.pass();
     eventually("the outage ends", is_guarded).await;
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    replica.send("/", "x").await.assert_replayed(201);
 
     proxy.queue_statements();
     assert_eq!(replica.send("/", "x").await.status, 503);
     proxy.pass();
     eventually("the pooler has room", is_guarded).await;
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    replica.send("/", "x").await.assert_replayed(201);
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_rejects_logins_is_not_down() {
     let database = PostgresDatabase::new().await;
     let admin = stores::migrated(database.pool(1)).await;
@@ -71,6 +73,7 @@ async fn a_server_that_rejects_logins_is_not_down() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_spare_connection_has_the_current_options_of_the_pool() {
     let database = PostgresDatabase::new().await;
     let (old_address, pool) = proxied(database.url(), 1);

@@ -9,6 +9,7 @@ use idempotent_tests::{
 use super::stores;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_store_keeps_its_rules_with_every_isolation_level() {
     for level in ["repeatable read", "serializable"] {
         let database = PostgresDatabase::isolated(level).await;
@@ -18,6 +19,7 @@ async fn the_store_keeps_its_rules_with_every_isolation_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_store_keeps_its_rules_on_partitioned_tables() {
     for partitions in PARTITIONS {
         let database = PostgresDatabase::partitioned(partitions).await;
@@ -28,7 +30,8 @@ async fn the_store_keeps_its_rules_on_partitioned_tables() {
 
 /// The database cuts long names, so the indexes of this table could get the same name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_keeps_its_rules_and_indexes_under_another_table_name() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_store_keeps_its_rules_and_indexes_under_another_table_name_in_postgres() {
     let name = "t".repeat(50);
     let database = PostgresDatabase::new().await;
     let pool = database.pool(10);
@@ -44,7 +47,11 @@ async fn the_store_keeps_its_rules_and_indexes_under_another_table_name() {
         .await
         .unwrap();
     testing::contract(async || store.clone()).await;
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_store_keeps_its_rules_and_indexes_under_another_table_name_in_sqlite() {
+    let name = "t".repeat(50);
     let file = SqliteFile::new();
     let pool = file.pool();
     let table = Table::new(&name).unwrap();

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    StepError, Steps, StorageKey, idempotent,
+    StepError, Steps, idempotent,
     operator::JournalFilter,
-    store::{ListPosition, Store as _},
+    store::{ListPosition, StorageKey, Store as _},
 };
 use idempotent_tests::{
     http::{Reply, Runs, keyed, send},

@@ -4,7 +4,7 @@ use idempotent_runtime::Settings;
 use idempotent_tests::{
     http::{hang_up, keyed, until},
     postgres::{PostgresDatabase, proxied},
-    service::Service,
+    service::{Run, Service},
 };
 use tokio::time::{Duration, sleep};
 
@@ -14,13 +14,16 @@ const LEASE: Duration = Duration::from_secs(1);
 
 /// A replica dies while a hundred requests are running, each a little further than the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_claim_of_a_dead_replica_ends_with_its_lease() {
     let database = PostgresDatabase::new().await;
     let living = stores::postgres(database.pool(10)).await;
     let (proxy, pool) = proxied(database.url(), 10);
     let service = Service::on([stores::postgres(pool).await, living]);
     let settings = Settings::default().lease(LEASE).store_timeout(LEASE);
-    let dying = service.replica_with(settings).plan_others(30, 201);
+    let dying = service
+        .replica_with(settings)
+        .other_runs(Run::new().delay_ms(30));
     let keys: Vec<_> = (0..100).map(|n| n.to_string()).collect();
     for key in &keys {
         drop(dying.spawn_with("/", key, "x"));
@@ -47,13 +50,16 @@ async fn every_claim_of_a_dead_replica_ends_with_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn claims_are_renewed_while_handlers_use_the_whole_pool() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(2);
     let other = stores::postgres(database.pool(2)).await;
     let service = Service::on([stores::postgres(pool.clone()).await, other]);
     let settings = || Settings::default().lease(LEASE).wait(Duration::ZERO);
-    let one = service.replica_with(settings()).plan(4000, 201);
+    let one = service
+        .replica_with(settings())
+        .next_run(Run::new().delay_ms(4000));
     let two = service.replica_with(settings());
     let first = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
@@ -62,7 +68,7 @@ async fn claims_are_renewed_while_handlers_use_the_whole_pool() {
         sleep(LEASE).await;
         assert_eq!(two.send("/", "x").await.status, 409);
     }
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
 }
 
 /// The server needs some time for each claim.
@@ -73,8 +79,9 @@ const SLOW: &str = "
         FOR EACH ROW EXECUTE FUNCTION slow();";
 
 /// The client leaves while the server writes the claim, so the claim is stored after its release.
-/// With `on_lost_run = "unknown"` it would refuse all retries until the retention is over.
+/// With `on_lost_run = "unknown"` it would reject all retries until the retention is over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_arrives_after_its_release_is_removed() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(10)).await;
@@ -91,6 +98,6 @@ async fn a_claim_that_arrives_after_its_release_is_removed() {
     )
     .await;
     sleep(Duration::from_millis(400)).await;
-    assert_eq!(replica.send("/unknown", "x").await.outcome(), (201, false));
+    replica.send("/unknown", "x").await.assert_fresh(201);
     assert_eq!(service.runs.count(), 1);
 }

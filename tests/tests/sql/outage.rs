@@ -11,7 +11,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     http::until,
     postgres::{PostgresDatabase, PostgresServer, proxied},
-    service::Service,
+    service::{Run, Service},
     sqlite::SqliteFile,
     store::{Commands as _, claim, key},
     wait::eventually,
@@ -28,27 +28,26 @@ use super::stores;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_response_is_stored_after_a_crash_of_the_server() {
     let mut server = PostgresServer::with(&[]);
     let service = Service::on([stores::postgres(server.pool(10)).await]);
-    let replica = service.replica().plan(500, 201);
+    let replica = service.replica().next_run(Run::new().delay_ms(500));
     let first = replica.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     server.kill();
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     server.restart();
     let health = async || replica.runtime.health().await.is_guarded();
     eventually("the database is used again", health).await;
     replica.runtime.drain(SECOND * 10).await.unwrap();
-    assert_eq!(
-        service.replica().send("/", "x").await.outcome(),
-        (201, true)
-    );
+    service.replica().send("/", "x").await.assert_replayed(201);
 }
 
 /// A commit waits for a replica that is away. So the claim takes effect after its request was
-/// refused, and nobody else would remove it before its retention is over.
+/// rejected, and nobody else would remove it before its retention is over.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_commits_too_late_is_released() {
     let server = PostgresServer::start();
     let service = Service::on([stores::postgres(server.pool(5)).await]);
@@ -76,17 +75,18 @@ async fn a_claim_that_commits_too_late_is_released() {
             .unwrap()
     };
     eventually("the claim is released", async || claims().await == 0).await;
-    assert_eq!(replica.send("/unknown", "x").await.outcome(), (201, false));
+    replica.send("/unknown", "x").await.assert_fresh(201);
 }
 
 /// Connections are refused in the first case. In the second one nothing arrives any more.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_delays_only_the_first_request() {
     for is_silent in [false, true] {
         let database = PostgresDatabase::new().await;
         let (proxy, pool) = proxied(database.url(), 5);
         let replica = Service::on([stores::postgres(pool).await]).replica();
-        assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+        replica.send("/", "x").await.assert_fresh(201);
         if is_silent {
             proxy.stall();
         } else {
@@ -95,7 +95,7 @@ async fn an_outage_delays_only_the_first_request() {
         let start = Instant::now();
         for n in 0..20 {
             let reply = replica.spawn_with("/", &n.to_string(), "x").await.unwrap();
-            assert_eq!(reply.outcome(), (201, false));
+            reply.assert_fresh(201);
         }
         // Each request would wait for a second otherwise.
         assert!(
@@ -108,11 +108,12 @@ async fn an_outage_delays_only_the_first_request() {
 
 /// For example by `VACUUM FULL`. The database is only busy, and may have a record.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_handler_runs_while_the_table_is_locked() {
     let database = PostgresDatabase::new().await;
     let service = Service::on([stores::postgres(database.pool(5)).await]);
     let replica = service.replica();
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     let pool = database.pool(1);
     let mut other = pool.begin().await.unwrap();
     let lock = sqlx::raw_sql("LOCK TABLE idempotency_records IN ACCESS EXCLUSIVE MODE");
@@ -131,27 +132,25 @@ async fn no_handler_runs_while_the_table_is_locked() {
 async fn a_response_does_not_wait_for_a_busy_file() {
     let file = SqliteFile::new();
     let service = Service::on([stores::sqlite(&file).await]);
-    let replica = service.replica().plan(300, 201);
+    let replica = service.replica().next_run(Run::new().delay_ms(300));
     let first = replica.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
     let other = file.pool().begin_with("BEGIN IMMEDIATE").await.unwrap();
     let start = Instant::now();
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     assert!(start.elapsed() < SECOND * 2, "{:?}", start.elapsed());
     other.rollback().await.unwrap();
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+    replica.send("/", "x").await.assert_replayed(201);
     replica.runtime.drain(SECOND * 10).await.unwrap();
 }
 
 /// The server may be a replica, or its disk may be nearly full.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_read_only_server_still_replays() {
     let database = PostgresDatabase::new().await;
     let service = Service::on([stores::postgres(database.pool(5)).await]);
-    assert_eq!(
-        service.replica().send("/", "x").await.outcome(),
-        (201, false)
-    );
+    service.replica().send("/", "x").await.assert_fresh(201);
     let read_only = "DO $$ BEGIN EXECUTE format(
         'ALTER DATABASE %I SET default_transaction_read_only = on', current_database());
         END $$";
@@ -167,8 +166,8 @@ async fn a_read_only_server_still_replays() {
     for n in 0..10 {
         // Requests with new keys run without the store, as in every outage.
         let new = replica.spawn_with("/", &n.to_string(), "x").await.unwrap();
-        assert_eq!(new.outcome(), (201, false));
-        assert_eq!(replica.send("/", "x").await.outcome(), (201, true));
+        new.assert_fresh(201);
+        replica.send("/", "x").await.assert_replayed(201);
     }
     assert_eq!(
         replica.send("/", "y").await.problem(),
@@ -177,6 +176,7 @@ async fn a_read_only_server_still_replays() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_dead_connection_leaves_the_pool_after_its_transaction() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -199,6 +199,7 @@ async fn a_dead_connection_leaves_the_pool_after_its_transaction() {
 
 /// For example after a failover, or behind a router that forgets idle connections.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn dead_connections_are_replaced_at_the_first_command() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 6);
@@ -211,6 +212,7 @@ async fn dead_connections_are_replaced_at_the_first_command() {
 
 /// Handlers use the whole pool, and the server accepts no further connection.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_error_says_that_the_pool_has_no_free_connection() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -229,12 +231,13 @@ async fn an_error_says_that_the_pool_has_no_free_connection() {
 
 /// The database needs more time than `store_timeout`, but not more than a database may need.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slow_database_is_no_outage() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
     let replica = Service::on([stores::postgres(pool).await]).replica();
     proxy.delay(Duration::from_millis(200));
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     assert_eq!(replica.guarded(), [true]);
 }
 
@@ -282,6 +285,7 @@ async fn a_file_that_another_process_writes_to_is_busy() {
 
 /// For example over a slow network, or while many replicas start.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_accepts_connections_slowly_is_not_down() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
@@ -289,18 +293,19 @@ async fn a_server_that_accepts_connections_slowly_is_not_down() {
     proxy.delay(Duration::from_millis(900));
     let requests = ["a", "b", "c"].map(|key| replica.spawn_with("/", key, "x"));
     for reply in join_all(requests).await {
-        assert_eq!(reply.unwrap().outcome(), (201, false));
+        reply.unwrap().assert_fresh(201);
     }
     assert_eq!(replica.guarded(), [true; 3]);
     assert!(replica.runtime.health().await.is_guarded());
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_locked_table_is_no_outage_over_a_slow_network() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
     let replica = Service::on([stores::postgres(pool).await]).replica();
-    assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+    replica.send("/", "x").await.assert_fresh(201);
     proxy.delay(Duration::from_millis(200));
     let pool = database.pool(1);
     let mut other = pool.begin().await.unwrap();
@@ -311,6 +316,7 @@ async fn a_locked_table_is_no_outage_over_a_slow_network() {
 
 /// A new connection resolves the name of the server in the blocking pool.
 #[test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 fn a_full_blocking_pool_is_no_outage() {
     let executor = Builder::new_current_thread()
         .max_blocking_threads(1)
@@ -321,7 +327,7 @@ fn a_full_blocking_pool_is_no_outage() {
         let pool = database.pool(1);
         let service = Service::on([stores::postgres(pool.clone()).await]);
         let replica = service.replica();
-        assert_eq!(replica.send("/", "x").await.outcome(), (201, false));
+        replica.send("/", "x").await.assert_fresh(201);
 
         pool.set_connect_options(pool.connect_options().as_ref().clone().host("localhost"));
         // The store is new, so it has no spare connection yet.

@@ -11,9 +11,10 @@ use std::{
 use async_trait::async_trait;
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    PostgresStore, StorageKey,
+    PostgresStore,
     store::{
-        Entry, Put, SqlDatabase, SqlStore, Store, StoreError, Token, claim_rules::ClaimOutcome,
+        Entry, Put, SqlDatabase, SqlStore, StorageKey, Store, StoreError, Token,
+        claim_rules::ClaimOutcome,
     },
     testing::LeasedStore,
 };
@@ -68,6 +69,7 @@ async fn only_expired_rows_go<DB: SqlDatabase>(stores: [SqlStore<DB>; 2]) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn only_expired_rows_are_removed_from_postgres() {
     let database = PostgresDatabase::new().await;
     only_expired_rows_go([
@@ -78,6 +80,7 @@ async fn only_expired_rows_are_removed_from_postgres() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn only_expired_rows_are_removed_from_partitioned_tables() {
     for partitions in PARTITIONS {
         let database = PostgresDatabase::partitioned(partitions).await;
@@ -103,6 +106,7 @@ async fn only_expired_rows_are_removed_from_partitioned_tables() {
 
 /// A transaction that meets another one fails there, and must be repeated.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn processes_can_purge_at_the_same_time_with_serializable_transactions() {
     let database = PostgresDatabase::isolated("serializable").await;
     let store = stores::postgres(database.pool(10)).await;

@@ -6,7 +6,7 @@ use axum::{Extension, Router, extract::State, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{Caller, IdempotencyRuntime, StepError, Steps, Tx, idempotent};
 use idempotent_tests::{
-    http::{keyed, send},
+    http::{Outcome, keyed, send},
     log::Log,
     postgres::PostgresDatabase,
 };
@@ -38,9 +38,7 @@ async fn overlap_in_step(
 /// Each handler waits until this number of handlers is running.
 async fn app(pool: &PgPool, handlers: usize) -> Router {
     let store = stores::postgres(pool.clone()).await;
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(store);
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
     Router::new()
         .route("/", post(overlap))
         .route("/step", post(overlap_in_step))
@@ -49,6 +47,7 @@ async fn app(pool: &PgPool, handlers: usize) -> Router {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn different_keys_do_not_conflict() {
     let database = PostgresDatabase::isolated("serializable").await;
     let pool = database.pool(8);
@@ -58,12 +57,13 @@ async fn different_keys_do_not_conflict() {
     for (path, is_replay) in [("/", false), ("/", true), ("/step", false)] {
         let requests = (0..8).map(|n| send(&app, keyed(path, &format!("{path}{n}"), "")));
         for reply in join_all(requests).await {
-            assert_eq!(reply.outcome(), (200, is_replay), "{path}");
+            assert_eq!(reply.outcome(), Outcome::new(200, is_replay), "{path}");
         }
     }
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_conflict_while_the_record_is_written_is_a_503_with_its_cause() {
     let (log, _guard) = Log::begin();
     let database = PostgresDatabase::new().await;

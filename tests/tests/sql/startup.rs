@@ -23,6 +23,7 @@ fn must_advise<T: std::fmt::Debug>(made: Result<T, Error>, advice: &str) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_timeout_that_the_store_cannot_use_is_reported() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(1)).await;
@@ -33,7 +34,7 @@ async fn a_timeout_that_the_store_cannot_use_is_reported() {
     let (log, _guard) = Log::begin();
     let short = Settings::default().store_timeout(Duration::from_millis(5));
     for (settings, warnings) in [(Settings::default(), 0), (short, 1)] {
-        let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+        let builder = IdempotencyRuntime::builder(Caller::shared());
         drop(
             builder
                 .settings(settings)
@@ -46,18 +47,24 @@ async fn a_timeout_that_the_store_cannot_use_is_reported() {
 }
 
 #[tokio::test]
-async fn a_missing_table_is_an_error_that_says_how_to_create_it() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_missing_table_is_an_error_that_says_how_to_create_it_in_postgres() {
     let database = PostgresDatabase::new().await;
     must_advise(
         PostgresStore::new(database.pool(1), "tests").await,
         "`migrate`",
     );
+}
+
+#[tokio::test]
+async fn a_missing_table_is_an_error_that_says_how_to_create_it_in_sqlite() {
     let file = SqliteFile::new();
     must_advise(SqliteStore::new(file.pool(), "tests").await, "`migrate`");
 }
 
 #[tokio::test]
-async fn a_table_of_another_version_is_an_error() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_table_of_another_version_is_an_error_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
     for change in [
@@ -69,6 +76,10 @@ async fn a_table_of_another_version_is_an_error() {
         pool.execute(change).await.unwrap();
         must_advise(PostgresStore::new(pool.clone(), "tests").await, "`migrate`");
     }
+}
+
+#[tokio::test]
+async fn a_table_of_another_version_is_an_error_in_sqlite() {
     let file = SqliteFile::new();
     SqliteStore::migrate(&file.pool()).await.unwrap();
     let change = "ALTER TABLE idempotency_records RENAME record TO response";
@@ -77,12 +88,18 @@ async fn a_table_of_another_version_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_table_without_the_columns_of_journals_is_an_error() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_table_without_the_columns_of_journals_is_an_error_in_postgres() {
     let change = "ALTER TABLE idempotency_records DROP COLUMN journal";
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
     pool.execute(change).await.unwrap();
     must_advise(PostgresStore::new(pool, "tests").await, "`migrate`");
+}
+
+#[tokio::test]
+async fn a_table_without_the_columns_of_journals_is_an_error_in_sqlite() {
+    let change = "ALTER TABLE idempotency_records DROP COLUMN journal";
     let file = SqliteFile::new();
     SqliteStore::migrate(&file.pool()).await.unwrap();
     file.pool().execute(change).await.unwrap();
@@ -90,6 +107,7 @@ async fn a_table_without_the_columns_of_journals_is_an_error() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_missing_permission_is_an_error_that_names_it() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
@@ -104,6 +122,7 @@ async fn a_missing_permission_is_an_error_that_names_it() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_may_be_down_at_the_start() {
     let mut server = PostgresServer::start();
     drop(stores::migrated(server.pool(1)).await);
@@ -114,8 +133,8 @@ async fn a_server_may_be_down_at_the_start() {
     let store = PostgresStore::new(pool, "tests").await.unwrap();
     assert_eq!(log.with("cannot be reached yet").len(), 1);
 
-    let refused = store.claim(&key(1), claim(Token::unique())).await;
-    let error = refused.unwrap_err();
+    let rejected = store.claim(&key(1), claim(Token::unique())).await;
+    let error = rejected.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unavailable);
     store.probe().await.unwrap_err();
 
@@ -126,6 +145,7 @@ async fn a_server_may_be_down_at_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn many_processes_can_create_the_table_at_the_same_time() {
     let database = PostgresDatabase::new().await;
     let file = SqliteFile::new();
@@ -152,11 +172,16 @@ async fn many_processes_can_create_the_table_at_the_same_time() {
 }
 
 #[tokio::test]
-async fn the_schema_can_be_part_of_other_migrations() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_schema_can_be_part_of_other_migrations_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(1);
     pool.execute(PostgresStore::SCHEMA).await.unwrap();
     PostgresStore::new(pool, "tests").await.unwrap();
+}
+
+#[tokio::test]
+async fn the_schema_can_be_part_of_other_migrations_in_sqlite() {
     let file = SqliteFile::new();
     let pool = file.pool();
     pool.execute(SqliteStore::SCHEMA).await.unwrap();
@@ -164,7 +189,8 @@ async fn the_schema_can_be_part_of_other_migrations() {
 }
 
 #[tokio::test]
-async fn the_table_can_have_another_name_and_schema() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_table_can_have_another_name_and_schema_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(2);
     let schema = "CREATE SCHEMA billing";
@@ -189,6 +215,10 @@ async fn the_table_can_have_another_name_and_schema() {
             .unwrap();
         assert_eq!(rows, 1, "{name}");
     }
+}
+
+#[tokio::test]
+async fn the_table_can_have_another_name_in_sqlite() {
     let file = SqliteFile::new();
     let table = Table::new("billing_records").unwrap();
     SqliteStore::migrate_table(&file.pool(), &table)

@@ -1,8 +1,11 @@
 //! The rows of the table.
 
 use idempotent_runtime::{
-    SqliteStore, StorageKey,
-    store::{SqlDatabase, SqlStore, StoreError, StoreErrorKind, Token, claim_rules::ClaimOutcome},
+    SqliteStore,
+    store::{
+        SqlDatabase, SqlStore, StorageKey, StoreError, StoreErrorKind, Token,
+        claim_rules::ClaimOutcome,
+    },
 };
 use idempotent_tests::{
     postgres::PostgresDatabase,
@@ -58,6 +61,7 @@ macro_rules! is_not_changed {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_record_that_cannot_be_read_is_not_changed_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
@@ -89,6 +93,7 @@ macro_rules! shows_a_double_run {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_row_in_postgres_shows_that_two_requests_have_run() {
     let database = PostgresDatabase::new().await;
     shows_a_double_run!(stores::postgres(database.pool(10)).await, database.pool(1));

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    MemoryStore, Protocol,
+    MemoryStore,
     client::{ClientExt as _, Intent, ResponseExt as _, Retry},
     operator::Decision,
+    protocol::Protocol,
 };
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -15,8 +16,15 @@ use crate::{
     shop::{Replica, Shop, cancel, charge_then_404, pay_for_cart},
 };
 
-/// Pays over a socket. Returns the status, and whether the client may delete its intent.
-async fn pay(replica: &Replica, amount: u32) -> (u16, bool) {
+/// The last status, and whether the client may delete its intent.
+#[derive(Debug, PartialEq)]
+enum End {
+    Settled(u16),
+    Unsettled(u16),
+}
+
+/// Pays over a socket.
+async fn pay(replica: &Replica, amount: u32) -> End {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/pay", listener.local_addr().unwrap());
     let server = tokio::spawn(axum::serve(listener, replica.app.clone()).into_future());
@@ -34,14 +42,19 @@ async fn pay(replica: &Replica, amount: u32) -> (u16, bool) {
         .build();
     let response = client.send(&intent).await.unwrap();
     server.abort();
-    (response.status().as_u16(), response.settled())
+    let status = response.status().as_u16();
+    if response.settled() {
+        End::Settled(status)
+    } else {
+        End::Unsettled(status)
+    }
 }
 
 #[tokio::test]
 async fn the_client_retries_a_failed_step() {
     let shop = Shop::on(MemoryStore::new());
     shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(pay(&shop.replica(), 5).await, (201, true));
+    assert_eq!(pay(&shop.replica(), 5).await, End::Settled(201));
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
 }
 
@@ -53,9 +66,9 @@ async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(pay(&replica, 5).await, (409, false));
+    assert_eq!(pay(&replica, 5).await, End::Unsettled(409));
     replica.decide(Decision::StepResult(json!(5))).await;
-    assert_eq!(pay(&replica, 5).await, (201, true));
+    assert_eq!(pay(&replica, 5).await, End::Settled(201));
     assert_eq!(shop.provider.keys("charge").len(), 1);
 }
 
@@ -63,15 +76,18 @@ async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
 async fn the_client_keeps_its_intent_after_every_response_that_is_not_final() {
     let shop = Shop::on(MemoryStore::new());
     let replica = shop.replica_with(charge_then_404);
-    assert_eq!(pay(&replica, 5).await, (404, false));
-    assert_eq!(pay(&replica, 9).await, (422, false));
-    assert_eq!(pay(&shop.replica_with(pay_for_cart), 5).await, (409, false));
+    assert_eq!(pay(&replica, 5).await, End::Unsettled(404));
+    assert_eq!(pay(&replica, 9).await, End::Unsettled(422));
+    assert_eq!(
+        pay(&shop.replica_with(pay_for_cart), 5).await,
+        End::Unsettled(409)
+    );
     assert_eq!(
         pay(&shop.replica_with(|_| async { Ok(200) }), 5).await,
-        (200, false)
+        End::Unsettled(200)
     );
     replica.decide(cancel()).await;
-    assert_eq!(pay(&replica, 5).await, (410, true));
+    assert_eq!(pay(&replica, 5).await, End::Settled(410));
 }
 
 #[tokio::test]
@@ -84,6 +100,6 @@ async fn the_client_keeps_its_intent_with_the_error_bodies_of_a_protocol() {
     });
     shop.provider.next("charge", Plan::LoseReply);
     assert!(replica.pay().await.starts_with("502"));
-    assert_eq!(pay(&replica, 5).await, (409, false));
-    assert_eq!(pay(&replica, 9).await, (422, false));
+    assert_eq!(pay(&replica, 5).await, End::Unsettled(409));
+    assert_eq!(pay(&replica, 9).await, End::Unsettled(422));
 }

@@ -90,7 +90,7 @@ async fn a_retry_that_returns_early_is_reported_even_if_the_check_passes() {
 
     let message = run(|shop| shop.replica_with(handler)).await.unwrap_err();
     assert!(
-        message.contains("returned before it met the step `charge`"),
+        message.contains("returned before it reached the step `charge`"),
         "{message}"
     );
 }

@@ -197,10 +197,8 @@ pub(crate) async fn no_retry_ships_after_an_operator_has_closed_the_journal(shop
     let replica = shop.replica();
     replica.decide(cancel()).await;
     let reply = send(&replica.app, keyed("/pay", "k", "5")).await;
-    assert_eq!(
-        (reply.outcome(), &*reply.text()),
-        ((410, true), r#""cancelled""#)
-    );
+    reply.assert_replayed(410);
+    assert_eq!(reply.text(), r#""cancelled""#);
     assert_eq!(reply.headers["content-type"], "application/json");
     assert_eq!(replica.journals().await, []);
     assert_eq!(shop.provider.effects(), "charge 5");

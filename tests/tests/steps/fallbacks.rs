@@ -63,7 +63,7 @@ pub(crate) async fn no_other_step_starts_after_an_error(shop: Shop) {
     });
     for plan in [Plan::RefuseConnection, Plan::LoseReply] {
         shop.provider.next("ship", plan);
-        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.pay().await, "500 misconfigured");
     }
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
@@ -80,7 +80,7 @@ pub(crate) async fn no_other_step_starts_after_a_step_was_dropped(shop: Shop) {
         Ok(201)
     });
     shop.provider.next("charge", Plan::WaitAtGate);
-    assert_eq!(replica.pay().await, "500 runtime-missing");
+    assert_eq!(replica.pay().await, "500 misconfigured");
     assert_eq!(replica.steps().await, "charge: in doubt");
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5");

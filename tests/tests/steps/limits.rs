@@ -17,7 +17,7 @@ fn with_limit_of_two(shop: Shop) -> Shop {
 }
 
 pub(crate) async fn the_limit_stops_only_new_journals_of_the_same_caller(shop: Shop) {
-    let shop = with_limit_of_two(shop).with_builder(|builder| builder.caller(Caller::subject()));
+    let shop = with_limit_of_two(shop).with_caller(Caller::subject());
     let replica = shop.replica();
     let pay = |user, key| replica.send(from_user(user, key));
     for key in ["a", "b"] {
@@ -41,7 +41,7 @@ pub(crate) async fn the_limit_does_not_apply_to_a_shared_scope(shop: Shop) {
 }
 
 pub(crate) async fn the_limit_does_not_stop_the_writing_of_an_unknown_outcome(shop: Shop) {
-    let shop = with_limit_of_two(shop).with_builder(|builder| builder.caller(Caller::subject()));
+    let shop = with_limit_of_two(shop).with_caller(Caller::subject());
     let replica = shop.clone().with_route(post(withholding)).replica();
     for key in ["a", "b", "c", "d"] {
         shop.provider.next("charge", Plan::LoseReply);

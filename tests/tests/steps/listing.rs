@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     Caller, ErrorKind,
-    operator::{Cursor, Decision, JournalFilter, KeyState, StepKind, Version},
+    operator::{Decision, JournalCursor, JournalFilter, JournalVersion, KeyState, StepKind},
     store::Store as _,
 };
 use idempotent_tests::{http::keyed, log::Log, wait::eventually};
@@ -128,15 +128,15 @@ pub(crate) async fn invalid_page_sizes_cursors_and_versions_are_rejected(shop: S
             .journals(&JournalFilter::new().page_size(1001))
             .await
             .unwrap_err(),
-        "1-2".parse::<Cursor>().unwrap_err(),
-        "12".parse::<Version>().unwrap_err(),
+        "1-2".parse::<JournalCursor>().unwrap_err(),
+        "12".parse::<JournalVersion>().unwrap_err(),
     ] {
         assert_eq!(error.kind(), ErrorKind::InvalidArgument);
     }
 }
 
 pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop: Shop) {
-    let shop = shop.with_builder(|builder| builder.caller(Caller::subject()));
+    let shop = shop.with_caller(Caller::subject());
     let replica = shop.replica_with(|mut attempt| {
         attempt.steps.reference("order 7");
         pay_for_cart(attempt)
@@ -173,7 +173,7 @@ pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop
 }
 
 pub(crate) async fn a_journal_contains_neither_credentials_nor_the_payload(shop: Shop) {
-    let shop = shop.with_builder(|builder| builder.caller(Caller::authorization()));
+    let shop = shop.with_caller(Caller::authorization());
     let replica = shop.replica();
     let request = with_header("k", "authorization", "Bearer secret").map(|_| "1234509876".into());
     shop.provider.next("charge", Plan::LoseReply);

@@ -23,7 +23,7 @@ pub(crate) async fn steps_with_the_same_name_get_different_keys(shop: Shop) {
 }
 
 pub(crate) async fn each_caller_and_idempotency_key_gets_its_own_provider_keys(shop: Shop) {
-    let shop = shop.with_builder(|builder| builder.caller(Caller::subject()));
+    let shop = shop.with_caller(Caller::subject());
     let replica = shop.replica();
     for (user, key) in [("ann", "a"), ("ann", "b"), ("bob", "a")] {
         assert_eq!(replica.send(from_user(user, key)).await, "201");
@@ -32,6 +32,7 @@ pub(crate) async fn each_caller_and_idempotency_key_gets_its_own_provider_keys(s
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn two_namespaces_get_different_keys() {
     let provider = Provider::default();
     let redis = RedisServer::start();

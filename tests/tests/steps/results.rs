@@ -3,7 +3,7 @@
 use std::{collections::HashMap, io, time::Duration};
 
 use idempotent_runtime::{
-    OnLostRun, OnceError, RedisStore, StepError, operator::Decision, steps::StepErrorKind,
+    OnLostRun, RedisStore, StepError, once::OnceError, operator::Decision, steps::StepErrorKind,
 };
 use idempotent_tests::redis::RedisServer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -79,7 +79,7 @@ pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop
         Ok(201)
     });
     for _ in 0..2 {
-        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.pay().await, "500 misconfigured");
         assert_eq!(replica.steps().await, "charge: {}");
     }
     replica
@@ -91,7 +91,7 @@ pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop
 
 pub(crate) async fn a_result_that_is_nan_fails_in_the_first_run(shop: Shop) {
     let replica = shop.replica_with(|attempt| expect_invalid(attempt, f64::NAN));
-    assert_eq!(replica.pay().await, "500 runtime-missing");
+    assert_eq!(replica.pay().await, "500 misconfigured");
     assert_eq!(replica.steps().await, "charge: null");
 }
 
@@ -101,7 +101,7 @@ pub(crate) async fn a_result_that_cannot_be_written_leaves_its_step_in_doubt(sho
     let not_json =
         shop.replica_with(|attempt| expect_invalid(attempt, HashMap::from([((1, 2), 3)])));
     for replica in [too_large, not_json] {
-        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.pay().await, "500 misconfigured");
         assert_eq!(replica.steps().await, "charge: in doubt");
     }
     assert_eq!(shop.provider.effects(), "charge 5");
@@ -159,6 +159,7 @@ async fn assert_stored_for_35_days(shop: Shop, millis_left: impl AsyncFnOnce() -
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn redis_stores_a_monthly_job_for_its_whole_retention() {
     let server = RedisServer::start();
     let store = RedisStore::connect(&server.url(), "shop").await.unwrap();
@@ -170,6 +171,7 @@ async fn redis_stores_a_monthly_job_for_its_whole_retention() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn postgres_stores_a_monthly_job_for_its_whole_retention() {
     let database = Database::<Postgres>::new().await;
     let sql = "SELECT (extract(epoch FROM expires_at - now()) * 1000)::bigint::text

@@ -20,7 +20,7 @@ use crate::{
     shop::{Replica, Shop, charge_and_ship, pay_for_cart, unguarded},
 };
 
-const SETUP_ERROR: &str = "500 runtime-missing";
+const SETUP_ERROR: &str = "500 misconfigured";
 const KEY_MISSING: &str = "400 key-missing, retry: new-key";
 
 fn below(layer: IdempotencyLayer, shop: Shop) -> Shop {
@@ -142,6 +142,7 @@ pub(crate) async fn no_step_starts_after_the_handler_has_returned(shop: Shop) {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_step_runs_on_a_store_without_journals() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();

@@ -10,13 +10,13 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use idempotent_runtime::{
-    Builder, Caller, ErrorKind, IdempotencyRuntime, Settings, StepError, Steps, Subject,
+    Caller, ErrorKind, IdempotencyRuntime, RuntimeBuilder, Settings, StepError, Steps, Subject,
     idempotent,
     lock::InProcessLock,
     operator::{Decision, JournalFilter, KeyState, OpenJournal},
     steps::Call,
     store::{LockedStore, RedisCache, Store},
-    testing::{Fault, Faulty, Operation},
+    testing::{Fault, FaultyStore, Operation},
 };
 use idempotent_tests::{
     http::{Reply, keyed, send},
@@ -71,7 +71,7 @@ pub(crate) async fn charge_and_ship(mut attempt: Attempt) -> Outcome {
     Ok(201)
 }
 
-/// If the shipment is refused, the journal stays open without a step in doubt.
+/// If the shipment is rejected, the journal stays open without a step in doubt.
 pub(crate) async fn ship_if_reachable(mut attempt: Attempt) -> Outcome {
     attempt.call("charge").await?;
     attempt.call("ship").no_effect_if(is_refused).await?;
@@ -122,7 +122,8 @@ pub(crate) struct Shop {
     /// A total that can change between attempts. At first it is 5.
     pub(crate) cart: Arc<Mutex<u32>>,
     service: Service,
-    configure: Arc<dyn Fn(Builder) -> Builder + Send + Sync>,
+    caller: Caller,
+    configure: Arc<dyn Fn(RuntimeBuilder) -> RuntimeBuilder + Send + Sync>,
     route: MethodRouter,
 }
 
@@ -134,6 +135,7 @@ impl From<Service> for Shop {
             provider: Provider::default(),
             cart: Arc::new(Mutex::new(5)),
             service,
+            caller: Caller::shared(),
             configure: Arc::new(|builder| builder),
             route: post(guarded),
         }
@@ -166,9 +168,14 @@ impl Shop {
         })
     }
 
+    pub(crate) fn with_caller(mut self, caller: Caller) -> Self {
+        self.caller = caller;
+        self
+    }
+
     pub(crate) fn with_builder(
         mut self,
-        configure: impl Fn(Builder) -> Builder + Send + Sync + 'static,
+        configure: impl Fn(RuntimeBuilder) -> RuntimeBuilder + Send + Sync + 'static,
     ) -> Self {
         self.configure = Arc::new(configure);
         self
@@ -194,14 +201,13 @@ impl Shop {
 
     fn start(&self, handler: Handler) -> Replica {
         let store = self.service.next_store();
-        let link = Faulty::from(Arc::clone(&store));
+        let link = FaultyStore::from(Arc::clone(&store));
         let store = if store.is_in_process() {
             store
         } else {
             Arc::new(link.clone())
         };
-        let builder = IdempotencyRuntime::builder()
-            .caller(Caller::shared())
+        let builder = IdempotencyRuntime::builder(self.caller.clone())
             .settings(self.service.settings.clone())
             .store(store);
         let runtime = (self.configure)(builder).build().unwrap();
@@ -225,7 +231,7 @@ pub(crate) struct Replica {
     pub(crate) app: Router,
     pub(crate) runtime: IdempotencyRuntime,
     /// The connection to the store. A `MemoryStore` is used without one.
-    pub(crate) link: Faulty<dyn Store>,
+    pub(crate) link: FaultyStore<dyn Store>,
     provider: Provider,
 }
 

@@ -4,9 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::{
-    StorageKey,
     operator::Decision,
-    store::{Entry, EntryVersion, Put, Store, StoreError, Swap, Token},
+    store::{Entry, EntryVersion, Put, StorageKey, Store, StoreError, Swap, Token},
     testing::LeasedStore,
 };
 use parking_lot::Mutex;
@@ -64,7 +63,7 @@ impl Store for ManualClockStore {
         lifetime: Duration,
     ) -> Result<Put, StoreError> {
         Ok(match self.store.put(key, entry, lifetime).await? {
-            Put::Refused { stored } => Put::Refused {
+            Put::Rejected { stored } => Put::Rejected {
                 stored: self.with_times(stored),
             },
             put => put,
@@ -90,9 +89,9 @@ impl Store for ManualClockStore {
         if let Some(Entry::Journal(journal)) = &mut new {
             journal.stamp(at);
         }
-        if let Swap::Refused { stored } = self.store.swap(key, expected, new, lifetime).await? {
+        if let Swap::Rejected { stored } = self.store.swap(key, expected, new, lifetime).await? {
             let stored = stored.map(|entry| self.with_times(entry));
-            return Ok(Swap::Refused { stored });
+            return Ok(Swap::Rejected { stored });
         }
         *self.written_at.lock() = at;
         Ok(Swap::Written { at })

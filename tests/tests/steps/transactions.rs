@@ -3,7 +3,7 @@
 use axum::{Extension, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    Builder, MemoryStore, Settings, Tx, idempotent,
+    MemoryStore, RuntimeBuilder, Settings, Tx, idempotent,
     operator::{Decision, StepKind},
     steps::StepErrorKind,
 };
@@ -23,6 +23,7 @@ macro_rules! databases {
     ($($promise:ident,)+) => {$(
         mod $promise {
             #[tokio::test]
+            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
             async fn postgres() {
                 super::$promise::<sqlx::Postgres>(super::Database::new().await).await;
             }
@@ -117,7 +118,7 @@ async fn a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt<DB: Backend
         ),
         (
             shop.replica_with(|attempt| purchase::<DB>(attempt, End::UnreadableResult)),
-            Some("500 runtime-missing"),
+            Some("500 misconfigured"),
         ),
     ] {
         assert_eq!(tokio::spawn(failing.pay()).await.ok().as_deref(), expected);
@@ -149,7 +150,7 @@ async fn a_transaction_that_is_ended_by_hand_stores_no_result<DB: Backend>(datab
         shop.replica_with(|attempt| purchase::<DB>(attempt, End::Statement("COMMIT"))),
     ] {
         let (log, _guard) = Log::begin();
-        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.pay().await, "500 misconfigured");
         assert_eq!(log.with("COMMIT or ROLLBACK").len(), 1);
         assert_eq!(replica.steps().await, "ordered: 1.0, charge: 5");
     }
@@ -158,6 +159,7 @@ async fn a_transaction_that_is_ended_by_hand_stores_no_result<DB: Backend>(datab
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_ignored_error_of_postgres_is_a_misuse_and_no_outage() {
     let database = Database::<Postgres>::new().await;
     let shop = database.shop();
@@ -165,7 +167,7 @@ async fn an_ignored_error_of_postgres_is_a_misuse_and_no_outage() {
         let outcome = purchase::<Postgres>(attempt, End::IgnoredError).await;
         outcome.inspect_err(|error| assert_eq!(error.kind(), StepErrorKind::Misuse))
     });
-    assert_eq!(failing.pay().await, "500 runtime-missing");
+    assert_eq!(failing.pay().await, "500 misconfigured");
     assert_eq!(failing.steps().await, "ordered: 1.0, charge: 5");
     assert_eq!(replica::<Postgres>(&shop).pay().await, "201");
     assert_eq!(database.events().await, "ordered, paid");
@@ -229,7 +231,7 @@ async fn a_transaction_needs_the_journal_in_its_database() {
         replica::<Sqlite>(&in_memory),
         replica::<Postgres>(&database.shop()),
     ] {
-        assert_eq!(replica.pay().await, "500 runtime-missing");
+        assert_eq!(replica.pay().await, "500 misconfigured");
         assert_eq!(replica.journals().await, []);
     }
     assert_eq!(log.with("the journal, which is not in").len(), 2);
@@ -245,7 +247,7 @@ async fn in_transaction<DB: Backend>(provider: Extension<Provider>, mut tx: Tx<D
 async fn operators_see_and_decide_the_store_for_transactions<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
     let store = database.store.clone();
-    let configure = move |builder: Builder| builder.transactions(store.clone());
+    let configure = move |builder: RuntimeBuilder| builder.transactions(store.clone());
     let same_store_twice = shop.with_builder(configure.clone()).replica();
     let shop = Shop::on(MemoryStore::new())
         .with_short_margin()

@@ -7,7 +7,8 @@ use axum::{
 };
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    IdempotencyLayer, IdempotencyRuntime, OnLostRun, OnceError, Verdict, idempotent,
+    IdempotencyLayer, IdempotencyRuntime, OnLostRun, Verdict, idempotent,
+    once::OnceError,
     operator::{Decision, StepKind},
 };
 use idempotent_tests::redis::RedisServer;
@@ -130,6 +131,7 @@ pub(crate) async fn once_keeps_its_retention_after_the_decision_no_effect(shop: 
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn without_journals_an_unknown_outcome_is_decided_by_id_but_not_listed() {
     let server = RedisServer::start();
     let shop = Shop::without_journals(&server)

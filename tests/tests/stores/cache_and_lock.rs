@@ -4,7 +4,7 @@ use std::{error::Error as _, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use idempotent_runtime::{
-    lock::{DistributedLock, Guard},
+    lock::{DistributedLock, LockGuard},
     store::{
         Cache, LockedStore, Record, Store, StoreError, StoreErrorKind, Token,
         claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
@@ -36,7 +36,7 @@ impl Replicas {
     }
 
     /// Takes the lock of the key that all tests here use.
-    async fn lock_key(&self) -> Box<dyn Guard> {
+    async fn lock_key(&self) -> Box<dyn LockGuard> {
         let (name, ttl) = (key(1).to_string(), Duration::from_secs(30));
         let guard = self.lock.lock.try_acquire(&name, ttl, Duration::ZERO).await;
         guard.unwrap().expect("the lock is free")

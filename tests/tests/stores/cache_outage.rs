@@ -3,9 +3,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use idempotent_runtime::{
-    OnStoreFailure, Settings, StoreHealth, lock::DistributedLock as _, store::LockedStore,
+    OnStoreFailure, Settings, lock::DistributedLock as _, operator::StoreHealth, store::LockedStore,
 };
-use idempotent_tests::service::{Replica, Service};
+use idempotent_tests::{
+    http::Outcome::Fresh,
+    service::{Replica, Service},
+};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use tokio::{
     runtime::Builder,
@@ -64,7 +67,7 @@ async fn a_cache_or_a_lock_that_hangs_delays_only_the_first_request() {
                 .spawn_with("/", &n.to_string(), "tea")
                 .await
                 .unwrap();
-            assert_eq!(reply.outcome(), (201, false));
+            reply.assert_fresh(201);
             // The first request waits for its claim, and for a probe of the store.
             let limit = if n == 0 {
                 Duration::from_secs(3)
@@ -82,7 +85,7 @@ async fn a_cache_or_a_lock_that_hangs_delays_only_the_first_request() {
         }
         calls(&shop).work();
         until_guarded(&replica).await;
-        assert_eq!(replica.send("/", "tea").await.outcome(), (201, false));
+        replica.send("/", "tea").await.assert_fresh(201);
         assert_eq!(replica.guarded(), [vec![false; 20], vec![true]].concat());
     }
 }
@@ -92,7 +95,7 @@ async fn the_health_notices_a_failing_lock_before_a_request_does() {
     for hangs in [false, true] {
         let shop = Shop::new();
         let replica = shop.replica(OnStoreFailure::Open);
-        assert_eq!(replica.send("/", "tea").await.outcome(), (201, false));
+        replica.send("/", "tea").await.assert_fresh(201);
         assert!(replica.runtime.health().await.is_guarded());
         if hangs {
             shop.lock.acquires.hang();
@@ -112,11 +115,11 @@ async fn the_health_notices_a_failing_lock_before_a_request_does() {
 /// key.
 #[tokio::test(start_paused = true)]
 async fn a_busy_lock_is_no_outage() {
-    for (seconds, outcome) in [(4, (201, false)), (60, (409, false))] {
+    for (seconds, outcome) in [(4, Fresh(201)), (60, Fresh(409))] {
         let shop = Shop::new();
         let replica = shop.replica(OnStoreFailure::Open);
         // The lock has the name of the record.
-        assert_eq!(replica.send("/", "tea").await.outcome(), (201, false));
+        replica.send("/", "tea").await.assert_fresh(201);
         let name = shop.cache.keys().pop().unwrap();
         shop.cache.write(&name, "", Duration::ZERO);
         let ttl = Duration::from_secs(seconds);
@@ -130,7 +133,7 @@ async fn a_busy_lock_is_no_outage() {
         assert_eq!(reply.outcome(), outcome);
         // The waiting time of a request is 5 seconds.
         assert_eq!(start.elapsed().as_secs(), seconds.min(5));
-        if outcome.0 == 409 {
+        if outcome == Fresh(409) {
             assert_eq!(reply.problem(), "urn:idempotency:in-flight");
         }
     }

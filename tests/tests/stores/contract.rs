@@ -7,7 +7,7 @@ use idempotent_runtime::{
     MemoryStore, PostgresStore, RedisStore, SqliteStore,
     lock::{InProcessLock, StripedLock},
     store::{Cache, LockedStore, RedisCache, Store, StoreError, WhenFull},
-    testing::{self, Faulty, LeasedStore},
+    testing::{self, FaultyStore, LeasedStore},
 };
 use idempotent_tests::{postgres::PostgresDatabase, redis::RedisServer, sqlite::SqliteFile};
 
@@ -16,7 +16,7 @@ use crate::faulty_cache::MapCache;
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn memory() {
     testing::contract(async || MemoryStore::new()).await;
-    testing::contract(async || MemoryStore::new().when_full(WhenFull::Refuse)).await;
+    testing::contract(async || MemoryStore::new().when_full(WhenFull::Reject)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -29,7 +29,7 @@ async fn a_store_that_is_chosen_at_run_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn leased() {
     testing::contract(async || LeasedStore::new()).await;
-    testing::contract(async || Faulty::new(LeasedStore::new()).awaiting()).await;
+    testing::contract(async || FaultyStore::new(LeasedStore::new()).yielding()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -41,6 +41,7 @@ async fn cache_and_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn redis() {
     let server = RedisServer::start();
     let store = RedisStore::connect(&server.url(), "tests").await.unwrap();
@@ -48,6 +49,7 @@ async fn redis() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn redis_cache_and_lock() {
     let server = RedisServer::start();
     let cache = async || RedisCache::connect(&server.url(), "tests").await.unwrap();
@@ -58,6 +60,7 @@ async fn redis_cache_and_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn postgres() {
     let database = PostgresDatabase::new().await;
     PostgresStore::migrate(&database.pool(1)).await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_tests::{
     http::{Reply, until},
-    service::{Replica, Service},
+    service::{Replica, Run, Service},
 };
 use tokio::{
     task::JoinHandle,
@@ -16,10 +16,8 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(crate) async fn a_retry_gets_the_first_response(service: Service) {
     let replicas = [service.replica(), service.replica()];
     let first = replicas[0].send("/", "tea").await;
-    assert_eq!(
-        (first.outcome(), first.text().as_str()),
-        ((201, false), "run 1")
-    );
+    first.assert_fresh(201);
+    assert_eq!(first.text().as_str(), "run 1");
     // The last replica starts after the first request has ended.
     for replica in [&replicas[0], &replicas[1], &service.replica()] {
         let mut retry = replica.send("/", "tea").await;
@@ -30,18 +28,21 @@ pub(crate) async fn a_retry_gets_the_first_response(service: Service) {
 }
 
 pub(crate) async fn duplicates_on_two_replicas_run_once(service: Service) {
-    let replicas = [0, 1].map(|_| service.replica().plan_others(300, 201));
+    let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(300)));
     let sent = send_to_all(&replicas, 40);
     assert_eq!(replays(sent, "run 1").await, 39);
     assert_eq!(service.runs.count(), 1);
 }
 
 pub(crate) async fn a_waiting_duplicate_gets_the_response_at_once(service: Service) {
-    let replicas = [service.replica().plan(500, 201), service.replica()];
+    let replicas = [
+        service.replica().next_run(Run::new().delay_ms(500)),
+        service.replica(),
+    ];
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     let duplicates = send_to_all(&replicas, 10);
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     let end = Instant::now();
     assert_eq!(replays(duplicates, "run 1").await, 10);
     assert!(
@@ -51,12 +52,12 @@ pub(crate) async fn a_waiting_duplicate_gets_the_response_at_once(service: Servi
     );
 }
 
-pub(crate) async fn a_duplicate_is_refused_when_its_waiting_time_is_over(service: Service) {
+pub(crate) async fn a_duplicate_is_rejected_when_its_waiting_time_is_over(service: Service) {
     let settings = service.settings.clone().wait(SECOND);
     let replicas = [0, 1].map(|_| {
         service
             .replica_with(settings.clone())
-            .plan_others(60_000, 201)
+            .other_runs(Run::new().delay_ms(60_000))
     });
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
@@ -75,7 +76,7 @@ pub(crate) async fn a_duplicate_is_refused_when_its_waiting_time_is_over(service
 /// Such a duplicate may find neither the running request nor its record if the store does not read
 /// both at once.
 pub(crate) async fn a_duplicate_at_the_end_of_a_run_does_not_run(service: Service) {
-    let replicas = [0, 1].map(|_| service.replica().plan_others(100, 201));
+    let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(100)));
     for round in 0..10 {
         let keys: Vec<_> = (0..20).map(|n| format!("{round}-{n}")).collect();
         let mut sent: Vec<_> = keys
@@ -96,38 +97,41 @@ pub(crate) async fn a_duplicate_at_the_end_of_a_run_does_not_run(service: Servic
 }
 
 pub(crate) async fn requests_with_other_keys_do_not_wait(service: Service) {
-    let replicas = [0, 1].map(|_| service.replica().plan_others(500, 201));
+    let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(500)));
     let start = Instant::now();
     let sent: Vec<_> = (0..50)
         .map(|n| replicas[n % 2].spawn_with("/", &n.to_string(), "tea"))
         .collect();
     for reply in sent {
-        assert_eq!(reply.await.unwrap().outcome(), (201, false));
+        reply.await.unwrap().assert_fresh(201);
     }
     // One after another they would take 25 seconds.
     assert!(start.elapsed() < SECOND * 5, "{:?}", start.elapsed());
 }
 
-pub(crate) async fn another_body_is_refused(service: Service) {
+pub(crate) async fn another_body_is_rejected(service: Service) {
     let json = r#"{"a":1,"b":2}"#;
     let replicas = [service.replica(), service.replica()];
-    assert_eq!(replicas[0].send("/", json).await.outcome(), (201, false));
+    replicas[0].send("/", json).await.assert_fresh(201);
     for replica in &replicas {
         // The bytes of the body count, and not its meaning.
         for other in [r#"{"b":2,"a":1}"#, r#"{"a":1, "b":2}"#, r#"{"a":99}"#, ""] {
             let reply = replica.send("/", other).await;
-            assert_eq!(reply.outcome(), (422, false));
+            reply.assert_fresh(422);
             assert_eq!(reply.problem(), "urn:idempotency:key-reused");
             assert_eq!(reply.headers["content-type"], "application/problem+json");
             assert!(!reply.headers.contains_key("retry-after"));
         }
-        assert_eq!(replica.send("/", json).await.outcome(), (201, true));
+        replica.send("/", json).await.assert_replayed(201);
     }
     assert_eq!(service.runs.count(), 1);
 }
 
-pub(crate) async fn another_body_is_refused_while_the_first_request_is_running(service: Service) {
-    let replicas = [service.replica().plan(1000, 201), service.replica()];
+pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(service: Service) {
+    let replicas = [
+        service.replica().next_run(Run::new().delay_ms(1000)),
+        service.replica(),
+    ];
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     for replica in &replicas {
@@ -138,15 +142,15 @@ pub(crate) async fn another_body_is_refused_while_the_first_request_is_running(s
     }
     assert!(
         !first.is_finished(),
-        "the refusal did not wait for the first request"
+        "the rejection did not wait for the first request"
     );
     // Duplicates whose clients leave do not disturb the first request either.
     let leaving = send_to_all(&replicas, 2);
     sleep(Duration::from_millis(100)).await;
     leaving.iter().for_each(JoinHandle::abort);
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     for replica in &replicas {
-        assert_eq!(replica.send("/", "tea").await.outcome(), (201, true));
+        replica.send("/", "tea").await.assert_replayed(201);
         assert_eq!(
             replica.send("/", "coffee").await.problem(),
             "urn:idempotency:key-reused"

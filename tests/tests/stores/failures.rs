@@ -3,66 +3,82 @@
 
 use idempotent_runtime::testing::{Fault, Operation};
 use idempotent_tests::{
-    http::until,
-    service::{LEASE, PANIC, Service},
+    http::{
+        Outcome::{Fresh, Replayed},
+        until,
+    },
+    service::{LEASE, Run, Service},
 };
 use tokio::time::Instant;
 
 use crate::duplicates::{replays, send_to_all};
 
 pub(crate) async fn a_failure_frees_the_key(service: Service) {
-    let replicas = [0, 1].map(|_| service.replica().plan(0, 502).plan(0, 400));
+    let replicas = [0, 1].map(|_| {
+        service
+            .replica()
+            .next_run(Run::new().status(502))
+            .next_run(Run::new().status(400))
+    });
     let start = Instant::now();
     for (replica, status) in [(0, 502), (1, 502), (0, 400), (1, 400)] {
-        assert_eq!(
-            replicas[replica].send("/", "tea").await.outcome(),
-            (status, false)
-        );
+        replicas[replica]
+            .send("/", "tea")
+            .await
+            .assert_fresh(status);
     }
     // Another request may use the key now.
-    assert_eq!(
-        replicas[0].send("/", "coffee").await.outcome(),
-        (201, false)
-    );
+    replicas[0].send("/", "coffee").await.assert_fresh(201);
     assert!(
         start.elapsed() < LEASE / 2,
         "a retry has waited {:?}",
         start.elapsed()
     );
-    assert_eq!(replicas[1].send("/", "coffee").await.outcome(), (201, true));
+    replicas[1].send("/", "coffee").await.assert_replayed(201);
     assert_eq!(service.runs.count(), 5);
 }
 
 pub(crate) async fn a_panic_frees_the_key(service: Service) {
-    let replicas = [service.replica().plan(10, PANIC), service.replica()];
+    let replicas = [
+        service.replica().next_run(Run::new().delay_ms(10).panics()),
+        service.replica(),
+    ];
     assert!(replicas[0].spawn("/", "tea").await.unwrap_err().is_panic());
     let start = Instant::now();
-    assert_eq!(replicas[1].send("/", "tea").await.outcome(), (201, false));
+    replicas[1].send("/", "tea").await.assert_fresh(201);
     assert!(
         start.elapsed() < LEASE / 2,
         "the retry has waited {:?}",
         start.elapsed()
     );
-    assert_eq!(replicas[0].send("/", "tea").await.outcome(), (201, true));
+    replicas[0].send("/", "tea").await.assert_replayed(201);
 }
 
 pub(crate) async fn after_a_failure_one_waiting_duplicate_runs(service: Service) {
-    let replicas =
-        [service.replica().plan(500, 502), service.replica()].map(|one| one.plan_others(100, 201));
+    let replicas = [
+        service
+            .replica()
+            .next_run(Run::new().delay_ms(500).status(502)),
+        service.replica(),
+    ]
+    .map(|one| one.other_runs(Run::new().delay_ms(100)));
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     let duplicates = send_to_all(&replicas, 10);
-    assert_eq!(first.await.unwrap().outcome(), (502, false));
+    first.await.unwrap().assert_fresh(502);
     assert_eq!(replays(duplicates, "run 2").await, 9);
     assert_eq!(service.runs.count(), 2);
 }
 
 pub(crate) async fn the_handler_finishes_when_its_client_leaves(service: Service) {
-    let replicas = [service.replica().plan(500, 201), service.replica()];
+    let replicas = [
+        service.replica().next_run(Run::new().delay_ms(500)),
+        service.replica(),
+    ];
     let first = replicas[0].spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     first.abort();
-    assert_eq!(replicas[1].send("/", "tea").await.outcome(), (201, true));
+    replicas[1].send("/", "tea").await.assert_replayed(201);
     assert_eq!((service.runs.count(), service.effects.count()), (1, 1));
 }
 
@@ -71,19 +87,16 @@ pub(crate) async fn a_lost_answer_to_a_claim_costs_nothing(service: Service) {
     let replicas = [service.replica(), service.replica()];
     replicas[0].link.next(Operation::Claim, Fault::LoseReply);
     let start = Instant::now();
-    assert_eq!(
-        replicas[0].send("/closed", "tea").await.outcome(),
-        (201, false)
-    );
+    replicas[0].send("/closed", "tea").await.assert_fresh(201);
     assert!(
         start.elapsed() < LEASE / 2,
         "the request has waited {:?}",
         start.elapsed()
     );
-    assert_eq!(
-        replicas[1].send("/closed", "tea").await.outcome(),
-        (201, true)
-    );
+    replicas[1]
+        .send("/closed", "tea")
+        .await
+        .assert_replayed(201);
 }
 
 pub(crate) async fn a_response_that_could_not_be_stored_is_stored_later(service: Service) {
@@ -92,12 +105,12 @@ pub(crate) async fn a_response_that_could_not_be_stored_is_stored_later(service:
         let key = format!("{fault:?}");
         replicas[0].link.next(Operation::Complete, fault);
         let first = replicas[0].spawn_with("/", &key, "tea").await.unwrap();
-        assert_eq!(first.outcome(), (201, false), "{fault:?}");
+        assert_eq!(first.outcome(), Fresh(201), "{fault:?}");
         for replica in [&replicas[1], &replicas[0]] {
             let retry = replica.spawn_with("/", &key, "tea").await.unwrap();
             assert_eq!(
                 (retry.outcome(), &retry.body),
-                ((201, true), &first.body),
+                (Replayed(201), &first.body),
                 "{fault:?}"
             );
         }

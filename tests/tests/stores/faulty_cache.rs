@@ -13,7 +13,7 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use idempotent_runtime::{
-    lock::{DistributedLock, Guard, InProcessLock},
+    lock::{DistributedLock, InProcessLock, LockGuard},
     store::{Cache, StoreError},
 };
 use parking_lot::Mutex;
@@ -128,7 +128,7 @@ impl DistributedLock for FaultyLock {
         key: &str,
         ttl: Duration,
         wait: Duration,
-    ) -> Result<Option<Box<dyn Guard>>, StoreError> {
+    ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
         self.acquires.call().await?;
         self.lock.try_acquire(key, ttl, wait).await
     }

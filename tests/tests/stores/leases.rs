@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use idempotent_runtime::testing::Fault;
-use idempotent_tests::{http::until, service::Service};
+use idempotent_tests::{
+    http::until,
+    service::{Run, Service},
+};
 use tokio::time::{Instant, sleep};
 
 /// The shortest lease that a service can have.
@@ -12,26 +15,31 @@ const LEASE: Duration = Duration::from_secs(1);
 pub(crate) async fn a_handler_may_run_longer_than_its_lease(service: Service) {
     let settings = service.settings.clone().lease(LEASE);
     let replicas = [0, 1].map(|_| service.replica_with(settings.clone()));
-    let first = replicas[0].clone().plan(2500, 201).spawn("/", "tea");
+    let first = replicas[0]
+        .clone()
+        .next_run(Run::new().delay_ms(2500))
+        .spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     let duplicates = [replicas[0].spawn("/", "tea"), replicas[1].spawn("/", "tea")];
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
     for duplicate in duplicates {
-        assert_eq!(duplicate.await.unwrap().outcome(), (201, true));
+        duplicate.await.unwrap().assert_replayed(201);
     }
     assert_eq!(service.runs.count(), 1);
 }
 
 pub(crate) async fn a_dead_replica_frees_its_key_after_the_lease(service: Service) {
     let settings = service.settings.clone().lease(LEASE);
-    let dying = service.replica_with(settings.clone()).plan(60_000, 201);
+    let dying = service
+        .replica_with(settings.clone())
+        .next_run(Run::new().delay_ms(60_000));
     let start = Instant::now();
     let lost = dying.spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
     lost.abort();
     let living = service.replica_with(settings);
-    assert_eq!(living.send("/", "tea").await.outcome(), (201, false));
+    living.send("/", "tea").await.assert_fresh(201);
     let waited = start.elapsed();
     assert!(
         (LEASE..LEASE * 4).contains(&waited),
@@ -44,8 +52,12 @@ pub(crate) async fn a_dead_replica_frees_its_key_after_the_lease(service: Servic
 /// then the run of the first one fails.
 pub(crate) async fn a_late_failure_does_not_free_the_key_of_another_run(service: Service) {
     let settings = service.settings.clone().lease(LEASE);
-    let one = service.replica_with(settings.clone()).plan(2000, 502);
-    let two = service.replica_with(settings).plan(1500, 201);
+    let one = service
+        .replica_with(settings.clone())
+        .next_run(Run::new().delay_ms(2000).status(502));
+    let two = service
+        .replica_with(settings)
+        .next_run(Run::new().delay_ms(1500));
     let failing = one.spawn("/", "tea");
     until(|| service.runs.count() == 1).await;
     one.link.down(Fault::Fail);
@@ -56,9 +68,7 @@ pub(crate) async fn a_late_failure_does_not_free_the_key_of_another_run(service:
     sleep(LEASE / 10).await;
     let third = two.spawn("/", "tea");
     let (second, third) = (second.await.unwrap(), third.await.unwrap());
-    assert_eq!(
-        (second.outcome(), third.outcome()),
-        ((201, false), (201, true))
-    );
+    second.assert_fresh(201);
+    third.assert_replayed(201);
     assert_eq!((service.runs.count(), second.body), (2, third.body));
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use idempotent_runtime::{
-    lock::{DistributedLock, Guard, InProcessLock, StripedLock},
+    lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
     store::{LockedStore, Token},
 };
 use idempotent_tests::{
@@ -28,7 +28,7 @@ use crate::faulty_cache::MapCache;
 const TTL: Duration = Duration::from_mins(10);
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-async fn acquire(lock: &impl DistributedLock, key: &str) -> Option<Box<dyn Guard>> {
+async fn acquire(lock: &impl DistributedLock, key: &str) -> Option<Box<dyn LockGuard>> {
     lock.try_acquire(key, TTL, Duration::ZERO).await.unwrap()
 }
 

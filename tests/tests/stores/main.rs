@@ -30,11 +30,11 @@ idempotent_tests::stores! {
         duplicates::a_retry_gets_the_first_response,
         duplicates::duplicates_on_two_replicas_run_once,
         duplicates::a_waiting_duplicate_gets_the_response_at_once,
-        duplicates::a_duplicate_is_refused_when_its_waiting_time_is_over,
+        duplicates::a_duplicate_is_rejected_when_its_waiting_time_is_over,
         duplicates::a_duplicate_at_the_end_of_a_run_does_not_run,
         duplicates::requests_with_other_keys_do_not_wait,
-        duplicates::another_body_is_refused,
-        duplicates::another_body_is_refused_while_the_first_request_is_running,
+        duplicates::another_body_is_rejected,
+        duplicates::another_body_is_rejected_while_the_first_request_is_running,
         failures::a_failure_frees_the_key,
         failures::a_panic_frees_the_key,
         failures::after_a_failure_one_waiting_duplicate_runs,
@@ -46,7 +46,7 @@ idempotent_tests::stores! {
         once::work_without_a_readable_result_does_not_run_again,
         once::work_finishes_when_its_caller_leaves,
         once::a_limited_wait_ends,
-        unknown_outcome::an_unknown_outcome_is_refused_until_it_is_decided,
+        unknown_outcome::an_unknown_outcome_is_rejected_until_it_is_decided,
         unknown_outcome::a_request_that_had_no_effect_can_run_again,
     }
 

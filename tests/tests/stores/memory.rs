@@ -7,6 +7,7 @@ use idempotent_runtime::{
     store::{Claim, Entry, Put, Record, Store, StoreErrorKind, Token, WhenFull},
 };
 use idempotent_tests::{
+    http::Outcome,
     service::Service,
     store::{HOUR, fingerprint, key, record},
 };
@@ -83,10 +84,10 @@ async fn a_record_that_needs_most_of_the_store_is_kept_without_its_response() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_store_that_refuses_still_stores_the_responses_of_running_requests() {
+async fn a_full_store_that_rejects_still_stores_the_responses_of_running_requests() {
     let store = MemoryStore::new()
         .max_bytes(MIB)
-        .when_full(WhenFull::Refuse);
+        .when_full(WhenFull::Reject);
     let token = Token::unique();
     for n in 0..100 {
         store.put(&key(n), claim(token), HOUR).await.unwrap();
@@ -159,11 +160,11 @@ async fn an_idle_service_frees_its_memory() {
 }
 
 #[tokio::test]
-async fn a_full_store_refuses_new_requests_and_replays_old_ones() {
+async fn a_full_store_rejects_new_requests_and_replays_old_ones() {
     let limit = 256 * 1024;
     let store = MemoryStore::new()
         .max_bytes(limit)
-        .when_full(WhenFull::Refuse);
+        .when_full(WhenFull::Reject);
     let service = Service::on([store.clone()]);
     let replica = service.replica();
     for n in 0..10_000 {
@@ -238,10 +239,13 @@ async fn metrics_show_how_full_the_store_is_and_how_long_it_keeps_records() {
 async fn a_store_may_have_no_limit() {
     let store = MemoryStore::new()
         .max_bytes(usize::MAX)
-        .when_full(WhenFull::Refuse);
+        .when_full(WhenFull::Reject);
     let replica = Service::on([store]).replica();
     for is_replay in [false, true] {
-        assert_eq!(replica.send("/", "tea").await.outcome(), (201, is_replay));
+        assert_eq!(
+            replica.send("/", "tea").await.outcome(),
+            Outcome::new(201, is_replay)
+        );
     }
 }
 

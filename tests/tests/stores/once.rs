@@ -3,7 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use axum::{Extension, Json, Router, routing::post as on_post};
-use idempotent_runtime::{OnceError, idempotent};
+use idempotent_runtime::{idempotent, once::OnceError};
 use idempotent_tests::{
     http::{Runs, post, send, until},
     service::{LEASE, Service},

@@ -1,4 +1,4 @@
-//! A request that may have taken effect is refused until somebody has found out.
+//! A request that may have taken effect is rejected until somebody has found out.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{Runs, keyed, send, until},
-    service::{Replica, Service},
+    service::{Replica, Run, Service},
     wait::eventually,
 };
 use serde_json::json;
@@ -73,12 +73,12 @@ async fn decide(replica: &Replica, route: &str, decision: Decision) -> OpenJourn
     journal
 }
 
-pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_decided(service: Service) {
+pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: Service) {
     let (one, two, runs) = (replica(&service), replica(&service), Runs::default());
     let pay = async |replica| send(&app(replica, &runs), keyed("/payments/7", "k", "")).await;
     let find = async || two.runtime.find(None, ROUTE, "k").await.unwrap();
     assert_eq!(find().await, None);
-    assert_eq!(pay(&one).await.outcome(), (504, false));
+    pay(&one).await.assert_fresh(504);
     for _ in 0..2 {
         assert_eq!(pay(&two).await.problem(), "urn:idempotency:outcome-unknown");
     }
@@ -98,10 +98,8 @@ pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_decided(service: S
         .unwrap_or_else(|ahead| ahead.duration());
     assert!(age < Duration::from_mins(1), "{age:?}");
     let reply = pay(&one).await;
-    assert_eq!(
-        (reply.outcome(), &*reply.text()),
-        ((201, true), r#"{"payment":7}"#)
-    );
+    reply.assert_replayed(201);
+    assert_eq!(reply.text(), r#"{"payment":7}"#);
     assert_eq!(reply.headers["content-type"], "application/json");
     let again = two
         .runtime
@@ -123,7 +121,10 @@ pub(crate) async fn an_unknown_outcome_is_refused_until_it_is_decided(service: S
 
 /// The replica dies while it runs a handler with `on_lost_run = "unknown"`.
 pub(crate) async fn the_outcome_of_a_dead_replica_can_be_decided(service: Service) {
-    let (dying, living) = (replica(&service).plan(60_000, 201), replica(&service));
+    let (dying, living) = (
+        replica(&service).next_run(Run::new().delay_ms(60_000)),
+        replica(&service),
+    );
     let lost = dying.spawn("/unknown", "tea");
     until(|| service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
@@ -138,13 +139,14 @@ pub(crate) async fn the_outcome_of_a_dead_replica_can_be_decided(service: Servic
     };
     decide(&living, "POST /unknown", paid).await;
     let reply = living.send("/unknown", "tea").await;
-    assert_eq!((reply.outcome(), &*reply.text()), ((201, true), "7"));
+    reply.assert_replayed(201);
+    assert_eq!(reply.text(), "7");
 }
 
 pub(crate) async fn a_request_that_had_no_effect_can_run_again(service: Service) {
     let (one, runs) = (replica(&service), Runs::default());
     let pay = async || send(&app(&one, &runs), keyed("/payments/7", "k", "")).await;
-    assert_eq!(pay().await.outcome(), (504, false));
+    pay().await.assert_fresh(504);
     decide(&one, ROUTE, Decision::NoEffect).await;
     assert_eq!(pay().await.text(), "run 2");
 }

@@ -14,8 +14,7 @@ use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use idempotent_runtime::{
-    StorageKey,
-    store::{Entry, Fingerprint, Put, Record, Store, StoreError, Token},
+    store::{Entry, Fingerprint, Put, Record, StorageKey, Store, StoreError, Token},
     testing::{self, LeasedStore},
 };
 use tokio::{task, time::sleep};
@@ -27,7 +26,7 @@ enum Flaw {
     ClaimReplacesClaimOfRetry,
     ClaimReplacesRecord,
     ClaimIsNotRenewed,
-    OwnClaimIsRefused,
+    OwnClaimIsRejected,
     RecordNeedsOwnClaim,
     RecordNeedsAnyClaim,
     RecordReplacesRecord,
@@ -40,7 +39,7 @@ enum Flaw {
     LifetimeTooShort,
     LifetimeWithoutEnd,
     LeaseWithoutEnd,
-    ZeroLifetimeIsRefused,
+    ZeroLifetimeIsRejected,
     PurgeDeletesAll,
     ReadsBeforeItWrites,
     LockIsNotReleased,
@@ -74,7 +73,7 @@ const FOUND: [(Flaw, &str); 30] = [
         "a request renews its claim. Soon afterwards the key is read: ",
     ),
     (
-        Flaw::OwnClaimIsRefused,
+        Flaw::OwnClaimIsRejected,
         "the first request's claim while the first request's claim",
     ),
     (
@@ -91,7 +90,7 @@ const FOUND: [(Flaw, &str); 30] = [
     ),
     (
         Flaw::RecordIsProlonged,
-        "must not prolong the lifetime. Later the key is read: ",
+        "must not extend the lifetime. Later the key is read: ",
     ),
     (
         Flaw::ReplacedClaimIsHidden,
@@ -125,7 +124,10 @@ const FOUND: [(Flaw, &str); 30] = [
         Flaw::LeaseWithoutEnd,
         "a short lease and a long lifetime. Later the key is read: ",
     ),
-    (Flaw::ZeroLifetimeIsRefused, "the store failed: no lifetime"),
+    (
+        Flaw::ZeroLifetimeIsRejected,
+        "the store failed: no lifetime",
+    ),
     (
         Flaw::PurgeDeletesAll,
         "a claim with a short lifetime. Soon afterwards the key is read: ",
@@ -227,7 +229,7 @@ impl Store for Flawed {
             {
                 self.store.clear();
                 self.store.put(key, entry, lifetime).await?;
-                return Ok(Put::Refused {
+                return Ok(Put::Rejected {
                     stored: old.clone(),
                 });
             }
@@ -236,15 +238,15 @@ impl Store for Flawed {
                     replaced: Some(claim.token),
                 });
             }
-            (Flaw::OwnClaimIsRefused, Entry::Claim(_), Some(old @ Entry::Claim(_))) if is_own => {
-                return Ok(Put::Refused {
+            (Flaw::OwnClaimIsRejected, Entry::Claim(_), Some(old @ Entry::Claim(_))) if is_own => {
+                return Ok(Put::Rejected {
                     stored: old.clone(),
                 });
             }
             (Flaw::RecordNeedsOwnClaim, Entry::Record { .. }, Some(old @ Entry::Claim(_)))
                 if !is_own =>
             {
-                return Ok(Put::Refused {
+                return Ok(Put::Rejected {
                     stored: old.clone(),
                 });
             }
@@ -300,7 +302,7 @@ impl Flawed {
             (Flaw::LifetimeTooShort, _) => *lifetime /= 4,
             (Flaw::LifetimeWithoutEnd, _) => *lifetime = Duration::MAX,
             (Flaw::LeaseWithoutEnd, Entry::Claim(claim)) => claim.lease = Duration::MAX,
-            (Flaw::ZeroLifetimeIsRefused, _) if lifetime.is_zero() => {
+            (Flaw::ZeroLifetimeIsRejected, _) if lifetime.is_zero() => {
                 return Err(StoreError::unavailable("no lifetime"));
             }
             (Flaw::LockIsNotReleased, _) => {
@@ -321,7 +323,7 @@ impl Flawed {
             (Flaw::ReplacedClaimIsHidden, Put::Written { replaced }, _) => *replaced = None,
             (
                 Flaw::FingerprintOfAsker,
-                Put::Refused {
+                Put::Rejected {
                     stored: Entry::Claim(stored),
                 },
                 Entry::Claim(asker),

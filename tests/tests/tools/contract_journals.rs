@@ -5,10 +5,9 @@ use std::{panic::AssertUnwindSafe, time::Duration};
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use idempotent_runtime::{
-    StorageKey,
     store::{
         Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put, Result,
-        Store, StoreError, Swap, Token,
+        StorageKey, Store, StoreError, Swap, Token,
     },
     testing::{self, LeasedStore},
 };

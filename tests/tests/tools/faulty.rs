@@ -1,11 +1,10 @@
-//! `Faulty` makes exactly the chosen commands fail.
+//! `FaultyStore` makes exactly the chosen commands fail.
 
 use std::time::Duration;
 
 use idempotent_runtime::{
-    StorageKey,
-    store::{Claim, Entry, JournalEntry, JournalState, Put, Store, StoreError, Token},
-    testing::{Fault, Faulty, LeasedStore, Operation},
+    store::{Claim, Entry, JournalEntry, JournalState, Put, StorageKey, Store, StoreError, Token},
+    testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::store::{HOUR, fingerprint, key, record};
 use tokio::time::{Instant, sleep, timeout};
@@ -52,7 +51,7 @@ async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError
     }
 }
 
-async fn is_claimed(store: &Faulty<LeasedStore>, key: &StorageKey) -> bool {
+async fn is_claimed(store: &FaultyStore<LeasedStore>, key: &StorageKey) -> bool {
     let stored = store.store().get(key).await;
     matches!(stored, Ok(Some(Entry::Claim(_))))
 }
@@ -60,7 +59,7 @@ async fn is_claimed(store: &Faulty<LeasedStore>, key: &StorageKey) -> bool {
 #[tokio::test]
 async fn only_the_chosen_command_fails() {
     for chosen in Operation::ALL {
-        let store = Faulty::new(LeasedStore::new());
+        let store = FaultyStore::new(LeasedStore::new());
         store.next(chosen, Fault::Fail);
         let mut failed = Vec::new();
         for operation in Operation::ALL {
@@ -78,7 +77,7 @@ async fn only_the_chosen_command_fails() {
 
 #[tokio::test]
 async fn a_command_with_a_lost_reply_is_carried_out() {
-    let store = Faulty::new(LeasedStore::new()).awaiting();
+    let store = FaultyStore::new(LeasedStore::new()).yielding();
     store.pass(Operation::Probe);
     store.next(Operation::Claim, Fault::Fail);
     store.next(Operation::Claim, Fault::LoseReply);
@@ -90,7 +89,7 @@ async fn a_command_with_a_lost_reply_is_carried_out() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_command_is_carried_out_although_its_caller_gave_up() {
-    let store = Faulty::new(LeasedStore::new());
+    let store = FaultyStore::new(LeasedStore::new());
     let start = Instant::now();
     store.next(Operation::Claim, Fault::Delay(SECOND));
     send(&store, Operation::Claim).await.unwrap();
@@ -117,7 +116,7 @@ async fn a_late_command_is_carried_out_although_its_caller_gave_up() {
 
 #[tokio::test]
 async fn a_clone_controls_the_faults() {
-    let store = Faulty::new(LeasedStore::new());
+    let store = FaultyStore::new(LeasedStore::new());
     let used_by_service = store.clone();
     store.down(Fault::Fail);
     for operation in Operation::ALL {
@@ -140,7 +139,7 @@ async fn clones_of_a_leased_store_share_their_entries() {
     );
     let other = claim(Token::unique());
     let put = replica.put(&key(1), other.clone(), HOUR).await.unwrap();
-    assert!(matches!(put, Put::Refused { .. }));
+    assert!(matches!(put, Put::Rejected { .. }));
     store.clear();
     assert_eq!(replica.put(&key(1), other, HOUR).await.unwrap(), written);
 }

@@ -90,7 +90,7 @@ fn it_passes_everything_on_and_counts_round_trips() {
 }
 
 #[test]
-fn a_cut_closes_and_refuses_until_it_heals() {
+fn a_cut_closes_and_rejects_until_it_heals() {
     let (server, _) = echo();
     let proxy = Proxy::to(server);
     let mut client = Client::of(&proxy);

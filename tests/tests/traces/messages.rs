@@ -5,14 +5,14 @@ use std::{future::pending, time::Duration};
 use axum::{Router, extract::State, routing::post};
 use futures_util::future::join;
 use idempotent_runtime::{
-    MessageBusSettings, idempotent,
+    idempotent,
     messages::{
-        Consumer, Delivery, Event, InProcessBus, Inbox, Message, Nats, NatsPublisher, Outbox,
-        Publisher, RabbitMq, RabbitPublisher, Relay,
+        Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, Nats,
+        NatsPublisher, Outbox, Publisher, RabbitMq, RabbitPublisher, Relay,
     },
 };
 use idempotent_tests::{
-    http::{Embedded, Runs, keyed, send},
+    http::{InMemory, Runs, keyed, send},
     nats::NatsServer,
     rabbitmq::RabbitServer,
     sqlite::SqliteFile,
@@ -103,7 +103,7 @@ impl Shop {
         let routes = Router::new()
             .route("/publish", post(publish))
             .route("/statement", post(statement));
-        let app = Embedded::shared().on(routes.with_state(self.clone()));
+        let app = InMemory::shared().on(routes.with_state(self.clone()));
         let check = async {
             for route in ["/publish", "/statement"] {
                 let trace = Trace::of(send(&app, keyed(route, "key", ""))).await;
@@ -139,6 +139,7 @@ async fn a_delivery_and_its_retry_continue_the_trace_in_process() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_delivery_and_its_retry_continue_the_trace_over_rabbitmq() {
     let (file, server) = (SqliteFile::new(), RabbitServer::start());
     let shop = Shop::new(&file).await;
@@ -149,6 +150,7 @@ async fn a_delivery_and_its_retry_continue_the_trace_over_rabbitmq() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_delivery_and_its_retry_continue_the_trace_over_nats() {
     let (file, server) = (SqliteFile::new(), NatsServer::start(&[]));
     let shop = Shop::new(&file).await;

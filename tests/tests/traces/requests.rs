@@ -5,9 +5,9 @@ use std::time::Duration;
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyLayer, IdempotencyRuntime, Settings, Subject, idempotent,
-    testing::{Fault, Faulty, LeasedStore, Operation},
+    testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
-use idempotent_tests::http::{Embedded, hang_up, keyed, send};
+use idempotent_tests::http::{InMemory, hang_up, keyed, send};
 use opentelemetry::{
     Context, KeyValue,
     trace::{TraceContextExt as _, TraceId},
@@ -46,16 +46,16 @@ fn app(runtime: IdempotencyRuntime) -> Router {
         .layer(Extension(Subject::new("secret subject")))
 }
 
-fn faulty_app() -> (Router, Faulty<LeasedStore>) {
-    let store = Faulty::new(LeasedStore::new());
-    let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+fn faulty_app() -> (Router, FaultyStore<LeasedStore>) {
+    let store = FaultyStore::new(LeasedStore::new());
+    let builder = IdempotencyRuntime::builder(Caller::shared());
     (app(builder.store(store.clone()).build().unwrap()), store)
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_span_has_the_outcome_the_wait_and_the_id_but_no_data_of_the_client() {
     for route in ROUTES {
-        let runtime = Embedded::with(Caller::subject(), Settings::default()).runtime;
+        let runtime = InMemory::with(Caller::subject(), Settings::default()).runtime;
         let app = app(runtime.clone());
         let request = |body| send(&app, keyed(route, "secret-key", body));
         let trace = Trace::of(async {
@@ -88,7 +88,7 @@ async fn a_span_has_the_outcome_the_wait_and_the_id_but_no_data_of_the_client() 
 #[tokio::test(start_paused = true)]
 async fn a_retry_without_a_stored_body_is_rejected() {
     let settings = Settings::default().max_response_bytes(1);
-    let app = app(Embedded::with(Caller::shared(), settings).runtime);
+    let app = app(InMemory::with(Caller::shared(), settings).runtime);
     send(&app, keyed("/attribute", "key", "")).await;
     let trace = Trace::of(send(&app, keyed("/attribute", "key", ""))).await;
     let [span] = trace.spans(REQUEST).await;
@@ -117,7 +117,7 @@ async fn a_record_that_waits_for_the_store_keeps_no_span_open() {
 #[tokio::test(start_paused = true)]
 async fn a_disconnect_cancels_a_wait_but_the_span_of_a_run_continues() {
     for route in ROUTES {
-        let app = app(Embedded::shared().runtime);
+        let app = app(InMemory::shared().runtime);
         let trace = Trace::of(async {
             for _ in 0..2 {
                 hang_up(&app, keyed(route, "key", ""), Duration::from_millis(100)).await;
@@ -136,7 +136,7 @@ async fn a_disconnect_cancels_a_wait_but_the_span_of_a_run_continues() {
 #[tokio::test(start_paused = true)]
 async fn a_handler_records_fields_in_the_span_of_the_application() {
     for route in ROUTES {
-        let app = app(Embedded::shared().runtime);
+        let app = app(InMemory::shared().runtime);
         let trace = Trace::of(send(&app, keyed(route, "key", ""))).await;
         let [server] = trace.spans(SERVER).await;
         assert_eq!(field(&server, "customer"), "17");
@@ -147,7 +147,7 @@ async fn a_handler_records_fields_in_the_span_of_the_application() {
 async fn a_handler_without_another_span_runs_in_the_span_of_its_request() {
     install_subscriber();
     for route in ROUTES {
-        let reply = send(&app(Embedded::shared().runtime), keyed(route, "key", "")).await;
+        let reply = send(&app(InMemory::shared().runtime), keyed(route, "key", "")).await;
         let trace = Trace(TraceId::from_hex(&reply.text()).unwrap());
         let [request] = trace.spans(REQUEST).await;
         let [work] = trace.spans("work").await;

@@ -46,7 +46,7 @@ async fn each_step_runs_in_a_child_span_with_its_outcome() {
         let file = SqliteFile::new();
         SqliteStore::migrate(&file.pool()).await.unwrap();
         let store = SqliteStore::new(file.pool(), "shop").await.unwrap();
-        let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+        let builder = IdempotencyRuntime::builder(Caller::shared());
         let app = Router::new()
             .route("/", handler)
             .layer(Extension(builder.store(store).build().unwrap()))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use idempotent_tests::{
-    http::until,
+    http::{Outcome::Fresh, until},
     postgres::{PostgresDatabase, proxied},
     proxy::{Proxy, Then},
 };
@@ -21,24 +21,26 @@ async fn behind_proxy(connections: u32) -> (Shop, Proxy, PostgresDatabase) {
     drop(join_all((0..connections).map(|_| pool.acquire())).await);
     for number in 0..10 {
         let reply = shop.order(&number.to_string(), "milk", "succeed").await;
-        assert_eq!(reply.outcome(), (201, false));
+        reply.assert_fresh(201);
     }
     until(|| pool.num_idle() == connections as usize).await;
     (shop, proxy, database)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn dead_connections_are_replaced_at_once() {
     let (shop, proxy, _database) = behind_proxy(2).await;
     proxy.strand();
     let keys = ["a", "b", "c", "d"];
     let orders = join_all(keys.map(|key| shop.order(key, "tea", "succeed")));
     let replies = timeout(Duration::from_secs(5), orders).await.unwrap();
-    assert!(replies.iter().all(|reply| reply.outcome() == (201, false)));
+    assert!(replies.iter().all(|reply| reply.outcome() == Fresh(201)));
     assert_eq!(shop.rows("tea").await, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
     let (shop, proxy, _database) = behind_proxy(1).await;
     proxy.lose_reply_to(b"COMMIT", Then::Hang);
@@ -46,13 +48,14 @@ async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
     assert_eq!(first.problem(), "urn:idempotency:store-unavailable");
     let again = shop.order("k", "tea", "succeed");
     let again = timeout(Duration::from_secs(5), again).await.unwrap();
-    assert_eq!(again.outcome(), (201, true));
+    again.assert_replayed(201);
     assert_eq!(shop.rows("tea").await, 1);
 }
 
 /// Otherwise each duplicate would wait for a time limit of its own, one after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn duplicates_are_refused_together() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn duplicates_are_rejected_together() {
     let (shop, proxy, _database) = behind_proxy(2).await;
     proxy.stall();
     let duplicates = join_all((0..20).map(|_| shop.order("k", "tea", "succeed")));
@@ -62,6 +65,7 @@ async fn duplicates_are_refused_together() {
 
 /// For example while `VACUUM FULL` locks the table.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_client_that_leaves_during_its_claim_blocks_no_place_in_the_pool() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(1);

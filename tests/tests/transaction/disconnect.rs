@@ -19,7 +19,7 @@ async fn a_transaction_is_committed_although_its_client_has_left(shop: Shop) {
     hang_up(&shop.app, request, Duration::from_millis(100)).await;
     let body = order("k", "tea", "succeed", 250);
     let again = idempotent_tests::http::send(&shop.app, body).await;
-    assert_eq!(again.outcome(), (201, true));
+    again.assert_replayed(201);
     assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
 }
 
@@ -43,6 +43,6 @@ async fn no_transaction_stays_open_whenever_a_client_leaves(shop: Shop) {
         let reply = shop
             .order(&format!("next-{number}"), "next", "succeed")
             .await;
-        assert_eq!(reply.outcome(), (201, false), "{}", reply.text());
+        reply.assert_fresh(201);
     }
 }

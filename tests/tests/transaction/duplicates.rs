@@ -2,7 +2,10 @@
 
 use axum::Router;
 use futures_util::future::join_all;
-use idempotent_tests::http::{Reply, send};
+use idempotent_tests::http::{
+    Outcome::{Fresh, Replayed},
+    Reply, send,
+};
 
 use crate::{
     on_both,
@@ -12,7 +15,7 @@ use crate::{
 on_both! {
     duplicates_in_one_process_run_once
     duplicates_in_two_processes_run_once
-    another_body_is_refused_while_the_first_request_is_running
+    another_body_is_rejected_while_the_first_request_is_running
     requests_with_other_keys_all_succeed
 }
 
@@ -28,7 +31,7 @@ async fn send_duplicates(apps: &[Router], count: usize) -> (usize, usize) {
             .filter(|reply| reply.outcome() == outcome)
             .count()
     };
-    (of((201, false)), of((201, true)))
+    (of(Fresh(201)), of(Replayed(201)))
 }
 
 async fn duplicates_in_one_process_run_once(shop: Shop) {
@@ -45,7 +48,7 @@ async fn duplicates_in_two_processes_run_once(shop: Shop) {
     assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
 }
 
-async fn another_body_is_refused_while_the_first_request_is_running(shop: Shop) {
+async fn another_body_is_rejected_while_the_first_request_is_running(shop: Shop) {
     let first = tokio::task::spawn({
         let app = shop.app.clone();
         async move { send(&app, order("k", "tea", "succeed", 1_000)).await }
@@ -55,9 +58,9 @@ async fn another_body_is_refused_while_the_first_request_is_running(shop: Shop) 
     assert_eq!(other.problem(), "urn:idempotency:key-reused");
     assert!(
         !first.is_finished(),
-        "the refusal did not wait for the first request"
+        "the rejection did not wait for the first request"
     );
-    assert_eq!(first.await.unwrap().outcome(), (201, false));
+    first.await.unwrap().assert_fresh(201);
 }
 
 async fn requests_with_other_keys_all_succeed(shop: Shop) {
@@ -66,6 +69,6 @@ async fn requests_with_other_keys_all_succeed(shop: Shop) {
         async move { send(&app, order(&key, "tea", "succeed", 200)).await }
     }))
     .await;
-    assert!(replies.iter().all(|reply| reply.outcome() == (201, false)));
+    assert!(replies.iter().all(|reply| reply.outcome() == Fresh(201)));
     assert_eq!(shop.rows("tea").await, 30);
 }

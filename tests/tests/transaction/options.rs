@@ -88,23 +88,16 @@ async fn an_event_and_what_it_changes_are_one_commit(shop: Shop) {
     let app = app(&shop);
     assert_eq!(deliver(&app, r#"["evt_1",false]"#).await.status, 400);
     assert_eq!(shop.rows("event").await, 0);
-    assert_eq!(
-        deliver(&app, r#"["evt_1",true]"#).await.outcome(),
-        (200, false)
-    );
-    assert_eq!(
-        deliver(&app, r#"["evt_1",false]"#).await.outcome(),
-        (200, true)
-    );
+    deliver(&app, r#"["evt_1",true]"#).await.assert_fresh(200);
+    deliver(&app, r#"["evt_1",false]"#)
+        .await
+        .assert_replayed(200);
     assert_eq!(shop.rows("event").await, 1);
 }
 
 async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
     let app = app(&shop);
-    assert_eq!(
-        send(&app, keyed("/pay", "k", "")).await.outcome(),
-        (504, false)
-    );
+    send(&app, keyed("/pay", "k", "")).await.assert_fresh(504);
     let again = send(&app, keyed("/pay", "k", "")).await;
     assert_eq!(
         (again.problem(), shop.rows("payment").await),
@@ -128,14 +121,14 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
         .decide(id, version().await.unwrap(), paid)
         .await
         .unwrap();
-    assert_eq!(
-        send(&app, keyed("/pay", "k", "")).await.outcome(),
-        (200, true)
-    );
+    send(&app, keyed("/pay", "k", ""))
+        .await
+        .assert_replayed(200);
 }
 
 /// The payment may have been made, although the rows of the handler are lost.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unknown_outcome_stays_if_the_transaction_cannot_commit() {
     let shop = Shop::postgres().await;
     for key in ["closed", "deferred"] {
@@ -160,6 +153,7 @@ async fn killed(mut tx: Tx<Postgres>, how: String) -> StatusCode {
 
 /// The database is gone when the handler ends, so the outcome can only be stored later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unknown_outcome_is_stored_after_an_outage() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 2);
@@ -168,10 +162,7 @@ async fn an_unknown_outcome_is_stored_after_an_outage() {
         .route("/pay", on_post(pay_and_cut))
         .layer(Extension(Arc::clone(&proxy)))
         .layer(Extension(shop.runtime.clone()));
-    assert_eq!(
-        send(&app, keyed("/pay", "k", "")).await.outcome(),
-        (504, false)
-    );
+    send(&app, keyed("/pay", "k", "")).await.assert_fresh(504);
     proxy.pass();
     while shop
         .runtime

@@ -14,8 +14,8 @@ on_both! {
 async fn a_retry_gets_the_committed_response(shop: Shop) {
     let first = shop.order("k", "tea", "succeed").await;
     let again = shop.order("k", "tea", "succeed").await;
-    assert_eq!(first.outcome(), (201, false));
-    assert_eq!(again.outcome(), (201, true));
+    first.assert_fresh(201);
+    again.assert_replayed(201);
     assert_eq!(first.body, again.body);
     assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
 
@@ -25,11 +25,11 @@ async fn a_retry_gets_the_committed_response(shop: Shop) {
 }
 
 async fn a_failure_leaves_neither_a_row_nor_a_record(shop: Shop) {
-    assert_eq!(shop.order("k", "tea", "refuse").await.status, 402);
+    assert_eq!(shop.order("k", "tea", "reject").await.status, 402);
     assert_eq!(shop.rows("tea").await, 0);
     // Another request may use the key now.
     let next = shop.order("k", "milk", "succeed").await;
-    assert_eq!(next.outcome(), (201, false));
+    next.assert_fresh(201);
     assert_eq!(shop.rows("milk").await, 1);
 }
 
@@ -37,13 +37,13 @@ async fn a_panic_leaves_neither_a_row_nor_a_record(shop: Shop) {
     assert_eq!(shop.order("k", "tea", "panic").await.status, 500);
     assert_eq!(shop.rows("tea").await, 0);
     let next = shop.order_until_settled("k", "milk").await;
-    assert_eq!(next.outcome(), (201, false));
+    next.assert_fresh(201);
     assert_eq!(shop.rows("milk").await, 1);
 }
 
 async fn a_savepoint_can_be_rolled_back(shop: Shop) {
     let reply = shop.order("k", "tea", "savepoint").await;
-    assert_eq!(reply.outcome(), (201, false));
+    reply.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 2);
 }
 
@@ -60,6 +60,6 @@ async fn another_process_replays_the_response(shop: Shop) {
     let next = shop.other_process().await;
     let again = idempotent_tests::http::send(&next, crate::shop::order("k", "tea", "succeed", 0));
     let again = again.await;
-    assert_eq!(again.outcome(), (201, true));
+    again.assert_replayed(201);
     assert_eq!(again.body, first.body);
 }

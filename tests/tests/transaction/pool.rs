@@ -15,6 +15,7 @@ use sqlx::postgres::PgPoolOptions;
 use crate::shop::{Shop, order};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn waiting_duplicates_need_no_connection() {
     let shop = Shop::on(PostgresDatabase::new().await, 5).await;
     let duplicates = join_all((0..50).map(|_| {
@@ -43,6 +44,7 @@ async fn waiting_duplicates_need_no_connection() {
 
 /// For example, the hook sets the tenant for which the connection writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_hooks_of_the_pool_run_for_each_transaction() {
     let database = PostgresDatabase::new().await;
     let prepared = Arc::new(AtomicUsize::new(0));
@@ -58,7 +60,7 @@ async fn the_hooks_of_the_pool_run_for_each_transaction() {
     let before = prepared.load(Relaxed);
     for number in 0..20 {
         let reply = shop.order(&number.to_string(), "tea", "succeed").await;
-        assert_eq!(reply.outcome(), (201, false));
+        reply.assert_fresh(201);
     }
     assert_eq!(prepared.load(Relaxed) - before, 20);
 }

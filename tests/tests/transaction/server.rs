@@ -10,6 +10,7 @@ use idempotent_tests::{
 use crate::shop::{Database, Shop, order, settled};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
     let shop = Shop::postgres().await;
     let Database::Postgres(pool) = &shop.database else {
@@ -35,11 +36,12 @@ async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
     let reply = cut.await.unwrap();
     assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
     let again = settled(|| send(&shop.app, order("k", "tea", "succeed", 500))).await;
-    assert_eq!(again.outcome(), (201, false));
+    again.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_that_fails_is_no_success() {
     let shop = Shop::postgres().await;
     let Database::Postgres(pool) = &shop.database else {
@@ -51,18 +53,16 @@ async fn a_commit_that_fails_is_no_success() {
     .execute(pool)
     .await
     .unwrap();
-    assert_eq!(
-        shop.order("a", "tea", "succeed").await.outcome(),
-        (201, false)
-    );
+    shop.order("a", "tea", "succeed").await.assert_fresh(201);
     let second = shop.order("b", "tea", "succeed").await;
     assert_eq!(second.problem(), "urn:idempotency:transaction-failed");
     let next = shop.order("b", "milk", "succeed").await;
-    assert_eq!(next.outcome(), (201, false));
+    next.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_run_once_with_serializable_transactions() {
     let shop = Shop::on(PostgresDatabase::isolated("serializable").await, 10).await;
     let replies = futures_util::future::join_all((0..20).map(|_| {
@@ -75,11 +75,12 @@ async fn duplicates_run_once_with_serializable_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_run_once_on_partitioned_tables() {
     for partitions in PARTITIONS {
         let shop = Shop::on(PostgresDatabase::partitioned(partitions).await, 10).await;
         for key in ["a", "b", "c", "d"] {
-            assert_eq!(shop.order(key, "tea", "refuse").await.status, 402);
+            assert_eq!(shop.order(key, "tea", "reject").await.status, 402);
             let replies = futures_util::future::join_all((0..5).map(|_| {
                 let app = shop.app.clone();
                 async move { send(&app, order(key, "tea", "succeed", 50)).await }
@@ -94,13 +95,11 @@ async fn duplicates_run_once_on_partitioned_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
     let mut server = PostgresServer::with(&[]);
     let shop = Shop::with_pool(server.pool(10)).await;
-    assert_eq!(
-        shop.order("a", "tea", "succeed").await.outcome(),
-        (201, false)
-    );
+    shop.order("a", "tea", "succeed").await.assert_fresh(201);
     let cut = tokio::task::spawn({
         let app = shop.app.clone();
         async move { send(&app, order("b", "milk", "succeed", 300)).await }
@@ -109,8 +108,8 @@ async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
     server.restart();
     assert!(cut.await.unwrap().status.is_server_error());
     let again = shop.order_until_settled("a", "tea").await;
-    assert_eq!(again.outcome(), (201, true));
+    again.assert_replayed(201);
     let again = settled(|| send(&shop.app, order("b", "milk", "succeed", 300))).await;
-    assert_eq!(again.outcome(), (201, false));
+    again.assert_fresh(201);
     assert_eq!((shop.rows("tea").await, shop.rows("milk").await), (1, 1));
 }

@@ -3,7 +3,10 @@
 use axum::http::StatusCode;
 use idempotent_runtime::Tx;
 use idempotent_tests::{
-    http::{Runs, send},
+    http::{
+        Outcome::{Fresh, Replayed},
+        Runs, send,
+    },
     log::Log,
 };
 
@@ -17,7 +20,7 @@ async fn records_can_be_in_another_store_than_transactions() {
         send(&app, order("k", "tea", "succeed", 0)).await.outcome(),
         send(&app, order("k", "tea", "succeed", 0)).await.outcome(),
     ];
-    assert_eq!(outcomes, [(201, false), (201, true)]);
+    assert_eq!(outcomes, [Fresh(201), Replayed(201)]);
     assert_eq!(shop.rows("tea").await, 1);
 }
 
@@ -26,7 +29,7 @@ async fn without_a_store_for_transactions_the_log_says_what_to_add() {
     let shop = Shop::sqlite().await;
     let (log, _guard) = Log::begin();
     let reply = send(&without_store(&shop), order("k", "tea", "succeed", 0)).await;
-    assert_eq!(reply.problem(), "urn:idempotency:runtime-missing");
+    assert_eq!(reply.problem(), "urn:idempotency:misconfigured");
     let errors = log.with("ERROR");
     assert!(
         errors[0].contains(".transactions(..)") && errors[0].contains("SQLite"),

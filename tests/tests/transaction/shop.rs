@@ -14,7 +14,7 @@ use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, Settings, SqliteStore, Tx, idempotent,
 };
 use idempotent_tests::{
-    http::{Embedded, Reply, Runs, keyed, post as request, send},
+    http::{InMemory, Reply, Runs, keyed, post as request, send},
     postgres::PostgresDatabase,
     sqlite::SqliteFile,
 };
@@ -38,7 +38,7 @@ pub(crate) struct Order {
 pub(crate) enum Then {
     #[default]
     Succeed,
-    Refuse,
+    Reject,
     Panic,
     /// Gives its `Tx` to a task that continues after the response.
     Spawn,
@@ -73,7 +73,7 @@ macro_rules! handler {
             let created = (StatusCode::CREATED, format!("{} {run}", order.item));
             match order.then {
                 Then::Succeed => {}
-                Then::Refuse => return StatusCode::PAYMENT_REQUIRED.into_response(),
+                Then::Reject => return StatusCode::PAYMENT_REQUIRED.into_response(),
                 Then::Panic => panic!("the test wants it"),
                 Then::Spawn => {
                     tokio::task::spawn(async move {
@@ -266,7 +266,7 @@ pub(crate) fn order(key: &str, item: &str, then: &str, millis: u64) -> axum::ext
 }
 
 async fn runtime(database: &Database) -> IdempotencyRuntime {
-    let builder = IdempotencyRuntime::builder().caller(Caller::shared());
+    let builder = IdempotencyRuntime::builder(Caller::shared());
     let builder = match database {
         Database::Postgres(pool) => {
             builder.store(PostgresStore::new(pool.clone(), "orders").await.unwrap())
@@ -300,8 +300,7 @@ pub(crate) async fn with_records_in_memory(shop: &Shop) -> Router {
     let Database::Sqlite(pool) = &shop.database else {
         panic!("the shop is on PostgreSQL")
     };
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
         .transactions(
             SqliteStore::new(pool.clone(), "transactions")
                 .await
@@ -314,7 +313,7 @@ pub(crate) async fn with_records_in_memory(shop: &Shop) -> Router {
 
 /// A service without a store for transactions.
 pub(crate) fn without_store(shop: &Shop) -> Router {
-    app(&shop.database, &Embedded::shared().runtime, &shop.runs)
+    app(&shop.database, &InMemory::shared().runtime, &shop.runs)
 }
 
 /// Calls the handler for SQLite as a function.

@@ -10,14 +10,14 @@ on_both! {
 async fn each_success_is_committed(shop: Shop) {
     for _ in 0..2 {
         let reply = shop.order_without_key("tea", "succeed").await;
-        assert_eq!(reply.outcome(), (201, false));
+        reply.assert_fresh(201);
     }
     assert_eq!(shop.rows("tea").await, 2);
 }
 
 async fn failures_are_rolled_back(shop: Shop) {
     let failed = "urn:idempotency:transaction-failed";
-    assert_eq!(shop.order_without_key("tea", "refuse").await.status, 402);
+    assert_eq!(shop.order_without_key("tea", "reject").await.status, 402);
     assert_eq!(shop.order_without_key("tea", "panic").await.status, 500);
     assert_eq!(
         shop.order_without_key("tea", "spawn").await.problem(),

@@ -12,9 +12,9 @@ pub struct Fixture {
     target: PathBuf,
 }
 
-/// What one command came to.
+/// The result of a command.
 pub struct Output {
-    /// Whether it ended well.
+    /// True if the command succeeded.
     pub success: bool,
     /// Its standard output.
     pub stdout: String,
@@ -23,11 +23,11 @@ pub struct Output {
 }
 
 impl Fixture {
-    /// Copies `fixtures/{name}` and the workspace's lock file to `target/fixtures/{name}`: as deep in the tree, so
-    /// that relative paths mean the same there.
+    /// Copies `fixtures/{name}` and the workspace's lock file to `target/fixtures/{name}`: as deep
+    /// in the tree, so that relative paths mean the same there.
     ///
     /// # Panics
-    /// Where a file cannot be copied.
+    /// If a file cannot be copied.
     pub fn new(name: &str) -> Self {
         let package = Path::new(env!("CARGO_MANIFEST_DIR"));
         let root = package.parent().expect("a workspace");
@@ -45,7 +45,7 @@ impl Fixture {
     /// Runs cargo in the package, without the network.
     ///
     /// # Panics
-    /// Where cargo cannot be started.
+    /// If cargo cannot be started.
     pub fn cargo(&self, arguments: &[&str]) -> Output {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let output = Command::new(cargo)

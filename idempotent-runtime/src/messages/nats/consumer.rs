@@ -30,7 +30,8 @@ use crate::{
     error::{Error, ErrorKind},
     messages::{
         broker::{
-            DELIVERY_LIMIT, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_PAUSE, MIN_PAUSE,
+            DELIVERY_LIMIT, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_BACKOFF,
+            MIN_BACKOFF,
         },
         consumer::Consumer,
         outcome::{Failure, Outcome},
@@ -68,8 +69,8 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Each [binding](Self::bind) has a durable pull consumer with a name such as
 /// `billing@events~order~placed`. A new one begins with the oldest event within 90 % of the
 /// [retention](crate::messages::Inbox::retention) of the inbox, so it repeats no event. The
-/// [`endpoint_prefix`](crate::MessageBusSettings::endpoint_prefix) comes before `billing` in all
-/// names.
+/// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix) comes before `billing`
+/// in all names.
 ///
 /// Missing streams are created on disk, with one replica and no limits. Existing streams and
 /// durable consumers are not changed. [The guide](crate::guide::messages#nats) says what to set in
@@ -84,14 +85,14 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 /// # What happens to a message
 ///
 /// A message is acknowledged after the transaction of its handler has committed. The setting
-/// [`prefetch`](crate::MessageBusSettings::prefetch) says how many messages are handled at the same
-/// time. The process holds up to this many messages for each binding, and for the retry stream.
-/// [The guide](crate::guide::messages#what-happens-to-a-message) describes retries, events without
-/// a handler, and outages of the database. In addition:
+/// [`prefetch`](crate::messages::MessageBusSettings::prefetch) says how many messages are handled
+/// at the same time. The process holds up to this many messages for each binding, and for the retry
+/// stream. [The guide](crate::guide::messages#what-happens-to-a-message) describes retries, events
+/// without a handler, and outages of the database. In addition:
 ///
 /// * **The handler takes long:** the process reports progress, so NATS does not deliver the message
 ///   to another replica.
-/// * **The message has no [id](Self::message_id):** it becomes a dead letter at once.
+/// * **The message has no [id](Self::message_id):** it becomes a dead letter immediately.
 /// * **The process dies:** NATS delivers the message again after the [`ack_wait`](Self::ack_wait).
 ///   This does not count as a failure. After two such deliveries the message is handled alone, and
 ///   after 20 it becomes a dead letter.
@@ -104,18 +105,25 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 pub struct Nats {
     connection: Connection,
     name: String,
-    bindings: BTreeSet<(String, String)>,
+    bindings: BTreeSet<Binding>,
     find_id: Box<FindId>,
     ack_wait: Duration,
     drain: Duration,
 }
 
+/// The subjects `<prefix>.<pattern>`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Binding {
+    prefix: String,
+    pattern: String,
+}
+
 type FindId = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
 
 impl Nats {
-    /// The subscription with this name, on the server at `nats://host:port` or `tls://host:port`.
-    /// For a cluster, list all servers with commas between them. Processes that use the same name
-    /// share the messages.
+    /// Configures the subscription with this name, on the server at `nats://host:port` or
+    /// `tls://host:port`. For a cluster, list all servers with commas between them. Processes that
+    /// use the same name share the messages.
     ///
     /// # Errors
     ///
@@ -155,7 +163,10 @@ impl Nats {
     /// prefix `events`. The messages of different bindings arrive in no particular order.
     #[must_use]
     pub fn bind(mut self, prefix: impl Into<String>, pattern: impl Into<String>) -> Self {
-        self.bindings.insert((prefix.into(), pattern.into()));
+        self.bindings.insert(Binding {
+            prefix: prefix.into(),
+            pattern: pattern.into(),
+        });
         self
     }
 
@@ -191,7 +202,7 @@ impl Nats {
     }
 
     /// How long handlers may take to finish after the shutdown has begun. Default 30 s. Slower
-    /// handlers are cancelled, and their messages are delivered again.
+    /// handlers are cancelled, and their messages are redelivered.
     #[must_use]
     pub fn drain(mut self, limit: Duration) -> Self {
         self.drain = limit;
@@ -203,9 +214,9 @@ impl Nats {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): the consumer has two handlers for one type of
-    /// event, NATS would not accept the name or a binding, or an existing stream or durable
-    /// consumer could lose messages.
+    /// [`Configuration`](ErrorKind::Configuration): the consumer has two handlers for one event
+    /// type, NATS would not accept the name or a binding, or an existing stream or durable consumer
+    /// could lose messages.
     pub async fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
@@ -220,7 +231,7 @@ impl Nats {
                 .fold(self, |nats, event| nats.bind(EVENTS, event));
         }
         let mut subscriptions = vec![Subscription::retries(&self.name)];
-        for (prefix, pattern) in &self.bindings {
+        for Binding { prefix, pattern } in &self.bindings {
             subscriptions.push(Subscription::events(
                 &self.name,
                 prefix,
@@ -263,7 +274,8 @@ struct Worker<DB: SqlDatabase> {
 
 impl<DB: SqlDatabase> Worker<DB> {
     async fn run(self: &Arc<Self>, subscription: &Subscription) -> Result<Infallible, Error> {
-        let (name, filter) = (&self.nats.name, &subscription.filter);
+        let name = &self.nats.name;
+        let filter = &subscription.filter;
         let prefetch = self.dispatcher.consumer.settings.prefetch;
         let permits = Arc::new(Semaphore::new(prefetch.into()));
         let mut failures = 0;
@@ -274,16 +286,16 @@ impl<DB: SqlDatabase> Worker<DB> {
                 return Err(Error::new(ErrorKind::Configuration, reason));
             }
             self.nats.connection.discard();
-            failures = if begun.elapsed() > MAX_PAUSE {
+            failures = if begun.elapsed() > MAX_BACKOFF {
                 1
             } else {
                 failures + 1
             };
-            let pause = clock::backoff(MIN_PAUSE, MAX_PAUSE, failures);
+            let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, failures);
             tracing::warn!(
-                "the consumer `{name}` cannot receive `{filter}` from NATS JetStream, and tries again in {pause:.1?}: {error}"
+                "the consumer `{name}` cannot receive `{filter}` from NATS JetStream, and tries again in {backoff:.1?}: {error}"
             );
-            sleep(pause).await;
+            sleep(backoff).await;
         }
     }
 
@@ -293,13 +305,15 @@ impl<DB: SqlDatabase> Worker<DB> {
         permits: &Arc<Semaphore>,
         failures: u32,
     ) -> Result<Infallible, Failure> {
-        let (name, filter) = (&self.nats.name, &subscription.filter);
+        let name = &self.nats.name;
+        let filter = &subscription.filter;
         let jetstream = self.nats.connection.jetstream().await?;
         declare_failure_streams(&jetstream, name).await?;
         let durable = subscription.declare(&jetstream, self.nats.ack_wait).await?;
         tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
         let statistics = jetstream.client().statistics();
-        let (begun, connects) = (clock::now(), statistics.connects.load(Relaxed));
+        let begun = clock::now();
+        let connects = statistics.connects.load(Relaxed);
         let ack_wait = durable.cached_info().config.ack_wait;
         loop {
             // Waits until the process has room for a message.
@@ -386,13 +400,13 @@ impl<DB: SqlDatabase> Worker<DB> {
             ));
             return Err(FailedDelivery {
                 failure,
-                pause: None,
+                backoff: None,
             });
         }
         // After a crash NATS delivers several messages again, and one of them may have caused the
         // crash. A random order lets the others finish before they reach the limit with it.
         if deliveries > 0 {
-            self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await;
+            self.dispatcher.wait(clock::jittered(MIN_BACKOFF)).await;
         }
         let _turn = select! {
             biased;

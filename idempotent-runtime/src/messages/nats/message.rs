@@ -135,8 +135,8 @@ impl Received {
         }
         headers.insert(EVENT_TYPE, message.event_type.as_str());
         headers.insert(SUBJECT, self.first_subject.as_str());
-        let subject = if let Some(pause) = failed.pause {
-            headers.insert(BACKOFF_MS, pause.as_millis().max(1).to_string());
+        let subject = if let Some(backoff) = failed.backoff {
+            headers.insert(BACKOFF_MS, backoff.as_millis().max(1).to_string());
             retry_subject(name)
         } else {
             dead_letter_subject(name)

@@ -31,14 +31,14 @@ use super::{
     message::{Received, earlier_deliveries},
     parse,
     publisher::RabbitPublisher,
-    topology::{dead_letter_queue, declare, retry_queue, unhandled_queue},
+    topology::{Binding, QueueType, dead_letter_queue, declare, retry_queue, unhandled_queue},
 };
 use crate::{
     clock,
     error::{self, Error},
     messages::{
         broker::{
-            DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_PAUSE, MIN_PAUSE,
+            DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_BACKOFF, MIN_BACKOFF,
             SUSPECT_DELIVERIES,
         },
         consumer::Consumer,
@@ -79,11 +79,11 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 ///                 ▲           ├──no retry can help, or there were too many──► billing.dead
 ///                 │           ├──failure──► billing.retry.1 .. 5 ──┐
 ///                 │           └──no handler──► billing.unhandled ──┤
-///                 └────────── after a pause ───────────────────────┘
+///                 └────────── after a backoff ─────────────────────┘
 /// ```
 ///
 /// Missing queues are created, and existing queues are not changed. All names begin with the
-/// [`endpoint_prefix`](crate::MessageBusSettings::endpoint_prefix).
+/// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix).
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
 /// counted (`x-idempotent-attempts`), and where it was first published (`x-idempotent-exchange` and
@@ -93,23 +93,24 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 /// # What happens to a message
 ///
 /// A message is acknowledged after the transaction of its handler has committed. The setting
-/// [`prefetch`](crate::MessageBusSettings::prefetch) says how many messages are handled at the same
-/// time. A small connection pool reduces this number: each message needs a connection, and one
-/// connection stays free. RabbitMQ lists up to two consumers for each process, which share this
-/// limit. So a queue with a single active consumer delivers one message at a time.
+/// [`prefetch`](crate::messages::MessageBusSettings::prefetch) says how many messages are handled
+/// at the same time. A small connection pool reduces this number: each message needs a connection,
+/// and one connection stays free. RabbitMQ lists up to two consumers for each process, which share
+/// this limit. So a queue with a single active consumer delivers one message at a time.
 ///
-/// * **The handler fails:** the message is delivered again after a growing pause, and other
-///   messages do not wait for it. After the [`retry_limit`](crate::MessageBusSettings::retry_limit)
-///   it becomes a dead letter.
+/// * **The handler fails:** the message is redelivered with exponential backoff, and other
+///   messages do not wait for it. After the
+///   [`retry_limit`](crate::messages::MessageBusSettings::retry_limit) it becomes a dead letter.
 /// * **No retry can help:** the handler fails with [`Failure::Permanent`], the body cannot be read,
-///   or the message has no [id](Self::message_id). The message becomes a dead letter at once.
+///   or the message has no [id](Self::message_id). The message becomes a dead letter immediately.
 /// * **The database cannot be reached:** the message waits, and this does not count as a failure.
 ///   But if five outages happen while the handler of this message runs, they count as one failure,
 ///   because the message may be the cause.
 /// * **This process has no handler for the event:** another replica may have one, for example
-///   during a deployment. The message is delivered again after pauses of up to 30 s, and after the
-///   [`unhandled_timeout`](crate::MessageBusSettings::unhandled_timeout) it becomes a dead letter.
-///   To ignore a type of event, do not bind the queue to it, or add a handler that does nothing.
+///   during a deployment. The message is redelivered with a backoff of up to 30 s, and after the
+///   [`unhandled_timeout`](crate::messages::MessageBusSettings::unhandled_timeout) it becomes a
+///   dead letter. To ignore an event type, do not bind the queue to it, or add a handler that does
+///   nothing.
 /// * **The message crashes the process, or closes the connection** because its id is not UTF-8:
 ///   after 20 deliveries RabbitMQ makes the message a dead letter, without the header
 ///   `x-idempotent-reason`. A message that was delivered twice without an acknowledgement is
@@ -118,7 +119,7 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 ///   removes it.
 /// * **RabbitMQ is short of memory or disk:** it accepts no messages for the retry queues. Failed
 ///   messages wait in this process without an acknowledgement, and the consumer continues with the
-///   other messages. It pauses when 1,000 failed messages or 64 MiB are waiting.
+///   other messages. It stops receiving when 1,000 failed messages or 64 MiB are waiting.
 ///
 /// # Quorum queues
 ///
@@ -128,8 +129,8 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 pub struct RabbitMq {
     uri: AMQPUri,
     queue: String,
-    bindings: Vec<(String, String)>,
-    is_classic: bool,
+    bindings: Vec<Binding>,
+    queue_type: QueueType,
     find_id: Box<FindId>,
     drain: Duration,
 }
@@ -137,8 +138,9 @@ pub struct RabbitMq {
 type FindId = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
 
 impl RabbitMq {
-    /// The queue with this name, on the broker at `amqp://user:password@host:port/vhost`. For
-    /// `amqps://` add `lapin` to your dependencies, with a feature for TLS such as `rustls`.
+    /// Configures the queue with this name, on the broker at
+    /// `amqp://user:password@host:port/vhost`. For `amqps://` add `lapin` to your dependencies,
+    /// with a feature for TLS such as `rustls`.
     ///
     /// # Errors
     ///
@@ -148,7 +150,7 @@ impl RabbitMq {
             uri: parse(url)?,
             queue: queue.into(),
             bindings: Vec::new(),
-            is_classic: false,
+            queue_type: QueueType::Quorum,
             find_id: Box::new(|delivery| {
                 delivery
                     .properties
@@ -168,15 +170,18 @@ impl RabbitMq {
     /// from the exchange `events`.
     #[must_use]
     pub fn bind(mut self, exchange: impl Into<String>, routing_key: impl Into<String>) -> Self {
-        self.bindings.push((exchange.into(), routing_key.into()));
+        self.bindings.push(Binding {
+            exchange: exchange.into(),
+            routing_key: routing_key.into(),
+        });
         self
     }
 
     /// Creates classic queues for messages and dead letters, instead of quorum queues. They are
-    /// faster, but a message that kills its process is then delivered for ever.
+    /// faster, but a message that kills its process is then delivered forever.
     #[must_use]
     pub fn classic(mut self) -> Self {
-        self.is_classic = true;
+        self.queue_type = QueueType::Classic;
         self
     }
 
@@ -202,7 +207,7 @@ impl RabbitMq {
     }
 
     /// How long handlers may take to finish after the shutdown has begun. Default 30 s. The
-    /// messages of slower handlers are delivered again.
+    /// messages of slower handlers are redelivered.
     #[must_use]
     pub fn drain(mut self, limit: Duration) -> Self {
         self.drain = limit;
@@ -216,7 +221,7 @@ impl RabbitMq {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
-    /// consumer has two handlers for one type of event, or RabbitMQ would not accept the name of
+    /// consumer has two handlers for one event type, or RabbitMQ would not accept the name of
     /// the queue or of a binding.
     pub async fn run<DB: SqlDatabase>(
         mut self,
@@ -229,7 +234,10 @@ impl RabbitMq {
         if self.bindings.is_empty() {
             let events = consumer.event_types();
             self.bindings = events
-                .map(|event| (EVENTS.to_owned(), event.to_owned()))
+                .map(|event| Binding {
+                    exchange: EVENTS.to_owned(),
+                    routing_key: event.to_owned(),
+                })
                 .collect();
         }
         self.check_names()?;
@@ -250,7 +258,10 @@ impl RabbitMq {
     fn check_names(&self) -> Result<(), Error> {
         let is_queue =
             |name: &str| (1..=MAX_QUEUE_LENGTH).contains(&name.len()) && !name.starts_with("amq.");
-        let is_binding = |(exchange, routing_key): &(String, String)| {
+        let is_binding = |Binding {
+                              exchange,
+                              routing_key,
+                          }: &Binding| {
             (1..=MAX_NAME_LENGTH).contains(&exchange.len()) && routing_key.len() <= MAX_NAME_LENGTH
         };
         if is_queue(&self.queue) && self.bindings.iter().all(is_binding) {
@@ -293,14 +304,14 @@ impl<DB: SqlDatabase> Worker<DB> {
                 // connection each time this message arrives. A short backoff lets the message reach
                 // the `DELIVERY_LIMIT` soon.
                 ErrorKind::ParsingError(_) => 1,
-                _ if begun.elapsed() > MAX_PAUSE => 1,
+                _ if begun.elapsed() > MAX_BACKOFF => 1,
                 _ => failures + 1,
             };
-            let pause = clock::backoff(MIN_PAUSE, MAX_PAUSE, failures);
+            let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, failures);
             tracing::warn!(
-                "the connection to RabbitMQ has failed and is opened again in {pause:.1?}, and until then the messages of the queue `{queue}` wait: {error}"
+                "the connection to RabbitMQ has failed and is opened again in {backoff:.1?}, and until then the messages of the queue `{queue}` wait: {error}"
             );
-            self.dispatcher.wait(pause).await;
+            self.dispatcher.wait(backoff).await;
         };
         self.dispatcher.drain(queue, self.rabbit.drain).await;
         if let Some((connection, _channels)) = connection {
@@ -311,10 +322,8 @@ impl<DB: SqlDatabase> Worker<DB> {
     /// Handles messages until the shutdown begins. Then returns the connection and its channels,
     /// because the running handlers need them to acknowledge their messages.
     async fn consume(self: &Arc<Self>) -> lapin::Result<(Connection, [Channel; 2])> {
-        let (queue, prefetch) = (
-            &*self.rabbit.queue,
-            self.dispatcher.consumer.settings.prefetch,
-        );
+        let queue = &*self.rabbit.queue;
+        let prefetch = self.dispatcher.consumer.settings.prefetch;
         let connection = connect(&self.rabbit.uri, queue).await?;
         self.declare(&connection).await?;
         let first = connection.create_channel().await?;
@@ -388,14 +397,14 @@ impl<DB: SqlDatabase> Worker<DB> {
     async fn declare(&self, connection: &Connection) -> lapin::Result<()> {
         let RabbitMq {
             queue,
-            is_classic,
+            queue_type,
             bindings,
             ..
         } = &self.rabbit;
         declare(
             connection,
             queue,
-            *is_classic,
+            *queue_type,
             self.dispatcher.consumer.settings.retry_limit,
             bindings,
         )
@@ -406,10 +415,8 @@ impl<DB: SqlDatabase> Worker<DB> {
         channel
             .basic_qos(prefetch, BasicQosOptions::default())
             .await?;
-        let (queue, options) = (
-            self.rabbit.queue.as_str().into(),
-            BasicConsumeOptions::default(),
-        );
+        let queue = self.rabbit.queue.as_str().into();
+        let options = BasicConsumeOptions::default();
         channel
             .basic_consume(queue, "".into(), options, FieldTable::default())
             .await
@@ -425,10 +432,10 @@ impl<DB: SqlDatabase> Worker<DB> {
         stuck: watch::Sender<u16>,
     ) {
         // After a crash RabbitMQ delivers several messages again, and one of them may have caused
-        // the crash. A random pause lets some of the others finish before the process crashes
+        // the crash. A random delay lets some of the others finish before the process crashes
         // again.
         if delivery.redelivered && !is_alone {
-            self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await;
+            self.dispatcher.wait(clock::jittered(MIN_BACKOFF)).await;
         }
         let deliveries = earlier_deliveries(&delivery);
         let acker = delivery.acker.clone();
@@ -479,7 +486,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         let mut last_error = None;
         loop {
             let message = &received.message;
-            let other_queue = match failed.pause {
+            let other_queue = match failed.backoff {
                 None => dead_letter_queue(queue),
                 Some(_) if !is_handled || message.failures == 0 => unhandled_queue(queue),
                 Some(_) => retry_queue(queue, message.failures),
@@ -491,12 +498,13 @@ impl<DB: SqlDatabase> Worker<DB> {
                     self.dispatcher.report_copy(message, &failed);
                     return acknowledge(acker).await;
                 }
-                // RabbitMQ has refused the copy, because its headers have become too large. So the
+                // RabbitMQ has rejected the copy, because its headers have become too large. So the
                 // copy is sent again without them. The handler may need them, so the copy is a dead
                 // letter.
-                Err(refusal @ Failure::Permanent(_)) => {
+                Err(rejection @ Failure::Permanent(_)) => {
                     received.remove_headers();
-                    (failed.failure, failed.pause) = (refusal, None);
+                    failed.failure = rejection;
+                    failed.backoff = None;
                 }
                 Err(error) => {
                     if last_error.as_ref() != Some(&error) {
@@ -514,7 +522,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                     last_error = Some(error);
                 }
             }
-            if !self.dispatcher.wait(clock::jittered(MIN_PAUSE)).await || !acker.usable() {
+            if !self.dispatcher.wait(clock::jittered(MIN_BACKOFF)).await || !acker.usable() {
                 return;
             }
         }
@@ -531,7 +539,8 @@ async fn acknowledge(acker: &Acker) {
 
 impl fmt::Debug for RabbitMq {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (host, port) = (&self.uri.authority.host, self.uri.authority.port);
+        let host = &self.uri.authority.host;
+        let port = self.uri.authority.port;
         write!(f, "RabbitMq queue `{}` at {host}:{port}", self.queue)
     }
 }

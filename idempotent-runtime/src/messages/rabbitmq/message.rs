@@ -104,7 +104,7 @@ impl Received {
         }
     }
 
-    /// Makes a copy of the message for another queue. If there is a pause, the copy waits in a
+    /// Makes a copy of the message for another queue. If there is a backoff, the copy waits in a
     /// retry queue for this time, and then RabbitMQ moves it back. Otherwise the copy is a dead
     /// letter, and a header contains the reason.
     pub(super) fn copy(&self, queue: &str, failed: &FailedDelivery) -> Publishing {
@@ -113,8 +113,8 @@ impl Received {
             headers.insert(name.into(), text(&value));
         }
         let mut properties = copy_properties(&self.properties);
-        if let Some(pause) = failed.pause {
-            let expiration = pause.as_millis().max(1).to_string();
+        if let Some(backoff) = failed.backoff {
+            let expiration = backoff.as_millis().max(1).to_string();
             properties = properties.with_expiration(expiration.into());
         }
         let properties = properties.with_headers(headers.into());
@@ -146,10 +146,10 @@ pub(super) fn earlier_deliveries(delivery: &Delivery) -> i32 {
         .unwrap_or_default()
 }
 
-/// Copies all properties except the headers, `user_id` and `expiration`. RabbitMQ refuses a message
+/// Copies all properties except the headers, `user_id` and `expiration`. RabbitMQ rejects a message
 /// if its `user_id` is not the user that publishes it. And a dead letter must not expire. Also
-/// leaves out a text that contains a NUL, because lapin can receive such a text, but cannot send
-/// it.
+/// leaves out a string that contains a NUL, because lapin can receive such a string, but cannot
+/// send it.
 fn copy_properties(properties: &BasicProperties) -> BasicProperties {
     let mut copy = BasicProperties::default().with_delivery_mode(PERSISTENT);
     macro_rules! copy {
@@ -206,7 +206,7 @@ pub(super) fn text(value: &str) -> AMQPValue {
     AMQPValue::LongString(value.into())
 }
 
-/// Returns a text, a number or a boolean as text, and `None` for other values such as lists.
+/// Returns a string, a number or a boolean as text, and `None` for other values such as lists.
 fn read_text(value: &AMQPValue) -> Option<String> {
     macro_rules! text_of {
         ($($kind:ident)*) => {

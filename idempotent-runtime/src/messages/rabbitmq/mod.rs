@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind};
 
 /// In seconds. RabbitMQ and this process send each other a heartbeat at least this often. The URL
 /// can set another interval. If no heartbeat arrives for two intervals, all calls on the connection
-/// fail. So most calls need no time limit of their own.
+/// fail. So most calls need no timeout of their own.
 const HEARTBEAT: u16 = 5;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,7 +41,7 @@ fn parse(url: &str) -> Result<AMQPUri, Error> {
 /// Opens a connection. RabbitMQ shows `name` in its management pages.
 async fn connect(uri: &AMQPUri, name: &str) -> lapin::Result<Connection> {
     let properties = ConnectionProperties::default().with_connection_name(name.into());
-    // lapin has a time limit for opening the network connection, but not for the answer of
+    // lapin has a timeout for opening the network connection, but not for the answer of
     // RabbitMQ.
     timeout(
         CONNECT_TIMEOUT,

@@ -57,6 +57,12 @@ pub struct RabbitPublisher {
     idle_channels: Mutex<Vec<Channel>>,
 }
 
+struct SentBatch {
+    outcomes: Vec<Outcome>,
+    /// True if RabbitMQ has rejected one of the messages.
+    is_rejected: bool,
+}
+
 impl RabbitPublisher {
     /// Publishes to the exchange `events` of the broker at `amqp://user:password@host:port/vhost`.
     /// For `amqps://` add `lapin` to your dependencies, with a feature for TLS such as `rustls`.
@@ -107,9 +113,12 @@ impl RabbitPublisher {
     ///
     /// RabbitMQ cannot be reached.
     pub(super) async fn send(&self, messages: &[Publishing]) -> Result<Vec<Outcome>, Failure> {
-        let (mut outcomes, is_refused) = self.send_batch(messages).await?;
-        if is_refused {
-            // If RabbitMQ refuses one message, it closes the channel or the connection. Then the
+        let SentBatch {
+            mut outcomes,
+            is_rejected,
+        } = self.send_batch(messages).await?;
+        if is_rejected {
+            // If RabbitMQ rejects one message, it closes the channel or the connection. Then the
             // other messages on it fail too. So each failed message is sent again alone, on a new
             // connection.
             let alone = Self::to(self.uri.clone(), self.exchange.clone());
@@ -119,16 +128,15 @@ impl RabbitPublisher {
                 .zip(&mut outcomes)
                 .filter(|(_, outcome)| outcome.is_err());
             for (message, outcome) in outcomes {
-                let (sent, _) = alone.send_batch(slice::from_ref(message)).await?;
-                *outcome = sent.into_iter().collect();
+                let sent = alone.send_batch(slice::from_ref(message)).await?;
+                *outcome = sent.outcomes.into_iter().collect();
             }
         }
         Ok(outcomes)
     }
 
-    /// Sends all messages before it waits for the first confirmation. The returned `bool` is true
-    /// if RabbitMQ has refused one of them.
-    async fn send_batch(&self, messages: &[Publishing]) -> Result<(Vec<Outcome>, bool), Failure> {
+    /// Sends all messages before it waits for the first confirmation.
+    async fn send_batch(&self, messages: &[Publishing]) -> Result<SentBatch, Failure> {
         let channel = self.channel().await?;
         let deadline = clock::after(self.confirm_timeout);
         let mut sent = Vec::with_capacity(messages.len());
@@ -138,7 +146,8 @@ impl RabbitPublisher {
             body,
         } in messages
         {
-            let (exchange, key) = (self.exchange.as_str().into(), routing_key.clone());
+            let exchange = self.exchange.as_str().into();
+            let key = routing_key.clone();
             let options = BasicPublishOptions {
                 mandatory: true,
                 ..Default::default()
@@ -166,11 +175,14 @@ impl RabbitPublisher {
             let mut connection = self.connection.lock().await;
             drop(connection.take_if(|open| !open.status().blocked()));
         }
-        let is_refused = confirmations.iter().flatten().any(|confirmed| {
+        let is_rejected = confirmations.iter().flatten().any(|confirmed| {
             let error = confirmed.as_ref().err().map(failure);
             error.is_some_and(|failure| !matches!(failure, Failure::Outage(_)))
         });
-        Ok((self.outcomes(messages, confirmations), is_refused))
+        Ok(SentBatch {
+            outcomes: self.outcomes(messages, confirmations),
+            is_rejected,
+        })
     }
 
     fn outcomes(
@@ -265,7 +277,7 @@ fn failure(error: &lapin::Error) -> Failure {
     let reason = format!("RabbitMQ does not accept the message: {error}");
     match error.kind() {
         ErrorKind::SerialisationError(_) => Failure::Permanent(reason),
-        ErrorKind::ProtocolError(refusal) => match refusal.kind() {
+        ErrorKind::ProtocolError(rejection) => match rejection.kind() {
             // Not permanent, because somebody can give the permission or create the exchange later.
             Soft(ACCESSREFUSED | NOTFOUND) => Failure::Temporary(reason),
             // RabbitMQ will never accept this message. For example, the message is too large, or

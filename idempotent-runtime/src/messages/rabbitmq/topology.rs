@@ -10,16 +10,34 @@ use lapin::{
 use super::message::text;
 use crate::messages::broker::DELIVERY_LIMIT;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum QueueType {
+    Classic,
+    Quorum,
+}
+
+pub(super) struct Binding {
+    pub(super) exchange: String,
+    pub(super) routing_key: String,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DeclareMode {
+    Create,
+    /// Only checks whether the queue or the exchange exists.
+    Passive,
+}
+
 pub(super) fn dead_letter_queue(queue: &str) -> String {
     format!("{queue}.dead")
 }
 
 /// The name of the retry queue for messages that have failed this many times. A message waits there
-/// until its pause has ended.
+/// until its backoff has ended.
 ///
 /// There is a retry queue for each number of failures, because RabbitMQ only checks whether the
-/// pause of the first message in a queue has ended. In a single queue, a message with a short pause
-/// would wait behind a message with a long pause.
+/// backoff of the first message in a queue has ended. In a single queue, a message with a short
+/// backoff would wait behind a message with a long backoff.
 pub(super) fn retry_queue(queue: &str, failures: u32) -> String {
     format!("{queue}.retry.{failures}")
 }
@@ -36,27 +54,38 @@ pub(super) fn unhandled_queue(queue: &str) -> String {
 pub(super) async fn declare(
     connection: &Connection,
     queue: &str,
-    is_classic: bool,
+    queue_type: QueueType,
     retries: u32,
-    bindings: &[(String, String)],
+    bindings: &[Binding],
 ) -> lapin::Result<()> {
     let dead = dead_letter_queue(queue);
     declare_queue(
         connection,
         &dead,
-        &arguments(is_classic, None, Some(i32::MAX)),
+        &arguments(queue_type, None, Some(i32::MAX)),
     )
     .await?;
-    let arguments_of_queue = arguments(is_classic, Some(&dead), Some(DELIVERY_LIMIT));
+    let arguments_of_queue = arguments(queue_type, Some(&dead), Some(DELIVERY_LIMIT));
     declare_queue(connection, queue, &arguments_of_queue).await?;
     let retries = (1..=retries).map(|failures| retry_queue(queue, failures));
     for waiting in retries.chain([unhandled_queue(queue)]) {
-        declare_queue(connection, &waiting, &arguments(false, Some(queue), None)).await?;
+        declare_queue(
+            connection,
+            &waiting,
+            &arguments(QueueType::Quorum, Some(queue), None),
+        )
+        .await?;
     }
-    for (exchange, routing_key) in bindings {
+    for Binding {
+        exchange,
+        routing_key,
+    } in bindings
+    {
         declare_exchange(connection, exchange).await?;
-        let (options, none) = (QueueBindOptions::default(), FieldTable::default());
-        let (exchange, key) = (exchange.as_str().into(), routing_key.as_str().into());
+        let options = QueueBindOptions::default();
+        let none = FieldTable::default();
+        let exchange = exchange.as_str().into();
+        let key = routing_key.as_str().into();
         let channel = connection.create_channel().await?;
         match channel
             .queue_bind(queue.into(), exchange, key, options, none)
@@ -77,7 +106,8 @@ pub(super) async fn declare(
 /// the queue `next`, and so do messages that were delivered more than `limit` times. Without a
 /// `next`, they are deleted. Always give a `limit` to a queue without a `next`: the default of
 /// RabbitMQ 4 is 20, and each look at a message in its management UI counts as a delivery.
-fn arguments(is_classic: bool, next: Option<&str>, limit: Option<i32>) -> FieldTable {
+fn arguments(queue_type: QueueType, next: Option<&str>, limit: Option<i32>) -> FieldTable {
+    let is_classic = queue_type == QueueType::Classic;
     let mut arguments = FieldTable::default();
     if let Some(limit) = limit.filter(|_| !is_classic) {
         arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(limit));
@@ -95,7 +125,7 @@ fn arguments(is_classic: bool, next: Option<&str>, limit: Option<i32>) -> FieldT
         if !is_classic {
             // With `at-least-once`, RabbitMQ removes a message only after the queue `next` has
             // stored it. This works only together with `reject-publish`, which lets a full queue
-            // refuse new messages and keep the old ones.
+            // reject new messages and keep the old ones.
             insert("x-dead-letter-strategy", "at-least-once");
             insert("x-overflow", "reject-publish");
         }
@@ -109,9 +139,9 @@ async fn declare_queue(
     name: &str,
     arguments: &FieldTable,
 ) -> lapin::Result<()> {
-    create_or_find(|passive| async move {
+    create_or_find(|mode| async move {
         let options = QueueDeclareOptions {
-            passive,
+            passive: mode == DeclareMode::Passive,
             ..QueueDeclareOptions::durable()
         };
         let channel = connection.create_channel().await?;
@@ -125,9 +155,9 @@ async fn declare_queue(
 
 /// Creates a durable exchange of the type `topic`, unless there is an exchange with this name.
 pub(super) async fn declare_exchange(connection: &Connection, name: &str) -> lapin::Result<()> {
-    create_or_find(|passive| async move {
+    create_or_find(|mode| async move {
         let options = ExchangeDeclareOptions {
-            passive,
+            passive: mode == DeclareMode::Passive,
             durable: true,
             ..Default::default()
         };
@@ -140,28 +170,28 @@ pub(super) async fn declare_exchange(connection: &Connection, name: &str) -> lap
     .await
 }
 
-/// Creates a queue or an exchange if it does not exist. `declare(false)` creates it.
-/// `declare(true)` only checks whether it exists, and lapin logs an error if not. So this function
-/// calls `declare(true)` only if the user of RabbitMQ may not create anything.
-async fn create_or_find<F>(declare: impl Fn(bool) -> F) -> lapin::Result<()>
+/// Creates a queue or an exchange if it does not exist. lapin logs an error if a passive
+/// declaration finds nothing. So that mode is used only if the RabbitMQ user may not create
+/// anything.
+async fn create_or_find<F>(declare: impl Fn(DeclareMode) -> F) -> lapin::Result<()>
 where
     F: Future<Output = lapin::Result<()>>,
 {
-    let is_refused = |answer: &lapin::Result<()>| {
-        let error = answer.as_ref().err().and_then(soft_error);
+    let is_rejected = |result: &lapin::Result<()>| {
+        let error = result.as_ref().err().and_then(soft_error);
         error == Some(AMQPSoftError::ACCESSREFUSED)
     };
-    let mut answer = declare(false).await;
-    if is_refused(&answer) {
-        answer = declare(true).await;
+    let mut result = declare(DeclareMode::Create).await;
+    if is_rejected(&result) {
+        result = declare(DeclareMode::Passive).await;
     }
-    match answer.as_ref().map_err(soft_error) {
+    match result.as_ref().map_err(soft_error) {
         // The queue or exchange exists with other properties. It is used without changes.
         Err(Some(AMQPSoftError::PRECONDITIONFAILED)) => Ok(()),
         // Since version 4.2.6, RabbitMQ may also forbid this user to check whether the queue
         // exists. Then the queue is assumed to exist.
-        _ if is_refused(&answer) => Ok(()),
-        _ => answer,
+        _ if is_rejected(&result) => Ok(()),
+        _ => result,
     }
 }
 

@@ -28,8 +28,7 @@ use crate::{
 ///
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let cache = RedisCache::connect("redis://127.0.0.1", "orders-api").await?;
-/// let runtime = IdempotencyRuntime::builder()
-///     .caller(Caller::subject())
+/// let runtime = IdempotencyRuntime::builder(Caller::subject())
 ///     .store(LockedStore::new(cache))
 ///     .build()?;
 /// # Ok(())
@@ -45,7 +44,7 @@ impl RedisCache {
         Self(store)
     }
 
-    /// Connects to one server. For Sentinel or a cluster, make a [`RedisStore`] and give it to
+    /// Connects to one server. For Sentinel or a cluster, create a [`RedisStore`] and pass it to
     /// [`new`](Self::new).
     ///
     /// # Errors
@@ -63,8 +62,8 @@ impl RedisCache {
         command: impl FnOnce(&str) -> Cmd,
     ) -> Result<T, StoreError> {
         let key = format!("{}:cache:{key}", self.0.namespace.as_str());
-        let answer = self.0.connection.send(&command(&key)).await;
-        answer.map_err(|error| explain(&key, error))
+        let reply = self.0.connection.send(&command(&key)).await;
+        reply.map_err(|error| explain(&key, error))
     }
 }
 

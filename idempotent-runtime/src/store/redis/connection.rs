@@ -1,9 +1,9 @@
 //! The connection to Redis that all requests share.
 //!
-//! redis-rs sends the commands of all requests over one connection, and returns each answer to its
+//! redis-rs sends the commands of all requests over one connection, and returns each reply to its
 //! request. This module adds what redis-rs lacks:
 //!
-//! - [`Connection::reconnect`] replaces a connection on which no answer arrives any more, or whose
+//! - [`Connection::reconnect`] replaces a connection that is unresponsive, or whose
 //!   server is no longer the master. `redis::aio::ConnectionManager` keeps such a connection.
 //! - [`Script`] works while a node of a cluster is down. `redis::Script` fails then, because it
 //!   loads a script on all nodes.
@@ -22,19 +22,19 @@ use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, ServerErrorKind, cmd, f
 use tokio::time::timeout;
 
 use super::{
-    errors::{is_connection_lost, is_refusal, unusable},
+    errors::{is_connection_lost, is_rejection, unusable},
     server::{Link, Server},
     wake_waiters::Waiters,
 };
 
 /// The time for opening a connection and checking its server, except in a probe.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// If the check of the rights takes longer, it is skipped. The server may have paused its writes.
+/// If the permission check takes longer, it is skipped. The server may have paused its writes.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Connection {
     pub(super) server: Server,
-    /// The key for which the rights of the user are checked.
+    /// The key for which the user's permissions are checked.
     check_key: String,
     /// `None` until the server has been reached for the first time.
     link: Mutex<Option<Arc<Link>>>,
@@ -43,9 +43,9 @@ pub(super) struct Connection {
     reconnecting: tokio::sync::Mutex<()>,
     /// The same for probes. A probe must not spend the grace period waiting behind requests.
     probing: tokio::sync::Mutex<()>,
-    /// True if the server refused the last attempt to connect. Of several refusals in a row, only
-    /// the first is logged.
-    is_refusal_logged: AtomicBool,
+    /// True if the server rejected the last attempt to connect. Of several rejections in a row,
+    /// only the first is logged.
+    is_rejection_logged: AtomicBool,
 }
 
 impl Connection {
@@ -57,9 +57,9 @@ impl Connection {
             link: Mutex::default(),
             reconnecting: tokio::sync::Mutex::default(),
             probing: tokio::sync::Mutex::default(),
-            // If the server refuses the first connection, `RedisStore::connect` returns an error,
+            // If the server rejects the first connection, `RedisStore::connect` returns an error,
             // so this need not be logged.
-            is_refusal_logged: AtomicBool::new(true),
+            is_rejection_logged: AtomicBool::new(true),
         }
     }
 
@@ -67,15 +67,15 @@ impl Connection {
     pub(super) async fn send<T: FromRedisValue>(&self, command: &Cmd) -> RedisResult<T> {
         let link = self.link.lock().clone();
         if let Some(link) = &link {
-            let answer = link.send(command).await;
-            if !answer.as_ref().is_err_and(is_connection_lost) {
-                return Ok(from_redis_value(answer?)?);
+            let reply = link.send(command).await;
+            if !reply.as_ref().is_err_and(is_connection_lost) {
+                return Ok(from_redis_value(reply?)?);
             }
         }
         // This future is large and rarely needed. On the heap, it does not enlarge the future of
         // every `send`.
-        let answer = Box::pin(async { self.replace(link).await?.send(command).await });
-        Ok(from_redis_value(answer.await?)?)
+        let reply = Box::pin(async { self.replace(link).await?.send(command).await });
+        Ok(from_redis_value(reply.await?)?)
     }
 
     pub(super) async fn run<T: FromRedisValue>(
@@ -101,7 +101,7 @@ impl Connection {
             Err(error) if error.kind() == ErrorKind::Server(ServerErrorKind::NoScript) => {
                 self.send(&call("EVAL", script.text)).await
             }
-            answer => answer,
+            reply => reply,
         }
     }
 
@@ -157,12 +157,14 @@ impl Connection {
         }
         let mut opened = Box::pin(self.server.open(old.as_deref())).await;
         if let (None, Ok(first)) = (&old, &opened) {
-            opened = self.check_rights(first).await.and(opened);
+            opened = self.check_permissions(first).await.and(opened);
         }
-        let is_refused = opened.as_ref().is_err_and(is_refusal);
-        let is_logged = self.is_refusal_logged.swap(is_refused, Ordering::Relaxed);
+        let is_rejected = opened.as_ref().is_err_and(is_rejection);
+        let is_logged = self
+            .is_rejection_logged
+            .swap(is_rejected, Ordering::Relaxed);
         if let Err(error) = &opened
-            && is_refused
+            && is_rejected
             && !is_logged
         {
             tracing::error!(
@@ -177,11 +179,11 @@ impl Connection {
         }
     }
 
-    /// Fails if the server can never keep a record. A temporary failure is no error.
-    async fn check_rights(&self, link: &Link) -> RedisResult<()> {
+    /// Fails if the server can never keep a record. A temporary failure is not an error.
+    async fn check_permissions(&self, link: &Link) -> RedisResult<()> {
         let mut check = cmd("EVAL");
         check
-            .arg(include_str!("check_rights.lua"))
+            .arg(include_str!("check_permissions.lua"))
             .arg(1)
             .arg(&self.check_key);
         let Ok(Err(error)) = timeout(CHECK_TIMEOUT, link.send(&check)).await else {
@@ -189,8 +191,8 @@ impl Connection {
         };
         let advice = match (error.code(), &self.server) {
             (Some("MOVED"), Server::Single(_)) => "use `connect_cluster`",
-            _ if is_refusal(&error) => {
-                "allow `EVAL` and `EVALSHA`, and grant the user the rights in the documentation of `RedisStore`"
+            _ if is_rejection(&error) => {
+                "allow `EVAL` and `EVALSHA`, and grant the user the permissions in the documentation of `RedisStore`"
             }
             _ => return Ok(()),
         };

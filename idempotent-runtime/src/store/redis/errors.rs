@@ -16,9 +16,9 @@ pub(super) fn is_connection_lost(error: &RedisError) -> bool {
         )
 }
 
-/// True if the server can be reached but refuses this client, and a later attempt would fail too.
-/// Somebody must first change the password, the certificate or the version of the server.
-pub(super) fn is_refusal(error: &RedisError) -> bool {
+/// True if the server can be reached but rejects this client, and a later attempt would fail too.
+/// An operator must first change the password, the certificate or the version of the server.
+pub(super) fn is_rejection(error: &RedisError) -> bool {
     let is_permanent = match error.kind() {
         ErrorKind::AuthenticationFailed
         | ErrorKind::InvalidClientConfig
@@ -41,14 +41,14 @@ pub(super) fn is_refusal(error: &RedisError) -> bool {
     is_permanent || reasons.iter().any(|reason| message.contains(reason))
 }
 
-/// True if the server takes no writes now, but can be read.
+/// True if the server currently rejects writes, but serves reads.
 pub(super) fn is_read_only(error: &RedisError) -> bool {
     matches!(error.code(), Some("OOM" | "NOREPLICAS" | "MISCONF"))
 }
 
-/// Adds advice for the operator to the error of a command. `place` is the key or the server of the
-/// command.
-pub(super) fn explain(place: &str, error: RedisError) -> StoreError {
+/// Adds advice for the operator to the error of a command. `location` is the key or the server of
+/// the command.
+pub(super) fn explain(location: &str, error: RedisError) -> StoreError {
     let advice = match error.code() {
         Some("WRONGTYPE") => {
             " (another program uses this key: give each service its own namespace)"
@@ -58,10 +58,10 @@ pub(super) fn explain(place: &str, error: RedisError) -> StoreError {
         Some("MISCONF") => " (the server cannot save its data to disk)",
         Some("READONLY") => " (this server is a replica: connect to the master, or use Sentinel)",
         Some("MOVED" | "ASK") => " (this server belongs to a cluster: use `connect_cluster`)",
-        Some("NOPERM") => " (grant the user the rights in the documentation of `RedisStore`)",
+        Some("NOPERM") => " (grant the user the permissions in the documentation of `RedisStore`)",
         _ => "",
     };
-    let message = format!("Redis failed at {place}: {error}{advice}");
+    let message = format!("Redis failed at {location}: {error}{advice}");
     let explained = match error.code() {
         Some("WRONGTYPE") => StoreError::unreadable(message),
         Some("OOM") => StoreError::full(message),
@@ -77,7 +77,7 @@ pub(super) fn is_closed(error: &RedisError) -> bool {
     error.is_connection_dropped() && !error.is_connection_refusal()
 }
 
-/// The error of a probe. A server that answers is only down if it is loading its data, or is no
+/// The error of a probe. A server that answers is only down if it is loading its data, or is not a
 /// master.
 pub(super) fn connect_failed(error: &RedisError) -> StoreError {
     let message = error.to_string();
@@ -100,8 +100,8 @@ pub(super) fn busy(reason: String) -> RedisError {
     io::Error::new(io::ErrorKind::ResourceBusy, reason).into()
 }
 
-/// The error for a server that cannot be used until somebody changes it. [`is_refusal`] recognizes
-/// this error.
+/// The error for a server that cannot be used until an operator fixes it. [`is_rejection`]
+/// recognizes this error.
 pub(super) fn unusable(reason: &str) -> RedisError {
     io::Error::new(io::ErrorKind::Unsupported, reason).into()
 }

@@ -17,7 +17,7 @@ pub(super) struct GivenConnection {
     clone: Box<dyn Fn() -> Box<dyn ConnectionLike + Send> + Send + Sync>,
     /// A key in the namespace. A proxy needs a key to route a script.
     key: String,
-    /// True from a closed or refused connection until the next answer.
+    /// True from a closed or refused connection until the next reply.
     is_lost: AtomicBool,
 }
 
@@ -34,28 +34,28 @@ impl GivenConnection {
     }
 
     pub(super) async fn send(&self, command: &Cmd) -> RedisResult<Value> {
-        let answer = (self.clone)().req_packed_command(command).await;
-        match &answer {
+        let reply = (self.clone)().req_packed_command(command).await;
+        match &reply {
             Err(error) if !error.is_connection_dropped() => {}
-            answer => self.is_lost.store(answer.is_err(), Ordering::Relaxed),
+            reply => self.is_lost.store(reply.is_err(), Ordering::Relaxed),
         }
-        answer?.extract_error()
+        reply?.extract_error()
     }
 
     /// Runs `INFO` in a script, because some proxies close the connection after a plain `INFO`.
     ///
-    /// Returns `Nil` if an open connection gives no answer. Without a new handshake, a hung server
-    /// looks the same as a congested connection, so this is no outage.
+    /// Returns `Nil` if an open connection gives no reply. Without a new handshake, a hung server
+    /// looks the same as a congested connection, so this is not an outage.
     pub(super) async fn info(&self) -> RedisResult<Value> {
         let mut info = cmd("EVAL");
         info.arg("return redis.pcall('INFO')").arg(1).arg(&self.key);
         if self.is_lost.load(Ordering::Relaxed) {
             return self.send(&info).await;
         }
-        probe::set_reachable(true);
+        probe::mark_reachable();
         match timeout(INFO_TIMEOUT, self.send(&info)).await {
             Ok(Err(error)) if error.is_timeout() => Ok(Value::Nil),
-            answer => answer.unwrap_or(Ok(Value::Nil)),
+            reply => reply.unwrap_or(Ok(Value::Nil)),
         }
     }
 }

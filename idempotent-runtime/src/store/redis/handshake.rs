@@ -9,7 +9,7 @@ use redis::{
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::errors::{busy, connect_failed, is_closed, is_refusal, unusable};
+use super::errors::{busy, connect_failed, is_closed, is_rejection, unusable};
 use crate::{error::StoreErrorKind, store::probe};
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ pub(super) async fn handshake(
     let is_tls = matches!(server.addr(), ConnectionAddr::TcpTls { .. });
     match ping(server).await {
         Ok(()) => {}
-        Err(error) if is_refusal(&error) => {}
+        Err(error) if is_rejection(&error) => {}
         // A full server cannot send its error before the TLS handshake.
         Err(error) if is_tls && is_closed(&error) => {
             return Err(busy(format!(
@@ -54,12 +54,12 @@ pub(super) async fn handshake(
 async fn ping(server: ConnectionInfo) -> RedisResult<()> {
     let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
     let client = Client::open(server.set_redis_settings(settings))?;
-    let answer = spawn_blocking(move || {
+    let reply = spawn_blocking(move || {
         let mut connection = client.get_connection_with_timeout(PING_TIMEOUT)?;
         connection.set_read_timeout(Some(PING_TIMEOUT))?;
         cmd("PING").exec(&mut connection)
     });
-    answer.await.map_err(io::Error::other)?
+    reply.await.map_err(io::Error::other)?
 }
 
 /// Runs all attempts at once, and returns the first success. If all fail, returns the error that is
@@ -77,7 +77,7 @@ pub(super) async fn first_success<T>(
         };
         if connect_failed(&error).kind() == StoreErrorKind::Busy {
             // A server that hangs must not hide this error.
-            probe::set_reachable(true);
+            probe::mark_reachable();
             limit = NEXT_ANSWER_TIMEOUT;
         }
         errors.push(error);

@@ -78,7 +78,7 @@ impl RedisStore {
             .map_err(|error| explain(&key, error))?;
         Ok(match written_at {
             Some(at) => Swap::Written { at },
-            None => Swap::Refused {
+            None => Swap::Rejected {
                 stored: read(&key, Ok(stored))?,
             },
         })

@@ -15,16 +15,17 @@ use crate::{
     clock,
     error::{Error, StoreError},
     fingerprint::Fingerprint,
-    lock::{DistributedLock, Guard},
+    lock::{DistributedLock, LockGuard},
     record::Token,
     store::{Claim, Entry, Store, format},
 };
 
-/// If a command has no answer after this time, it is sent once more on a new connection.
+/// If a command has no reply after this time, it is sent once more on a new connection.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause before a busy lock is tried again. It doubles after each attempt, up to [`MAX_PAUSE`].
-const MIN_PAUSE: Duration = Duration::from_millis(10);
-const MAX_PAUSE: Duration = Duration::from_millis(250);
+/// The backoff before a busy lock is tried again. It doubles after each attempt, up to
+/// [`MAX_BACKOFF`].
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A lock for all replicas that use the same Redis and the same namespace.
 ///
@@ -32,11 +33,11 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// owner dies, the lock is free after its `ttl`. When a lock becomes free, Redis wakes all waiting
 /// tasks, and any of them can get the lock next.
 ///
-/// The Redis user needs the same rights as for a [`RedisStore`].
+/// The Redis user needs the same permissions as for a [`RedisStore`].
 ///
 /// ```no_run
 /// use std::time::Duration;
-/// use idempotent_runtime::{RedisLock, lock::DistributedLock};
+/// use idempotent_runtime::{lock::DistributedLock, store::RedisLock};
 ///
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let lock = RedisLock::connect("redis://127.0.0.1", "billing").await?;
@@ -60,7 +61,7 @@ impl RedisLock {
         Self(store)
     }
 
-    /// Connects to one server. For Sentinel or a cluster, make a [`RedisStore`] and give it to
+    /// Connects to one server. For Sentinel or a cluster, create a [`RedisStore`] and pass it to
     /// [`new`](Self::new).
     ///
     /// # Errors
@@ -78,7 +79,7 @@ impl DistributedLock for RedisLock {
         key: &str,
         ttl: Duration,
         wait: Duration,
-    ) -> Result<Option<Box<dyn Guard>>, StoreError> {
+    ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
         let deadline = clock::after(wait);
         let claim = Claim {
             token: Token::unique(),
@@ -94,7 +95,7 @@ impl DistributedLock for RedisLock {
             is_acquired: false,
             runtime: Handle::current(),
         };
-        let mut pause = MIN_PAUSE;
+        let mut backoff = MIN_BACKOFF;
         loop {
             guard.may_be_held = true;
             let put = || {
@@ -113,9 +114,9 @@ impl DistributedLock for RedisLock {
                 return Ok(None);
             }
             let changed = self.0.connection.changed(&guard.key);
-            let next = now + clock::jittered(pause);
+            let next = now + clock::jittered(backoff);
             drop(timeout_at(deadline.min(next), changed).await);
-            pause = (pause * 2).min(MAX_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
@@ -131,15 +132,15 @@ struct RedisGuard {
     token: Token,
     /// The value of the key in Redis while this guard has the lock.
     claim: Bytes,
-    /// True if `drop` must free the lock. Set before the lock is requested, because Redis may grant
-    /// the lock although its answer is lost.
+    /// True if `drop` must release the lock. Set before the lock is requested, because Redis may
+    /// grant the lock although its reply is lost.
     may_be_held: bool,
     is_acquired: bool,
     runtime: Handle,
 }
 
 impl RedisGuard {
-    /// Frees the lock. Returns false if this guard did not have the lock any more.
+    /// Releases the lock. Returns false if this guard did not have the lock any more.
     async fn remove(&self) -> Result<bool, StoreError> {
         let (stored, _) = self
             .send(|| self.store.remove_claim(&self.key, self.token))
@@ -154,29 +155,29 @@ impl RedisGuard {
         Ok(was_held)
     }
 
-    /// Sends a command. If no answer arrives in time, sends the command once more on a new
+    /// Sends a command. If no reply arrives in time, sends the command once more on a new
     /// connection.
     async fn send<T, F>(&self, command: impl Fn() -> F) -> Result<T, StoreError>
     where
         F: Future<Output = RedisResult<T>>,
     {
-        let mut answer = timeout(COMMAND_TIMEOUT, command()).await;
-        if answer.is_err() {
+        let mut reply = timeout(COMMAND_TIMEOUT, command()).await;
+        if reply.is_err() {
             let again = async {
                 self.store.connection.reconnect().await?;
                 command().await
             };
-            answer = timeout(COMMAND_TIMEOUT, again).await;
+            reply = timeout(COMMAND_TIMEOUT, again).await;
         }
         let late = |_| Err(io::Error::from(io::ErrorKind::TimedOut).into());
-        answer
+        reply
             .unwrap_or_else(late)
             .map_err(|error| explain(&self.key, error))
     }
 }
 
 #[async_trait]
-impl Guard for RedisGuard {
+impl LockGuard for RedisGuard {
     async fn renew(&self, ttl: Duration) -> Result<bool, StoreError> {
         // If this lock has expired, it is not taken again, because another owner may have had it
         // meanwhile.

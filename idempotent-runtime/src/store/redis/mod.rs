@@ -22,7 +22,7 @@ use redis::{Cmd, RedisResult, aio::ConnectionLike};
 pub use self::{cache::RedisCache, lock::RedisLock};
 use self::{
     connection::{Connection, Script},
-    errors::{connect_failed, explain, is_read_only, is_refusal},
+    errors::{connect_failed, explain, is_read_only, is_rejection},
     given_connection::GivenConnection,
     journals::{JOURNAL, hash_tag, read_journal, write_journal},
     server::{Server, parse, parse_all},
@@ -55,10 +55,10 @@ const MAX_SCRIPT_BYTES: usize = 2 << 10;
 /// Scripts are slow with large arguments. So `SET` stores a large record under a temporary key, and
 /// the script renames this key. If the script does not run, the temporary key expires after this
 /// time.
-const STAGING_TIME: Duration = Duration::from_secs(10);
+const STAGING_TTL: Duration = Duration::from_secs(10);
 /// If a value is larger, Redis closes the connection that all requests share.
 const MAX_VALUE_BYTES: usize = 512 << 20;
-/// 100 years. Redis refuses an expiry that is much later.
+/// 100 years. Redis rejects an expiry that is much later.
 const MAX_LIFETIME: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The value that was stored under a key, and the milliseconds until it expires. A negative number
@@ -77,8 +77,7 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// # async fn start() -> Result<(), idempotent_runtime::Error> {
 /// let store = RedisStore::connect("redis://cache.internal:6379", "orders-api").await?;
-/// IdempotencyRuntime::builder()
-///     .caller(Caller::subject())
+/// IdempotencyRuntime::builder(Caller::subject())
 ///     .store(store)
 ///     .build()?
 ///     .install()?;
@@ -98,20 +97,20 @@ type Stored = (Option<Vec<u8>>, i64);
 ///   likely, but not impossible. If it must not happen, keep the record in the database that the
 ///   handler writes to.
 /// * **Leases.** The clock of the Redis server measures leases. Leases also expire while this
-///   server hangs. If somebody sets its clock back, claims and locks last longer by the same time.
+///   server hangs. If its clock is set back, claims and locks last longer by the same time.
 ///
 /// # The connection
 ///
-/// If the server cannot be reached, the service starts all the same. The store logs a warning and
+/// If the server cannot be reached, the service still starts. The store logs a warning and
 /// connects later.
 ///
-/// The store replaces a connection that is lost, or on which no answer arrives any more. The server
-/// closes the old connection first. Otherwise it could carry out an old command after a newer one.
+/// The store replaces a connection that is lost or unresponsive. The server
+/// closes the old connection first. Otherwise it could execute an old command after a newer one.
 ///
 /// * **Sentinel.** The store asks all sentinels at once. It uses a server only if this server says
 ///   that it is the master.
 /// * **Cluster.** All keys of a request are on one node. A cluster does not wake waiting requests,
-///   so they ask the store again at least every 250 ms. Name several nodes: if a master hangs, the
+///   so they poll the store at least every 250 ms. List several seed nodes: if a master hangs, the
 ///   store asks them which node has taken over.
 /// * **Proxies.** The store speaks RESP3. Behind a proxy without it, use
 ///   [`from_connection`](Self::from_connection).
@@ -128,10 +127,10 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// The store never overwrites a value that it cannot read. Requests with such a key get a 503.
 ///
-/// # Rights
+/// # Permissions
 ///
 /// For the namespace `orders-api`, the Redis user needs these
-/// [rights](https://redis.io/docs/latest/operate/oss_and_stack/management/security/acl/):
+/// [ACL permissions](https://redis.io/docs/latest/operate/oss_and_stack/management/security/acl/):
 ///
 /// ```text
 /// ACL SETUSER orders on >secret resetkeys ~orders-api:* resetchannels -@all
@@ -142,8 +141,8 @@ type Stored = (Option<Vec<u8>>, i64);
 /// A database in the URL also needs `+select`, and a cluster needs `+cluster|slots +ping`.
 ///
 /// Also grant `+info +getrange +client|info +client|kill +client|tracking
-/// +client|caching`, and `+client|setinfo` from version 7.2. Without these rights, the store cannot
-/// check the version and the memory policy, close old connections, or wake waiting requests.
+/// +client|caching`, and `+client|setinfo` from version 7.2. Without these permissions, the store
+/// cannot check the version and the memory policy, close old connections, or wake waiting requests.
 #[derive(Clone)]
 pub struct RedisStore {
     connection: Arc<Connection>,
@@ -158,7 +157,7 @@ impl RedisStore {
     /// service use the same namespace. It has 1 to 64 characters of printable ASCII without spaces
     /// and braces.
     ///
-    /// If the server cannot be reached, this is no error: the store connects later.
+    /// If the server cannot be reached, this is not an error: the store connects later.
     ///
     /// # Errors
     ///
@@ -182,7 +181,10 @@ impl RedisStore {
         master: &str,
         namespace: &str,
     ) -> Result<Self, Error> {
-        let server = Server::Sentinel(parse_all(urls)?, master.to_owned());
+        let server = Server::Sentinel {
+            sentinels: parse_all(urls)?,
+            master: master.to_owned(),
+        };
         Self::open(server, namespace).await
     }
 
@@ -200,7 +202,7 @@ impl RedisStore {
 
     /// Uses a connection that the application has opened, such as a
     /// `redis::aio::ConnectionManager`. The connection must reconnect by itself. Redis cannot wake
-    /// waiting requests over this connection, so they ask the store again at least every 250 ms.
+    /// waiting requests over this connection, so they poll the store at least every 250 ms.
     ///
     /// This also works through a proxy without RESP3, such as twemproxy. The store cannot open a
     /// second connection to find out why this one is silent. So requests get a 503 while it hangs,
@@ -221,7 +223,7 @@ impl RedisStore {
         let namespace = Namespace::new(namespace)?;
         let connection = Connection::new(server, check_key(namespace.as_str()));
         match connection.reconnect().await {
-            Err(error) if is_refusal(&error) => {
+            Err(error) if is_rejection(&error) => {
                 let message = format!("{} cannot be used: {error}", connection.server);
                 return Err(Error::new(ErrorKind::Store, message));
             }
@@ -262,7 +264,7 @@ impl RedisStore {
                 // The server accepts no writes at the moment. If there is a record, the script
                 // below writes nothing, and can still return this record.
                 Err(error) if is_read_only(&error) => {}
-                answer => return Ok((answer?, 0)),
+                reply => return Ok((reply?, 0)),
             }
         }
         Box::pin(self.connection.run(&PUT, &[key], &[claim], Some(lifetime))).await
@@ -281,11 +283,11 @@ impl RedisStore {
             let staged = format!("{key}:{}", const_hex::encode(token.as_bytes()));
             let mut set = Cmd::with_capacity(5, record.len() + staged.len() + 32);
             set.arg("SET").arg(&staged).arg(record);
-            set.arg("PX").arg(milliseconds(STAGING_TIME));
+            set.arg("PX").arg(milliseconds(STAGING_TTL));
             let first_line = [record.get(..format::FIRST_LINE).unwrap_or(record)];
             let keys = [key, &staged];
             // Scripts are slow with large arguments. So `SET` stores the record under a temporary
-            // key, and the script renames this key. Both commands are sent at once, to save a round
+            // key, and the script renames this key. Both commands are pipelined, to save a round
             // trip.
             let set = self.connection.send::<()>(&set);
             let put = self
@@ -294,7 +296,7 @@ impl RedisStore {
             if let (_, Ok(stored)) = Box::pin(join(set, put)).await {
                 return Ok(stored);
             }
-            // The script has failed, for example because a cluster refuses a script with two keys
+            // The script has failed, for example because a cluster rejects a script with two keys
             // while it moves them to another node. So the whole record is now sent to the script,
             // which then needs only one key.
         }
@@ -334,8 +336,8 @@ impl Store for RedisStore {
             let swap = Box::pin(self.compare_and_set(key, None, Some(entry), lifetime));
             return Ok(match swap.await? {
                 Swap::Written { .. } => Put::Written { replaced: None },
-                Swap::Refused { stored } => {
-                    stored.map_or(Put::Locked, |stored| Put::Refused { stored })
+                Swap::Rejected { stored } => {
+                    stored.map_or(Put::Locked, |stored| Put::Rejected { stored })
                 }
             });
         }
@@ -347,7 +349,7 @@ impl Store for RedisStore {
             _ => self.put_claim(&key, &value, lifetime).await,
         };
         Ok(match read(&key, stored)? {
-            Some(stored) if !entry.may_replace(&stored) => Put::Refused { stored },
+            Some(stored) if !entry.may_replace(&stored) => Put::Rejected { stored },
             stored => Put::Written {
                 replaced: stored.map(|stored| stored.token()),
             },
@@ -453,7 +455,7 @@ fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreEr
     format::read(format_args!("{key} in Redis"), &value, lease_left).map(Some)
 }
 
-/// Rounds up, because Redis refuses an expiry of zero.
+/// Rounds up, because Redis rejects an expiry of zero.
 fn milliseconds(lifetime: Duration) -> u64 {
     let milliseconds = lifetime.min(MAX_LIFETIME).as_nanos().div_ceil(1_000_000);
     u64::try_from(milliseconds).unwrap_or(u64::MAX).max(1)

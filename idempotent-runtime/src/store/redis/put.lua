@@ -11,7 +11,7 @@ if stored and not is_replaced then
   if KEYS[2] then redis.call('UNLINK', KEYS[2]) end
 elseif stored == ARGV[1] then
   -- The same claim is stored, so only its lifetime changes. A server that is full allows this, but
-  -- refuses `SET`.
+  -- rejects `SET`.
   redis.call('PEXPIRE', KEYS[1], ARGV[2])
 elseif KEYS[2] then
   redis.call('RENAME', KEYS[2], KEYS[1])

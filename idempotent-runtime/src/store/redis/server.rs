@@ -17,10 +17,10 @@ use redis::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    errors::{busy, is_refusal},
+    errors::{busy, is_rejection},
     given_connection::GivenConnection,
     handshake::{first_success, handshake},
-    startup_check::check,
+    startup_check::{CheckReason, check},
     wake_waiters::Waiters,
 };
 use crate::{
@@ -37,7 +37,10 @@ const REPLACE_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(super) enum Server {
     Single(Box<ConnectionInfo>),
     /// The sentinels, and the name of the master whose address they know.
-    Sentinel(Vec<ConnectionInfo>, String),
+    Sentinel {
+        sentinels: Vec<ConnectionInfo>,
+        master: String,
+    },
     /// The addresses of some nodes of the cluster. redis-rs asks them for the others.
     Cluster(Vec<ConnectionInfo>),
     /// A connection that the application has opened.
@@ -49,8 +52,8 @@ pub(super) enum Server {
 pub(super) enum Link {
     Single {
         connection: MultiplexedConnection,
-        /// The answer to `CLIENT INFO`. It contains the id by which the server closes this
-        /// connection when a new one replaces it. Otherwise the server could still carry out old
+        /// The reply to `CLIENT INFO`. It contains the id by which the server closes this
+        /// connection when a new one replaces it. Otherwise the server could still execute old
         /// commands.
         info: Arc<str>,
         waiters: Arc<Waiters>,
@@ -81,6 +84,13 @@ impl Link {
     }
 }
 
+fn check_reason(old: Option<&Link>) -> CheckReason {
+    match old {
+        None => CheckReason::FirstConnection,
+        Some(_) => CheckReason::Reconnection,
+    }
+}
+
 async fn ask_masters(
     cluster: &ClusterConnection,
     command: &str,
@@ -98,13 +108,14 @@ impl Server {
         let Some(old) = old else {
             return new.await;
         };
-        let old_works = || async { check(self, old.info().await, false).is_ok() };
+        let old_works =
+            || async { check(self, old.info().await, CheckReason::Reconnection).is_ok() };
         let keep_old = pin!(async {
             let deadline = sleep(REPLACE_TIMEOUT);
             if !old_works().await {
                 return pending().await;
             }
-            probe::set_reachable(true);
+            probe::mark_reachable();
             deadline.await;
             Ok(old.clone())
         });
@@ -118,7 +129,7 @@ impl Server {
     async fn open_new(&self, old: Option<&Link>) -> RedisResult<Link> {
         match self {
             Self::Single(server) => self.open_single((**server).clone(), old).await,
-            Self::Sentinel(sentinels, master) => {
+            Self::Sentinel { sentinels, master } => {
                 let masters = sentinels.iter().map(|sentinel| {
                     Box::pin(async move {
                         let server = find_master(sentinel, master).await?;
@@ -131,7 +142,7 @@ impl Server {
             }
             Self::Cluster(nodes) => self.open_cluster(nodes, old).await,
             Self::Given(connection) => {
-                check(self, connection.info().await, old.is_none())?;
+                check(self, connection.info().await, check_reason(old))?;
                 Ok(Link::Given(Arc::clone(connection)))
             }
         }
@@ -146,13 +157,13 @@ impl Server {
                 Ok(())
             });
         let mut connection = Box::pin(handshake(server, &config)).await?;
-        probe::set_reachable(true);
+        probe::mark_reachable();
 
         // These commands check the version of the server, turn on its messages about changed keys,
-        // and close the old connection. The Redis user may have no rights for them, so their errors
-        // are ignored. Then the server is not checked, waiting requests are not woken, and the old
-        // connection stays open. A claim that arrives late over the old connection can block its
-        // key for one lease.
+        // and close the old connection. The Redis user may have no permission for them, so their
+        // errors are ignored. Then the server is not checked, waiting requests are not woken, and
+        // the old connection stays open. A claim that arrives late over the old connection can
+        // block its key for one lease.
         let mut commands = pipe();
         commands.ignore_errors();
         commands.cmd("INFO");
@@ -162,22 +173,23 @@ impl Server {
             .arg(&["TRACKING", "ON", "OPTIN"])
             .ignore();
         if let Some(Link::Single { info, .. }) = old {
-            // Tells the server to close the old connection. Otherwise the server could carry out an
+            // Tells the server to close the old connection. Otherwise the server could execute an
             // old command after newer commands. `ID` and `ADDR` must both match, because after a
             // restart of the server another client may have the same id or the same address.
             let field = |name| info.split(' ').find_map(|field| field.strip_prefix(name));
-            let (id, address) = (field("id="), field("addr="));
+            let id = field("id=");
+            let address = field("addr=");
             commands.cmd("CLIENT").arg(&["KILL", "ID"]).arg(id);
             commands.arg("ADDR").arg(address).ignore();
         }
-        let answers = commands.query_async(&mut connection).await;
-        let answers = answers.map_err(|error| {
+        let replies = commands.query_async(&mut connection).await;
+        let replies = replies.map_err(|error| {
             busy(format!(
                 "the connection failed after its handshake: {error}"
             ))
         })?;
-        let (server_info, info): (RedisResult<Value>, RedisResult<String>) = answers;
-        check(self, server_info, old.is_none())?;
+        let (server_info, info): (RedisResult<Value>, RedisResult<String>) = replies;
+        check(self, server_info, check_reason(old))?;
         Ok(Link::Single {
             connection,
             info: info.unwrap_or_default().into(),
@@ -224,8 +236,8 @@ impl Server {
                 )));
             }
         };
-        probe::set_reachable(true);
-        check(self, link.info().await, old.is_none())?;
+        probe::mark_reachable();
+        check(self, link.info().await, check_reason(old))?;
         Ok(link)
     }
 }
@@ -236,9 +248,9 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
     // The database in the URL is meant for the master. A sentinel has only the database 0.
     let settings = sentinel.redis_settings().clone().set_db(0);
     let mut connection = match connect(sentinel.clone().set_redis_settings(settings)).await {
-        // The password in the URL is meant for the master. This sentinel refuses it, so try without
+        // The password in the URL is meant for the master. This sentinel rejects it, so try without
         // a password.
-        Err(error) if is_refusal(&error) => {
+        Err(error) if is_rejection(&error) => {
             let settings = RedisConnectionInfo::default();
             connect(sentinel.clone().set_redis_settings(settings)).await?
         }
@@ -286,7 +298,9 @@ pub(super) fn parse_all<U: AsRef<str>>(
     let servers = urls.into_iter().map(|url| parse(url.as_ref()));
     let servers: Vec<_> = servers.collect::<Result<_, _>>()?;
     if servers.is_empty() {
-        return Err(configuration("no URL of Redis is given: name at least one"));
+        return Err(configuration(
+            "the list of Redis URLs is empty: pass at least one",
+        ));
     }
     Ok(servers)
 }
@@ -295,7 +309,7 @@ pub(super) fn parse(url: &str) -> Result<ConnectionInfo, Error> {
     // The URL is not part of the message, because it may contain a password.
     let server = url
         .into_connection_info()
-        .map_err(|error| configuration(format!("a URL of Redis cannot be used: {error}")))?;
+        .map_err(|error| configuration(format!("a Redis URL is invalid: {error}")))?;
     if !server.addr().is_supported() {
         return Err(configuration(
             "a `rediss://` URL cannot be used: turn on the feature `redis-rustls`",
@@ -341,7 +355,7 @@ impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Single(server) => write!(f, "Redis at {}", server.addr()),
-            Self::Sentinel(_, master) => write!(f, "the Redis master `{master}`"),
+            Self::Sentinel { master, .. } => write!(f, "the Redis master `{master}`"),
             Self::Cluster(_) => f.write_str("the Redis cluster"),
             Self::Given(_) => f.write_str("the Redis server of the application's own connection"),
         }

@@ -9,11 +9,18 @@ use super::errors::unusable;
 /// The first version whose command `SET` can have the options `NX` and `GET` together.
 const MIN_MAJOR_VERSION: u32 = 7;
 
-/// Checks the answer to `INFO`. Skips each check whose value is missing in the answer.
+/// When a server is checked. Only the first connection logs warnings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckReason {
+    FirstConnection,
+    Reconnection,
+}
+
+/// Checks the reply to `INFO`. Skips each check whose value is missing in the reply.
 pub(super) fn check(
     server: &impl Display,
     info: RedisResult<Value>,
-    is_first_server: bool,
+    reason: CheckReason,
 ) -> RedisResult<()> {
     let info = match info {
         // The Redis user may not run `INFO`, or the server does not know this command. So nothing
@@ -42,19 +49,19 @@ pub(super) fn check(
     if let Some(role) = field("role")
         && role != "master"
     {
-        let message = format!("{server} is no master but a {role}");
+        let message = format!("{server} is a {role}, not a master");
         let kind = ErrorKind::Server(ServerErrorKind::ReadOnly);
-        return Err((kind, "only a master takes writes", message).into());
+        return Err((kind, "only a master accepts writes", message).into());
     }
     let is_cluster = field("redis_mode").as_deref() == Some("cluster");
     if !is_cluster && field("loading").as_deref() == Some("1") {
-        // A server answers `INFO` while it loads its data, but refuses the other commands.
+        // A server answers `INFO` while it loads its data, but rejects the other commands.
         let kind = ErrorKind::Server(ServerErrorKind::BusyLoading);
         return Err((kind, "the server is still loading its data").into());
     }
     if let Some(policy) = field("maxmemory_policy")
         && policy != "noeviction"
-        && is_first_server
+        && reason == CheckReason::FirstConnection
     {
         tracing::warn!(
             "{server} deletes claims and records when its memory is full, so requests can run a second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"

@@ -1,7 +1,7 @@
 //! Wakes a waiting duplicate when the first request with its key has ended in another process.
 //!
 //! Redis can remember that a connection has read a key, and send a message when this key changes
-//! ("client tracking"). A waiting request also asks the store again from time to time, so a lost
+//! ("client tracking"). A waiting request also polls the store, so a lost
 //! message only costs time.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -12,10 +12,10 @@ use tokio::{sync::Notify, time::sleep};
 
 use crate::store::format::CLAIM;
 
-/// How often a waiting request asks the store again if the server does not report changes.
+/// How often a waiting request polls the store if the server does not report changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// If requests wait for more keys than this, the list of keys is cleared. Redis then no longer
-/// wakes these requests, but they still ask the store again from time to time.
+/// wakes these requests, but they still poll the store.
 const MAX_KEYS: usize = 10_000;
 
 /// The claimed keys whose next change Redis will report over one connection. The `Notify` of a key
@@ -59,7 +59,7 @@ impl Waiters {
         change.await;
     }
 
-    /// Waits until the store should be asked again. Used if the server does not report changes.
+    /// Waits until the next poll. Used if the server does not report changes.
     pub(super) async fn poll() {
         sleep(POLL_INTERVAL).await;
     }

@@ -49,7 +49,7 @@ pub(crate) trait Dialect: Database {
     /// Counts the columns of the table `$1` that have the name `$2`, or all if `$2` is NULL.
     const COUNT_COLUMNS: &'static str;
     /// Makes the server end a transaction if its client has disconnected, even while the
-    /// transaction waits for a lock. Some servers refuse this statement.
+    /// transaction waits for a lock. Some servers reject this statement.
     const CHECK_CLIENT: Option<&'static str>;
     /// Commits a transaction that was begun with [`begin`](Self::begin). Unlike the commit of
     /// `sqlx`, this fails if the handler has already ended the transaction itself. `sqlx` does not
@@ -108,23 +108,16 @@ impl Dialect for sqlx::Postgres {
     const COMPLETE: &'static str = include_str!("postgres/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
     const PURGE: &'static str = include_str!("postgres/purge.sql");
-    const BEGIN_TO_MIGRATE: &'static str = "BEGIN; SET LOCAL client_min_messages = warning; \
-        SELECT pg_advisory_xact_lock(hashtextextended('idempotency_records', 0))";
-    const COUNT_COLUMNS: &'static str = "SELECT count(*) FROM pg_attribute \
-        WHERE attrelid = to_regclass($1) AND ($2 IS NULL OR attname = $2)";
+    const BEGIN_TO_MIGRATE: &'static str = include_str!("postgres/begin_migration.sql");
+    const COUNT_COLUMNS: &'static str = include_str!("postgres/count_columns.sql");
     const CHECK_CLIENT: Option<&'static str> =
         Some("SET LOCAL client_connection_check_interval = 2000");
-    // If the transaction has ended, the setting `idempotent.open` is an empty text, and the cast to
-    // `bool` fails. `sqlx` does not know about this commit, and sends a rollback afterwards.
-    // `AND CHAIN` begins an empty transaction for this rollback. Otherwise the server would log a
-    // warning.
-    const COMMIT: &'static str = "/* fails if the handler has ended its transaction */ \
-        SELECT coalesce(current_setting('idempotent.open', true), '')::bool; COMMIT AND CHAIN";
+    const COMMIT: &'static str = include_str!("postgres/commit.sql");
 
     fn begin(idle_timeout: Duration) -> String {
         format!(
-            "BEGIN; SET LOCAL idle_in_transaction_session_timeout = {}; SET LOCAL idempotent.open = 'yes'",
-            idle_timeout.as_millis()
+            include_str!("postgres/begin.sql"),
+            idle_timeout_ms = idle_timeout.as_millis()
         )
     }
 
@@ -165,8 +158,7 @@ impl Dialect for sqlx::Sqlite {
     const RESTART_LEASE: &'static str = include_str!("sqlite/restart_lease.sql");
     const PURGE: &'static str = include_str!("sqlite/purge.sql");
     const BEGIN_TO_MIGRATE: &'static str = "BEGIN IMMEDIATE";
-    const COUNT_COLUMNS: &'static str = "SELECT count(*) \
-        FROM pragma_table_info(trim($1, '\"')) WHERE $2 IS NULL OR name = $2";
+    const COUNT_COLUMNS: &'static str = include_str!("sqlite/count_columns.sql");
     const CHECK_CLIENT: Option<&'static str> = None;
     const COMMIT: &'static str = "RELEASE idempotent; COMMIT";
 
@@ -225,19 +217,19 @@ pub(crate) struct FoundRow {
     pub(super) read_at: i64,
 }
 
-/// A message of the outbox: the number of its row, its id, type, body, headers and ordering key,
-/// how often it has failed, and for how many milliseconds it has waited for a consumer with a
-/// handler for it.
-pub(crate) type Enqueued = (
-    i64,
-    String,
-    String,
-    Vec<u8>,
-    String,
-    Option<String>,
-    i64,
-    i64,
-);
+/// A row of the table `outbox_messages`.
+pub(crate) struct OutboxRow {
+    pub(crate) id: i64,
+    pub(crate) message_id: String,
+    pub(crate) event_type: String,
+    pub(crate) body: Vec<u8>,
+    /// A JSON list of pairs.
+    pub(crate) headers: String,
+    pub(crate) ordering_key: Option<String>,
+    pub(crate) failures: i64,
+    /// How long the message has waited for a consumer with a handler.
+    pub(crate) unhandled_ms: i64,
+}
 
 /// Sends a statement with its values.
 //
@@ -253,7 +245,7 @@ pub(crate) trait Statements: Dialect {
         connection: &mut Self::Connection,
         statement: &SqlStr,
         values: &[Value<'_>],
-    ) -> impl Future<Output = sqlx::Result<Vec<Enqueued>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Vec<OutboxRow>>> + Send;
 
     /// Returns the text column `json` of each row.
     fn json_rows(
@@ -308,7 +300,6 @@ where
     for<'r> i64: Decode<'r, DB> + Type<DB>,
     for<'r> String: Decode<'r, DB> + Type<DB>,
     for<'r> Vec<u8>: Decode<'r, DB> + Type<DB>,
-    for<'r> Enqueued: FromRow<'r, DB::Row>,
     for<'r> (i64,): FromRow<'r, DB::Row>,
 {
     async fn entries(
@@ -344,9 +335,21 @@ where
         connection: &mut DB::Connection,
         statement: &SqlStr,
         values: &[Value<'_>],
-    ) -> sqlx::Result<Vec<Enqueued>> {
+    ) -> sqlx::Result<Vec<OutboxRow>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
-        rows.iter().map(FromRow::from_row).collect()
+        let read = |row: &DB::Row| {
+            Ok(OutboxRow {
+                id: row.try_get("id")?,
+                message_id: row.try_get("message_id")?,
+                event_type: row.try_get("event_type")?,
+                body: row.try_get("body")?,
+                headers: row.try_get("headers")?,
+                ordering_key: row.try_get("ordering_key")?,
+                failures: row.try_get("failures")?,
+                unhandled_ms: row.try_get("unhandled_ms")?,
+            })
+        };
+        rows.iter().map(read).collect()
     }
 
     async fn json_rows(
@@ -419,7 +422,7 @@ where
     }
 }
 
-/// Rounds up, so that no time limit ends too early.
+/// Rounds up, so that no timeout ends too early.
 fn millis(time: Duration) -> i64 {
     let millis = bounded(time).as_nanos().div_ceil(1_000_000);
     i64::try_from(millis).unwrap_or(i64::MAX)

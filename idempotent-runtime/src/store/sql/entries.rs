@@ -24,17 +24,6 @@ use crate::{
 /// database.
 const ADVISORY_LOCKS: i64 = i64::from_be_bytes(*b"idempote");
 
-/// Counts the open journals. The condition is that of the partial indexes, so that they are used.
-macro_rules! count_open {
-    ($condition:literal) => {
-        concat!(
-            r#"SELECT count(*) FROM "idempotency_records" "#,
-            "WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') ",
-            $condition
-        )
-    };
-}
-
 /// An entry, encoded for `put.sql` and `swap.sql`.
 pub(super) struct NewRow<'a> {
     token: Token,
@@ -96,7 +85,15 @@ fn advisory_lock(key: &StorageKey) -> Value<'static> {
     Value::Number(ADVISORY_LOCKS ^ i64::from_be_bytes(start))
 }
 
-/// The answer of the database to one statement.
+/// The result of one attempt to remove a claim.
+pub(super) enum Removal {
+    /// The claim is no longer stored. `previous` is the entry that the key had before.
+    Done { previous: Option<Entry> },
+    /// A concurrent write changed the row, so the caller must retry.
+    Conflict,
+}
+
+/// The reply of the database to one statement.
 #[derive(Default)]
 struct Reply {
     /// The entry that was stored before this statement.
@@ -113,7 +110,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         key: &StorageKey,
     ) -> Result<Option<Entry>, StoreError> {
         let statement = self.table.statement(DB::FIND);
-        let row = DB::entries(connection, &statement, &self.place(key))
+        let row = DB::entries(connection, &statement, &self.primary_key(key))
             .await?
             .pop();
         match row {
@@ -122,17 +119,17 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
     }
 
-    /// Returns `Put::Refused` if `entry` may not replace the stored entry. Writes nothing.
-    pub(crate) async fn find_refusal(
+    /// Returns `Put::Rejected` if `entry` may not replace the stored entry. Writes nothing.
+    pub(crate) async fn find_rejection(
         &self,
         connection: &mut DB::Connection,
         key: &StorageKey,
         entry: &Entry,
     ) -> Result<Option<Put>, StoreError> {
         let reply = self
-            .send(connection, DB::FIND, key, &self.place(key))
+            .send(connection, DB::FIND, key, &self.primary_key(key))
             .await?;
-        Ok(reply.and_then(|reply| refuse(entry, reply.found)))
+        Ok(reply.and_then(|reply| reject(entry, reply.found)))
     }
 
     /// Writes `entry` if it may replace the stored entry. Returns `None` if another request has
@@ -154,39 +151,35 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 Some(_) => return Ok(Some(Put::Written { replaced: None })),
             }
         }
-        Ok(
-            match self.send(connection, DB::PUT, storage_key, &values).await? {
-                Some(answer) if answer.has_written => {
-                    let found = answer.found.map(|found| found.token());
-                    let replaced = answer.replaced.or(found);
-                    Some(Put::Written { replaced })
-                }
-                Some(answer) => refuse(entry, answer.found),
-                None => None,
-            },
-        )
+        let Some(reply) = self.send(connection, DB::PUT, storage_key, &values).await? else {
+            return Ok(None);
+        };
+        if !reply.has_written {
+            return Ok(reject(entry, reply.found));
+        }
+        let found = reply.found.map(|found| found.token());
+        let replaced = reply.replaced.or(found);
+        Ok(Some(Put::Written { replaced }))
     }
 
-    /// Removes the claim with this token. Returns the entry that the key had before, if there was
-    /// one. The outer `None` means that another request has written to the same row at the same
-    /// time, so the caller must try again.
+    /// Removes the claim with this token.
     pub(super) async fn remove_claim(
         &self,
         connection: &mut DB::Connection,
         key: &StorageKey,
         token: Token,
-    ) -> Result<Option<Option<Entry>>, StoreError> {
-        let [namespace, key_value] = self.place(key);
+    ) -> Result<Removal, StoreError> {
+        let [namespace, key_value] = self.primary_key(key);
         let values = [namespace, key_value, Value::Bytes(token.as_bytes())];
-        let reply = self.send(connection, DB::REMOVE, key, &values).await?;
-        Ok(reply.and_then(
-            |Reply {
-                 found, has_written, ..
-             }| {
-                let is_own = matches!(&found, Some(Entry::Claim(claim)) if claim.token == token);
-                (has_written || !is_own).then_some(found)
-            },
-        ))
+        let Some(reply) = self.send(connection, DB::REMOVE, key, &values).await? else {
+            return Ok(Removal::Conflict);
+        };
+        let previous = reply.found;
+        let is_own = matches!(&previous, Some(Entry::Claim(claim)) if claim.token == token);
+        if is_own && !reply.has_written {
+            return Ok(Removal::Conflict);
+        }
+        Ok(Removal::Done { previous })
     }
 
     /// Adds the record to a claim, at the end of the transaction that has written the claim.
@@ -199,7 +192,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ) -> Result<bool, StoreError> {
         let token = record.token();
         let bytes = format::write(record, Duration::ZERO)?;
-        let [namespace, key] = self.place(key);
+        let [namespace, key] = self.primary_key(key);
         let values = [
             namespace,
             key,
@@ -234,7 +227,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             }
             None => (
                 DB::DELETE,
-                [&self.place(key)[..], &condition, &[advisory_lock(key)]].concat(),
+                [
+                    &self.primary_key(key)[..],
+                    &condition,
+                    &[advisory_lock(key)],
+                ]
+                .concat(),
             ),
         };
         if let at @ 1.. = DB::number(connection, &self.table.statement(statement), &values).await? {
@@ -242,7 +240,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         }
         let stored = self.find(connection, key).await?;
         let is_locked = stored.as_ref().map(Entry::version) == Some(expected);
-        Ok((!is_locked).then_some(Swap::Refused { stored }))
+        Ok((!is_locked).then_some(Swap::Rejected { stored }))
     }
 
     pub(super) async fn list(
@@ -255,7 +253,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let mut journals = Vec::new();
         // Another query is only needed if a row was unreadable.
         while let missing @ 1.. = limit - journals.len() {
-            let [namespace, key] = self.place(&after.key);
+            let [namespace, key] = self.primary_key(&after.key);
             let count = Value::Number(missing.try_into().unwrap_or(i64::MAX));
             let values = [namespace, Value::Number(after.opened_at), key, count];
             let rows = DB::entries(connection, &statement, &values).await?;
@@ -283,11 +281,11 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ) -> Result<usize, StoreError> {
         let mut values = vec![Value::Text(self.namespace.as_str())];
         let statement = match &set {
-            JournalSet::Open => count_open!(""),
-            JournalSet::InDoubt => count_open!("AND journal_state = 'in_doubt'"),
+            JournalSet::Open => include_str!("common/count_open.sql"),
+            JournalSet::InDoubt => include_str!("common/count_in_doubt.sql"),
             JournalSet::OpenBy(caller) => {
                 values.push(Value::Bytes(caller));
-                count_open!("AND caller = $2")
+                include_str!("common/count_by_caller.sql")
             }
         };
         let count = DB::number(connection, &self.table.statement(statement), &values).await?;
@@ -318,41 +316,41 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let Some(rows) = unless_conflict(rows)? else {
             return Ok(None);
         };
-        let mut answer = Reply::default();
+        let mut reply = Reply::default();
         for row in rows {
             match row {
                 EntryRow::Written { replaced } => {
-                    answer.has_written = true;
-                    answer.replaced = replaced.and_then(read_token);
+                    reply.has_written = true;
+                    reply.replaced = replaced.and_then(read_token);
                 }
-                EntryRow::Found(row) => answer.found = Some(self.read(key, row)?),
+                EntryRow::Found(row) => reply.found = Some(self.read(key, row)?),
             }
         }
-        Ok(Some(answer))
+        Ok(Some(reply))
     }
 
-    pub(super) fn place<'a>(&'a self, key: &'a StorageKey) -> [Value<'a>; 2] {
+    pub(super) fn primary_key<'a>(&'a self, key: &'a StorageKey) -> [Value<'a>; 2] {
         let namespace = self.namespace.as_str();
         [Value::Text(namespace), Value::Bytes(key.as_bytes())]
     }
 
     fn read(&self, key: &StorageKey, row: FoundRow) -> Result<Entry, StoreError> {
-        let place = format_args!("{key} in the table {}", self.table);
+        let location = format_args!("{key} in the table {}", self.table);
         if let Some(record) = row.record {
             let record = Bytes::from(record);
-            return match format::read(place, &record, |_| Duration::ZERO)? {
+            return match format::read(location, &record, |_| Duration::ZERO)? {
                 entry @ Entry::Record { .. } => Ok(entry),
-                _ => Err(format::unreadable(place, &record)),
+                _ => Err(format::unreadable(location, &record)),
             };
         }
-        read_claim_or_journal(row).ok_or_else(|| format::unreadable(place, &[]))
+        read_claim_or_journal(row).ok_or_else(|| format::unreadable(location, &[]))
     }
 }
 
-/// Returns `Put::Refused` if `entry` may not replace the `stored` entry.
-fn refuse(entry: &Entry, stored: Option<Entry>) -> Option<Put> {
+/// Returns `Put::Rejected` if `entry` may not replace the `stored` entry.
+fn reject(entry: &Entry, stored: Option<Entry>) -> Option<Put> {
     let stored = stored.filter(|stored| !entry.may_replace(stored))?;
-    Some(Put::Refused { stored })
+    Some(Put::Rejected { stored })
 }
 
 fn read_token(bytes: Vec<u8>) -> Option<Token> {

@@ -1,4 +1,4 @@
-//! Sorts the errors of the database into kinds.
+//! Classifies database errors.
 
 use std::{error::Error as _, io};
 
@@ -17,9 +17,9 @@ pub(crate) enum SqlErrorKind {
     /// The database works, but another transaction blocks this command, other commands use the
     /// whole pool, or the server has no disk space or memory left.
     Busy,
-    /// Two transactions have written to the same rows. The command can be repeated immediately.
+    /// Two transactions have written to the same rows. The command can be retried immediately.
     Conflict,
-    /// The database refuses writes, but can still be read.
+    /// The database rejects writes, but can still be read.
     ReadOnly,
     /// The table is missing, lacks columns, or this user has no access.
     Table,
@@ -81,26 +81,26 @@ impl SqlErrorKind {
                 "no connection became free in time: the database is down, `max_connections` is too low, or transactional handlers take a second connection instead of their `Tx`"
             }
             Self::Busy => {
-                "the database is busy or full: another transaction holds what this command needs, others use all connections, or the disk is full. Look for a handler that waits for something while it holds a transaction, raise `max_connections`, and with SQLite set `journal_mode` to WAL"
+                "the database is busy or full: another transaction holds a lock that this command needs, the pool is exhausted, or the disk is full. Look for a handler that waits for something while it holds a transaction, raise `max_connections`, and with SQLite set `journal_mode` to WAL"
             }
             Self::Conflict => {
                 "the database has rolled back a transaction because of a serialization failure or a deadlock: a retry can succeed"
             }
             Self::ReadOnly => {
-                "the database can only be read: is it a replica, or a file without write permission?"
+                "the database is read-only: check that it is not a replica, or a file without write permission"
             }
             Self::Table => {
                 "the table is missing, lacks columns, or does not let this user SELECT, INSERT, UPDATE and DELETE: create a missing table with `migrate`, and compare an existing table with `SCHEMA`"
             }
-            Self::Other => "the database has refused a command",
+            Self::Other => "the database has rejected a command",
         }
     }
 }
 
-/// True if a statement got wrong values, or the wrong number of values. PostgreSQL reports this
-/// with a code for failed connections, although it is no outage. Connection poolers use the same
-/// code for their own errors. Only an error of PostgreSQL itself names the C function (`routine`)
-/// that has reported it.
+/// Returns `true` if a statement got wrong values, or the wrong number of values. PostgreSQL
+/// reports this with a code for failed connections, although it is not an outage. Connection
+/// poolers use the same code for their own errors. Only an error of PostgreSQL itself names the C
+/// function (`routine`) that has reported it.
 fn has_wrong_values(error: &dyn DatabaseError) -> bool {
     #[cfg(feature = "postgres")]
     if let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>() {
@@ -111,7 +111,7 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
 }
 
 /// A busy database gives an error of the kind `Busy`, because `Unavailable` would count as an
-/// outage. In an outage, handlers with `on_store_failure = "open"` run without a claim, but this
+/// outage. In an outage, handlers with `on_store_failure = "open"` fail open, but this
 /// database may have the claim of another process.
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
@@ -144,9 +144,9 @@ pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
 }
 
 /// Returns `None` if another command has written to the same rows at the same time.
-pub(crate) fn unless_conflict<T>(answer: sqlx::Result<T>) -> sqlx::Result<Option<T>> {
-    match answer {
+pub(crate) fn unless_conflict<T>(reply: sqlx::Result<T>) -> sqlx::Result<Option<T>> {
+    match reply {
         Err(error) if SqlErrorKind::of(&error) == SqlErrorKind::Conflict => Ok(None),
-        answer => answer.map(Some),
+        reply => reply.map(Some),
     }
 }

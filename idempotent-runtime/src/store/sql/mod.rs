@@ -18,15 +18,19 @@ use tokio::time::sleep;
 
 pub use self::{dialect::SqlDatabase, table::Table};
 pub(crate) use self::{
-    dialect::{Enqueued, Value},
+    dialect::{OutboxRow, Value},
     errors::SqlErrorKind,
     pool::{
-        COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WriterTurn, close,
+        COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
         within, within_or_close,
     },
     table::{is_ready, migrate},
 };
-use self::{entries::NewRow, errors::login_failed, pool::Returned};
+use self::{
+    entries::{NewRow, Removal},
+    errors::login_failed,
+    pool::ConnectionGuard,
+};
 use crate::{
     error::{Error, StoreError},
     record::Token,
@@ -37,11 +41,11 @@ use crate::{
     },
 };
 
-/// Claims and records in PostgreSQL: see [`SqlStore`].
+/// A store in PostgreSQL. See [`SqlStore`].
 #[cfg(feature = "postgres")]
 pub type PostgresStore = SqlStore<sqlx::Postgres>;
 
-/// Claims and records in SQLite: see [`SqlStore`].
+/// A store in SQLite. See [`SqlStore`].
 #[cfg(feature = "sqlite")]
 pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 
@@ -63,13 +67,13 @@ const COLUMNS: &[&str] = &[
 ];
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// If another command has written to the same row, a command is repeated after a pause. The first
-/// pause is one millisecond. Each further pause is twice as long, up to this limit.
-const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
+/// The backoff after a write conflict starts at one millisecond and doubles up to this limit.
+const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 
-/// Claims and records in a table of the application's own database, through its own pool:
-/// `PostgresStore` for replicas that share a server (feature `postgres`), `SqliteStore` for one
-/// machine (feature `sqlite`).
+/// A store in a table of the application's database.
+///
+/// Use `PostgresStore` for replicas that share a server (feature `postgres`), and `SqliteStore` for
+/// one machine (feature `sqlite`).
 ///
 /// A first request sends two statements, and a replay sends one. A duplicate uses no connection
 /// while it waits. A handler uses a connection only if it runs in a [transaction](crate::Tx).
@@ -82,8 +86,7 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 /// # #[cfg(feature = "postgres")]
 /// # async fn start(pool: sqlx::PgPool) -> Result<(), idempotent_runtime::Error> {
 /// PostgresStore::migrate(&pool).await?;
-/// IdempotencyRuntime::builder()
-///     .caller(Caller::subject())
+/// IdempotencyRuntime::builder(Caller::subject())
 ///     .store(PostgresStore::new(pool, "orders-api").await?)
 ///     .build()?
 ///     .install()?;
@@ -97,12 +100,12 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 /// [`Table`]. It has a row for each key. The column `record` has three parts: a line with the token
 /// and the fingerprint, a line of JSON with status and headers, and the unchanged body. The column
 /// `journal` has the steps of an unfinished request, as JSON. If this version cannot read an entry,
-/// it never overwrites the entry, and requests with this key get a 503. The user of the database
-/// needs the rights to `SELECT`, `INSERT`, `UPDATE` and `DELETE`.
+/// it never overwrites the entry, and requests with this key get a 503. The database user needs the
+/// `SELECT`, `INSERT`, `UPDATE` and `DELETE` privileges.
 ///
 /// Create the table with [`migrate`](Self::migrate). Each replica can call it at every
 /// start. Or paste [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired
-/// rows, and the runtime removes them from time to time.
+/// rows, and the runtime purges them periodically.
 ///
 /// # PostgreSQL
 ///
@@ -111,7 +114,7 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 /// replica that lags behind, the database can lose a claim or a record. Then a retry runs the
 /// handler again.
 ///
-/// While a process of the server waits for a lock, it does not notice that its client has
+/// While a backend process waits for a lock, it does not notice that its client has
 /// disconnected. So the number of such processes grows while the table is locked, for example by
 /// `VACUUM FULL`. In the transactions of handlers, the server checks the client every two seconds,
 /// if the database could be reached when the service started. To get this check for the other
@@ -122,7 +125,7 @@ const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(256);
 ///
 /// SQLite 3.42 or later, which `sqlx` includes. Only one transaction at a time can write to a file.
 /// In one process, the transactions that this library begins wait for each other. They wait for
-/// other processes as long as `busy_timeout` says. Set `journal_mode` to WAL, so that replays do
+/// other processes for up to `busy_timeout`. Set `journal_mode` to WAL, so that replays do
 /// not wait for writers.
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
@@ -134,14 +137,14 @@ pub struct SqlStore<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
-    /// The statements that create the table, to paste into migrations of your own.
+    /// The statements that create the table, to paste into your own migrations.
     pub const SCHEMA: &'static str = DB::SCHEMA;
 
     /// Opens a pool of up to 16 connections, and creates the table `idempotency_records` if it is
     /// missing. The application can use any data layer, and needs no dependency on `sqlx`.
     ///
     /// `namespace` is as in [`new`](Self::new). If the table exists, the database user needs no
-    /// right to create tables.
+    /// privilege to create tables.
     ///
     /// - PostgreSQL: `postgres://USER:PASSWORD@HOST:5432/DATABASE`. TLS needs the feature
     ///   `postgres-rustls`. Add `?sslmode=verify-full` to require TLS and verify the server, and
@@ -180,7 +183,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Self::new(pool, namespace).await
     }
 
-    /// The pool of this store, to share with an [`Outbox`](crate::messages::Outbox) or an
+    /// Returns the pool of this store, to share with an [`Outbox`](crate::messages::Outbox) or an
     /// [`Inbox`](crate::messages::Inbox).
     #[must_use]
     pub fn pool(&self) -> &Pool<DB> {
@@ -200,16 +203,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Self::migrate_table(pool, &Table::default()).await
     }
 
-    /// Does the same as [`migrate`](Self::migrate) for another table.
+    /// Like [`migrate`](Self::migrate), for a custom table.
     ///
     /// # Errors
     ///
-    /// As [`migrate`](Self::migrate).
+    /// Same as [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
         migrate(pool, table, COLUMNS, table.statement(DB::SCHEMA)).await
     }
 
-    /// Keeps claims and records in the table `idempotency_records`.
+    /// Creates a store that uses the table `idempotency_records`.
     ///
     /// The `namespace` separates services that share a table. It has 1 to 64 characters of
     /// printable ASCII, without spaces and braces. All replicas of a service use the same
@@ -222,16 +225,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
     /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, the database
-    /// refuses access to it, or TLS is misconfigured.
+    /// rejects access to it, or TLS is misconfigured.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         Self::with_table(pool, namespace, Table::default()).await
     }
 
-    /// Does the same as [`new`](Self::new) with another table.
+    /// Like [`new`](Self::new), with a custom table.
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new).
+    /// Same as [`new`](Self::new).
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let store = Self {
             pool: Arc::new(SqlPool::new(pool)),
@@ -249,12 +252,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(store)
     }
 
-    /// Removes all expired rows in batches, and returns their number. The runtime does this from
-    /// time to time. Several processes may do it at the same time.
+    /// Removes all expired rows in batches, and returns their number. The runtime does this
+    /// periodically. Several processes may do it at the same time.
     ///
     /// # Errors
     ///
-    /// The database cannot be reached, or refuses the command.
+    /// The database cannot be reached, or rejects the command.
     pub async fn purge(&self) -> Result<u64, StoreError> {
         let mut all = 0;
         while let purged @ 1.. = Store::purge(self).await? {
@@ -294,20 +297,20 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         // If the key is taken already, this request need not wait for other writers. So this is
         // checked first.
         if DB::ONE_WRITER
-            && let Some(refusal) = self.find_refusal(&mut connection, key, entry).await?
+            && let Some(rejection) = self.find_rejection(&mut connection, key, entry).await?
         {
-            return Ok(Some(refusal));
+            return Ok(Some(rejection));
         }
-        let (connection, _turn) = pool.turn(connection, COMMAND_QUEUE_TIMEOUT).await?;
-        let mut connection = Returned(connection);
+        let (connection, _permit) = pool.write_permit(connection, COMMAND_QUEUE_TIMEOUT).await?;
+        let mut connection = ConnectionGuard(connection);
         match self.write(&mut connection.0, key, entry, lifetime).await {
             // After a failover, an old connection may lead to a server that is now a read-only
             // replica. A record or a claim that is stored there still answers this request. Then
             // the connection is closed, so that the next command gets a new one.
             Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::ReadOnly => {
-                let refusal = self.find_refusal(&mut connection.0, key, entry).await?;
+                let rejection = self.find_rejection(&mut connection.0, key, entry).await?;
                 connection.close();
-                refusal.map(Some).ok_or(error)
+                rejection.map(Some).ok_or(error)
             }
             put => put,
         }
@@ -318,8 +321,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// time.
     async fn restart_late_lease(&self, key: &StorageKey, lease_left: Duration) {
         let restarted = async {
-            let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.execute(&mut connection.0, DB::RESTART_LEASE, &self.place(key))
+            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
+            self.execute(&mut connection.0, DB::RESTART_LEASE, &self.primary_key(key))
                 .await
         };
         match restarted.await {
@@ -330,7 +333,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             // The clock was not set back. The other request only has a longer `lease` than this
             // request.
             Ok(_) => {}
-            // This error is only logged, because the answer to this request does not depend on the
+            // This error is only logged, because the reply to this request does not depend on the
             // lease. The next request with this key tries again to shorten the lease.
             Err(error) => tracing::debug!(
                 %key,
@@ -342,8 +345,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
 #[cfg(feature = "postgres")]
 impl PostgresStore {
-    /// The server ends the transaction of a handler after this time without a statement, so that a
-    /// process that hangs does not block its key forever. Default: one minute.
+    /// Sets the idle timeout of a handler's transaction. The server aborts a transaction that is
+    /// idle for longer, so a hung process does not block its key forever. Default: one minute.
     ///
     /// # Errors
     ///
@@ -366,9 +369,9 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let put = repeat(|| self.try_put(key, &entry, lifetime)).await?;
+        let put = retry_on_conflict(|| self.try_put(key, &entry, lifetime)).await?;
         let put = put.unwrap_or(Put::Locked);
-        if let Put::Refused {
+        if let Put::Rejected {
             stored: Entry::Claim(other),
         } = &put
             && let Entry::Claim(claim) = &entry
@@ -380,13 +383,16 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
-        let removed = repeat(|| async move {
-            let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.remove_claim(&mut connection.0, key, token).await
+        let removed = retry_on_conflict(|| async move {
+            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
+            match self.remove_claim(&mut connection.0, key, token).await? {
+                Removal::Done { previous } => Ok(Some(previous)),
+                Removal::Conflict => Ok(None),
+            }
         });
         removed.await?.ok_or_else(|| {
             StoreError::busy(
-                "the claim was not removed, because other transactions have written to its row again and again",
+                "the claim was not removed, because of repeated write conflicts on its row",
             )
         })
     }
@@ -398,8 +404,8 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
         new: Option<Entry>,
         lifetime: Duration,
     ) -> store::Result<Swap> {
-        let swap = repeat(|| async {
-            let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
+        let swap = retry_on_conflict(|| async {
+            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
             let swap = self
                 .compare_and_set(&mut connection.0, key, expected, new.as_ref(), lifetime)
                 .await;
@@ -446,8 +452,8 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {
-        let purged = repeat(|| async {
-            let (mut connection, _turn) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
+        let purged = retry_on_conflict(|| async {
+            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
             self.execute(&mut connection.0, DB::PURGE, &[]).await
         });
         Ok(purged.await?.unwrap_or_default())
@@ -464,20 +470,20 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 }
 
-/// Repeats a command while it returns `None`, because other commands write to the same row. The
-/// pauses grow.
-async fn repeat<T, F>(command: impl Fn() -> F) -> Result<Option<T>, StoreError>
+/// Retries a command with exponential backoff while it returns `None`, which means a write
+/// conflict.
+async fn retry_on_conflict<T, F>(command: impl Fn() -> F) -> Result<Option<T>, StoreError>
 where
     F: Future<Output = Result<Option<T>, StoreError>>,
 {
-    let mut pause = Duration::from_millis(1);
+    let mut backoff = Duration::from_millis(1);
     loop {
-        let answer = command().await?;
-        if answer.is_some() || pause > MAX_CONFLICT_PAUSE {
-            return Ok(answer);
+        let reply = command().await?;
+        if reply.is_some() || backoff > MAX_CONFLICT_BACKOFF {
+            return Ok(reply);
         }
-        sleep(pause).await;
-        pause *= 2;
+        sleep(backoff).await;
+        backoff *= 2;
     }
 }
 

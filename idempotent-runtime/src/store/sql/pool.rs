@@ -1,4 +1,4 @@
-//! The application's pool, with time limits and a queue for writers.
+//! The application's pool, with timeouts and a queue for writers.
 
 use std::{
     collections::HashMap,
@@ -39,7 +39,7 @@ const SPARE_AFTER: Duration = Duration::from_millis(25);
 const PROBE_AFTER: Duration = Duration::from_millis(250);
 /// A command fails if the server takes longer to accept a new connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a connection waits for the answer to a cancelled command. Then it is closed.
+/// How long a connection waits for the reply to a cancelled command. Then it is closed.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -58,9 +58,9 @@ pub(crate) struct SqlPool<DB: SqlDatabase> {
     checks_clients: OnceLock<&'static str>,
 }
 
-/// The right to write to SQLite, until this is dropped. `None` with PostgreSQL, which allows many
+/// The permit to write to SQLite, until this is dropped. `None` with PostgreSQL, which allows many
 /// writers at a time.
-pub(crate) type WriterTurn = Option<OwnedMutexGuard<()>>;
+pub(crate) type WritePermit = Option<OwnedMutexGuard<()>>;
 
 impl<DB: SqlDatabase> SqlPool<DB> {
     pub(crate) fn new(pool: Pool<DB>) -> Self {
@@ -146,7 +146,8 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             return acquired.unwrap_or(Err(sqlx::Error::PoolClosed));
         }
         loop {
-            let (idle, size) = (pool.num_idle(), pool.size());
+            let idle = pool.num_idle();
+            let size = pool.size();
             // The pool opens new connections, not this function, because the application may have
             // given the pool hooks that prepare them. `Box::pin`, because this future has 9 KB, and
             // each command would have to copy it.
@@ -206,35 +207,38 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     }
 
     /// A connection for a command that only reads.
-    pub(crate) async fn reader(&self, limit: Duration) -> sqlx::Result<Returned<DB>> {
-        self.connection(limit).await.map(Returned)
+    pub(crate) async fn reader(&self, limit: Duration) -> sqlx::Result<ConnectionGuard<DB>> {
+        self.connection(limit).await.map(ConnectionGuard)
     }
 
     /// A connection for a command that may write.
-    pub(crate) async fn writer(&self, limit: Duration) -> sqlx::Result<(Returned<DB>, WriterTurn)> {
+    pub(crate) async fn writer(
+        &self,
+        limit: Duration,
+    ) -> sqlx::Result<(ConnectionGuard<DB>, WritePermit)> {
         let connection = self.connection(limit).await?;
-        let (connection, turn) = self.turn(connection, limit).await?;
-        Ok((Returned(connection), turn))
+        let (connection, permit) = self.write_permit(connection, limit).await?;
+        Ok((ConnectionGuard(connection), permit))
     }
 
     /// With SQLite, waits until no other command of this process writes. If this takes time,
     /// `connection` goes back to the pool meanwhile, so that other commands can use it.
-    pub(crate) async fn turn(
+    pub(crate) async fn write_permit(
         &self,
         connection: PoolConnection<DB>,
         limit: Duration,
-    ) -> sqlx::Result<(PoolConnection<DB>, WriterTurn)> {
+    ) -> sqlx::Result<(PoolConnection<DB>, WritePermit)> {
         if !DB::ONE_WRITER {
             return Ok((connection, None));
         }
-        if let Ok(turn) = Arc::clone(&self.writer).try_lock_owned() {
-            return Ok((connection, Some(turn)));
+        if let Ok(permit) = Arc::clone(&self.writer).try_lock_owned() {
+            return Ok((connection, Some(permit)));
         }
         drop(connection);
-        let Ok(turn) = timeout(limit, Arc::clone(&self.writer).lock_owned()).await else {
+        let Ok(permit) = timeout(limit, Arc::clone(&self.writer).lock_owned()).await else {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
         };
-        Ok((self.connection(limit).await?, Some(turn)))
+        Ok((self.connection(limit).await?, Some(permit)))
     }
 
     /// Begins a transaction: see [`Dialect::begin`](super::dialect::Dialect::begin).
@@ -242,12 +246,15 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         &self,
         connection: PoolConnection<DB>,
         idle_timeout: Duration,
-    ) -> sqlx::Result<(Transaction<'static, DB>, WriterTurn)> {
-        let (connection, turn) = self.turn(connection, TRANSACTION_QUEUE_TIMEOUT).await?;
-        let (begin, check) = (DB::begin(idle_timeout), self.checks_clients.get());
+    ) -> sqlx::Result<(Transaction<'static, DB>, WritePermit)> {
+        let (connection, permit) = self
+            .write_permit(connection, TRANSACTION_QUEUE_TIMEOUT)
+            .await?;
+        let begin = DB::begin(idle_timeout);
+        let check = self.checks_clients.get();
         let begin = AssertSqlSafe(format!("{begin}; {}", check.unwrap_or(&""))).into_sql_str();
         let transaction = Transaction::begin(connection, Some(begin));
-        Ok((within_or_close::<DB, _>(transaction).await?, turn))
+        Ok((within_or_close::<DB, _>(transaction).await?, permit))
     }
 
     /// Finds out whether the server can end a transaction after its client has disconnected.
@@ -269,18 +276,18 @@ impl<DB: SqlDatabase> SqlPool<DB> {
 /// The pool takes a connection back after all commands are answered. A dead connection never
 /// answers, so it is closed after `RETURN_TIMEOUT`. Otherwise it would keep its place in the pool
 /// until the network reports an error.
-pub(crate) struct Returned<DB: SqlDatabase>(pub(crate) PoolConnection<DB>);
+pub(crate) struct ConnectionGuard<DB: SqlDatabase>(pub(crate) PoolConnection<DB>);
 
-impl<DB: SqlDatabase> Returned<DB> {
-    /// Closes the connection if the server refuses writes. After a failover, an old connection may
+impl<DB: SqlDatabase> ConnectionGuard<DB> {
+    /// Closes the connection if the server rejects writes. After a failover, an old connection may
     /// lead to a server that is now a read-only replica.
-    pub(crate) fn close_if_read_only<T>(mut self, answer: sqlx::Result<T>) -> sqlx::Result<T> {
-        if let Err(error) = &answer
+    pub(crate) fn close_if_read_only<T>(mut self, reply: sqlx::Result<T>) -> sqlx::Result<T> {
+        if let Err(error) = &reply
             && SqlErrorKind::of(error) == SqlErrorKind::ReadOnly
         {
             self.close();
         }
-        answer
+        reply
     }
 
     pub(crate) fn close(&mut self) {
@@ -290,7 +297,7 @@ impl<DB: SqlDatabase> Returned<DB> {
     }
 }
 
-impl<DB: SqlDatabase> Drop for Returned<DB> {
+impl<DB: SqlDatabase> Drop for ConnectionGuard<DB> {
     fn drop(&mut self) {
         // A connection to SQLite is never closed here, because a database in memory would be lost
         // with its last connection.
@@ -302,15 +309,15 @@ impl<DB: SqlDatabase> Drop for Returned<DB> {
     }
 }
 
-/// Fails if the database does not answer within `limit`. The database may still have carried out
+/// Fails if the database does not answer within `limit`. The database may still have executed
 /// the command.
 pub(crate) async fn within<T, E: From<sqlx::Error>>(
     limit: Duration,
     command: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let answer = clock::within(limit, pin!(command)).await;
+    let reply = clock::within(limit, pin!(command)).await;
     let late = || sqlx::Error::from(io::Error::from(io::ErrorKind::TimedOut));
-    answer.unwrap_or_else(|| Err(late().into()))
+    reply.unwrap_or_else(|| Err(late().into()))
 }
 
 /// Runs a command that owns its connection, for at most `TIMEOUT`. If the command fails or is
@@ -323,7 +330,7 @@ pub(crate) async fn within_or_close<DB: SqlDatabase, T>(
 }
 
 /// Drops a transaction, or a future that owns one, and closes its connection. A plain `drop` would
-/// return the connection to the pool, which would wait for its answers without a limit.
+/// return the connection to the pool, which would wait for its replies without a limit.
 pub(crate) fn close<DB: SqlDatabase>(transaction: impl Sized) {
     /// A Tokio runtime that has ended. `sqlx` cannot close the connection of a transaction. It only
     /// starts a task that returns the connection to the pool. In this runtime the task is dropped

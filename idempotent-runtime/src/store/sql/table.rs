@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, StoreError};
 /// The default name of the table. The SQL files contain this name, and [`Table::statement`]
 /// replaces it if the application has chosen another name.
 const DEFAULT_NAME: &str = "idempotency_records";
-/// PostgreSQL cuts off names after 63 bytes, and the name of the index is eleven bytes longer than
+/// PostgreSQL truncates names after 63 bytes, and the name of the index is eleven bytes longer than
 /// the name of the table.
 const MAX_NAME_LENGTH: usize = 50;
 
@@ -30,7 +30,7 @@ impl Default for Table {
 }
 
 impl Table {
-    /// Uses the table with this name, such as `records`, or `billing.records` in the schema
+    /// Creates a table name, such as `records`, or `billing.records` in the schema
     /// `billing` of PostgreSQL.
     ///
     /// # Errors
@@ -155,7 +155,7 @@ async fn count_columns<DB: SqlDatabase>(
 }
 
 /// Checks the table when a service starts. Returns false if the database cannot be reached. This is
-/// no error, so that the service can start.
+/// not an error, so that the service can start.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Checks the answers of a store to `get`, `put` and `remove`, sent one after another.
+//! Checks the replies of a store to `get`, `put` and `remove`, sent one after another.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -6,7 +6,9 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::requests::{LONG, PAUSE, TestRequest, TestRequests, WRITTEN, compare, in_time, new_key};
+use super::requests::{
+    LONG, SETTLE_DELAY, TestRequest, TestRequests, WRITTEN, compare, new_key, with_timeout,
+};
 use crate::{
     fingerprint::Fingerprint,
     record::{Record, Token},
@@ -15,7 +17,7 @@ use crate::{
     testing::LeasedStore,
 };
 
-/// Checks the answer and the effect of each command for a key that is free, claimed, or has a
+/// Checks the reply and the effect of each command for a key that is free, claimed, or has a
 /// record or a journal.
 pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTreeSet<String>) {
     let [first, ..] = &requests.all;
@@ -46,8 +48,9 @@ pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTre
     }
 }
 
-/// Sends the same commands to the tested store and to a [`LeasedStore`], which keeps all rules.
-/// After each command, both must have given the same answer, and must have stored the same entry.
+/// Sends the same commands to the tested store and to a [`LeasedStore`], the reference
+/// implementation. After each command, both must have given the same reply, and must have stored
+/// the same entry.
 async fn check_in_order(
     requests: &TestRequests,
     key: StorageKey,
@@ -74,7 +77,7 @@ async fn check_in_order(
         if wanted.ends_with("expired claim") {
             // The tested store may round times up to milliseconds. Then its claim expires a moment
             // later than that of the model.
-            sleep(PAUSE).await;
+            sleep(SETTLE_DELAY).await;
         }
         compare(
             &format!("stored after a {situation}"),
@@ -142,8 +145,8 @@ async fn check_record(requests: &TestRequests, name: &str, change: Change) -> Re
         record: Arc::new(record),
     };
     let key = new_key();
-    in_time(requests.store.put(&key, entry.clone(), LONG)).await?;
-    let stored = in_time(requests.store.get(&key)).await?;
+    with_timeout(requests.store.put(&key, entry.clone(), LONG)).await?;
+    let stored = with_timeout(requests.store.get(&key)).await?;
     if stored == Some(entry) {
         return Ok(());
     }

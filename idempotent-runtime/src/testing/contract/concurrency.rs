@@ -10,8 +10,8 @@ use tokio::{
 };
 
 use super::requests::{
-    COMMAND_TIMEOUT, LONG, PAUSE, TestRequest, TestRequests, WRITTEN, compare, in_time, new_key,
-    retry_if_busy,
+    COMMAND_TIMEOUT, LONG, SETTLE_DELAY, TestRequest, TestRequests, WRITTEN, compare, new_key,
+    retry_if_busy, with_timeout,
 };
 use crate::store::{Entry, Put, StoreError};
 
@@ -21,30 +21,41 @@ const RACING_REQUESTS: usize = 50;
 /// at another point.
 const MAX_POLLS: usize = 5;
 
+/// The state of a key before a race.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InitialState {
+    Free,
+    ExpiredRecord,
+}
+
 pub(super) async fn check_races(requests: &TestRequests, violations: &mut BTreeSet<String>) {
     let new_claim = |request: &TestRequest| request.claim(LONG);
     for round in 0..ROUNDS {
         // In every second round the key has an expired record, which the store must ignore.
-        let is_after_record = round % 2 == 0;
-        let claims = race(requests, "claims", new_claim, is_after_record).await;
-        let records = race(requests, "records", TestRequest::record, is_after_record).await;
+        let initial = if round % 2 == 0 {
+            InitialState::ExpiredRecord
+        } else {
+            InitialState::Free
+        };
+        let claims = race(requests, "claims", new_claim, initial).await;
+        let records = race(requests, "records", TestRequest::record, initial).await;
         violations.extend(claims.err().into_iter().chain(records.err()));
     }
 }
 
 /// Puts many entries under one key at the same time. The store must write exactly one of them, and
-/// must return this entry when it refuses the others.
+/// must return this entry when it rejects the others.
 async fn race(
     requests: &TestRequests,
     name: &str,
     new_entry: fn(&TestRequest) -> Entry,
-    is_after_record: bool,
+    initial: InitialState,
 ) -> Result<(), String> {
     let key = new_key();
-    if is_after_record {
+    if initial == InitialState::ExpiredRecord {
         let [first, ..] = &requests.all;
-        in_time(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
-        sleep(PAUSE).await;
+        with_timeout(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
+        sleep(SETTLE_DELAY).await;
     }
     let mut puts = JoinSet::new();
     for _ in 0..RACING_REQUESTS {
@@ -60,10 +71,11 @@ async fn race(
             (entry.token(), retry_if_busy(put).await)
         });
     }
-    let (mut written, mut stored) = (Vec::new(), Vec::new());
+    let mut written = Vec::new();
+    let mut stored = Vec::new();
     for (token, answer) in puts.join_all().await {
         match answer? {
-            Put::Refused { stored: entry } => stored.push(entry.token()),
+            Put::Rejected { stored: entry } => stored.push(entry.token()),
             _ => written.push(token),
         }
     }
@@ -71,7 +83,7 @@ async fn race(
         return Ok(());
     }
     Err(format!(
-        "put of {RACING_REQUESTS} {name} at once: {} were written, but the store must write exactly one, and must return it when it refuses the others",
+        "put of {RACING_REQUESTS} {name} at once: {} were written, but the store must write exactly one, and must return it when it rejects the others",
         written.len()
     ))
 }
@@ -117,11 +129,11 @@ async fn check_dropped(
         Ok::<_, String>(key)
     };
 
-    // A request sends a command, does not wait for the answer, and then succeeds. The store must
+    // A request sends a command, does not wait for the reply, and then succeeds. The store must
     // keep its record.
     let key = send_and_drop().await?;
     requests.send(&key, first, Some(first.record())).await?;
-    sleep(PAUSE).await;
+    sleep(SETTLE_DELAY).await;
     let stored = requests.read(&key).await?;
     compare(
         "a record is put and read",
@@ -132,7 +144,7 @@ async fn check_dropped(
         return Ok(());
     }
 
-    // A request sends a command, does not wait for the answer, and then fails and removes its
+    // A request sends a command, does not wait for the reply, and then fails and removes its
     // claim. After that its retry must be able to claim the key.
     let key = send_and_drop().await?;
     let start = Instant::now();
@@ -146,6 +158,6 @@ async fn check_dropped(
                 WRITTEN,
             );
         }
-        sleep(PAUSE).await;
+        sleep(SETTLE_DELAY).await;
     }
 }

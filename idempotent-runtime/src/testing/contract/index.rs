@@ -4,7 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::sleep;
 
-use super::requests::{LONG, TestRequest, TestRequests, compare, in_time, is_unchanged, new_key};
+use super::requests::{
+    LONG, TestRequest, TestRequests, compare, is_unchanged, new_key, with_timeout,
+};
 use crate::store::{
     Entry, JournalEntry, JournalSet, JournalState, ListPosition, StorageKey, UnixMillis,
 };
@@ -59,7 +61,7 @@ fn new_journal(number: UnixMillis) -> Listed {
 async fn check_pages(requests: &TestRequests, mut journals: Vec<Listed>) -> Result<(), String> {
     for (key, journal) in &journals {
         let entry = Entry::Journal(Box::new(journal.clone()));
-        in_time(requests.store.put(key, entry, Duration::MAX)).await?;
+        with_timeout(requests.store.put(key, entry, Duration::MAX)).await?;
     }
     journals.sort_by_key(|(key, journal)| journal.position(*key));
     for page_size in PAGE_SIZES {
@@ -83,7 +85,7 @@ async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, 
     let mut after = ListPosition::START;
     let mut listed = Vec::new();
     loop {
-        let page = in_time(requests.store.list_journals(after, page_size)).await?;
+        let page = with_timeout(requests.store.list_journals(after, page_size)).await?;
         let length = page.len();
         if length > page_size {
             return Err(format!(
@@ -125,7 +127,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         counts.push((
             name,
             set,
-            in_time(requests.store.count_journals(set)).await?,
+            with_timeout(requests.store.count_journals(set)).await?,
         ));
     }
     let mut stored = first.claim(LONG);
@@ -151,7 +153,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         };
         // The counts come first, because a store may repair its index while it lists.
         for &(name, set, before) in &counts {
-            let count = in_time(requests.store.count_journals(set)).await?;
+            let count = with_timeout(requests.store.count_journals(set)).await?;
             let wanted = before + members(set);
             compare(
                 &format!("count of {name} {situation}"),

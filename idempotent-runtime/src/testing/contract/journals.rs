@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::requests::{LONG, PAUSE, TestRequests, in_time, is_unchanged, new_key};
+use super::requests::{LONG, SETTLE_DELAY, TestRequests, is_unchanged, new_key, with_timeout};
 use crate::{
     clock,
     store::{Entry, Fingerprint, JournalEntry, JournalState, Put, StorageKey, Swap},
@@ -81,23 +81,24 @@ async fn check_times(requests: &TestRequests, key: &StorageKey) -> Result<(), St
     let version = journal.version();
     let start = Instant::now();
     requests.send(key, first, Some(journal.clone())).await?;
-    sleep(PAUSE).await;
+    sleep(SETTLE_DELAY).await;
     let opened = read(requests, key).await?;
     require(
         opened.opened_at == Some(opened.written_at),
         "`put` must set `written_at` and a missing `opened_at` to the time of the write",
     )?;
-    let plausible_age = clock::to_millis(PAUSE / 2)..clock::to_millis(start.elapsed() + MAX_DRIFT);
+    let plausible_age =
+        clock::to_millis(SETTLE_DELAY / 2)..clock::to_millis(start.elapsed() + MAX_DRIFT);
     require(
         plausible_age.contains(&opened.read_at.saturating_sub(opened.written_at)),
         "`get` must set `read_at` to the time of the read, in milliseconds",
     )?;
-    // A retry learns from this answer whether the lease of the owner has expired.
-    let refusal = in_time(requests.store.put(key, retry.claim(LONG), LONG)).await?;
+    // A retry learns from this reply whether the lease of the owner has expired.
+    let rejection = with_timeout(requests.store.put(key, retry.claim(LONG), LONG)).await?;
     require(
-        matches!(refusal, Put::Refused { stored: Entry::Journal(stored) }
+        matches!(rejection, Put::Rejected { stored: Entry::Journal(stored) }
             if stored.written_at == opened.written_at && stored.read_at >= opened.read_at),
-        "a refused `put` must keep `written_at`, and set `read_at` to the time of the read",
+        "a rejected `put` must keep `written_at`, and set `read_at` to the time of the read",
     )?;
 
     // The renewal of a lease writes the same journal with the same version.
@@ -122,7 +123,7 @@ async fn check_times(requests: &TestRequests, key: &StorageKey) -> Result<(), St
 }
 
 async fn read(requests: &TestRequests, key: &StorageKey) -> Result<JournalEntry, String> {
-    match in_time(requests.store.get(key)).await? {
+    match with_timeout(requests.store.get(key)).await? {
         Some(Entry::Journal(journal)) => Ok(*journal),
         other => Err(format!(
             "a journal came back as {}",

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::requests::{LONG, TestRequests, WRITTEN, compare, in_time, new_key};
+use super::requests::{LONG, TestRequests, WRITTEN, compare, new_key, with_timeout};
 use crate::store::{Entry, JournalState, StorageKey};
 
 /// The times after which entries expire in this check. The check begins with the shortest time. If
@@ -50,33 +50,40 @@ async fn check_with(
 ) -> Result<Option<Vec<String>>, String> {
     let [.., other] = &requests.all;
     let start = Instant::now();
-    for (key, (_, writes, _)) in keys.iter().zip(cases) {
+    for (key, case) in keys.iter().zip(cases) {
         let mut previous = None;
-        for write in writes {
+        for write in &case.writes {
             let (Write::Put(entry, lifetime) | Write::Swap(entry, lifetime)) = write.clone();
             if let (Write::Swap(..), Some(expected)) = (write, previous.replace(entry.version())) {
-                in_time(requests.store.swap(key, expected, Some(entry), lifetime)).await?;
+                with_timeout(requests.store.swap(key, expected, Some(entry), lifetime)).await?;
             } else {
-                in_time(requests.store.put(key, entry, lifetime)).await?;
+                with_timeout(requests.store.put(key, entry, lifetime)).await?;
             }
         }
     }
-    let (half, end) = (start + short / 2, Instant::now() + short * 6 / 5);
+    let half = start + short / 2;
+    let end = Instant::now() + short * 6 / 5;
     let mut violations = Vec::new();
-    for (time, is_end) in [(half, false), (end, true)] {
+    for (time, checkpoint) in [(half, Checkpoint::Halfway), (end, Checkpoint::End)] {
+        let is_end = checkpoint == Checkpoint::End;
         sleep_until(time).await;
-        while in_time(requests.store.purge()).await? > 0 {}
-        for (key, (case, _, [at_half, at_end])) in keys.iter().zip(cases) {
+        while with_timeout(requests.store.purge()).await? > 0 {}
+        for (key, case) in keys.iter().zip(cases) {
+            let name = case.name;
             // The claims of a store in the memory of the process do not expire, because they
             // disappear together with the process.
-            let is_kept = requests.store.is_in_process() && *at_half == CLAIM;
-            let wanted = if is_end && !is_kept { at_end } else { at_half };
+            let is_kept = requests.store.is_in_process() && case.halfway == CLAIM;
+            let wanted = if is_end && !is_kept {
+                case.at_end
+            } else {
+                case.halfway
+            };
             let when = if is_end { "Later" } else { "Soon afterwards" };
-            let situation = format!("{case}. {when} the key is read");
+            let situation = format!("{name}. {when} the key is read");
             violations.extend(compare(&situation, &requests.read(key).await?, wanted).err());
-            if is_end && *wanted == "nothing" {
+            if is_end && wanted == "nothing" {
                 let answer = requests.send(key, other, Some(other.claim(LONG))).await?;
-                let situation = format!("{case}. Later another request puts a claim");
+                let situation = format!("{name}. Later another request puts a claim");
                 violations.extend(compare(&situation, &answer, WRITTEN).err());
             }
         }
@@ -95,9 +102,20 @@ enum Write {
     Swap(Entry, Duration),
 }
 
-/// The name of the case, its writes, and what must be stored at two moments: after half of the time
-/// `short`, and when `short` has passed.
-type Case = (&'static str, Vec<Write>, [&'static str; 2]);
+struct Case {
+    name: &'static str,
+    writes: Vec<Write>,
+    /// The expected entry after half of the time `short`.
+    halfway: &'static str,
+    /// The expected entry after `short` has passed.
+    at_end: &'static str,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Checkpoint {
+    Halfway,
+    End,
+}
 
 fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
     let [first, retry, _] = &requests.all;
@@ -105,56 +123,66 @@ fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
     let claim = |lease| Write::Put(first.claim(lease), lease);
     let record = |lifetime| Write::Put(first.record(), lifetime);
     [
-        (
-            "a request puts a claim with a short lifetime",
-            vec![claim(short)],
-            [CLAIM, "nothing"],
-        ),
-        (
-            "a request puts a claim with a short lease and a long lifetime",
-            vec![Write::Put(first.claim(short), LONG)],
-            [CLAIM, "the first request's expired claim"],
-        ),
-        (
-            "a request renews its claim",
-            vec![claim(brief), claim(short)],
-            [CLAIM, "nothing"],
-        ),
-        (
-            "a request has a claim, so the store refuses the claim of a retry",
-            vec![claim(short), Write::Put(retry.claim(LONG), LONG)],
-            [CLAIM, "nothing"],
-        ),
-        (
-            "a request puts a record with a short lifetime",
-            vec![record(short)],
-            [RECORD, "nothing"],
-        ),
-        (
-            "a request puts its record twice. The second put must not prolong the lifetime",
-            vec![record(short), record(LONG)],
-            [RECORD, "nothing"],
-        ),
-        (
-            "a request replaces its claim with a record that expires earlier",
-            vec![claim(LONG), record(short)],
-            [RECORD, "nothing"],
-        ),
-        (
-            "a request replaces its claim with a record that expires later",
-            vec![claim(brief), record(LONG)],
-            [RECORD; 2],
-        ),
-        (
-            "a record is put with a lifetime of zero",
-            vec![record(Duration::ZERO)],
-            ["nothing"; 2],
-        ),
-        (
-            "a request puts a record with a lifetime of a week",
-            vec![record(WEEK)],
-            [RECORD; 2],
-        ),
+        Case {
+            name: "a request puts a claim with a short lifetime",
+            writes: vec![claim(short)],
+            halfway: CLAIM,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request puts a claim with a short lease and a long lifetime",
+            writes: vec![Write::Put(first.claim(short), LONG)],
+            halfway: CLAIM,
+            at_end: "the first request's expired claim",
+        },
+        Case {
+            name: "a request renews its claim",
+            writes: vec![claim(brief), claim(short)],
+            halfway: CLAIM,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request has a claim, so the store rejects the claim of a retry",
+            writes: vec![claim(short), Write::Put(retry.claim(LONG), LONG)],
+            halfway: CLAIM,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request puts a record with a short lifetime",
+            writes: vec![record(short)],
+            halfway: RECORD,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request puts its record twice. The second put must not extend the lifetime",
+            writes: vec![record(short), record(LONG)],
+            halfway: RECORD,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request replaces its claim with a record that expires earlier",
+            writes: vec![claim(LONG), record(short)],
+            halfway: RECORD,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request replaces its claim with a record that expires later",
+            writes: vec![claim(brief), record(LONG)],
+            halfway: RECORD,
+            at_end: RECORD,
+        },
+        Case {
+            name: "a record is put with a lifetime of zero",
+            writes: vec![record(Duration::ZERO)],
+            halfway: "nothing",
+            at_end: "nothing",
+        },
+        Case {
+            name: "a request puts a record with a lifetime of a week",
+            writes: vec![record(WEEK)],
+            halfway: RECORD,
+            at_end: RECORD,
+        },
     ]
 }
 
@@ -163,47 +191,54 @@ fn swap_cases(requests: &TestRequests, short: Duration) -> Vec<Case> {
     let claim = |lease| Write::Put(first.claim(lease), lease);
     let to_record = |lifetime| Write::Swap(first.record(), lifetime);
     let mut cases = vec![
-        (
-            "a claim is swapped for a record that expires earlier",
-            vec![claim(LONG), to_record(short)],
-            [RECORD, "nothing"],
-        ),
-        (
-            "a record is swapped for a record that expires later",
-            vec![Write::Put(first.record(), short), to_record(LONG)],
-            [RECORD; 2],
-        ),
+        Case {
+            name: "a claim is swapped for a record that expires earlier",
+            writes: vec![claim(LONG), to_record(short)],
+            halfway: RECORD,
+            at_end: "nothing",
+        },
+        Case {
+            name: "a record is swapped for a record that expires later",
+            writes: vec![Write::Put(first.record(), short), to_record(LONG)],
+            halfway: RECORD,
+            at_end: RECORD,
+        },
     ];
     if requests.store.has_journals() {
         let empty = || first.journal(JournalState::Empty);
         let open = || Write::Put(first.journal(JournalState::Open), Duration::MAX);
         let to_open = || Write::Swap(first.journal(JournalState::Open), Duration::MAX);
         cases.extend([
-            (
-                "a claim is swapped for an open journal",
-                vec![claim(short), to_open()],
-                [JOURNAL; 2],
-            ),
-            (
-                "an empty journal is swapped for an open journal",
-                vec![Write::Put(empty(), short), to_open()],
-                [JOURNAL; 2],
-            ),
-            (
-                "a journal is open, so the store refuses a claim",
-                vec![open(), claim(short)],
-                [JOURNAL; 2],
-            ),
-            (
-                "an open journal is swapped for an empty journal",
-                vec![open(), Write::Swap(empty(), short)],
-                [EMPTY_JOURNAL, "nothing"],
-            ),
-            (
-                "an open journal is swapped for a record",
-                vec![open(), to_record(short)],
-                [RECORD, "nothing"],
-            ),
+            Case {
+                name: "a claim is swapped for an open journal",
+                writes: vec![claim(short), to_open()],
+                halfway: JOURNAL,
+                at_end: JOURNAL,
+            },
+            Case {
+                name: "an empty journal is swapped for an open journal",
+                writes: vec![Write::Put(empty(), short), to_open()],
+                halfway: JOURNAL,
+                at_end: JOURNAL,
+            },
+            Case {
+                name: "a journal is open, so the store rejects a claim",
+                writes: vec![open(), claim(short)],
+                halfway: JOURNAL,
+                at_end: JOURNAL,
+            },
+            Case {
+                name: "an open journal is swapped for an empty journal",
+                writes: vec![open(), Write::Swap(empty(), short)],
+                halfway: EMPTY_JOURNAL,
+                at_end: "nothing",
+            },
+            Case {
+                name: "an open journal is swapped for a record",
+                writes: vec![open(), to_record(short)],
+                halfway: RECORD,
+                at_end: "nothing",
+            },
         ]);
     }
     cases

@@ -16,7 +16,7 @@ use crate::store::Store;
 /// Checks that the stores made by `make_store` follow every rule of the [`Store`] trait.
 ///
 /// The stores may share a server, because no key is used twice. Some checks wait until entries
-/// expire, which takes a few seconds. If the store uses the clock of Tokio,
+/// expire, which takes a few seconds. If the store uses Tokio's clock,
 /// `#[tokio::test(start_paused = true)]` makes them fast.
 ///
 /// [`swap`](Store::swap) is checked unless it is unsupported, and journals are checked if the store
@@ -29,7 +29,7 @@ use crate::store::Store;
 /// # Panics
 ///
 /// If the store breaks a rule. The message lists, for each violation, what the store did and what
-/// the rule wants.
+/// the contract requires.
 ///
 /// ```
 /// use idempotent_runtime::{MemoryStore, testing};

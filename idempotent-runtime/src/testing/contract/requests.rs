@@ -1,4 +1,4 @@
-//! The requests with which `testing::contract` tests a store. They return the answers of the store
+//! The requests with which `testing::contract` tests a store. They return the replies of the store
 //! as text, so that an error message can show them.
 
 use std::{sync::Arc, time::Duration};
@@ -25,8 +25,8 @@ pub(super) const LONG: Duration = Duration::from_hours(1);
 
 /// Long enough for an entry with a lifetime of zero to expire, and for a command whose future was
 /// dropped to still take effect.
-pub(super) const PAUSE: Duration = Duration::from_millis(10);
-/// The answer to `put`, as text, if nothing was stored under the key before.
+pub(super) const SETTLE_DELAY: Duration = Duration::from_millis(10);
+/// The reply to `put`, as text, if nothing was stored under the key before.
 pub(super) const WRITTEN: &str = "Written { replaced: None }";
 
 /// The first request, its retry, and another request that uses the same key by mistake.
@@ -141,7 +141,7 @@ impl TestRequests {
         entries
     }
 
-    /// Puts `entry`. If `entry` is `None`, removes the claim of `request`. Returns the answer of
+    /// Puts `entry`. If `entry` is `None`, removes the claim of `request`. Returns the reply of
     /// the store as text.
     pub(super) async fn send(
         &self,
@@ -172,7 +172,8 @@ impl TestRequests {
     }
 
     pub(super) async fn has_swap(&self) -> bool {
-        let (key, expected) = (new_key(), EntryVersion::Claim(Token::unique()));
+        let key = new_key();
+        let expected = EntryVersion::Claim(Token::unique());
         let swap = self.store.swap(&key, expected, None, Duration::ZERO);
         let answer = time::timeout(COMMAND_TIMEOUT, swap).await;
         !matches!(answer, Ok(Err(error)) if error.kind() == StoreErrorKind::Unsupported)
@@ -180,14 +181,14 @@ impl TestRequests {
 
     /// Deletes a journal, because it may never expire. Other checks report a store that fails here.
     pub(super) async fn clean_up(&self, key: &StorageKey) {
-        if let Ok(Some(journal @ Entry::Journal(_))) = in_time(self.store.get(key)).await {
+        if let Ok(Some(journal @ Entry::Journal(_))) = with_timeout(self.store.get(key)).await {
             drop(self.swap(key, journal.version(), None).await);
         }
     }
 
     /// Returns what is stored, as text.
     pub(super) async fn read(&self, key: &StorageKey) -> Result<String, String> {
-        let stored = in_time(self.store.get(key)).await?;
+        let stored = with_timeout(self.store.get(key)).await?;
         Ok(self.describe(stored.as_ref()))
     }
 
@@ -227,15 +228,15 @@ impl TestRequests {
                 let name = request.map_or("an unknown request", |request| request.name);
                 format!("Written {{ replaced: {name}'s token }}")
             }
-            Put::Refused { stored } => {
-                format!("Refused {{ stored: {} }}", self.describe(Some(stored)))
+            Put::Rejected { stored } => {
+                format!("Rejected {{ stored: {} }}", self.describe(Some(stored)))
             }
             Put::Locked => "Locked".to_owned(),
         }
     }
 }
 
-pub(super) async fn in_time<T>(
+pub(super) async fn with_timeout<T>(
     answer: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, String> {
     match time::timeout(COMMAND_TIMEOUT, answer).await {
@@ -247,8 +248,8 @@ pub(super) async fn in_time<T>(
     }
 }
 
-/// Like [`in_time`], but repeats the command while the store is busy. On a slow machine, a correct
-/// store may give up waiting for the lock of a key.
+/// Like [`with_timeout`], but retries the command while the store is busy. On a slow machine, a
+/// correct store may give up waiting for the lock of a key.
 pub(super) async fn retry_if_busy<T, F>(command: impl Fn() -> F) -> Result<T, String>
 where
     F: Future<Output = Result<T, StoreError>>,
@@ -257,10 +258,10 @@ where
     let may_retry = |error: &StoreError| {
         error.kind() == StoreErrorKind::Busy && start.elapsed() < COMMAND_TIMEOUT / 2
     };
-    in_time(async {
+    with_timeout(async {
         loop {
             match command().await {
-                Err(error) if may_retry(&error) => time::sleep(PAUSE).await,
+                Err(error) if may_retry(&error) => time::sleep(SETTLE_DELAY).await,
                 answer => return answer,
             }
         }
@@ -268,7 +269,7 @@ where
     .await
 }
 
-/// Compares what the store did with what the rule wants.
+/// Compares what the store did with what the contract requires.
 pub(super) fn compare(situation: &str, actual: &str, wanted: &str) -> Result<(), String> {
     if actual == wanted {
         return Ok(());

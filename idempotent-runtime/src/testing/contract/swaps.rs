@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::requests::{
-    PAUSE, TestRequest, TestRequests, compare, in_time, lifetime, new_key, retry_if_busy,
+    SETTLE_DELAY, TestRequest, TestRequests, compare, lifetime, new_key, retry_if_busy,
+    with_timeout,
 };
 use crate::store::{Entry, EntryVersion, JournalState, StorageKey, Swap};
 
@@ -55,7 +56,7 @@ async fn check_swaps(
     let [first, retry, _] = &requests.all;
     requests.send(key, first, stored.cloned()).await?;
     if matches!(stored, Some(Entry::Claim(claim)) if claim.lease.is_zero()) {
-        sleep(PAUSE).await;
+        sleep(SETTLE_DELAY).await;
     }
     let is_stored = |entry: &Entry| Some(entry.version()) == stored.map(Entry::version);
     let mut expectations: Vec<_> = [first, retry]
@@ -72,7 +73,7 @@ async fn check_swaps(
         let (wanted_answer, wanted_entry) = if is_stored(&expected) {
             ("Written".to_owned(), &after)
         } else {
-            (format!("Refused {{ stored: {before} }}"), &before)
+            (format!("Rejected {{ stored: {before} }}"), &before)
         };
         let answer = requests.swap(key, expected.version(), new.clone()).await;
         let answer = answer.map_err(|error| format!("{situation}: {error}"))?;
@@ -87,15 +88,15 @@ async fn check_expired(requests: &TestRequests) -> Result<(), String> {
     let [first, retry, _] = &requests.all;
     for new in [Some(retry.record()), None] {
         let key = new_key();
-        in_time(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
-        sleep(PAUSE).await;
+        with_timeout(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
+        sleep(SETTLE_DELAY).await;
         let answer = requests
             .swap(&key, EntryVersion::Record(first.token), new)
             .await?;
         compare(
             "swap of an expired record",
             &describe(requests, &answer),
-            "Refused { stored: nothing }",
+            "Rejected { stored: nothing }",
         )?;
     }
     Ok(())
@@ -120,14 +121,15 @@ async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result
             (request.token, retry_if_busy(swap).await)
         });
     }
-    let (mut written, mut seen) = (Vec::new(), Vec::new());
+    let mut written = Vec::new();
+    let mut seen = Vec::new();
     for (token, answer) in swaps.join_all().await {
         match answer? {
             Swap::Written { .. } => written.push(token),
-            Swap::Refused { stored } => seen.push(stored),
+            Swap::Rejected { stored } => seen.push(stored),
         }
     }
-    seen.push(in_time(requests.store.get(&key)).await?);
+    seen.push(with_timeout(requests.store.get(&key)).await?);
     if let [winner] = *written
         && seen
             .iter()
@@ -136,7 +138,7 @@ async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result
         return Ok(());
     }
     Err(format!(
-        "{RACING_SWAPS} swaps at once: {} were written, but the store must write exactly one, and must return it when it refuses the others",
+        "{RACING_SWAPS} swaps at once: {} were written, but the store must write exactly one, and must return it when it rejects the others",
         written.len()
     ))
 }
@@ -144,9 +146,9 @@ async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result
 fn describe(requests: &TestRequests, swap: &Swap) -> String {
     match swap {
         Swap::Written { .. } => "Written".to_owned(),
-        Swap::Refused { stored } => {
+        Swap::Rejected { stored } => {
             format!(
-                "Refused {{ stored: {} }}",
+                "Rejected {{ stored: {} }}",
                 requests.describe(stored.as_ref())
             )
         }

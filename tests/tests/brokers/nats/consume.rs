@@ -20,6 +20,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_is_delivered_once_although_its_handler_outlasts_the_ack_wait() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(2)).await;
@@ -35,6 +36,7 @@ async fn a_message_is_delivered_once_although_its_handler_outlasts_the_ack_wait(
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn by_default_a_consumer_receives_only_the_events_that_it_handles() {
     let (broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments
@@ -54,6 +56,7 @@ async fn by_default_a_consumer_receives_only_the_events_that_it_handles() {
 
 /// The retry stream would reject a copy with the header `Nats-Expected-Stream`.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_for_an_existing_stream_is_retried() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     broker.bind("PAYMENTS", ">", None).await;
@@ -71,6 +74,7 @@ async fn a_message_for_an_existing_stream_is_retried() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let (log, _guard) = Log::begin();
@@ -84,6 +88,7 @@ async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_setup_that_could_lose_messages_is_not_used() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     broker.bind("first", PAID, None).await;
@@ -115,6 +120,7 @@ async fn a_setup_that_could_lose_messages_is_not_used() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn credentials_come_from_the_options_and_are_not_shown() {
     let (server, payments) = (
         NatsServer::start(&["--auth", "secret"]),
@@ -140,6 +146,7 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_invalid_name_ends_the_consumer_at_once() {
     let payments = Payments::new().await;
     let nats = |name: &str| Nats::new(TestStream::UNREACHABLE, name).unwrap();
@@ -159,6 +166,7 @@ async fn an_invalid_name_ends_the_consumer_at_once() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_new_binding_skips_the_events_that_the_inbox_may_have_forgotten() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
@@ -174,6 +182,7 @@ async fn a_new_binding_skips_the_events_that_the_inbox_may_have_forgotten() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let nats = broker.source("billing").bind("outlet", PAID);
@@ -204,6 +213,7 @@ async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unreadable_message_does_not_block_the_rest_of_its_batch() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     broker.bind("shop", ">", None).await;

@@ -11,6 +11,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_is_published_twice_is_stored_once() {
     let mut broker = TestStream::new().await;
     broker.bind("billing", PAID, None).await;
@@ -31,6 +32,7 @@ async fn a_message_that_is_published_twice_is_stored_once() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_rejected_message_is_not_confirmed_as_a_duplicate() {
     let mut broker = TestStream::new().await;
     broker.bind("small", PAID, Some(1)).await;
@@ -43,6 +45,7 @@ async fn a_rejected_message_is_not_confirmed_as_a_duplicate() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
     let mut broker = TestStream::new().await;
     broker.bind("billing", ">", None).await;

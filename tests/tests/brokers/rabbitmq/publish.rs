@@ -19,6 +19,7 @@ fn publisher(exchange: &TestExchange, url: &str) -> RabbitPublisher {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_is_published_when_a_queue_has_stored_it() {
     let mut exchange = TestExchange::new().await;
     // An address can end with a slash.
@@ -54,6 +55,7 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
 
 /// An administrator can add the permission later.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_without_permission_is_a_temporary_failure() {
     let exchange = TestExchange::new().await;
     let name = format!("{}.internal", exchange.name());
@@ -78,6 +80,7 @@ async fn a_message_without_permission_is_a_temporary_failure() {
 
 /// For example, most replicas of the queue are down.
 #[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_queue_without_confirmations_does_not_delay_others() {
     let mut exchange = TestExchange::new().await;
     exchange.bind("stuck", "few", None).await;
@@ -102,7 +105,8 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
 
 /// The password would be readable on the network.
 #[tokio::test]
-async fn an_address_with_tls_is_refused_without_tls_support() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_address_with_tls_is_rejected_without_tls_support() {
     let exchange = TestExchange::new().await;
     for (url, reason) in [
         (exchange.url().replace("amqp://", "amqps://"), "TLS"),
@@ -123,6 +127,9 @@ async fn an_address_with_tls_is_refused_without_tls_support() {
 async fn a_message_without_an_id_fails_permanently() {
     let publisher = RabbitPublisher::new(TestExchange::UNREACHABLE).unwrap();
     let nameless = Message::new("", "paid", "{}");
-    let refused = publisher.publish(&[nameless]).await;
-    assert!(matches!(refused, Err(Failure::Permanent(_))), "{refused:?}");
+    let rejected = publisher.publish(&[nameless]).await;
+    assert!(
+        matches!(rejected, Err(Failure::Permanent(_))),
+        "{rejected:?}"
+    );
 }

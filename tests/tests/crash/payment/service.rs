@@ -61,9 +61,7 @@ pub(super) async fn runtime(arguments: &Arguments) -> IdempotencyRuntime {
         .lease(arguments.mode.lease())
         // The machine may be slow.
         .store_timeout(Duration::from_secs(5));
-    let builder = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .settings(settings);
+    let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
     let namespace = &arguments.namespace;
     let builder = if let Some(redis) = &arguments.redis {
         builder.store(RedisStore::connect(redis, namespace).await.unwrap())

@@ -2,10 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use idempotent_runtime::{
-    MessageBusSettings,
-    messages::{Consumer, Delivery, Inbox, RabbitMq},
-};
+use idempotent_runtime::messages::{Consumer, Delivery, Inbox, MessageBusSettings, RabbitMq};
 use idempotent_tests::process::{arguments, is_listening};
 use sqlx::postgres::PgPoolOptions;
 

@@ -52,9 +52,7 @@ async fn serve_until_the_process_is_killed() {
     let pool = PgPoolOptions::new().max_connections(12);
     let pool = pool.connect_lazy(&arguments.database).unwrap();
     let store = PostgresStore::new(pool.clone(), "shop").await.unwrap();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(store);
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
     let outbox = Outbox::new(pool, "shop").await.unwrap();
     let publisher = RabbitPublisher::new(&arguments.broker).unwrap();
     let relay = Relay::new(&outbox, publisher)

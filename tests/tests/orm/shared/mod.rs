@@ -60,9 +60,7 @@ impl Shop {
 async fn service(url: &str, route: MethodRouter<Outbox<Db>>) -> Router {
     let store = SqlStore::<Db>::connect(url, "shop").await.unwrap();
     let outbox = Outbox::new(store.pool().clone(), "shop").await.unwrap();
-    let runtime = IdempotencyRuntime::builder()
-        .caller(Caller::shared())
-        .store(store);
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
     Router::new()
         .route("/", route)
         .layer(Extension(runtime.build().unwrap()))

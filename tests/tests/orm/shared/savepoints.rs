@@ -18,7 +18,7 @@ use crate::entity::{insert, order};
 async fn committed_items(route: MethodRouter<Outbox<Db>>) -> Vec<String> {
     let shop = Shop::new().await;
     let app = service(&shop.url, route).await;
-    assert_eq!(request(&app, "").await.outcome(), (200, false));
+    request(&app, "").await.assert_fresh(200);
     shop.items().await
 }
 
@@ -163,7 +163,7 @@ async fn nothing_is_committed_after_an_interrupted_savepoint() {
         );
         shop.assert_rows(0).await;
     }
-    assert_eq!(request(&app, "none").await.outcome(), (200, false));
+    request(&app, "none").await.assert_fresh(200);
     assert_eq!(shop.items().await, ["before", "after"]);
 }
 

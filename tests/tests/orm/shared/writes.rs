@@ -5,11 +5,14 @@ use std::time::Duration;
 use axum::{Extension, extract::State, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    MessageBusSettings, StepError, Steps, Tx, idempotent,
-    messages::{Consumer, Delivery, Event, Inbox, Message, Outbox},
+    StepError, Steps, Tx, idempotent,
+    messages::{Consumer, Delivery, Event, Inbox, Message, MessageBusSettings, Outbox},
 };
 use idempotent_tests::{
-    http::Runs,
+    http::{
+        Outcome::{self, Fresh},
+        Runs,
+    },
     process::{Kill, Process, arguments, is_listening},
 };
 use sea_orm::DbErr;
@@ -49,12 +52,10 @@ async fn duplicates_on_two_replicas_write_once() {
     let replicas = join_all((0..2).map(|_| service(&shop.url, post(place)))).await;
     let duplicates = replicas.iter().cycle().take(20);
     let replies = join_all(duplicates.map(|app| request(app, "tea"))).await;
-    let runs = replies
-        .iter()
-        .filter(|reply| reply.outcome() == (201, false));
+    let runs = replies.iter().filter(|reply| reply.outcome() == Fresh(201));
     assert_eq!(runs.count(), 1);
     for app in &replicas {
-        assert_eq!(request(app, "tea").await.outcome(), (201, true));
+        request(app, "tea").await.assert_replayed(201);
     }
     shop.assert_rows(1).await;
 }
@@ -64,7 +65,7 @@ async fn an_error_response_rolls_back_models_and_events() {
     let shop = Shop::new().await;
     let app = service(&shop.url, post(place)).await;
     for _ in 0..2 {
-        assert_eq!(request(&app, "sold out").await.outcome(), (410, false));
+        request(&app, "sold out").await.assert_fresh(410);
         shop.assert_rows(0).await;
     }
 }
@@ -93,7 +94,10 @@ async fn the_retry_after_a_kill_leaves_one_order() {
         shop.assert_rows(is_committed.into()).await;
 
         let app = service(&shop.url, post(place)).await;
-        assert_eq!(request(&app, "tea").await.outcome(), (201, is_committed));
+        assert_eq!(
+            request(&app, "tea").await.outcome(),
+            Outcome::new(201, is_committed)
+        );
         shop.assert_rows(1).await;
     }
 }
@@ -135,7 +139,7 @@ async fn a_retry_skips_a_committed_step_and_repeats_a_failed_one() {
         .layer(Extension(Runs::default()));
     assert!(request(&app, "").await.status.is_server_error());
     assert_eq!(shop.items().await, ["tea"]);
-    assert_eq!(request(&app, "").await.outcome(), (200, false));
+    request(&app, "").await.assert_fresh(200);
     assert_eq!(shop.items().await, ["tea", "milk"]);
 }
 

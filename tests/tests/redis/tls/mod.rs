@@ -55,6 +55,7 @@ fn sentinel(master: u16) -> (RedisServer, u16) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 fn a_trusted_server_is_used() {
     let (server, port) = server();
     let (_sentinel, sentinel) = sentinel(port);
@@ -98,7 +99,8 @@ async fn use_a_trusted_server() {
 }
 
 #[tokio::test]
-async fn an_untrusted_server_is_refused() {
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_untrusted_server_is_rejected() {
     let (_server, port) = server();
     let error = RedisStore::connect(&format!("rediss://localhost:{port}"), NAMESPACE)
         .await

@@ -15,10 +15,10 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     leased_by bytea,
     last_error text,
     dead_at timestamptz,
-    -- The start of the current lease or pause. `due_at` is its end.
+    -- The start of the current lease or backoff. `due_at` is its end.
     paused_at timestamptz,
     -- How long the message has waited for a replica that has a handler for it: the sum of the
-    -- pauses.
+    -- backoffs.
     unhandled_ms bigint NOT NULL DEFAULT 0
 )
 -- The relay reads past the index entries of published messages until a vacuum removes them. By

@@ -14,10 +14,10 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     leased_by BLOB,
     last_error TEXT,
     dead_at INTEGER,
-    -- The start of the current lease or pause. `due_at` is its end.
+    -- The start of the current lease or backoff. `due_at` is its end.
     paused_at INTEGER,
     -- How long the message has waited for a replica that has a handler for it: the sum of the
-    -- pauses.
+    -- backoffs.
     unhandled_ms INTEGER NOT NULL DEFAULT 0
 );
 -- Messages without an ordering key have their own range, so the backlog of a key does not hide

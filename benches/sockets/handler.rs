@@ -1,0 +1,86 @@
+//! Handlers that insert one row in PostgreSQL.
+
+use axum::{
+    Json,
+    extract::State,
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+use idempotent_runtime::{Tx, idempotent};
+use serde::{Deserialize, Serialize};
+use sqlx::{PgConnection, PgPool, Postgres};
+
+#[derive(Deserialize)]
+pub(crate) struct CreateOrder {
+    item: String,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Order {
+    id: i64,
+    item: String,
+}
+
+type Created = (StatusCode, Json<Order>);
+
+/// Sends one statement, without `BEGIN` and `COMMIT`.
+pub(crate) async fn bare(State(pool): State<PgPool>, Json(order): Json<CreateOrder>) -> Created {
+    let mut connection = pool.acquire().await.expect("a connection");
+    let order = insert(&mut connection, order.item).await;
+    (StatusCode::CREATED, Json(order))
+}
+
+#[idempotent]
+pub(crate) async fn guarded(pool: State<PgPool>, order: Json<CreateOrder>) -> Created {
+    bare(pool, order).await
+}
+
+#[idempotent(transaction)]
+pub(crate) async fn transactional(mut tx: Tx<Postgres>, Json(order): Json<CreateOrder>) -> Created {
+    let order = insert(&mut tx, order.item).await;
+    (StatusCode::CREATED, Json(order))
+}
+
+/// The simplest idempotency table. It has no callers, no payload check and no expiry.
+pub(crate) async fn by_hand(
+    State(pool): State<PgPool>,
+    headers: HeaderMap,
+    Json(order): Json<CreateOrder>,
+) -> Response {
+    let key = headers["idempotency-key"].to_str().expect("an ASCII key");
+    let mut tx = pool.begin().await.expect("a transaction");
+    let claim = sqlx::query("INSERT INTO responses (key) VALUES ($1) ON CONFLICT DO NOTHING")
+        .bind(key)
+        .execute(&mut *tx)
+        .await
+        .expect("a claim");
+    let body: String = if claim.rows_affected() == 0 {
+        sqlx::query_scalar("SELECT body FROM responses WHERE key = $1")
+            .bind(key)
+            .fetch_one(&mut *tx)
+            .await
+            .expect("a stored response")
+    } else {
+        let order = insert(&mut tx, order.item).await;
+        let body = serde_json::to_string(&order).expect("JSON");
+        sqlx::query("UPDATE responses SET body = $2 WHERE key = $1")
+            .bind(key)
+            .bind(&body)
+            .execute(&mut *tx)
+            .await
+            .expect("an update");
+        body
+    };
+    tx.commit().await.expect("a commit");
+    let content_type = [(header::CONTENT_TYPE, "application/json")];
+    (StatusCode::CREATED, content_type, body).into_response()
+}
+
+async fn insert(connection: &mut PgConnection, item: String) -> Order {
+    let id: i64 = sqlx::query_scalar("INSERT INTO orders (item) VALUES ($1) RETURNING id")
+        .bind(&item)
+        .fetch_one(connection)
+        .await
+        .expect("a row");
+    Order { id, item }
+}

@@ -1,0 +1,101 @@
+//! The recipes of the guide as a service: three webhooks, a nightly job, a payment
+//! in steps, and a checkout.
+//!
+//! These commands start it on port 3000, and it prints requests to try:
+//!
+//! ```sh
+//! export {STRIPE,GITHUB,STANDARD}_WEBHOOK_SECRET=whsec_$(openssl rand -base64 24)
+//! cargo run -p webhooks &
+//! ```
+#![expect(
+    clippy::print_stdout,
+    clippy::indexing_slicing,
+    clippy::disallowed_methods,
+    reason = "an example shows what it does, and a missing field of a JSON value is `null`"
+)]
+
+mod acp;
+mod github;
+mod nightly;
+mod payment;
+mod signature;
+mod stripe;
+mod standard_webhooks;
+#[cfg(test)]
+mod tests;
+
+use std::{env, net::Ipv4Addr};
+
+use axum::{
+    BoxError, Extension, Router,
+    routing::{MethodRouter, post},
+};
+use idempotent_runtime::{Caller, IdempotencyRuntime};
+use tokio::net::TcpListener;
+
+use self::signature::TOLERANCE;
+
+const REQUESTS: &str = r#"Send one of these requests twice:
+
+sign() { printf %s "$2" | openssl dgst -sha256 -hmac "$1" -r | cut -d' ' -f1; }
+event='{"id":"evt_1","type":"payment"}'; time=$(date +%s)
+curl -i localhost:3000/stripe -H "Stripe-Signature: t=$time,v1=$(sign "$STRIPE_WEBHOOK_SECRET" "$time.$event")" -d "$event"
+push='{"repository":{"full_name":"a/b"}}'
+curl -i localhost:3000/github -H "X-Hub-Signature-256: sha256=$(sign "$GITHUB_WEBHOOK_SECRET" "$push")" -H 'X-GitHub-Delivery: 72d3162e' -H 'X-GitHub-Hook-ID: 1' -H 'X-GitHub-Event: push' -d "$push"
+curl -i localhost:3000/payments -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d 500
+curl -i localhost:3000/checkouts -H 'Authorization: Bearer a' -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d '{"items":[]}'
+curl localhost:3000/nightly -X POST & curl localhost:3000/nightly -X POST
+"#;
+
+/// Builds a route with the secret from an environment variable. A missing secret stops the
+/// start-up.
+fn with_secret(
+    variable: &str,
+    route: fn(&str) -> Result<MethodRouter, BoxError>,
+) -> Result<MethodRouter, BoxError> {
+    let Ok(secret) = env::var(variable) else {
+        return Err(format!("set `{variable}` to the signing secret of the webhook").into());
+    };
+    route(&secret).map_err(|error| format!("`{variable}`: {error}").into())
+}
+
+fn webhooks() -> Result<Router, BoxError> {
+    let stripe = with_secret("STRIPE_WEBHOOK_SECRET", |secret| {
+        stripe::route(secret, TOLERANCE)
+    })?;
+    let github = with_secret("GITHUB_WEBHOOK_SECRET", github::route)?;
+    let standard = with_secret("STANDARD_WEBHOOK_SECRET", |secret| {
+        standard_webhooks::route(secret, TOLERANCE)
+    })?;
+    Ok(Router::new()
+        .route("/stripe", stripe)
+        .route("/github", github)
+        .route("/standard", standard))
+}
+
+fn app(webhooks: Router) -> Result<Router, BoxError> {
+    // Everybody who can reach the port is one caller. The records are in memory: a real service
+    // needs a store that survives a restart.
+    let runtime = IdempotencyRuntime::in_memory(Caller::shared());
+    let nightly = async |Extension(runtime): Extension<IdempotencyRuntime>| {
+        nightly::nightly_report(&runtime)
+            .await
+            .map_or_else(|error| error.to_string(), |lines| lines.to_string())
+    };
+    let checkout = Router::new().route("/checkouts", post(acp::create_checkout));
+    Ok(webhooks
+        .route("/payments", post(payment::pay))
+        .route("/nightly", post(nightly))
+        .layer(Extension(runtime))
+        .merge(checkout.layer(Extension(acp::runtime().build()?))))
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    tracing_subscriber::fmt::init();
+    let app = app(webhooks()?)?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 3000)).await?;
+    println!("{REQUESTS}");
+    axum::serve(listener, app).await?;
+    Ok(())
+}

@@ -1,0 +1,475 @@
+//! Reads the result of an attempt, and decides whether the client retries.
+
+use std::{
+    error::Error as _,
+    iter::successors,
+    mem,
+    time::{Duration, SystemTime},
+};
+
+use axum::http::{self, HeaderName, StatusCode, header};
+use bytes::BytesMut;
+use futures_util::{StreamExt, stream};
+use http_body::Frame;
+use http_body_util::{BodyStream, StreamBody};
+use reqwest::{Body, Response, ResponseBuilderExt, Url};
+use reqwest_middleware::Error;
+use serde::Deserialize;
+use tokio::time::timeout;
+
+use crate::clock;
+use crate::protocol::UNFINISHED_HEADER;
+
+/// The header that marks a replay, unless [`Retry::replay_header`](super::Retry::replay_header)
+/// names another one.
+pub(super) static REPLAY_HEADER: HeaderName = HeaderName::from_static("x-idempotent-replay");
+
+/// The client reads a body up to this length before it returns the response. So it can still retry
+/// if the connection breaks during the body. By default, servers do not record longer bodies, so a
+/// retry could not get them.
+const MAX_BODY_BYTES: usize = 1024 * 1024;
+/// The client reads a body of unknown length for this time, so that a retry is possible if the
+/// connection breaks. A body that takes longer is probably a stream. The caller then reads the
+/// rest.
+const UNKNOWN_LENGTH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Parts of error messages, in lower case. A retry after such an error would fail in the same way.
+/// The client compares strings, because the error types are private, or belong to a TLS library
+/// that the application may not use.
+const PERMANENT_ERRORS: [&str; 5] = [
+    // The URL begins with `https`, and `reqwest` was built without TLS.
+    NO_TLS,
+    // The error text if no certificate can contain the host name of the URL.
+    "invalid dns name",
+    // Errors about a certificate contain this word, for example if the certificate has expired.
+    "certificate",
+    // The error of the library hyper begins with this text if it cannot send the request at all,
+    // for example because the request wants another version of HTTP.
+    "client error (user",
+    "proxy authorization required",
+];
+const NO_TLS: &str = "scheme is not http";
+
+/// The result of sending a request once.
+pub(super) struct Attempt {
+    pub(super) result: Result<Response, Error>,
+    pub(super) decision: Decision,
+}
+
+/// What the client knows before it sends an attempt.
+pub(super) struct AttemptContext<'a> {
+    pub(super) replay_header: &'a HeaderName,
+    pub(super) has_key: bool,
+    /// True if the server may still work on an earlier attempt.
+    pub(super) is_server_busy: bool,
+}
+
+/// What a client does after an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// The response is final. It can be a success or an error.
+    Settled,
+    /// A retry cannot help until somebody changes the credentials, the URL or the service, or
+    /// resolves an unfinished request. The request may still have taken effect, so the caller keeps
+    /// its intent.
+    Blocked,
+    /// The same request may succeed later.
+    Retry,
+}
+
+impl Attempt {
+    /// Waits for the response to an attempt.
+    pub(super) async fn of(
+        sending: impl Future<Output = Result<Response, Error>>,
+        context: AttemptContext<'_>,
+    ) -> Self {
+        let AttemptContext {
+            replay_header,
+            has_key,
+            is_server_busy,
+        } = context;
+        let read = async { Ok::<_, Error>(read_body(sending.await?, has_key).await?) };
+        match read.await {
+            Ok((response, problem)) => {
+                let decision = decide(&response, replay_header, problem.as_ref(), is_server_busy);
+                Self {
+                    result: Ok(response),
+                    decision,
+                }
+            }
+            Err(error) => {
+                let decision = if is_permanent(&error) {
+                    Decision::Blocked
+                } else {
+                    Decision::Retry
+                };
+                Self {
+                    result: Err(error),
+                    decision,
+                }
+            }
+        }
+    }
+
+    /// True if a server may have received this attempt.
+    pub(super) fn may_be_received(&self, request_url: &Url) -> bool {
+        match &self.result {
+            Ok(_) => true,
+            // The error is about an invalid URL. If this URL comes from a redirect, a server has
+            // received the request.
+            Err(error) if error.is_builder() => error.url() != Some(request_url),
+            Err(error) => !error.is_connect(),
+        }
+    }
+
+    /// True if a server may still work on this attempt.
+    pub(super) fn is_lost(&self, request_url: &Url) -> bool {
+        match &self.result {
+            // Cloudflare answers 520 and 524 if the server behind it has answered badly or too
+            // late.
+            Ok(response) => matches!(response.status().as_u16(), 408 | 502 | 504 | 520 | 524),
+            Err(_) => self.may_be_received(request_url),
+        }
+    }
+
+    /// True if `reqwest` itself has failed, so that the request may be sent again. False if another
+    /// middleware has failed, or has turned a status into an error.
+    pub(super) fn is_error(&self) -> bool {
+        let error = self.result.as_ref().err();
+        error.is_some_and(|error| !error.is_middleware() && !error.is_status())
+    }
+
+    /// The delay that the server asks for in `Retry-After`. `None` if the header is missing or
+    /// names no future time.
+    pub(super) fn retry_after(&self) -> Option<Duration> {
+        let headers = self.result.as_ref().ok()?.headers();
+        let text = |name| headers.get(name)?.to_str().ok().map(str::trim);
+        let date = |name| httpdate::parse_http_date(text(name)?).ok();
+        let retry_after = text(header::RETRY_AFTER)?;
+        let backoff =
+            if !retry_after.is_empty() && retry_after.bytes().all(|it| it.is_ascii_digit()) {
+                Duration::from_secs(retry_after.parse().unwrap_or(u64::MAX))
+            } else {
+                // Compares two times of the server, because its clock may differ from the clock of this
+                // machine.
+                let now: SystemTime = date(header::DATE).unwrap_or_else(clock::system_time);
+                date(header::RETRY_AFTER)?.duration_since(now).ok()?
+            };
+        (!backoff.is_zero()).then_some(backoff)
+    }
+
+    /// The result as text for a log line.
+    pub(super) fn summary(&self) -> String {
+        let error = match &self.result {
+            Ok(response) => return response.status().to_string(),
+            Err(error) => error,
+        };
+        let causes = causes(error);
+        let what = if causes.ends_with(NO_TLS) {
+            "`reqwest` needs one of its TLS features for this URL"
+        } else if self.decision == Decision::Blocked {
+            "the request has failed, and a retry cannot help"
+        } else if error.is_timeout() {
+            "timeout"
+        } else if error.is_connect() {
+            "no connection"
+        } else {
+            "the connection was interrupted"
+        };
+        format!("{what}: {causes}")
+    }
+
+    /// Returns the response or the error. A response also gets the values for the methods of
+    /// [`ResponseExt`], such as the number of attempts.
+    pub(super) fn finish(
+        self,
+        attempts: u32,
+        replay_header: &HeaderName,
+    ) -> Result<Response, Error> {
+        let mut response = self.result?;
+        let is_replay = is_replay(&response, replay_header);
+        let is_settled = self.decision == Decision::Settled;
+        response.extensions_mut().insert(History {
+            is_replay,
+            is_settled,
+            attempts,
+        });
+        Ok(response)
+    }
+}
+
+/// The values that [`ResponseExt`] returns. [`Retry`](super::Retry) stores them in the extensions
+/// of the response.
+#[derive(Clone, Copy)]
+struct History {
+    is_replay: bool,
+    is_settled: bool,
+    attempts: u32,
+}
+
+impl History {
+    fn of(response: &Response) -> Self {
+        response
+            .extensions()
+            .get()
+            .copied()
+            .unwrap_or_else(|| Self {
+                is_replay: is_replay(response, &REPLAY_HEADER),
+                is_settled: decide(response, &REPLAY_HEADER, None, false) == Decision::Settled,
+                attempts: 1,
+            })
+    }
+}
+
+/// Methods that tell how the client got a response.
+///
+/// If the client has no [`Retry`](super::Retry), these methods use only the status and the headers
+/// of the response.
+pub trait ResponseExt {
+    /// True if the server has sent the recorded response of an earlier attempt, and has not done
+    /// the work again.
+    fn replayed(&self) -> bool;
+
+    /// True if the response is final. It can be a success or an error.
+    ///
+    /// False if a later retry with the same key can still succeed. Either the client gave up before
+    /// it got a final response, or somebody must first resolve an unfinished request or change the
+    /// credentials, the URL or the service: see the [table](crate::client#what-is-retried).
+    fn settled(&self) -> bool;
+
+    /// How many times the request was sent.
+    fn attempts(&self) -> u32;
+}
+
+impl ResponseExt for Response {
+    fn replayed(&self) -> bool {
+        History::of(self).is_replay
+    }
+
+    fn settled(&self) -> bool {
+        History::of(self).is_settled
+    }
+
+    fn attempts(&self) -> u32 {
+        History::of(self).attempts
+    }
+}
+
+fn is_replay(response: &Response, replay_header: &HeaderName) -> bool {
+    let value = response.headers().get(replay_header);
+    value.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"true"))
+}
+
+fn decide(
+    response: &Response,
+    replay_header: &HeaderName,
+    problem: Option<&Problem>,
+    is_server_busy: bool,
+) -> Decision {
+    if is_replay(response, replay_header) {
+        // Every further attempt would get the same recorded response, even if it is a 503.
+        return Decision::Settled;
+    }
+    let retry = problem.and_then(|problem| problem.retry.as_deref());
+    match (
+        problem.map(|problem| &*problem.name),
+        response.status().as_u16(),
+    ) {
+        // After an operator has decided the outcome, a retry with the same key gets the result.
+        (Some("outcome-unknown" | "steps-diverged"), _) => Decision::Blocked,
+        // An unfinished request with a different payload holds the key.
+        (Some("key-reused"), _) if retry == Some("same-key") => Decision::Blocked,
+        // The server asks for a new key, but the client never changes a key by itself.
+        _ if matches!(retry, Some("never" | "new-key")) => Decision::Settled,
+        (Some("response-unavailable"), _) => Decision::Settled,
+        (Some("caller-unidentified" | "misconfigured"), _)
+        | (_, 301 | 302 | 307 | 308 | 401 | 407) => Decision::Blocked,
+        (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => Decision::Retry,
+        _ if retry == Some("same-key") => Decision::Retry,
+        // Many servers answer a plain 409 while they work on an earlier attempt.
+        (_, 409) if is_server_busy => Decision::Retry,
+        // For example a 403 because of too many requests, or a 413 because the server has no room
+        // now.
+        (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,
+        // The handler has given its own response, but its steps are not finished.
+        _ if response.headers().contains_key(UNFINISHED_HEADER) => Decision::Blocked,
+        _ => Decision::Settled,
+    }
+}
+
+/// True if a retry cannot help. An error of another middleware also counts, because that middleware
+/// can retry by itself.
+fn is_permanent(error: &Error) -> bool {
+    if error.is_middleware() || error.is_builder() || error.is_redirect() || error.is_status() {
+        return true;
+    }
+    let causes = causes(error).to_lowercase();
+    if causes.contains("dns error") {
+        // An unknown host may belong to a service that is still starting. So the error is permanent
+        // only if the host name is invalid.
+        let host = error.url().and_then(Url::host_str);
+        return host.is_some_and(|host| !is_domain_name(host));
+    }
+    PERMANENT_ERRORS.iter().any(|text| causes.contains(text))
+}
+
+/// True if the DNS can contain this name (RFC 1035, section 2.3.4).
+fn is_domain_name(host: &str) -> bool {
+    let name = host.strip_suffix('.').unwrap_or(host);
+    name.len() <= 253 && name.split('.').all(|label| matches!(label.len(), 1..=63))
+}
+
+/// The texts of the causes of an error. Errors of `reqwest` are left out, because they show the
+/// URL, which may contain secrets.
+fn causes(error: &Error) -> String {
+    let causes = successors(error.source(), |&cause| cause.source());
+    let causes = causes.filter(|cause| !cause.is::<reqwest::Error>());
+    causes
+        .map(ToString::to_string)
+        .collect::<Vec<_>>()
+        .join(": ")
+}
+
+/// Reads a short body to its end, so that the client can still retry if the connection breaks
+/// meanwhile. The caller reads the rest of a longer body. Also returns the [`Problem`] that an
+/// error response may contain.
+async fn read_body(
+    mut response: Response,
+    has_key: bool,
+) -> Result<(Response, Option<Problem>), reqwest::Error> {
+    let is_problem = response.status() >= StatusCode::BAD_REQUEST
+        && has_media_type(&response, "application/problem+json");
+    let limit = match response.content_length() {
+        _ if is_problem => Duration::MAX,
+        Some(length) if length <= MAX_BODY_BYTES as u64 => Duration::MAX,
+        // The client reads the body here, so that it can retry if the connection breaks. A request
+        // without a key, such as a GET, does not need this, because the caller can safely send it
+        // again.
+        None if has_key && !has_media_type(&response, "text/event-stream") => {
+            UNKNOWN_LENGTH_TIMEOUT
+        }
+        _ => return Ok((response, None)),
+    };
+    let mut body = BytesMut::new();
+    let read = async {
+        while body.len() <= MAX_BODY_BYTES {
+            match response.chunk().await? {
+                Some(chunk) => body.extend_from_slice(&chunk),
+                None => return Ok(true),
+            }
+        }
+        Ok(false)
+    };
+    let is_complete = timeout(limit, read).await.unwrap_or(Ok(false))?;
+    let body = body.freeze();
+    let problem = if is_problem {
+        read_problem(&body)
+    } else {
+        None
+    };
+    // The new response must keep the URL. `reqwest` reads the URL from an extension that only this
+    // builder can make.
+    let mut builder = http::Response::builder().url(response.url().clone());
+    response
+        .extensions_mut()
+        .extend(builder.extensions_mut().map(mem::take).unwrap_or_default());
+    let response = http::Response::from(response).map(|rest| {
+        if is_complete {
+            return Body::from(body);
+        }
+        let read = stream::iter((!body.is_empty()).then(|| Ok(Frame::data(body))));
+        Body::wrap(StreamBody::new(read.chain(BodyStream::new(rest))))
+    });
+    Ok((response.into(), problem))
+}
+
+fn has_media_type(response: &Response, media_type: &str) -> bool {
+    let value = response.headers().get(header::CONTENT_TYPE);
+    let start = value.and_then(|value| value.as_bytes().get(..media_type.len()));
+    start.is_some_and(|start| start.eq_ignore_ascii_case(media_type.as_bytes()))
+}
+
+/// What a problem (RFC 9457) says about a retry.
+#[derive(Deserialize)]
+struct Problem {
+    /// The type of the problem. `read_problem` keeps only its last part, such as `in-flight`,
+    /// because each service chooses the part before it.
+    #[serde(rename = "type")]
+    name: String,
+    /// How the server wants the request to be repeated: with the `same-key`, with a `new-key`, or
+    /// `never`. `None` if the server does not say this.
+    retry: Option<String>,
+}
+
+fn read_problem(json: &[u8]) -> Option<Problem> {
+    let Problem { name, retry } = serde_json::from_slice(json).ok()?;
+    let name = name.rsplit([':', '/', '#', '=']).next()?.to_owned();
+    Some(Problem { name, retry })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_is_known_by_the_end_of_its_type() {
+        for kind in [
+            "urn:idempotency:in-flight",
+            "https://docs.example.com/errors/in-flight",
+            "https://docs.example.com/errors#in-flight",
+            "https://docs.example.com/errors?name=in-flight",
+            "in-flight",
+        ] {
+            let problem = format!(r#"{{"title":"..","type":"{kind}"}}"#);
+            let name = read_problem(problem.as_bytes()).map(|problem| problem.name);
+            assert_eq!(name.as_deref(), Some("in-flight"), "{kind}");
+        }
+        for problem in ["", "[]", "{}", r#"{"type":1}"#, r#""in-flight""#] {
+            assert!(read_problem(problem.as_bytes()).is_none(), "{problem}");
+        }
+    }
+
+    fn retry_after(value: &str) -> Option<Duration> {
+        let response = http::Response::builder()
+            .header(header::RETRY_AFTER, value)
+            .header(header::DATE, "Sun, 06 Nov 1994 08:49:37 GMT")
+            .body("");
+        let result = Ok(Response::from(response.unwrap()));
+        Attempt {
+            result,
+            decision: Decision::Retry,
+        }
+        .retry_after()
+    }
+
+    #[test]
+    fn a_server_asks_for_a_backoff_in_seconds_or_by_a_date() {
+        for (value, seconds) in [
+            ("2", 2),
+            (" 2 ", 2),
+            ("99999999999", 99_999_999_999),
+            ("99999999999999999999999", u64::MAX),
+            // This date is 3 s after the `Date` header of the response. The clock of the client
+            // does not matter.
+            ("Sun, 06 Nov 1994 08:49:40 GMT", 3),
+        ] {
+            assert_eq!(
+                retry_after(value),
+                Some(Duration::from_secs(seconds)),
+                "{value}"
+            );
+        }
+        for value in [
+            "",
+            "abc",
+            "-5",
+            "+5",
+            "1.5",
+            "0",
+            "Sun, 06 Nov 1994 08:49:37 GMT",
+            "Sun, 99 Nov 1994 08:49:37 GMT",
+        ] {
+            assert_eq!(retry_after(value), None, "{value}");
+        }
+    }
+}

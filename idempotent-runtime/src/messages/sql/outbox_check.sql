@@ -1,0 +1,16 @@
+UPDATE outbox_messages
+SET namespace = namespace,
+    message_id = message_id,
+    event_type = event_type,
+    body = body,
+    headers = headers,
+    ordering_key = ordering_key,
+    attempts = attempts,
+    failures = failures,
+    due_at = due_at,
+    leased_by = leased_by,
+    last_error = last_error,
+    dead_at = dead_at,
+    paused_at = paused_at,
+    unhandled_ms = unhandled_ms
+WHERE false

@@ -1,0 +1,3 @@
+BEGIN;
+SET LOCAL idle_in_transaction_session_timeout = {idle_timeout_ms};
+SET LOCAL idempotent.open = 'yes'
