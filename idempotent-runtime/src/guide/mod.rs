@@ -74,7 +74,8 @@ pub mod stores {}
 ///
 /// Reference: [`IdempotencyLayer`](crate::IdempotencyLayer).
 ///
-/// [options]: settings#layer-options [decide]: recipes#unknown-outcomes
+/// [options]: settings#layer-options
+/// [decide]: recipes#unknown-outcomes
 /// [steps]: steps
 // The example needs `tower-http`, so the package `idempotent-tests` runs it.
 #[cfg_attr(not(doctest), doc = include_str!("layers.md"))]
@@ -238,7 +239,7 @@ pub mod traces {}
 /// Alert rules for Prometheus, and what to do when an alert fires.
 ///
 /// [admin]: admin
-/// [decide]: recipes#unknown-outcomes
+/// [decide]: admin#decide-a-payment
 /// [messages]: messages
 /// [metrics]: metrics
 /// [rules]: #the-rules

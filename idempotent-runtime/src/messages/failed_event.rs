@@ -203,6 +203,16 @@ impl<DB: SqlDatabase> Outbox<DB> {
         })
     }
 
+    /// [`retry`](Self::retry) skips dead letters that are older than this. Default 6 days.
+    ///
+    /// A retried event also goes to the consumers that have handled it. So keep this age below the
+    /// [retention](super::Inbox::retention) of their inboxes, or the event takes effect twice.
+    #[must_use]
+    pub fn max_retry_age(mut self, age: Duration) -> Self {
+        self.max_retry_age = age;
+        self
+    }
+
     /// Lets the relay publish these events now, with their original message ids. A stuck event
     /// skips its backoff. A dead letter gets all its retries again, and counts as stuck until it is
     /// published.
@@ -211,8 +221,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// published already, and one may be on its way at the same time. The others wait for it again.
     /// Dead letters that are retried in one call keep their order among themselves.
     ///
-    /// **An old event can take effect twice.** It goes to all consumers, also to those that have
-    /// handled it. Their inbox skips it only during its [retention](super::Inbox::retention).
+    /// A dead letter is skipped if it is older than [`max_retry_age`](Self::max_retry_age).
     ///
     /// Returns the ids of the changed events, in ascending order. An event is skipped if it is
     /// gone, has never failed, or is being published by a relay at this moment.
@@ -222,20 +231,22 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// [`Store`](ErrorKind::Store): the database cannot be used. If only its reply was lost, the
     /// change has been made. The call is safe to repeat.
     pub async fn retry(&self, ids: &[FailedEventId]) -> Result<Vec<FailedEventId>, Error> {
-        self.change("retry", RETRY, ids).await
+        self.change("retry", RETRY, ids, Some(self.max_retry_age))
+            .await
     }
 
     /// Deletes these events permanently. **Later events with the same ordering key are published
     /// without them.** Consumers may still get a discarded event, if an attempt that seemed to fail
     /// has reached the broker.
     ///
-    /// Returns the ids of the deleted events. It skips the same events as [`retry`](Self::retry).
+    /// Returns the ids of the deleted events. It skips the same events as [`retry`](Self::retry),
+    /// but accepts any age.
     ///
     /// # Errors
     ///
     /// As [`retry`](Self::retry).
     pub async fn discard(&self, ids: &[FailedEventId]) -> Result<Vec<FailedEventId>, Error> {
-        self.change("discard", DISCARD, ids).await
+        self.change("discard", DISCARD, ids, None).await
     }
 
     async fn change(
@@ -243,9 +254,11 @@ impl<DB: SqlDatabase> Outbox<DB> {
         action: &str,
         statement: Statement,
         ids: &[FailedEventId],
+        max_age: Option<Duration>,
     ) -> Result<Vec<FailedEventId>, Error> {
         let ids = serde_json::json!(ids).to_string();
-        let values = [Value::Text(self.namespace.as_str()), Value::Text(&ids)];
+        let mut values = vec![Value::Text(self.namespace.as_str()), Value::Text(&ids)];
+        values.extend(max_age.map(Value::Time));
         let rows = self.database.write(statement, &values, DB::json_rows).await;
         // These events, or the next ones with their ordering keys, can be published now.
         self.stored.notify_one();

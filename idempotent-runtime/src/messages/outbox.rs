@@ -1,6 +1,6 @@
 //! The outbox stores an event in the same transaction as the writes that the event reports.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, sync::Arc, time::Duration};
 
 use serde::Serialize;
 use sqlx::{Connection as _, Pool, SqlSafeStr as _};
@@ -95,6 +95,7 @@ pub struct Outbox<DB: SqlDatabase> {
     pub(super) namespace: Namespace,
     /// Wakes the [`Relay`](super::Relay) in this process when a message is stored.
     pub(super) stored: Arc<Notify>,
+    pub(super) max_retry_age: Duration,
 }
 
 impl<DB: SqlDatabase> Outbox<DB> {
@@ -134,6 +135,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
             database: Arc::new(database),
             namespace,
             stored: Arc::default(),
+            max_retry_age: Duration::from_hours(6 * 24),
         })
     }
 
@@ -246,6 +248,7 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             database: Arc::clone(&self.database),
             namespace: self.namespace.clone(),
             stored: Arc::clone(&self.stored),
+            max_retry_age: self.max_retry_age,
         }
     }
 }

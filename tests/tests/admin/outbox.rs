@@ -1,5 +1,7 @@
 //! Stuck and dead events, while a relay runs.
 
+use std::time::Duration;
+
 use idempotent_runtime::{
     messages::{FailedEventFilter, Failure, Outbox, OutboxStats, Outcome},
     store::SqlDatabase,
@@ -13,6 +15,7 @@ use crate::{
 };
 
 on_both! {
+    a_dead_letter_that_inboxes_may_have_forgotten_is_not_retried
     failed_events_are_listed_with_their_escaped_error_and_without_their_payload
     retried_dead_letters_keep_their_order_among_themselves
     only_a_dead_letter_gets_its_retries_again
@@ -172,4 +175,15 @@ async fn the_next_page_has_the_remaining_events<DB: SqlDatabase>(mut shop: Shop<
     let second = shop.site.get(&next_page(&first).unwrap()).await;
     assert_shows(&second, 200, &[">2 on this page"]);
     assert_eq!(next_page(&second), None);
+}
+
+async fn a_dead_letter_that_inboxes_may_have_forgotten_is_not_retried<DB: SqlDatabase>(
+    mut shop: Shop<DB>,
+) {
+    shop.enqueue(&["first"]).await;
+    shop.answer("first", permanent()).await;
+    let ids = shop.failed(1).await;
+    let strict = shop.outbox.clone().max_retry_age(Duration::ZERO);
+    assert_eq!(strict.retry(&ids).await.unwrap(), []);
+    assert_eq!(shop.outbox.retry(&ids).await.unwrap(), ids);
 }
