@@ -29,7 +29,7 @@ pub(crate) async fn report(pool: &PgPool, url: &str) {
         let inbox = Inbox::new(pool.clone(), "bench").await;
         for (inbox, times) in [noop, inbox].into_iter().zip(&mut times) {
             let messages: Vec<_> = (0..MESSAGES)
-                .map(|order| Message::of(&Placed::new(order)).expect("a message"))
+                .map(|order| Message::from_event(&Placed::new(order)).expect("a message"))
                 .collect();
             let published = broker.publish(&messages).await.expect("a broker");
             assert!(
@@ -99,7 +99,7 @@ impl Queue {
         declared.await.expect("a queue");
         // The publisher declares the exchange with the first message.
         let broker = RabbitPublisher::new(url).expect("an address");
-        let first = Message::of(&Placed::new(0)).expect("a message");
+        let first = Message::from_event(&Placed::new(0)).expect("a message");
         drop(broker.publish(&[first]).await);
         let bound = channel.queue_bind(
             name.into(),

@@ -17,7 +17,7 @@ pub(crate) async fn report(pool: &PgPool, url: &str) {
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..=ROUNDS {
         let messages: Vec<_> = (0..MESSAGES)
-            .map(|order| Message::of(&Placed::new(order)).expect("a message"))
+            .map(|order| Message::from_event(&Placed::new(order)).expect("a message"))
             .collect();
         let broker = RabbitPublisher::new(url).expect("an address");
         // The publisher connects with the first message.

@@ -94,5 +94,5 @@ async fn fill(service: Service, journals: usize) -> Router {
     Admin::new(service.runtime, async |_| {
         Ok::<_, ()>(Operator::reader("bench"))
     })
-    .router()
+    .into_router()
 }

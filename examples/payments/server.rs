@@ -27,7 +27,7 @@ pub(crate) async fn run(shop: Shop, provider_url: &str) -> Result<(), BoxError> 
     let relay = Relay::new(&shop.outbox, Mailer);
     let app = shop::router(shop)
         .layer(map_request(identify_customer))
-        .nest_service("/admin", admin.router())
+        .nest_service("/admin", admin.into_router())
         .layer(map_request(require_loopback_host));
 
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;

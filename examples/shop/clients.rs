@@ -33,7 +33,8 @@ pub(crate) async fn buy(args: &Args, shop: SocketAddr) -> Result<Bought, Box<dyn
     let places = Arc::new(Semaphore::new(args.clients.into()));
     let mut orders = JoinSet::new();
     for number in 0..args.orders {
-        let (client, places) = (client.clone(), Arc::clone(&places));
+        let client = client.clone();
+        let places = Arc::clone(&places);
         orders.spawn(async move {
             // The semaphore is never closed.
             let _place = places.acquire().await;
@@ -68,7 +69,8 @@ async fn place(
     if answer.status() != StatusCode::CREATED {
         return Err(format!("an order was rejected with {}", answer.status()));
     }
-    let (attempts, replayed) = (answer.attempts(), answer.replayed());
+    let attempts = answer.attempts();
+    let replayed = answer.replayed();
     let order = answer.json().await.map_err(|error| error.to_string())?;
     Ok((order, attempts.into(), replayed))
 }

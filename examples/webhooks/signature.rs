@@ -105,7 +105,8 @@ impl From<BytesRejection> for Rejection {
 impl From<serde_json::Error> for Rejection {
     fn from(error: serde_json::Error) -> Self {
         // The message of the error can quote the body, which must not be logged.
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         let reason = format!("the body is not the expected JSON at line {line}, column {column}");
         Self::new(StatusCode::BAD_REQUEST, reason)
     }

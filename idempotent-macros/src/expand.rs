@@ -34,7 +34,10 @@
 
 use proc_macro2::{Punct, Spacing, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
-use syn::{Error, FnArg, GenericParam, Result, Signature, Token, ext::IdentExt, spanned::Spanned};
+use syn::{
+    Error, FnArg, GenericParam, Result, Signature, Token, Visibility, ext::IdentExt,
+    spanned::Spanned,
+};
 
 use crate::{
     arguments::Argument,
@@ -133,10 +136,12 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
     let inner = inner_value(&inner_signature);
     let checks = checks::signature(handler, &inner, has_errors);
     let run = run(handler, &inner);
+    let allowed = allow_boxes(function);
     let attrs_in_body = &function.inner_attrs;
     // `return` prevents `clippy::implicit_return`.
     let statements = quote! {
         #attrs_in_body
+        #allowed
         #(#inner_attrs)*
         #inner_signature #inner_body
         #checks
@@ -145,6 +150,16 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
     // With the span of the whole body, `clippy::too_many_lines` would report this function too.
     let outer_body = quote_spanned!(function.brace.span.close()=> { #statements });
     quote!(#(#outer_attrs)* #outer_signature #outer_body)
+}
+
+/// Clippy accepts any `Box` in a public signature, but the inner function is not public. Other
+/// handlers get no `allow`, because it would conflict with a `forbid`.
+fn allow_boxes(function: &Function) -> Option<TokenStream> {
+    let is_public = matches!(function.vis, Visibility::Public(_));
+    let has_box = function.sig.to_token_stream().to_string().contains("Box");
+    (is_public && has_box).then(
+        || quote!(#[allow(clippy::box_collection, clippy::redundant_allocation, clippy::vec_box)]),
+    )
 }
 
 /// `pub fn create_order(db: State<Db>, req: Idempotent<Json<NewOrder>>) -> HandlerFuture<impl

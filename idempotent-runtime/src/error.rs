@@ -215,7 +215,7 @@ impl StoreError {
 
     /// Adds the error that has caused this one, as its [`source`](StdError::source).
     #[must_use]
-    pub fn because(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.source = Some(source.into());
         self
     }
@@ -250,7 +250,7 @@ impl StoreError {
         Self {
             read_only: self.read_only,
             no_answer: self.no_answer,
-            ..Self::of(self.kind, message).because(self)
+            ..Self::of(self.kind, message).with_source(self)
         }
     }
 

@@ -27,9 +27,9 @@ pub struct Record {
     /// Then a retry is rejected, and the handler does not run again.
     pub body: Option<Bytes>,
     /// When the request has ended, in seconds since the Unix epoch.
-    pub seconds: u64,
-    /// True if the outcome of the request is unknown. Then its retries are rejected. Only a store
-    /// without journals gets such a record.
+    pub completed_at_secs: u64,
+    /// True if the outcome of the request is unknown. Then its retries are rejected. Every store
+    /// must keep this flag.
     pub is_unknown: bool,
     /// True if this record has closed a journal. A store must not evict it, because a new request
     /// could then reuse the provider keys of that journal.
@@ -59,7 +59,7 @@ impl Record {
             status,
             headers,
             body,
-            seconds: 0,
+            completed_at_secs: 0,
             is_unknown: false,
             closes_journal: false,
         }
@@ -68,13 +68,13 @@ impl Record {
     /// Sets the time at which the request has ended to now.
     pub(crate) fn ending_now(mut self) -> Self {
         let time = clock::system_time().duration_since(UNIX_EPOCH);
-        self.seconds = time.unwrap_or_default().as_secs();
+        self.completed_at_secs = time.unwrap_or_default().as_secs();
         self
     }
 
     /// When the request has ended.
     pub(crate) fn time(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(self.seconds)
+        UNIX_EPOCH + Duration::from_secs(self.completed_at_secs)
     }
 
     /// The length of the headers and the body.

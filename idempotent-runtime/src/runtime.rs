@@ -188,10 +188,10 @@ impl IdempotencyRuntime {
     /// service fails open, you can report it as ready even then.
     ///
     /// ```
-    /// use axum::{Extension, http::StatusCode};
+    /// use axum::{extract::State, http::StatusCode};
     /// use idempotent_runtime::IdempotencyRuntime;
     ///
-    /// async fn ready(Extension(runtime): Extension<IdempotencyRuntime>) -> StatusCode {
+    /// async fn ready(State(runtime): State<IdempotencyRuntime>) -> StatusCode {
     ///     let is_ready = runtime.health().await.is_guarded();
     ///     if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
     /// }

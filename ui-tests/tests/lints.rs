@@ -31,12 +31,6 @@ const LOST: [(&str, &str); 4] = [
     ),
 ];
 
-/// Lints that the attribute adds.
-const NEW: [(&str, &str); 1] = [(
-    "clippy::box_collection",
-    "the nested function is not public, whose type could not be changed",
-)];
-
 #[test]
 fn the_attribute_changes_no_lint() {
     let fixture = Fixture::new("lints");
@@ -48,13 +42,12 @@ fn the_attribute_changes_no_lint() {
         without.len()
     );
     let (known_lost, lost) = split(without.difference(&with));
-    let (known_new, new) = split(with.difference(&without));
+    let new: Vec<_> = with.difference(&without).collect();
     assert!(
         lost.is_empty() && new.is_empty(),
         "no longer reported with the attribute: {lost:#?}\nreported only with it: {new:#?}"
     );
     assert_eq!(lints(&known_lost), LOST.map(|(lint, _)| lint).into());
-    assert_eq!(lints(&known_new), NEW.map(|(lint, _)| lint).into());
 }
 
 /// Returns the warnings in the file of known differences, and all others.

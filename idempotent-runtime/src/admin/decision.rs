@@ -108,7 +108,8 @@ pub(super) async fn json(
             json: body,
         },
     };
-    let (id, version) = (body.id.parse()?, body.version.parse()?);
+    let id = body.id.parse()?;
+    let version = body.version.parse()?;
     decide(
         &admin.runtime,
         &operator,

@@ -51,7 +51,7 @@ const SCRIPT: &str = include_str!("../../templates/admin/script.js");
 ///         let staff = request.extensions.get::<Staff>();
 ///         staff.map(|staff| Operator::reader(&staff.email)).ok_or(StatusCode::FORBIDDEN)
 ///     });
-///     app.nest_service("/admin", admin.router())
+///     app.nest_service("/admin", admin.into_router())
 /// }
 /// ```
 #[derive(Clone)]
@@ -87,6 +87,7 @@ impl Admin {
 
     /// Also shows this outbox, with its stuck and dead events. A second call replaces the outbox.
     #[cfg(feature = "_sql")]
+    #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
     pub fn outbox<DB: SqlDatabase>(mut self, outbox: Outbox<DB>) -> Self {
         self.outbox = Some(Arc::new(outbox));
         self
@@ -94,7 +95,7 @@ impl Admin {
 
     /// Returns the router. Mount it at any path with [`Router::nest_service`], which serves this
     /// path with and without a trailing slash.
-    pub fn router(self) -> Router {
+    pub fn into_router(self) -> Router {
         // All pages are in one directory and use relative links. So they need not know the path of
         // the router, which can have parameters or be rewritten by a proxy.
         let router = Router::new()

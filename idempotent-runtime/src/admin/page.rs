@@ -81,7 +81,8 @@ impl From<Duration> for Seconds {
 
 impl fmt::Display for Seconds {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (minutes, hours) = (self.0 / 60, self.0 / 3600);
+        let minutes = self.0 / 60;
+        let hours = self.0 / 3600;
         match minutes {
             0 => write!(f, "{} s", self.0),
             1..60 => write!(f, "{minutes} min"),

@@ -188,12 +188,12 @@ impl CircuitBreaker {
             let is_probing = self.start_probing(failure);
             if is_probed || !is_probing {
                 let message = "the store is not down, but this command has failed";
-                return Err(StoreError::busy(message).because(error));
+                return Err(StoreError::busy(message).with_source(error));
             }
             is_retry = true;
             is_probed = true;
             if let Err(down) = self.check().await {
-                return Err(down.because(error));
+                return Err(down.with_source(error));
             }
         }
     }

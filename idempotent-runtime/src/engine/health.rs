@@ -43,6 +43,7 @@ pub enum StoreHealth {
     /// The store has not accepted a claim. If the store cannot be reached or is read-only,
     /// `on_store_failure` decides whether requests fail open or get a 503. If the store is full or
     /// busy, requests get a 503.
+    #[non_exhaustive]
     Down {
         /// The time since the store stopped answering. Zero if the store answers, but accepts no
         /// claims.
@@ -83,7 +84,8 @@ impl Engine {
     /// Claims a test key that no request uses, and releases it. A read would not show whether the
     /// store accepts writes.
     async fn try_claim(&self) -> Result<(), StoreError> {
-        let (key, token) = (StorageKey::from_bytes([0; 32]), Token::unique());
+        let key = StorageKey::from_bytes([0; 32]);
+        let token = Token::unique();
         let claim = Claim {
             token,
             fingerprint: Fingerprint::from_parts(0, [0; 32]),

@@ -40,7 +40,7 @@ impl Request {
                     .await
                     .map_err(|error| match error.kind() {
                         StoreErrorKind::Unreadable => error,
-                        _ => StoreError::busy("the journal was not taken over").because(error),
+                        _ => StoreError::busy("the journal was not taken over").with_source(error),
                     })
             }
             outcome => Ok(outcome),

@@ -3,6 +3,7 @@
 //! [`Idempotent`] reads the key and the body of a request, and then extracts the last argument of
 //! the handler. [`HandlerFuture`] claims the key, runs the handler and records its response. For a
 //! retry, [`HandlerFuture`] returns the recorded response, and the handler does not run.
+//! Start reading at `run_with_key` in `run.rs`.
 
 #[cfg(feature = "aide")]
 mod aide;

@@ -71,7 +71,7 @@ const MAX_COUNTED_MESSAGES: usize = 1024;
 ///         Ok(())
 ///     });
 ///
-/// let message = Message::of(&OrderPlaced { order: 17 })?;
+/// let message = Message::from_event(&OrderPlaced { order: 17 })?;
 /// assert_eq!(billing.deliver(&message).await, Ok(()));
 /// assert_eq!(billing.deliver(&message).await, Ok(())); // a duplicate, which is skipped
 /// let invoices: i64 = sqlx::query_scalar("SELECT count(*) FROM invoices").fetch_one(&pool).await?;

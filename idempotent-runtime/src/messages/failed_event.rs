@@ -74,6 +74,7 @@ pub struct FailedEvent {
 /// Whether the relay still tries to publish a [`FailedEvent`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum FailedState {
     /// The relay tries again after a backoff. Later events with the same ordering key wait.
     Stuck,

@@ -76,7 +76,7 @@ impl Message {
     /// # Errors
     ///
     /// The event cannot be serialized as JSON.
-    pub fn of<E: Event + Serialize>(event: &E) -> serde_json::Result<Self> {
+    pub fn from_event<E: Event + Serialize>(event: &E) -> serde_json::Result<Self> {
         // A UUID of version 7 begins with the time. So new rows are next to each other in the
         // index, which makes inserts fast.
         let id = Uuid::now_v7().to_string();

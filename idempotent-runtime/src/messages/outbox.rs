@@ -154,7 +154,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
         transaction: &mut DB::Connection,
         event: &E,
     ) -> sqlx::Result<String> {
-        let message = Message::of(event).map_err(|error| sqlx::Error::Encode(error.into()))?;
+        let message =
+            Message::from_event(event).map_err(|error| sqlx::Error::Encode(error.into()))?;
         self.send(transaction, &message).await?;
         Ok(message.id)
     }
@@ -216,7 +217,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// which you execute their statements.
     ///
     /// This call wakes the relay of this process, so make it shortly before the commit. Otherwise
-    /// the message can wait for one [poll interval](super::Relay::poll).
+    /// the message can wait for one [poll interval](super::Relay::poll_interval).
     ///
     /// # Errors
     ///

@@ -247,8 +247,8 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) if `messages` is 0.
-    pub fn batch(mut self, messages: u16) -> Result<Self, Error> {
-        self.batch = in_bounds("Relay::batch", messages, 1..=u16::MAX)?;
+    pub fn batch_size(mut self, messages: u16) -> Result<Self, Error> {
+        self.batch = in_bounds("Relay::batch_size", messages, 1..=u16::MAX)?;
         Ok(self)
     }
 
@@ -275,8 +275,8 @@ impl<DB: SqlDatabase> Relay<DB> {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) unless the interval is between 2 ms and
     /// 24 h.
-    pub fn poll(mut self, interval: Duration) -> Result<Self, Error> {
-        self.poll = in_bounds("Relay::poll", interval, MIN_POLL_INTERVAL..=DAY)?;
+    pub fn poll_interval(mut self, interval: Duration) -> Result<Self, Error> {
+        self.poll = in_bounds("Relay::poll_interval", interval, MIN_POLL_INTERVAL..=DAY)?;
         Ok(self)
     }
 

@@ -174,7 +174,7 @@ pub(super) fn open_journal(entry: &Entry) -> Result<Option<Journal>, StoreError>
         Entry::Journal(entry) => return Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
         Entry::Claim(claim) if claim.lease.is_zero() => clock::unix_millis(),
         Entry::Record { record, .. } if record.is_unknown => {
-            clock::to_millis(Duration::from_secs(record.seconds))
+            clock::to_millis(Duration::from_secs(record.completed_at_secs))
         }
         _ => return Ok(None),
     };

@@ -296,8 +296,9 @@ async fn finish(
         drop(guard);
         changed.unwrap_or_else(|_| Err(StoreError::no_answer("no answer in time")))
     });
-    let ended =
-        |error| Err(StoreError::unavailable("a write to the cache did not finish").because(error));
+    let ended = |error| {
+        Err(StoreError::unavailable("a write to the cache did not finish").with_source(error))
+    };
     let changed = async { change.await.unwrap_or_else(ended) };
     let changed = counted("write", "the cache could not be written", changed).await;
     // The cache was read without an error just before, so only writes fail. Retries still get their

@@ -82,7 +82,7 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
         latin1: Vec::new(),
         sensitive: Vec::new(),
         body: record.body.as_ref().map(Bytes::len),
-        seconds: record.seconds,
+        seconds: record.completed_at_secs,
         is_unknown: record.is_unknown,
         closes_journal: record.closes_journal,
     };
@@ -103,7 +103,7 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
     // Most headers need less than 256 bytes, so the bytes are rarely copied.
     bytes.reserve(256 + response.body.unwrap_or_default());
     serde_json::to_writer(&mut bytes, &response).map_err(|error| {
-        StoreError::unavailable("the response cannot be serialized as JSON").because(error)
+        StoreError::unavailable("the response cannot be serialized as JSON").with_source(error)
     })?;
     bytes.push(b'\n');
     bytes.extend_from_slice(record.body.as_deref().unwrap_or_default());
@@ -186,7 +186,7 @@ fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option
         status: StatusCode::from_u16(response.status).ok()?,
         headers: headers.into(),
         body: response.body.map(|_| body),
-        seconds: response.seconds,
+        completed_at_secs: response.seconds,
         is_unknown: response.is_unknown,
         closes_journal: response.closes_journal,
     };

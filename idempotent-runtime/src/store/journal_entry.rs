@@ -12,7 +12,7 @@ use crate::{
 /// The stored form of a journal, which records the [steps](crate::Steps) of a request.
 ///
 /// A store returns all fields as they were written, except the three times. It sets these from its
-/// own clock.
+/// own clock. The struct is exhaustive, because a store must keep every field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalEntry {
     /// Changes with every write, except with the renewal of a lease.

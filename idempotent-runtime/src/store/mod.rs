@@ -425,6 +425,8 @@ impl Entry {
 }
 
 /// The exclusive right of one request to run.
+///
+/// The struct is exhaustive, because a store must keep every field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
     /// A unique number, by which the request recognizes its own claim.

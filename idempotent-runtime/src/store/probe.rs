@@ -43,7 +43,7 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
             ));
         }
         match clock::within(limit, probe).await {
-            Some(Err(error)) if error.is_no_answer() => Err(too_slow().because(error)),
+            Some(Err(error)) if error.is_no_answer() => Err(too_slow().with_source(error)),
             Some(answer) => answer,
             None => Err(too_slow()),
         }

@@ -353,7 +353,7 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
         }
         _ => StoreError::rolled_back(NOT_COMMITTED),
     }
-    .because(error)
+    .with_source(error)
 }
 
 /// Rolls back a transaction and all its savepoints. `sqlx` alone would roll back only the last

@@ -172,7 +172,7 @@ async fn a_change_is_logged_even_if_the_operator_disconnects() {
 async fn all_links_work_wherever_the_router_is_mounted() {
     let site = Site::new();
     site.fail_payment("ada").await;
-    let admin = || site.admin.clone().router();
+    let admin = || site.admin.clone().into_router();
     let service_at = |path| Router::new().nest_service(path, admin());
     for (app, path) in [
         (admin(), "/"),

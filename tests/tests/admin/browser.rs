@@ -58,7 +58,7 @@ async fn service() {
     });
     let app = Router::new()
         .route("/pay", post(pay))
-        .nest_service("/{region}/admin", admin.router())
+        .nest_service("/{region}/admin", admin.into_router())
         .layer(Extension(runtime))
         .with_state(pool);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -112,7 +112,7 @@ impl Site {
     pub(crate) async fn send(&self, request: Request) -> Reply {
         let app = Router::new()
             .route("/pay", post(pay))
-            .nest_service("/admin", self.admin.clone().router())
+            .nest_service("/admin", self.admin.clone().into_router())
             .layer(Extension(self.runtime.clone()));
         send(&app, request).await
     }

@@ -86,7 +86,7 @@ pub(crate) trait Broker: Sized {
 pub(crate) trait Source: Sized {
     fn new(url: &str, name: &str) -> Result<Self, Error>;
     fn bind_all(self, origin: &str) -> Self;
-    fn drain(self, limit: Duration) -> Self;
+    fn drain_timeout(self, limit: Duration) -> Self;
     /// Finds the message id in the headers.
     fn message_id(self, find: fn(Headers) -> Option<String>) -> Self;
     fn run<DB: SqlDatabase>(
@@ -156,7 +156,7 @@ impl Running {
 
 /// A message with a new id.
 pub(crate) fn new_message(event_type: &str) -> Message {
-    let id = Message::of(&Paid::default()).unwrap().id;
+    let id = Message::from_event(&Paid::default()).unwrap().id;
     Message::new(id, event_type, "{}")
 }
 

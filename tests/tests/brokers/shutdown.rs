@@ -87,7 +87,9 @@ async fn a_shutdown_waits_for_handlers_until_the_drain_timeout<B: Broker>() {
     let consumer = payments
         .consumer("billing", MessageBusSettings::default())
         .await;
-    let source = broker.source("billing").drain(Duration::from_millis(200));
+    let source = broker
+        .source("billing")
+        .drain_timeout(Duration::from_millis(200));
     let running = Running::start(source, consumer);
     broker
         .publish("one", r#"{"item": "tea", "takes": 60000}"#)
@@ -113,7 +115,7 @@ async fn the_drain_timeout_can_be_unlimited<B: Broker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
     let settings = MessageBusSettings::default();
     let consumer = payments.consumer("billing", settings).await;
-    let source = broker.source("billing").drain(Duration::MAX);
+    let source = broker.source("billing").drain_timeout(Duration::MAX);
     let running = Running::start(source, consumer);
     broker
         .publish("one", r#"{"item": "tea", "takes": 500}"#)

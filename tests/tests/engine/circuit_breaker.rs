@@ -35,7 +35,7 @@ async fn a_store_that_hangs_delays_only_the_first_request() {
     assert!(one.link.seen(Operation::Probe) >= 1);
     let health = one.runtime.health().await;
     assert!(!health.is_guarded());
-    assert!(matches!(health.store, StoreHealth::Down { since } if since >= millis(900)));
+    assert!(matches!(health.store, StoreHealth::Down { since, .. } if since >= millis(900)));
     assert_eq!(health.pending_writes, 50);
     assert_eq!(one.guarded(), [false; 50]);
     assert!(health.pending_bytes > 0);

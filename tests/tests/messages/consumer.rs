@@ -65,7 +65,7 @@ async fn each_event_goes_to_its_handler_once<DB: TestDatabase>(shop: Shop<DB>) {
     for _ in 0..2 {
         assert_eq!(billing.deliver(&placed).await, Ok(()));
         // Two messages report the same fact.
-        let shipped = Message::of(&Shipped("milk".to_owned())).unwrap();
+        let shipped = Message::from_event(&Shipped("milk".to_owned())).unwrap();
         assert_eq!(billing.deliver(&shipped).await, Ok(()));
     }
     assert_eq!(
@@ -78,7 +78,7 @@ async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB
     let billing = billing(&shop).await;
     let garbled = Message::new("1", OrderPlaced::TYPE, "{\"item\": 4111}");
     let unhandled = Message::new("2", "order.lost", "{}");
-    let placed = |item| Message::of(&order(item)).unwrap();
+    let placed = |item| Message::from_event(&order(item)).unwrap();
     for (message, is_permanent, reason) in [
         (placed("sold out"), false, "no tea"),
         (placed("unknown"), true, "no such tea"),
@@ -132,7 +132,7 @@ async fn slow<DB: TestDatabase>(pool: &Pool<DB>, takes: u64, written: Arc<Notify
 }
 
 async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(shop: Shop<DB>) {
-    let message = Message::of(&order("tea")).unwrap();
+    let message = Message::from_event(&order("tea")).unwrap();
     let late = slow(&shop.pool, 60_000, Arc::default()).await;
     match late.deliver(&message).await {
         Err(Failure::Temporary(why)) => assert!(why.contains("`handler_timeout`"), "{why}"),
@@ -161,14 +161,14 @@ async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(shop: Shop<D
 async fn a_consumer_forgets_old_messages<DB: TestDatabase>(shop: Shop<DB>) {
     billing(&shop)
         .await
-        .deliver(&Message::of(&order("old")).unwrap())
+        .deliver(&Message::from_event(&order("old")).unwrap())
         .await
         .unwrap();
     sleep(Duration::from_millis(3100)).await;
     let inbox = shop.inbox().await.retention(Duration::from_secs(3));
     let next = Consumer::new(inbox, MessageBusSettings::default()).unwrap();
     let next = next.on(async |_: Delivery<OrderPlaced>, _| Ok(()));
-    next.deliver(&Message::of(&order("new")).unwrap())
+    next.deliver(&Message::from_event(&order("new")).unwrap())
         .await
         .unwrap();
     let known = "SELECT count(*) FROM inbox_messages WHERE event_type = $1";
@@ -186,7 +186,7 @@ async fn a_statement_that_was_given_up_does_not_block_its_message() {
         sqlx::query("SELECT pg_sleep(60)").execute(&mut *tx).await?;
         Ok(())
     });
-    let message = Message::of(&order("tea")).unwrap();
+    let message = Message::from_event(&order("tea")).unwrap();
     stuck.deliver(&message).await.unwrap_err();
     let next = slow(&shop.pool, 0, Arc::default()).await;
     let next = timeout(Duration::from_secs(30), next.deliver(&message)).await;
@@ -201,7 +201,7 @@ async fn a_consumer_that_is_cut_off_does_not_block_its_message() {
     let (proxy, cut_off) = proxied(&shop.url, 10);
     let written = Arc::new(Notify::new());
     let consumer = slow(&cut_off, 60_000, Arc::clone(&written)).await;
-    let message = Message::of(&order("tea")).unwrap();
+    let message = Message::from_event(&order("tea")).unwrap();
     let elsewhere = async {
         written.notified().await;
         proxy.strand();
@@ -225,7 +225,9 @@ async fn a_statement_with_too_few_values_is_no_outage() {
         insert.execute(&mut *tx).await?;
         Ok(())
     });
-    let delivered = consumer.deliver(&Message::of(&order("tea")).unwrap()).await;
+    let delivered = consumer
+        .deliver(&Message::from_event(&order("tea")).unwrap())
+        .await;
     assert!(
         matches!(delivered, Err(Failure::Temporary(_))),
         "{delivered:?}"
@@ -250,7 +252,10 @@ async fn a_write_through_another_connection_to_the_file_is_an_error_that_names_t
             Ok(())
         }
     });
-    match consumer.deliver(&Message::of(&order("tea")).unwrap()).await {
+    match consumer
+        .deliver(&Message::from_event(&order("tea")).unwrap())
+        .await
+    {
         Err(Failure::Temporary(why)) => assert!(why.contains("`Tx`"), "{why}"),
         other => panic!("{other:?}"),
     }
@@ -260,7 +265,7 @@ async fn a_write_through_another_connection_to_the_file_is_an_error_that_names_t
 async fn pauses_grow_until_the_message_is_a_dead_letter() {
     let shop = Shop::sqlite().await;
     let billing = billing(&shop).await;
-    let mut message = Message::of(&order("tea")).unwrap();
+    let mut message = Message::from_event(&order("tea")).unwrap();
     let (failed, outage) = (
         Failure::Temporary(String::new()),
         Failure::Outage(String::new()),
@@ -279,7 +284,7 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
     }
     assert_eq!(billing.count_failure(&mut message, &failed), None);
 
-    let mut permanent = Message::of(&order("tea")).unwrap();
+    let mut permanent = Message::from_event(&order("tea")).unwrap();
     assert_eq!(
         billing.count_failure(&mut permanent, &Failure::Permanent(String::new())),
         None
@@ -305,7 +310,10 @@ async fn two_handlers_for_one_type_of_event_are_an_error() {
     let billing = billing(&shop)
         .await
         .on(async |_: Delivery<Shipped>, _| Ok(()));
-    match billing.deliver(&Message::of(&order("tea")).unwrap()).await {
+    match billing
+        .deliver(&Message::from_event(&order("tea")).unwrap())
+        .await
+    {
         Err(Failure::Outage(why)) => {
             assert!(why.contains("two handlers for `order.shipped`"), "{why}");
         }
@@ -322,7 +330,7 @@ fn the_outcomes_of_messages_are_counted() {
             let shop = Shop::sqlite().await;
             let billing = billing(&shop).await;
             for (item, times) in [("tea", 3), ("sold out", 2)] {
-                let message = Message::of(&order(item)).unwrap();
+                let message = Message::from_event(&order(item)).unwrap();
                 for _ in 0..times {
                     billing.deliver(&message).await.ok();
                 }

@@ -62,7 +62,8 @@ async fn consumer<DB: TestDatabase>(
 }
 
 async fn place<DB: TestDatabase>(shop: &Shop<DB>, item: &str) {
-    shop.enqueue([Message::of(&order(item)).unwrap()]).await;
+    shop.enqueue([Message::from_event(&order(item)).unwrap()])
+        .await;
 }
 
 async fn each_consumer_gets_each_event<DB: TestDatabase>(shop: Shop<DB>) {
@@ -86,7 +87,7 @@ async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>
         .subscribe(consumer(&shop, "mail", 2).await);
     let relay = start(
         Relay::new(&shop.outbox, bus)
-            .poll(Duration::from_millis(50))
+            .poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     place(&shop, "tea").await;
@@ -103,7 +104,7 @@ async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(shop: 
     let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 3).await);
     let relay = start(
         Relay::new(&shop.outbox, bus)
-            .poll(Duration::from_millis(50))
+            .poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     place(&shop, "tea").await;
@@ -145,7 +146,7 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(shop: Sho
     let bus = InProcessBus::new().subscribe(outdated_consumer(&shop, hour).await);
     let relay = start(
         Relay::new(&shop.outbox, bus)
-            .poll(Duration::from_millis(50))
+            .poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND attempts > 3 AND failures = 0";
@@ -192,7 +193,7 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
         .subscribe(archive);
     let shipped = |id: usize| Message::new(id.to_string(), Shipped::TYPE, "null");
     shop.enqueue((0..100).map(shipped)).await;
-    let relay = start(Relay::new(&shop.outbox, bus).batch(10).unwrap());
+    let relay = start(Relay::new(&shop.outbox, bus).batch_size(10).unwrap());
     sleep(Duration::from_secs(2)).await;
     place(&shop, "tea").await;
     shop.until_left(0).await;
@@ -203,7 +204,7 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
 
 async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(shop: Shop<DB>) {
     let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 1).await);
-    let message = Message::of(&order("tea")).unwrap();
+    let message = Message::from_event(&order("tea")).unwrap();
     let failed = bus.publish(&message).await;
     assert!(matches!(failed, Err(Failure::Temporary(_))), "{failed:?}");
     assert_eq!(bus.publish(&message).await, Ok(()));

@@ -43,7 +43,9 @@ async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(shop: Shop<DB>) {
     for _ in 0..3 {
         let outbox = shop.outbox_elsewhere().await;
         let relay = Relay::new(&outbox, broker.clone());
-        relays.push(start(relay.poll(Duration::from_millis(20)).unwrap()));
+        relays.push(start(
+            relay.poll_interval(Duration::from_millis(20)).unwrap(),
+        ));
     }
     shop.until_left(0).await;
     for relay in relays {
@@ -146,7 +148,11 @@ async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(shop: Shop<DB>) {
             .await;
     }
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(2).unwrap());
+    let relay = start(
+        Relay::new(&shop.outbox, broker.clone())
+            .batch_size(2)
+            .unwrap(),
+    );
     shop.until_left(300).await;
     relay.stop().await;
     let first = &broker.accepted()[..100];

@@ -39,7 +39,11 @@ fn down_for(time: Duration) -> Broker {
 async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = down_for(Duration::from_secs(3));
     shop.enqueue(numbered(100)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(10).unwrap());
+    let relay = start(
+        Relay::new(&shop.outbox, broker.clone())
+            .batch_size(10)
+            .unwrap(),
+    );
     sleep(Duration::from_secs(2)).await;
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures > 0";
     assert_eq!(shop.messages(failed).await, 0);
@@ -59,7 +63,7 @@ async fn an_outage_is_logged_once() {
     shop.enqueue(numbered(20)).await;
     let relay = start(
         Relay::new(&shop.outbox, down_for(Duration::from_secs(2)))
-            .batch(5)
+            .batch_size(5)
             .unwrap(),
     );
     shop.until_left(0).await;
@@ -178,7 +182,7 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     // The database may still carry out the last statement of this relay after `abort`, and lease
     // one more event.
     let relay = Relay::new(&shop.outbox, broker.clone())
-        .batch(1)
+        .batch_size(1)
         .unwrap()
         .lease(Duration::from_secs(1))
         .unwrap();
@@ -231,7 +235,7 @@ async fn a_lease_counts_while_the_clock_is_right<DB: TestDatabase>(shop: Shop<DB
     let outbox = shop.outbox_elsewhere().await;
     let second = start(
         Relay::new(&outbox, idle.clone())
-            .poll(Duration::from_millis(2))
+            .poll_interval(Duration::from_millis(2))
             .unwrap(),
     );
     shop.until_left(0).await;

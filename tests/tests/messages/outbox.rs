@@ -101,7 +101,7 @@ const ROUNDS: usize = 500;
 async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = Broker::new();
     let relay = Relay::new(&shop.outbox, broker.clone());
-    let relay = start(relay.poll(Duration::from_millis(2)).unwrap());
+    let relay = start(relay.poll_interval(Duration::from_millis(2)).unwrap());
     let inbox = shop.inbox().await;
     let rounds = stream::iter(0..ROUNDS).map(async |round| {
         let (outbox, received) = (shop.outbox.clone(), message("{}"));

@@ -48,7 +48,7 @@ async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>
     for _ in 0..3 {
         let outbox = shop.outbox_elsewhere().await;
         relays.push(start(
-            Relay::new(&outbox, broker.clone()).batch(20).unwrap(),
+            Relay::new(&outbox, broker.clone()).batch_size(20).unwrap(),
         ));
     }
     shop.until_left(0).await;
@@ -71,7 +71,7 @@ async fn each_message_is_published_once_with_serializable_transactions() {
 
 async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Shop<DB>) {
     let relay = Relay::new(&shop.outbox, Broker::new())
-        .poll(Duration::from_mins(10))
+        .poll_interval(Duration::from_mins(10))
         .unwrap();
     let relay = start(relay);
     // The relay waits for new messages now.
@@ -95,7 +95,7 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Sh
     let elsewhere = shop.outbox_elsewhere().await;
     let relay = start(
         Relay::new(&elsewhere, Broker::new())
-            .poll(Duration::from_millis(100))
+            .poll_interval(Duration::from_millis(100))
             .unwrap(),
     );
     sleep(Duration::from_millis(500)).await;
@@ -110,7 +110,7 @@ async fn a_relay_publishes_only_the_messages_of_its_namespace<DB: TestDatabase>(
     let broker = Broker::new();
     let relay = start(
         Relay::new(&others, broker.clone())
-            .poll(Duration::from_millis(10))
+            .poll_interval(Duration::from_millis(10))
             .unwrap(),
     );
     shop.enqueue([message("tea")]).await;
@@ -123,7 +123,11 @@ async fn slow_messages_do_not_delay_the_others<DB: TestDatabase>(shop: Shop<DB>)
     let broker = Broker::new().slow(Duration::from_secs(5)).only_for("slow");
     let messages = ["slow", "slow", "slow", "slow", "slow", "slow", "quick"].map(message);
     shop.enqueue(messages).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(1).unwrap());
+    let relay = start(
+        Relay::new(&shop.outbox, broker.clone())
+            .batch_size(1)
+            .unwrap(),
+    );
     until(|| !broker.accepted().is_empty()).await;
     assert_eq!(broker.accepted(), ["quick"]);
     relay.stop().await;
@@ -200,7 +204,7 @@ async fn a_publisher_that_panics_delays_only_the_message_that_it_panics_at<DB: T
     shop.enqueue(numbered(10)).await;
     let relay = start(
         Relay::new(&shop.outbox, broker)
-            .poll(Duration::from_millis(10))
+            .poll_interval(Duration::from_millis(10))
             .unwrap(),
     );
     shop.until_left(1).await;
@@ -243,7 +247,9 @@ async fn a_lease_lasts_as_long_as_the_broker_needs<DB: TestDatabase>(shop: Shop<
         let relay = Relay::new(&outbox, broker.clone())
             .lease(Duration::from_millis(1500))
             .unwrap();
-        relays.push(start(relay.poll(Duration::from_millis(50)).unwrap()));
+        relays.push(start(
+            relay.poll_interval(Duration::from_millis(50)).unwrap(),
+        ));
     }
     shop.until_left(0).await;
     for relay in relays {
@@ -281,7 +287,11 @@ async fn another_relay_publishes_what_a_dead_one_was_publishing<DB: TestDatabase
 async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = Broker::new().slow(Duration::from_millis(500));
     shop.enqueue(numbered(200)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()).batch(5).unwrap());
+    let relay = start(
+        Relay::new(&shop.outbox, broker.clone())
+            .batch_size(5)
+            .unwrap(),
+    );
     until(|| !broker.sent().is_empty()).await;
     relay.stop().await;
     let sent = broker.sent().len();
@@ -297,7 +307,7 @@ async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
 async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(shop: Shop<DB>) {
     let relay = start(
         Relay::new(&shop.outbox, Broker::new())
-            .poll(Duration::from_mins(10))
+            .poll_interval(Duration::from_mins(10))
             .unwrap(),
     );
     let mut transaction = shop.begin().await;

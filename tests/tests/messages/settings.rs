@@ -98,9 +98,9 @@ async fn a_relay_setting_out_of_bounds_is_an_error() {
     let shop = Shop::sqlite().await;
     let relay = || Relay::new(&shop.outbox, Broker::new());
     for (name, result) in [
-        ("batch", relay().batch(0)),
+        ("batch_size", relay().batch_size(0)),
         ("lease", relay().lease(Duration::from_millis(99))),
-        ("poll", relay().poll(Duration::ZERO)),
+        ("poll_interval", relay().poll_interval(Duration::ZERO)),
     ] {
         assert!(result.is_err_and(|error| error.to_string().contains(name)));
     }

@@ -52,7 +52,8 @@ async fn publish(State(shop): State<Shop>) {
 
 #[idempotent]
 async fn statement(State(shop): State<Shop>) {
-    shop.execute_statement(&Message::of(&Placed).unwrap()).await;
+    shop.execute_statement(&Message::from_event(&Placed).unwrap())
+        .await;
 }
 
 impl Shop {
@@ -164,7 +165,9 @@ async fn a_delivery_and_its_retry_continue_the_trace_over_nats() {
 async fn a_message_with_a_malformed_context_is_handled_in_the_current_trace() {
     let file = SqliteFile::new();
     let billing = Shop::new(&file).await.billing().await;
-    let placed = Message::of(&Placed).unwrap().header("traceparent", "00-ü");
+    let placed = Message::from_event(&Placed)
+        .unwrap()
+        .header("traceparent", "00-ü");
     let trace = Trace::of(Box::pin(async {
         for message in [&placed, &placed, &placed, &Message::new("1", "other", "")] {
             billing.deliver(message).await.ok();
@@ -183,7 +186,9 @@ async fn a_message_keeps_its_own_context() {
     let file = SqliteFile::new();
     let shop = Shop::new(&file).await;
     let own = format!("00-{:032x}-{:016x}-01", 1, 2);
-    let message = Message::of(&Placed).unwrap().header("TraceParent", own);
+    let message = Message::from_event(&Placed)
+        .unwrap()
+        .header("TraceParent", own);
     Trace::of(shop.execute_statement(&message)).await;
     assert_eq!(shop.stored_headers().await, message.headers);
 }
@@ -197,7 +202,7 @@ async fn headers_that_a_broker_may_reject_are_left_out() {
     let context = Context::new()
         .with_remote_span_context(parent)
         .with_baggage([KeyValue::new("large", "ü".repeat(2000))]);
-    let message = Message::of(&Placed).unwrap();
+    let message = Message::from_event(&Placed).unwrap();
     shop.execute_statement(&message).with_context(context).await;
     let expected = message.header("traceparent", format!("00-{:032x}-{:016x}-01", 3, 4));
     assert_eq!(shop.stored_headers().await, expected.headers);

@@ -204,7 +204,7 @@ impl Nats {
     /// How long handlers may take to finish after the shutdown has begun. Default 30 s. Slower
     /// handlers are cancelled, and their messages are redelivered.
     #[must_use]
-    pub fn drain(mut self, limit: Duration) -> Self {
+    pub fn drain_timeout(mut self, limit: Duration) -> Self {
         self.drain = limit;
         self
     }

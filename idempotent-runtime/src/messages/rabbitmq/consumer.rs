@@ -209,7 +209,7 @@ impl RabbitMq {
     /// How long handlers may take to finish after the shutdown has begun. Default 30 s. The
     /// messages of slower handlers are redelivered.
     #[must_use]
-    pub fn drain(mut self, limit: Duration) -> Self {
+    pub fn drain_timeout(mut self, limit: Duration) -> Self {
         self.drain = limit;
         self
     }

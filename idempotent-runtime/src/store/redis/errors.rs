@@ -69,7 +69,7 @@ pub(super) fn explain(location: &str, error: RedisError) -> StoreError {
         _ if error.is_timeout() || is_closed(&error) => StoreError::no_answer(message),
         _ => StoreError::unavailable(message),
     };
-    explained.because(error)
+    explained.with_source(error)
 }
 
 /// True if an established connection was closed.

@@ -121,7 +121,7 @@ impl From<sqlx::Error> for StoreError {
             SqlErrorKind::ReadOnly => Self::unavailable(kind.advice()).read_only(),
             _ => Self::unavailable(kind.advice()),
         };
-        store_error.because(error)
+        store_error.with_source(error)
     }
 }
 
@@ -140,7 +140,7 @@ pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
             "the database rejects new connections: check its connection limit and the options of the pool",
         ),
     };
-    failure.because(error)
+    failure.with_source(error)
 }
 
 /// Returns `None` if another command has written to the same rows at the same time.

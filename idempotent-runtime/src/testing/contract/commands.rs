@@ -112,7 +112,7 @@ const RECORDS: [(&str, Change); 12] = [
         record.body = Some(vec![b'x'; 1 << 20].into());
     }),
     ("no body", |record| record.body = None),
-    ("a time", |record| record.seconds = 1 << 40),
+    ("a time", |record| record.completed_at_secs = 1 << 40),
     ("an unknown outcome", |record| record.is_unknown = true),
     ("`closes_journal`", |record| record.closes_journal = true),
     ("an unknown fingerprint scheme", |record| {

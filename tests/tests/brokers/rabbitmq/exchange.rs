@@ -248,8 +248,8 @@ impl Source for RabbitMq {
         self.bind(origin, "#")
     }
 
-    fn drain(self, limit: Duration) -> Self {
-        self.drain(limit)
+    fn drain_timeout(self, limit: Duration) -> Self {
+        self.drain_timeout(limit)
     }
 
     fn message_id(self, find: fn(Headers) -> Option<String>) -> Self {

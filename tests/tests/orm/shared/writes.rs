@@ -157,7 +157,7 @@ async fn a_consumer_rolls_back_a_failure_and_skips_a_duplicate() {
             Ok(fail_first(&runs)?)
         }
     });
-    let message = Message::of(&Placed { item: "tea".into() }).unwrap();
+    let message = Message::from_event(&Placed { item: "tea".into() }).unwrap();
     consumer.deliver(&message).await.unwrap_err();
     for _ in 0..2 {
         consumer.deliver(&message).await.unwrap();
