@@ -6,11 +6,10 @@ use std::{
     net::TcpStream,
     path::Path,
     process::{Child, Command, Stdio},
-    sync::{Arc, Weak},
+    sync::{Arc, LazyLock},
     time::Duration,
 };
 
-use parking_lot::Mutex;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -51,10 +50,11 @@ impl RabbitServer {
                 epmd: free_port(),
                 nodes: free_port(),
             };
+            let dir = tempfile::tempdir().expect("a directory for the server");
             let mut server = Self {
                 child: None,
-                epmd: start_epmd(ports.epmd),
-                dir: tempfile::tempdir().expect("a directory for the server"),
+                epmd: start_epmd(ports.epmd, dir.path()),
+                dir,
                 ports,
             };
             if server.run() {
@@ -65,21 +65,16 @@ impl RabbitServer {
     }
 
     /// The server that all tests of this process share, because a new one takes some seconds. It
-    /// ends with the last test that uses it.
+    /// ends with this process.
     ///
     /// # Panics
     ///
     /// As [`start`](Self::start).
     #[must_use]
     pub fn shared() -> Arc<Self> {
-        static SERVER: Mutex<Weak<RabbitServer>> = Mutex::new(Weak::new());
-        let mut shared = SERVER.lock();
-        if let Some(server) = shared.upgrade() {
-            return server;
-        }
-        let server = Arc::new(Self::start());
-        *shared = Arc::downgrade(&server);
-        server
+        static SERVER: LazyLock<Arc<RabbitServer>> =
+            LazyLock::new(|| Arc::new(RabbitServer::start()));
+        Arc::clone(&SERVER)
     }
 
     fn command(&self) -> Command {
@@ -96,8 +91,10 @@ impl RabbitServer {
         } else {
             Path::new("rabbitmq-server")
         };
-        let mut command = Command::new(program);
+        // Erlang yields the CPU often. In the session of busy tests, it takes minutes to start.
+        let mut command = Command::new("setsid");
         command
+            .arg(program)
             // An Erlang shell reads the input. When the input ends, the shell and the server end
             // too.
             .env("RABBITMQ_ALLOW_INPUT", "1")
@@ -250,10 +247,11 @@ impl Drop for RabbitServer {
 }
 
 /// Without it, the server would start an `epmd` that runs for ever.
-fn start_epmd(port: u16) -> Child {
-    let script = format!("epmd -port {port} -address 127.0.0.1 & cat; kill $!");
+/// The script also removes `dir`, because the shared server is never dropped.
+fn start_epmd(port: u16, dir: &Path) -> Child {
+    let script = format!("epmd -port {port} -address 127.0.0.1 & cat; kill $!; rm -rf \"$0\"");
     let mut command = Command::new("sh");
-    command.args(["-c", &script]).stdin(Stdio::piped());
+    command.args(["-c", &script]).arg(dir).stdin(Stdio::piped());
     command.spawn().expect("a shell")
 }
 

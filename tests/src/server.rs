@@ -11,7 +11,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A server may take this long to start when the machine is busy.
-const TIMEOUT: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// A port that no program uses now. Another process may take it before the server does.
 pub(crate) fn free_port() -> u16 {

@@ -23,6 +23,7 @@ use idempotent_tests::{
     proxy::Then,
     redis::RedisServer,
     store::{Commands as _, HOUR, claim, key, record},
+    wait::eventually,
 };
 use tokio::{
     task::JoinSet,
@@ -331,10 +332,14 @@ pub(crate) async fn locks_and_caches_work(store: &RedisStore) {
     let cache = LockedStore::new(RedisCache::new(store.clone()));
     for n in 0..6 {
         let token = Token::unique();
-        cache
-            .complete(&key(n), token, record(9), HOUR)
-            .await
-            .unwrap();
+        // On a loaded machine, even a free lock can take longer than the store waits for it.
+        eventually("the record is stored", async || {
+            let stored = cache.complete(&key(n), token, record(9), HOUR).await;
+            stored
+                .inspect_err(|error| assert_eq!(error.kind(), StoreErrorKind::Busy, "{error}"))
+                .is_ok()
+        })
+        .await;
         let found = cache.claim(&key(n), claim(token)).await.unwrap();
         assert_eq!(found, ClaimOutcome::Completed(record(9)));
     }

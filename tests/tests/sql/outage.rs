@@ -290,7 +290,9 @@ async fn a_server_that_accepts_connections_slowly_is_not_down() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
     let replica = Service::on([stores::postgres(pool).await]).replica();
-    proxy.delay(Duration::from_millis(900));
+    // A claim on a new connection takes several round trips, and one more to ask for TLS. Together
+    // they exceed the grace period, but not the timeout of 5 s.
+    proxy.delay(Duration::from_millis(600));
     let requests = ["a", "b", "c"].map(|key| replica.spawn_with("/", key, "x"));
     for reply in join_all(requests).await {
         reply.unwrap().assert_fresh(201);

@@ -54,7 +54,7 @@ pub(crate) async fn the_limit_does_not_stop_the_writing_of_an_unknown_outcome(sh
 async fn large_responses_evict_neither_journals_nor_their_records() {
     #[idempotent]
     async fn export() -> Vec<u8> {
-        vec![0; 4096]
+        vec![0; 3000]
     }
 
     let shop = Shop::on(MemoryStore::new().max_bytes(256 * 4096));
@@ -67,7 +67,7 @@ async fn large_responses_evict_neither_journals_nor_their_records() {
 
     let exports = shop.with_route(post(export)).replica();
     // The first export runs again at the end, because its record was evicted.
-    for number in (0..260).chain([0]) {
+    for number in (0..360).chain([0]) {
         advance(Duration::from_secs(1)).await;
         assert_eq!(exports.pay_with(&number.to_string(), 5).await, "200");
     }
