@@ -397,7 +397,13 @@ mod tests {
     /// `Options`, without spaces, and the number of errors.
     fn parse(options: &str) -> (Vec<String>, usize) {
         let mut errors = Vec::new();
-        let tokens = options.parse().expect("tokens");
+        // This crate does not depend on the runtime, so the tests must name it.
+        let runtime = if options.starts_with("crate") {
+            ""
+        } else {
+            "crate = rt, "
+        };
+        let tokens = format!("{runtime}{options}").parse().expect("tokens");
         let options = AttributeOptions::parse(tokens, &mut errors).expect("the runtime");
         let fields = options
             .fields
@@ -449,7 +455,7 @@ mod tests {
         ] {
             let (name, _) = option.split_once(' ').expect("a name");
             let field = format!("{name}:::core::option::Option::Some({value})");
-            assert_eq!(parse(&format!("crate = rt, {option}")), (vec![field], 0));
+            assert_eq!(parse(option), (vec![field], 0));
         }
         for (option, field) in [
             ("required", "required:true"),
@@ -467,10 +473,7 @@ mod tests {
             ),
             ("ignore(\"/a\", \"/b\")", "ignore:&[\"/a\",\"/b\"]"),
         ] {
-            assert_eq!(
-                parse(&format!("crate = rt, {option}")),
-                (vec![field.to_owned()], 0)
-            );
+            assert_eq!(parse(option), (vec![field.to_owned()], 0));
         }
     }
 }
