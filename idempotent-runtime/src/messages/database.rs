@@ -139,7 +139,7 @@ impl<DB: SqlDatabase> Database<DB> {
     ) -> Result<Option<(Tx<DB>, HandlerTransaction<DB>)>, Failure> {
         let begin_and_insert = || async {
             let connection = self.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-            let (transaction, turn) = self.pool.begin(connection, idle_timeout + TIMEOUT).await?;
+            let (transaction, permit) = self.pool.begin(connection, idle_timeout + TIMEOUT).await?;
             // If the insert fails or is cancelled, the database may not answer any more, and a
             // rollback could hang. So the connection is closed instead.
             let mut transaction = guard(transaction, close::<DB>);
@@ -155,7 +155,7 @@ impl<DB: SqlDatabase> Database<DB> {
                 Err(error) if !is_conflict(&error) => Err(error),
                 Ok(1) => {
                     let transaction = ScopeGuard::into_inner(transaction);
-                    Ok(Some(HandlerTransaction::new(transaction, turn)))
+                    HandlerTransaction::new(transaction, permit).await.map(Some)
                 }
                 not_inserted => {
                     abandon(ScopeGuard::into_inner(transaction)).await;

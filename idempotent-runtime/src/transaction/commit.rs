@@ -40,22 +40,23 @@ pub(crate) struct HandlerTransaction<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> HandlerTransaction<DB> {
-    pub(crate) fn new(
+    pub(crate) async fn new(
         transaction: Transaction<'static, DB>,
         permit: WritePermit,
-    ) -> (Tx<DB>, Self) {
-        let (tx, receiver) = Tx::lend(transaction);
-        (tx, Self { receiver, permit })
+    ) -> sqlx::Result<(Tx<DB>, Self)> {
+        let (mut tx, receiver) = Tx::lend(transaction);
+        tx.commit_guard = DB::prevent_commits(&mut tx).await?;
+        Ok((tx, Self { receiver, permit }))
     }
 
     pub(crate) async fn begin(store: &SqlStore<DB>) -> Result<(Tx<DB>, Self), StoreError> {
         let connection = store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
         let (transaction, permit) = store.pool.begin(connection, store.idle_timeout).await?;
-        Ok(Self::new(transaction, permit))
+        Ok(Self::new(transaction, permit).await?)
     }
 
-    fn take_back(&mut self) -> Result<(Transaction<'static, DB>, WritePermit), StoreError> {
-        let transaction = self.receiver.take_back();
+    fn take(&mut self) -> Result<(Transaction<'static, DB>, WritePermit), StoreError> {
+        let transaction = self.receiver.take();
         let transaction = transaction.ok_or_else(|| StoreError::rolled_back(STILL_IN_USE))?;
         Ok((transaction, self.permit.take()))
     }
@@ -65,7 +66,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
     /// transaction may have been committed. After any other error, it was not committed.
     pub(crate) async fn commit(mut self, limit: Duration) -> Result<(), StoreError> {
-        let (transaction, _permit) = self.take_back()?;
+        let (transaction, _permit) = self.take()?;
         let mut transaction = guard(transaction, close::<DB>);
         let committed = async {
             check_savepoints::<DB>(&mut transaction).await?;
@@ -93,7 +94,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         expected: EntryVersion,
         journal: &Entry,
     ) -> Result<Swap, StoreError> {
-        let (transaction, _permit) = self.take_back()?;
+        let (transaction, _permit) = self.take()?;
         let mut transaction = guard(transaction, close::<DB>);
         let swap = async {
             check_savepoints::<DB>(&mut transaction).await?;
@@ -128,7 +129,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     }
 
     pub(crate) async fn roll_back(mut self) {
-        if let Ok((transaction, _permit)) = self.take_back() {
+        if let Ok((transaction, _permit)) = self.take() {
             roll_back(transaction).await;
         }
     }
@@ -138,7 +139,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
 /// be unfinished: see [`roll_back`].
 impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
     fn drop(&mut self) {
-        if let Ok(transaction) = self.take_back() {
+        if let Ok(transaction) = self.take() {
             close::<DB>(transaction);
         }
     }
@@ -182,7 +183,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         *self.transaction.lock() = Some(transaction);
     }
 
-    fn take_back(&self) -> Result<HandlerTransaction<DB>, StoreError> {
+    fn take(&self) -> Result<HandlerTransaction<DB>, StoreError> {
         // If the handler has not taken the `Tx`, it is still here. Dropping it returns the
         // transaction to `transaction`.
         drop(self.tx.lock().take());
@@ -191,7 +192,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
     }
 
     async fn commit_with_record(&self, key: &StorageKey, record: &Entry) -> store::Result<Put> {
-        let (mut transaction, _permit) = self.take_back()?.take_back()?;
+        let (mut transaction, _permit) = self.take()?.take()?;
         let recorded = async {
             check_savepoints::<DB>(&mut transaction).await?;
             tracing::trace!(%key, "recording in the transaction");
@@ -249,7 +250,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         let transaction = ScopeGuard::into_inner(transaction);
         if let Put::Written { .. } = put {
             tracing::trace!(%key, "claimed in the transaction");
-            self.lend(HandlerTransaction::new(transaction, permit));
+            self.lend(HandlerTransaction::new(transaction, permit).await?);
         } else {
             abandon(transaction).await;
         }
@@ -281,7 +282,7 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
         lifetime: Duration,
     ) -> store::Result<Swap> {
         if let Some(journal) = &new
-            && let Ok(transaction) = self.take_back()
+            && let Ok(transaction) = self.take()
         {
             match transaction
                 .commit_with_journal(&self.store, key, expected, journal)
@@ -314,11 +315,11 @@ impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
     }
 
     async fn commit(&self) -> Result<(), StoreError> {
-        self.take_back()?.commit(COMMIT_TIMEOUT).await
+        self.take()?.commit(COMMIT_TIMEOUT).await
     }
 
     async fn roll_back(&self) {
-        if let Ok(transaction) = self.take_back() {
+        if let Ok(transaction) = self.take() {
             transaction.roll_back().await;
         }
     }

@@ -168,7 +168,7 @@ async fn send<DB: Database>(tx: &mut Tx<DB>, command: SavepointCommand) -> Resul
 }
 
 /// After some errors, such as a full disk or `RAISE(ROLLBACK)` in a trigger, SQLite rolls back the
-/// whole transaction. `sqlx` does not notice, and each later write would be committed at once.
+/// whole transaction. `sqlx` does not notice, so later reads and savepoints would still succeed.
 async fn abort_if_rolled_back<DB: SqlDatabase, T>(
     tx: &mut Tx<DB>,
     result: sqlx::Result<T>,

@@ -11,6 +11,8 @@ use sqlx::{Connection as _, Database, Transaction};
 use sqlx_core::transaction::TransactionManager;
 use tokio::sync::oneshot::{Receiver, Sender, channel};
 
+use crate::store::sql::CommitGuard;
+
 /// The transaction of an `#[idempotent(transaction)]` handler, which gets it as an argument. The
 /// claim of the request and the record of its response are part of the transaction.
 ///
@@ -26,8 +28,8 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 /// transaction.
 ///
 /// SQLite rolls back the whole transaction after `RAISE(ROLLBACK)` or `ON CONFLICT ROLLBACK`, and
-/// may do so if the disk is full. Return such an error from the handler. Each further statement of
-/// sqlx would be committed at once.
+/// may do so if the disk is full. Further writes then fail, and so does the request. For this the
+/// library sets the commit hook of the SQLite connection, which replaces a hook of your own.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -52,7 +54,7 @@ use tokio::sync::oneshot::{Receiver, Sender, channel};
 /// let (tx, receiver) = Tx::lend(transaction);
 /// assert_eq!(create_order(tx.into()).original().await, Ok(StatusCode::CREATED));
 ///
-/// let mut transaction = receiver.take_back().expect("the handler has returned");
+/// let mut transaction = receiver.take().expect("the handler has returned");
 /// let count = sqlx::query_scalar("SELECT count(*) FROM orders");
 /// let orders: i64 = count.fetch_one(&mut *transaction).await?;
 /// assert_eq!(orders, 1);
@@ -69,6 +71,7 @@ pub struct Tx<DB: Database> {
     /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends
     /// the whole transaction, and each later write would be committed immediately.
     has_ended: bool,
+    pub(super) commit_guard: CommitGuard,
 }
 
 pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has failed or was cancelled, or the database has rolled it back: return an error from the handler";
@@ -184,6 +187,7 @@ impl<DB: Database> From<Transaction<'static, DB>> for Tx<DB> {
             transaction: Some(transaction),
             sender: None,
             has_ended: false,
+            commit_guard: None,
         }
     }
 }
@@ -205,6 +209,8 @@ impl<DB: Database> DerefMut for Tx<DB> {
 
 impl<DB: Database> Drop for Tx<DB> {
     fn drop(&mut self) {
+        // The receiver may commit as soon as it has the transaction.
+        self.commit_guard = None;
         if let (Some(sender), Some(transaction)) = (self.sender.take(), self.transaction.take()) {
             drop(sender.send(transaction));
         }
@@ -225,7 +231,7 @@ impl<DB: Database> TxReceiver<DB> {
     /// `Tx` is dropped. An earlier call returns `None`, and the transaction is then rolled back as
     /// soon as the `Tx` is dropped.
     #[must_use]
-    pub fn take_back(&self) -> Option<Transaction<'static, DB>> {
+    pub fn take(&self) -> Option<Transaction<'static, DB>> {
         let mut receiver = self.0.lock();
         receiver.close();
         receiver.try_recv().ok()

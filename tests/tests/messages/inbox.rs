@@ -168,7 +168,9 @@ async fn a_staged_message_takes_effect_once_it_is_completed<DB: TestDatabase>(sh
 
 async fn a_handler_that_ends_its_transaction_has_failed<DB: TestDatabase>(shop: Shop<DB>) {
     let inbox = shop.inbox().await;
-    for (end, effects) in [("ROLLBACK", 0), ("COMMIT", 1)] {
+    // SQLite turns the commit into a rollback.
+    let committed = (DB::NAME == "PostgreSQL").into();
+    for (end, effects) in [("ROLLBACK", 0), ("COMMIT", committed)] {
         let message = placed(end);
         let ended = inbox.process(&message, async |mut tx| {
             DB::write(&mut tx, end).await?;

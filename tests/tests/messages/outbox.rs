@@ -56,14 +56,14 @@ async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(shop
 
 async fn a_savepoint_that_is_rolled_back_takes_its_events_along<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = Broker::new();
-    let (mut tx, lent) = Tx::lend(shop.begin().await);
+    let (mut tx, receiver) = Tx::lend(shop.begin().await);
     let outbox = &shop.outbox;
     outbox.send(&mut tx, &message("whole")).await.unwrap();
     let mut part = tx.savepoint().await.unwrap();
     outbox.send(&mut part, &message("part")).await.unwrap();
     part.rollback().await.unwrap();
     drop(tx);
-    lent.take_back().unwrap().commit().await.unwrap();
+    receiver.take().unwrap().commit().await.unwrap();
     let relay = start(Relay::new(outbox, broker.clone()));
     shop.until_left(0).await;
     relay.stop().await;

@@ -54,8 +54,8 @@ enum End {
     Error,
     Panic,
     UnreadableResult,
+    /// Sends this statement, and ignores its error.
     Statement(&'static str),
-    IgnoredError,
     WaitAtGate,
 }
 
@@ -71,8 +71,7 @@ async fn record<DB: Backend>(attempt: &mut Attempt, name: &str, end: End) -> Out
                 End::Error => return Err(sqlx::Error::RowNotFound),
                 End::Panic => panic!("the test has planned this panic"),
                 End::UnreadableResult => return Ok(f64::NAN),
-                End::Statement(sql) => drop(DB::strings(tx, sql.into()).await?),
-                End::IgnoredError => drop(DB::strings(tx, "SELECT missing".into()).await),
+                End::Statement(sql) => drop(DB::strings(tx, sql.into()).await),
                 End::WaitAtGate => gate.pass().await,
             }
             Ok(1.0)
@@ -164,7 +163,7 @@ async fn an_ignored_error_of_postgres_is_a_misuse_and_no_outage() {
     let database = Database::<Postgres>::new().await;
     let shop = database.shop();
     let failing = shop.replica_with(|attempt| async {
-        let outcome = purchase::<Postgres>(attempt, End::IgnoredError).await;
+        let outcome = purchase::<Postgres>(attempt, End::Statement("SELECT missing")).await;
         outcome.inspect_err(|error| assert_eq!(error.kind(), StepErrorKind::Misuse))
     });
     assert_eq!(failing.pay().await, "500 misconfigured");

@@ -9,7 +9,8 @@ use crate::{
 on_both! {
     a_tx_in_a_task_that_continues_is_rolled_back
     a_tx_in_the_body_of_the_response_is_rolled_back
-    after_a_commit_by_the_handler_no_retry_runs
+    a_commit_by_the_handler_never_takes_effect_twice
+    nothing_is_written_after_the_database_has_aborted_the_transaction
     after_a_rollback_by_the_handler_a_retry_runs
     a_success_after_a_failed_statement_is_not_committed
     a_savepoint_that_never_ends_harms_no_other_request
@@ -34,11 +35,29 @@ async fn a_tx_in_the_body_of_the_response_is_rolled_back(shop: Shop) {
     assert_eq!(shop.rows("tea").await, 0);
 }
 
-async fn after_a_commit_by_the_handler_no_retry_runs(shop: Shop) {
+async fn a_commit_by_the_handler_never_takes_effect_twice(shop: Shop) {
     assert_eq!(shop.order("k", "tea", "commit").await.problem(), FAILED);
     let again = shop.order("k", "tea", "commit").await;
-    assert_eq!(again.problem(), "urn:idempotency:outcome-unknown");
-    assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
+    match shop.database {
+        Database::Postgres(_) => {
+            assert_eq!(again.problem(), "urn:idempotency:outcome-unknown");
+            assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
+        }
+        // The commit becomes a rollback.
+        Database::Sqlite(_) => {
+            assert_eq!(again.problem(), FAILED);
+            assert_eq!(shop.rows("tea").await, 0);
+        }
+    }
+    later_requests_succeed(&shop).await;
+}
+
+async fn nothing_is_written_after_the_database_has_aborted_the_transaction(shop: Shop) {
+    let keyed = shop.order("k", "tea", "write_after_abort").await;
+    assert_eq!(keyed.problem(), FAILED);
+    let keyless = shop.order_without_key("tea", "write_after_abort").await;
+    assert_eq!(keyless.problem(), FAILED);
+    assert_eq!(shop.rows("tea").await, 0);
     later_requests_succeed(&shop).await;
 }
 

@@ -43,10 +43,10 @@ async fn a_unit_test_can_pass_its_own_transaction() {
     let Database::Sqlite(pool) = &shop.database else {
         panic!("a shop on SQLite")
     };
-    let (tx, lent) = Tx::lend(pool.begin().await.unwrap());
+    let (tx, receiver) = Tx::lend(pool.begin().await.unwrap());
     let response = called(Runs::default(), tx, "tea").await;
     assert_eq!(response.status(), StatusCode::CREATED);
-    let mut transaction = lent.take_back().unwrap();
+    let mut transaction = receiver.take().unwrap();
     let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM orders")
         .fetch_one(&mut *transaction)
         .await

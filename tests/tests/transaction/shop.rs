@@ -48,6 +48,8 @@ pub(crate) enum Then {
     RollBack,
     /// Answers with a success although a statement has failed.
     Swallow,
+    /// Writes another row after an error that has ended the whole transaction.
+    WriteAfterAbort,
     /// Writes two more rows in savepoints, and rolls one of them back.
     Savepoint,
     ForgetSavepoint,
@@ -92,11 +94,17 @@ macro_rules! handler {
                     });
                     return (StatusCode::CREATED, Body::from_stream(held)).into_response();
                 }
-                Then::Commit => drop(sqlx::raw_sql("COMMIT").execute(&mut *tx).await.unwrap()),
+                Then::Commit => drop(sqlx::raw_sql("COMMIT").execute(&mut *tx).await),
                 Then::RollBack => drop(sqlx::raw_sql("ROLLBACK").execute(&mut *tx).await.unwrap()),
                 Then::Swallow => {
                     let failed = sqlx::raw_sql("INSERT INTO nowhere VALUES (1)");
                     failed.execute(&mut *tx).await.unwrap_err();
+                }
+                Then::WriteAfterAbort => {
+                    // For PostgreSQL this is a syntax error, which also aborts the transaction.
+                    let conflict = "INSERT OR ROLLBACK INTO orders (rowid, item) SELECT rowid, item FROM orders";
+                    sqlx::raw_sql(conflict).execute(&mut *tx).await.unwrap_err();
+                    drop(insert().execute(&mut *tx).await);
                 }
                 Then::Savepoint | Then::ForgetSavepoint | Then::Batch | Then::CutSavepoint => {
                     $parts(&mut tx, &order).await;

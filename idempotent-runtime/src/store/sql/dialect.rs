@@ -1,7 +1,7 @@
 //! Sends statements to PostgreSQL or SQLite. The statements differ, but their placeholders have the
 //! same values in the same order.
 
-use std::{path::PathBuf, time::Duration};
+use std::{future::ready, path::PathBuf, sync::Arc, time::Duration};
 
 use sqlx::{
     AssertSqlSafe, ColumnIndex, Database, Decode, Encode, Executor, FromRow, IntoArguments, Pool,
@@ -15,6 +15,10 @@ use sqlx::{
 )]
 #[expect(private_bounds, reason = "no other crate may implement this trait")]
 pub trait SqlDatabase: Statements {}
+
+/// While this exists, SQLite turns each commit of a connection into a rollback. `None` with
+/// PostgreSQL.
+pub(crate) type CommitGuard = Option<Arc<()>>;
 
 /// The statements and properties in which PostgreSQL and SQLite differ.
 pub(crate) trait Dialect: Database {
@@ -60,6 +64,15 @@ pub(crate) trait Dialect: Database {
     /// [`COMMIT`](Self::COMMIT) notices if the handler has ended the transaction itself. PostgreSQL
     /// also ends the transaction if no statement arrives for `idle_timeout`.
     fn begin(idle_timeout: Duration) -> String;
+
+    /// After some errors, SQLite rolls back the whole transaction and returns to autocommit. If a
+    /// handler ignored the error, its next write would be committed, and again by each retry.
+    /// PostgreSQL rejects further statements by itself.
+    fn prevent_commits(
+        _: &mut Self::Connection,
+    ) -> impl Future<Output = sqlx::Result<CommitGuard>> + Send {
+        ready(Ok(None))
+    }
 
     /// The file of an SQLite database. `None` for PostgreSQL.
     fn file(_: &Pool<Self>) -> Option<PathBuf> {
@@ -166,6 +179,15 @@ impl Dialect for sqlx::Sqlite {
     /// writes.
     fn begin(_: Duration) -> String {
         "BEGIN IMMEDIATE; SAVEPOINT idempotent".to_owned()
+    }
+
+    async fn prevent_commits(connection: &mut Self::Connection) -> sqlx::Result<CommitGuard> {
+        let guard = Arc::new(());
+        let weak = Arc::downgrade(&guard);
+        // The hook stays on the connection, because a `Drop` could not wait to remove it.
+        let may_commit = move || weak.strong_count() == 0;
+        connection.lock_handle().await?.set_commit_hook(may_commit);
+        Ok(Some(guard))
     }
 
     fn file(pool: &Pool<Self>) -> Option<PathBuf> {

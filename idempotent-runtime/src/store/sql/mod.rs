@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 pub use self::{dialect::SqlDatabase, table::Table};
 pub(crate) use self::{
-    dialect::{OutboxRow, Value},
+    dialect::{CommitGuard, OutboxRow, Value},
     errors::SqlErrorKind,
     pool::{
         COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
