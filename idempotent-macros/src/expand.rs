@@ -45,7 +45,7 @@ use crate::{
     function::{Function, generated_name},
     handler::Handler,
     options::AttributeOptions,
-    subject, utoipa,
+    subject, types, utoipa,
 };
 
 /// Expands `#[idempotent(options)] item`.
@@ -156,7 +156,7 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
 /// handlers get no `allow`, because it would conflict with a `forbid`.
 fn allow_boxes(function: &Function) -> Option<TokenStream> {
     let is_public = matches!(function.vis, Visibility::Public(_));
-    let has_box = function.sig.to_token_stream().to_string().contains("Box");
+    let has_box = types::contains_ident(function.sig.to_token_stream(), "Box");
     (is_public && has_box).then(
         || quote!(#[allow(clippy::box_collection, clippy::redundant_allocation, clippy::vec_box)]),
     )

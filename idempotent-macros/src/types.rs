@@ -26,14 +26,15 @@ pub(crate) fn name(ty: &Type) -> Option<&Ident> {
 /// True if the type contains `impl Trait`. Generated code cannot repeat such a type, because each
 /// `impl Trait` is a different type.
 pub(crate) fn contains_impl(ty: &Type) -> bool {
-    fn search(tokens: TokenStream) -> bool {
-        tokens.into_iter().any(|token| match token {
-            TokenTree::Ident(ident) => ident == "impl",
-            TokenTree::Group(group) => search(group.stream()),
-            _ => false,
-        })
-    }
-    search(ty.to_token_stream())
+    contains_ident(ty.to_token_stream(), "impl")
+}
+
+pub(crate) fn contains_ident(tokens: TokenStream, name: &str) -> bool {
+    tokens.into_iter().any(|token| match token {
+        TokenTree::Ident(ident) => ident == name,
+        TokenTree::Group(group) => contains_ident(group.stream(), name),
+        _ => false,
+    })
 }
 
 /// The types that become the body of the response: `Json<T>` and `E` for

@@ -96,6 +96,7 @@
 //!   timeout of a payment provider. Retries are rejected until an operator decides.
 //! - **Fail open**: while the store is down, the handler runs without a claim, so a duplicate may
 //!   run too. A handler that **fails closed** does not run, and the client gets a 503.
+//! - **Guarded**: a request is guarded if it has a claim, so that no duplicate can run.
 //! - **Engine**: the part of the runtime that all requests with a key pass through. It claims the
 //!   key, decides whether the handler runs, and stores the record.
 //! - **Leader** and **follower**: several requests with the same key can arrive in one process at
@@ -174,6 +175,7 @@ pub mod testing;
 pub mod admin;
 pub mod operator;
 pub mod handler;
+pub mod service;
 mod http;
 pub mod openapi;
 pub mod steps;
@@ -205,6 +207,11 @@ mod clock;
 
 pub use idempotent_macros::{idempotent, non_idempotent};
 
+/// Put this attribute on your implementations of [`Store`](store::Store) and the other async
+/// traits of this crate.
+#[doc(no_inline)]
+pub use async_trait::async_trait;
+
 /// The Redis client of this crate. [`RedisStore::from_connection`] needs a connection of exactly
 /// this version.
 #[cfg(feature = "redis")]
@@ -228,7 +235,7 @@ pub use self::transaction::Tx;
 pub use self::{
     caller::{Caller, Subject},
     error::{Error, ErrorKind},
-    http::{IdempotencyContext, IdempotencyLayer, IdempotencyService},
+    http::{IdempotencyContext, IdempotencyLayer},
     idempotency_key::IdempotencyKey,
     runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
     settings::{OnLostRun, OnStoreFailure, Settings},

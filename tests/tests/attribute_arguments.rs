@@ -43,7 +43,7 @@ async fn no_arguments() {
         "none"
     }
     answers!(h, "" => 200 "none");
-    assert_eq!(h(().into()).original().await, "none");
+    assert_eq!(h(().into()).into_inner().await, "none");
 }
 
 #[tokio::test]

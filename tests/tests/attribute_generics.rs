@@ -167,7 +167,7 @@ async fn impl_trait_in_arguments() {
     }
     #[idempotent]
     async fn routed(State(db): State<Db>, body: String) -> String {
-        h(State(db), body.into()).original().await
+        h(State(db), body.into()).into_inner().await
     }
     let router = protected(
         Router::new()
@@ -361,13 +361,13 @@ async fn called_in_a_unit_test() {
         Ok(Json(body + 1))
     }
     let answer: Result<Json<u32>, StatusCode> =
-        h(State(Db("db".into())), Json(1).into()).original().await;
+        h(State(Db("db".into())), Json(1).into()).into_inner().await;
     assert_eq!(answer.map(|Json(n)| n), Ok(2));
     let (_, Json(order)) = create::<Order>(
         State(Repo::from_ref(&App::new())),
         Json(NewOrder { n: 1 }).into(),
     )
-    .original()
+    .into_inner()
     .await;
     assert_eq!(order.n, 2);
 }

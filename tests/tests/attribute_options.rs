@@ -192,7 +192,9 @@ async fn required() {
     let post = Post::json("/h", r#"{"n":1}"#);
     assert_eq!(post.send(&router, None).await.status, 400);
     assert_eq!(post.send(&router, Some("required")).await.body, "1");
-    let direct: String = h(Json(Order { n: 2, tags: None }).into()).original().await;
+    let direct: String = h(Json(Order { n: 2, tags: None }).into())
+        .into_inner()
+        .await;
     assert_eq!(direct, "2", "a direct call needs no key");
 }
 

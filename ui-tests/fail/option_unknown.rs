@@ -8,7 +8,7 @@ async fn create(Json(body): Json<String>) -> String {
 
 // The handler is there all the same, with the options that are right.
 async fn unit_test() -> String {
-    create(Json(String::new()).into()).original().await
+    create(Json(String::new()).into()).into_inner().await
 }
 
 fn main() {

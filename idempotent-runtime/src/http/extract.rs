@@ -37,8 +37,8 @@ const SMALL_BODY: usize = 1024;
 ///
 /// This extracts the original argument, an `L`, and reads the idempotency key of the request. To
 /// call the handler in a unit test, wrap its last argument with `.into()`. If the handler has no
-/// arguments, pass `().into()`. Then [`original`](crate::handler::HandlerFuture::original) returns
-/// the future of the handler itself:
+/// arguments, pass `().into()`. Then [`into_inner`](crate::handler::HandlerFuture::into_inner)
+/// returns the future of the handler itself:
 ///
 /// ```
 /// use axum::Json;
@@ -51,7 +51,7 @@ const SMALL_BODY: usize = 1024;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {
-/// let Json(n) = double(Json(21).into()).original().await;
+/// let Json(n) = double(Json(21).into()).into_inner().await;
 /// assert_eq!(n, 42);
 /// # }
 /// ```

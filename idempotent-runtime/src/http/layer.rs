@@ -2,7 +2,8 @@
 
 use std::{
     convert::Infallible,
-    mem,
+    fmt, mem,
+    pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -256,6 +257,23 @@ pub struct IdempotencyService<S> {
     layer: Arc<IdempotencyLayer>,
 }
 
+impl<S> IdempotencyService<S> {
+    /// Returns a reference to the inner service.
+    pub fn get_ref(&self) -> &S {
+        &self.inner
+    }
+
+    /// Returns a mutable reference to the inner service.
+    pub fn get_mut(&mut self) -> &mut S {
+        &mut self.inner
+    }
+
+    /// Returns the inner service, which is no longer guarded.
+    pub fn into_inner(self) -> S {
+        self.inner
+    }
+}
+
 impl<S, B> Service<Request<B>> for IdempotencyService<S>
 where
     S: Service<Request, Response: IntoResponse, Error = Infallible, Future: Send>
@@ -266,7 +284,7 @@ where
 {
     type Response = Response;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(cx)
@@ -277,6 +295,24 @@ where
         let clone = self.clone();
         let Self { inner, layer } = mem::replace(self, clone);
         let request = request.map(Body::new);
-        Box::pin(async move { Ok(layer.handle(request, inner).await) })
+        ResponseFuture(Box::pin(async move { layer.handle(request, inner).await }))
+    }
+}
+
+/// The future of an [`IdempotencyService`].
+#[must_use = "futures do nothing unless you `.await` or poll them"]
+pub struct ResponseFuture(BoxFuture<'static, Response>);
+
+impl Future for ResponseFuture {
+    type Output = Result<Response, Infallible>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.0.as_mut().poll(cx).map(Ok)
+    }
+}
+
+impl fmt::Debug for ResponseFuture {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ResponseFuture").finish_non_exhaustive()
     }
 }

@@ -36,7 +36,7 @@ pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
     judge::Judge,
-    layer::{IdempotencyLayer, IdempotencyService},
+    layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
     options::Options,
     run::{FromArguments, HandlerFuture, HandlerResponse, RunIn},
 };

@@ -155,7 +155,7 @@ impl<F, D> HandlerFuture<F, D> {
     ///
     /// If this `HandlerFuture` was polled before.
     #[expect(clippy::panic, reason = "documented, and only for tests")]
-    pub fn original(self) -> F {
+    pub fn into_inner(self) -> F {
         match self.state {
             State::Plain { handler }
             | State::Ready {
@@ -163,7 +163,7 @@ impl<F, D> HandlerFuture<F, D> {
                 ..
             } => handler,
             _ => panic!(
-                "`HandlerFuture::original` was called too late: call it before you poll the `HandlerFuture`"
+                "`HandlerFuture::into_inner` was called too late: call it before you poll the `HandlerFuture`"
             ),
         }
     }
@@ -325,10 +325,9 @@ where
                 Projected::Running { response } => return response.as_mut().poll(cx),
                 Projected::Ready { start, handler } => (start.take(), handler.take()),
             };
-            // The first poll takes both values. They are missing only if this future is polled
-            // again after it has panicked or ended, and then there is no response.
+            #[expect(clippy::panic, reason = "as an `async fn` does")]
             let (Some(start), Some(handler)) = (start, handler) else {
-                return Poll::Pending;
+                panic!("`HandlerFuture` was polled after it had completed");
             };
             let response: BoxFuture<'static, Response> = match start {
                 Start::Keyed {

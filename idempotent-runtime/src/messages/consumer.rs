@@ -235,8 +235,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// The backoff grows with each failure. It has jitter, so that messages that fail together are
     /// not all redelivered together.
     pub fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
-        let min_backoff = self.settings.retry_min_interval;
-        let max_backoff = self.settings.retry_max_interval;
+        let min_backoff = self.settings.min_backoff;
+        let max_backoff = self.settings.max_backoff;
         match failure {
             Failure::Outage(_) => return Some(clock::jittered(OUTAGE_BACKOFF)),
             Failure::Temporary(_) if !self.handles(&message.event_type) => {

@@ -156,7 +156,14 @@ impl InProcessBus {
     pub async fn publish(&self, message: &Message) -> Outcome {
         let consumers = self.consumers(&message.event_type);
         let outcomes = join_all(consumers.map(|consumer| consumer.deliver(message))).await;
-        outcomes.into_iter().max().unwrap_or_else(|| {
+        // The outcome that allows the most retries wins, so that no consumer misses the message.
+        let outcome = outcomes.into_iter().max_by_key(|outcome| match outcome {
+            Ok(()) => 0,
+            Err(Failure::Permanent(_)) => 1,
+            Err(Failure::Temporary(_)) => 2,
+            Err(Failure::Outage(_)) => 3,
+        });
+        outcome.unwrap_or_else(|| {
             let event_type = &message.event_type;
             Err(Failure::Temporary(format!(
                 "no consumer of the bus handles `{event_type}`"

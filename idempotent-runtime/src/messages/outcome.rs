@@ -30,10 +30,8 @@ pub type Outcome = Result<(), Failure>;
 /// }
 /// assert!(matches!(check("tea"), Err(Failure::Temporary(_))));
 /// ```
-//
-// The order of the variants matters. If several consumers of an `InProcessBus` fail to handle a
-// message, the bus returns the failure that is listed last here.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Failure {
     /// A retry cannot help. The message becomes a dead letter.
     Permanent(String),

@@ -29,8 +29,8 @@ settings! {
     /// |---|---|---|
     /// | `enable_inbox` | on with a broker, off with an `InProcessBus` | `true`, `false` |
     /// | `retry_limit` | 5 | 0 to 20 |
-    /// | `retry_min_interval` | 1 s | 1 ms to 1 h |
-    /// | `retry_max_interval` | 30 s | `retry_min_interval` to 24 h |
+    /// | `min_backoff` | 1 s | 1 ms to 1 h |
+    /// | `max_backoff` | 30 s | `min_backoff` to 24 h |
     /// | `unhandled_timeout` | 1 h | 0 s to 7 days |
     /// | `prefetch` | 10 | 1 to 1000 |
     /// | `handler_timeout` | 5 min | 1 s to 25 min |
@@ -41,8 +41,8 @@ settings! {
     MessageBusSettings {
         enable_inbox: Option<bool> = None;
         retry_limit: u32 = 5, 0..=20;
-        retry_min_interval: Duration = SECOND, MILLISECOND..=HOUR;
-        retry_max_interval: Duration = 30 * SECOND, MILLISECOND..=24 * HOUR;
+        min_backoff: Duration = SECOND, MILLISECOND..=HOUR;
+        max_backoff: Duration = 30 * SECOND, MILLISECOND..=24 * HOUR;
         unhandled_timeout: Duration = HOUR, Duration::ZERO..=7 * 24 * HOUR;
         prefetch: u16 = 10, 1..=1000;
         // RabbitMQ redelivers a message if it gets no acknowledgement within 30 minutes. So a
@@ -63,15 +63,15 @@ impl MessageBusSettings {
 
     /// The backoff before the first retry. It doubles with each retry. Default 1 s.
     #[must_use]
-    pub fn retry_min_interval(mut self, retry_min_interval: Duration) -> Self {
-        self.retry_min_interval = retry_min_interval;
+    pub fn min_backoff(mut self, min_backoff: Duration) -> Self {
+        self.min_backoff = min_backoff;
         self
     }
 
     /// The maximum backoff. Default 30 s.
     #[must_use]
-    pub fn retry_max_interval(mut self, retry_max_interval: Duration) -> Self {
-        self.retry_max_interval = retry_max_interval;
+    pub fn max_backoff(mut self, max_backoff: Duration) -> Self {
+        self.max_backoff = max_backoff;
         self
     }
 
@@ -130,11 +130,11 @@ impl MessageBusSettings {
 
     fn other_problems(&self) -> Vec<String> {
         let mut problems = Vec::new();
-        let min = self.retry_min_interval;
-        let max = self.retry_max_interval;
+        let min = self.min_backoff;
+        let max = self.max_backoff;
         if max < min {
             problems.push(format!(
-                "`retry_max_interval` is {}, less than `retry_min_interval`, which is {}",
+                "`max_backoff` is {}, less than `min_backoff`, which is {}",
                 max.to_text(),
                 min.to_text()
             ));

@@ -8,7 +8,7 @@ use axum::BoxError;
 /// The library logs each of these errors. As a response it is a problem (RFC 9457) that tells the
 /// client to retry with the same key, so `?` works in a handler.
 #[derive(Debug, thiserror::Error)]
-#[error("the step `{step}` {message}")]
+#[error("the step `{}` {message}", .step.escape_debug())]
 pub struct StepError {
     pub(super) kind: StepErrorKind,
     pub(super) step: String,

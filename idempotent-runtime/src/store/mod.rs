@@ -30,7 +30,7 @@
 //!
 //! ```
 //! use std::{collections::HashMap, sync::{Mutex, PoisonError}, time::{Duration, Instant}};
-//! use async_trait::async_trait;
+//! use idempotent_runtime::async_trait;
 //! use idempotent_runtime::store::{Entry, Put, StorageKey, Store, StoreError, Token};
 //!
 //! #[derive(Default)]

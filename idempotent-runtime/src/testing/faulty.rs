@@ -47,7 +47,7 @@ pub enum Operation {
 
 impl Operation {
     /// All operations.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: &[Self] = &[
         Self::Claim,
         Self::Renew,
         Self::Journal,
@@ -162,7 +162,7 @@ impl<S: ?Sized> FaultyStore<S> {
 
     /// Injects this fault into every command.
     pub fn down(&self, fault: Fault) {
-        for operation in Operation::ALL {
+        for &operation in Operation::ALL {
             self.always(operation, fault);
         }
     }

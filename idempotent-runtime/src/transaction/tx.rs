@@ -52,7 +52,7 @@ use crate::store::sql::CommitGuard;
 /// let mut transaction = SqlitePool::connect("sqlite::memory:").await?.begin().await?;
 /// sqlx::raw_sql("CREATE TABLE orders (item TEXT)").execute(&mut *transaction).await?;
 /// let (tx, receiver) = Tx::lend(transaction);
-/// assert_eq!(create_order(tx.into()).original().await, Ok(StatusCode::CREATED));
+/// assert_eq!(create_order(tx.into()).into_inner().await, Ok(StatusCode::CREATED));
 ///
 /// let mut transaction = receiver.take().expect("the handler has returned");
 /// let count = sqlx::query_scalar("SELECT count(*) FROM orders");

@@ -221,7 +221,7 @@ async fn a_consumer_connects_again_when_its_connection_is_silent<B: Broker>() {
 
 async fn a_deleted_queue_is_created_again<B: Broker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
-    let settings = MessageBusSettings::default().retry_min_interval(Duration::from_millis(50));
+    let settings = MessageBusSettings::default().min_backoff(Duration::from_millis(50));
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(broker.source("billing"), consumer);
     broker.publish("0", &paid("0")).await;

@@ -16,7 +16,7 @@ pub(crate) const SHORT: Duration = Duration::from_millis(100);
 /// Three retries, after at most 100, 200 and 400 ms.
 pub(crate) fn settings(prefetch: u16) -> MessageBusSettings {
     let settings = MessageBusSettings::default().prefetch(prefetch);
-    settings.retry_limit(3).retry_min_interval(SHORT)
+    settings.retry_limit(3).min_backoff(SHORT)
 }
 
 /// A payment, and what its handler does before it returns.

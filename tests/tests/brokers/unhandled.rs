@@ -29,7 +29,7 @@ impl Event for Cancelled {
 }
 
 fn settings() -> MessageBusSettings {
-    MessageBusSettings::default().retry_min_interval(Duration::from_millis(50))
+    MessageBusSettings::default().min_backoff(Duration::from_millis(50))
 }
 
 /// The next version of a consumer, which also handles `cancelled`. The handler fails for the item

@@ -238,10 +238,8 @@ async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
     }
     let server = Server::new([with(301, "location: /new"), status(200)]).await;
     let response = client.post(server.url()).send().await.unwrap();
-    assert_eq!(
-        (response.status().as_u16(), response.settled()),
-        (301, false)
-    );
+    assert_eq!(response.status(), 301);
+    assert!(!response.settled());
     assert_eq!(server.seen().len(), 1);
 }
 

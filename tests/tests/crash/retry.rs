@@ -127,11 +127,9 @@ pub(crate) async fn kill_and_retry(
         assert_eq!(response.is_replay, point.is_stored, "{case}");
     }
     if let Some(early) = early {
-        assert_eq!(
-            (early.status, early.is_replay, response.is_replay),
-            (201, false, true),
-            "{case}"
-        );
+        assert_eq!(early.status, 201, "{case}");
+        assert!(!early.is_replay, "{case}");
+        assert!(response.is_replay, "{case}");
         assert_eq!(early.body, response.body, "{case}");
     }
     check_service(&second, database, &response).await;
@@ -140,7 +138,8 @@ pub(crate) async fn kill_and_retry(
 /// The service handles old and new requests as usual.
 async fn check_service(service: &Service, database: &ServiceDatabase, first: &Response) {
     let again = service.order("k", &database.name).await.unwrap();
-    assert_eq!((again.is_replay, &again.body), (true, &first.body));
+    assert!(again.is_replay);
+    assert_eq!(again.body, first.body);
     let keys: Vec<_> = (0..OTHER_REQUESTS)
         .map(|other| format!("other-{other}"))
         .collect();

@@ -32,14 +32,19 @@ async fn check(database: &ServiceDatabase, mode: Mode, fault: impl Future<Output
     let (first, ()) = join!(service.order("k", &database.name), fault);
     let first = first.unwrap();
     let again = service.retry("k", &database.name).await;
-    let expected = match mode {
+    match mode {
         // The transaction is rolled back, so the retry runs the handler again.
-        Mode::Transactional => (503, false),
+        Mode::Transactional => {
+            assert_eq!(first.status, 503, "{first:?}");
+            assert!(!again.is_replay);
+        }
         // The handler has committed its order. The response is stored when the server answers
         // again.
-        Mode::Leased => (201, true),
-    };
-    assert_eq!((first.status, again.is_replay), expected, "{first:?}");
+        Mode::Leased => {
+            assert_eq!(first.status, 201, "{first:?}");
+            assert!(again.is_replay);
+        }
+    }
     assert_eq!(database.answers().await, [again.body]);
     database.until_idle().await;
 }

@@ -213,7 +213,7 @@ async fn a_claim_is_renewed_before_waiting_responses_are_stored() {
         reply.assert_fresh(201);
     }
     one.link.heal();
-    for operation in Operation::ALL {
+    for &operation in Operation::ALL {
         one.link.always(operation, Fault::Delay(millis(10)));
     }
     until(|| one.link.seen(Operation::Complete) > 0).await;

@@ -51,7 +51,7 @@ async fn each_key_takes_effect_once() {
             }
         }
         for _ in 0..60 {
-            for operation in Operation::ALL {
+            for &operation in Operation::ALL {
                 one.link.always(operation, fault(random.between(0, 5)));
             }
             sleep(millis(50)).await;

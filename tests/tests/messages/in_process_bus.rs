@@ -34,7 +34,7 @@ on_both! {
 fn settings() -> MessageBusSettings {
     MessageBusSettings::default()
         .enable_inbox(true)
-        .retry_min_interval(Duration::from_millis(100))
+        .min_backoff(Duration::from_millis(100))
         .retry_limit(2)
 }
 

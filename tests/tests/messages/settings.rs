@@ -16,7 +16,7 @@ async fn consumer(shop: &Shop<Sqlite>, settings: MessageBusSettings) -> Result<(
 #[tokio::test]
 async fn settings_can_be_read_from_a_file() {
     let file = r#"{
-        "enable_inbox": true, "retry_limit": 3, "retry_min_interval": "100ms", "retry_max_interval": "2m",
+        "enable_inbox": true, "retry_limit": 3, "min_backoff": "100ms", "max_backoff": "2m",
         "unhandled_timeout": "2h",
         "prefetch": "20", "endpoint_prefix": "staging."
     }"#;
@@ -24,8 +24,8 @@ async fn settings_can_be_read_from_a_file() {
     let expected = MessageBusSettings::default()
         .enable_inbox(true)
         .retry_limit(3)
-        .retry_min_interval(Duration::from_millis(100))
-        .retry_max_interval(Duration::from_mins(2))
+        .min_backoff(Duration::from_millis(100))
+        .max_backoff(Duration::from_mins(2))
         .unhandled_timeout(Duration::from_hours(2))
         .prefetch(20)
         .endpoint_prefix("staging.");
@@ -41,7 +41,7 @@ async fn settings_can_be_read_from_a_file() {
 #[tokio::test]
 async fn one_error_names_every_wrong_value() {
     let file = r#"{
-        "enable_inbox": "perhaps", "retry_limit": 21, "retry_min_interval": "5", "retry_max_interval": "10ms",
+        "enable_inbox": "perhaps", "retry_limit": 21, "min_backoff": "5", "max_backoff": "10ms",
         "unhandled_timeout": "8d",
         "prefetch": 0, "endpoint_prefix": "a b"
     }"#;
@@ -51,8 +51,8 @@ async fn one_error_names_every_wrong_value() {
     for name in [
         "enable_inbox",
         "retry_limit",
-        "retry_min_interval",
-        "retry_max_interval",
+        "min_backoff",
+        "max_backoff",
         "unhandled_timeout",
         "prefetch",
         "endpoint_prefix",

@@ -58,17 +58,17 @@ async fn is_claimed(store: &FaultyStore<LeasedStore>, key: &StorageKey) -> bool 
 
 #[tokio::test]
 async fn only_the_chosen_command_fails() {
-    for chosen in Operation::ALL {
+    for &chosen in Operation::ALL {
         let store = FaultyStore::new(LeasedStore::new());
         store.next(chosen, Fault::Fail);
         let mut failed = Vec::new();
-        for operation in Operation::ALL {
+        for &operation in Operation::ALL {
             while send(&store, operation).await.is_err() {
                 failed.push(operation);
             }
         }
         assert_eq!(failed, [chosen]);
-        for operation in Operation::ALL {
+        for &operation in Operation::ALL {
             let expected = if operation == chosen { 2 } else { 1 };
             assert_eq!(store.seen(operation), expected, "{operation:?}");
         }
@@ -119,11 +119,11 @@ async fn a_clone_controls_the_faults() {
     let store = FaultyStore::new(LeasedStore::new());
     let used_by_service = store.clone();
     store.down(Fault::Fail);
-    for operation in Operation::ALL {
+    for &operation in Operation::ALL {
         send(&used_by_service, operation).await.unwrap_err();
     }
     store.heal();
-    for operation in Operation::ALL {
+    for &operation in Operation::ALL {
         send(&used_by_service, operation).await.unwrap();
     }
 }

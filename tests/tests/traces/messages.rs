@@ -69,7 +69,7 @@ impl Shop {
     /// A consumer whose handler fails every other time.
     async fn billing(&self) -> Consumer<Sqlite> {
         let inbox = Inbox::new(self.pool.clone(), "billing").await.unwrap();
-        let settings = MessageBusSettings::default().retry_min_interval(Duration::from_millis(100));
+        let settings = MessageBusSettings::default().min_backoff(Duration::from_millis(100));
         let runs = Runs::default();
         Consumer::new(inbox, settings)
             .unwrap()

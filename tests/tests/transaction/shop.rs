@@ -332,6 +332,6 @@ pub(crate) async fn called(runs: Runs, tx: Tx<Sqlite>, item: &str) -> Response {
         millis: 0,
     };
     order_in_sqlite(State(runs), tx.into(), Json(order).into())
-        .original()
+        .into_inner()
         .await
 }

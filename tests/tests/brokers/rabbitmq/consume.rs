@@ -153,7 +153,7 @@ async fn existing_queues_are_used_as_they_are() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn nothing_is_consumed_while_a_queue_is_missing_that_the_user_cannot_create() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
-    let settings = || MessageBusSettings::default().retry_min_interval(Duration::from_millis(50));
+    let settings = || MessageBusSettings::default().min_backoff(Duration::from_millis(50));
     let before = payments
         .consumer("billing", settings().retry_limit(1))
         .await;
