@@ -6,7 +6,7 @@ use idempotent_runtime::messages::{
     Consumer, Delivery, Inbox, Message, MessageBusSettings, Publisher as _,
 };
 use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     broker::{Broker, Running, Source as _},
@@ -183,17 +183,18 @@ async fn a_consumer_leaves_one_database_connection_to_others<B: Broker>() {
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(broker.source("billing"), consumer);
     broker.until_consumed("billing").await;
-    broker
-        .publish("slow", r#"{"item": "slow", "takes": 4000}"#)
-        .await;
-    for n in 0..connections {
+    let gate = payments.gate.write().await;
+    for n in 0..=connections {
         broker.publish(&n.to_string(), &paid("tea")).await;
     }
-    eventually("the first handler is running", async || {
-        !payments.calls.of("slow").is_empty()
+    eventually("the consumer has its messages", async || {
+        !payments.calls.of("tea").is_empty() && broker.undelivered("billing").await <= Some(2)
     })
     .await;
+    // The consumer has time to take too many.
+    sleep(Duration::from_millis(500)).await;
     assert_eq!(broker.undelivered("billing").await, Some(2));
+    drop(gate);
     running.end().await;
 }
 

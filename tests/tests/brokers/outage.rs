@@ -75,14 +75,14 @@ async fn an_outage_of_the_database_is_no_failure_of_the_message<B: Broker>() {
     let settings = MessageBusSettings::default().retry_limit(0);
     let consumer = payments.consumer("billing", settings).await;
     let running = Running::start(broker.source("billing"), consumer);
-    broker
-        .publish("one", r#"{"item": "tea", "takes": 500}"#)
-        .await;
+    let gate = payments.gate.write().await;
+    broker.publish("one", &paid("tea")).await;
     eventually("the handler is running", async || {
         !payments.calls.of("tea").is_empty()
     })
     .await;
     block_in_place(|| server.restart());
+    drop(gate);
     eventually("the message is handled", async || {
         payments.handled().await == 1
     })

@@ -7,7 +7,10 @@ use idempotent_tests::{sqlite::SqliteFile, wait::eventually};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use sqlx::{Database, PgPool, Pool, Postgres, Sqlite};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::RwLock,
+    time::{Instant, sleep},
+};
 
 /// The type of most events.
 pub(crate) const PAID: &str = "paid";
@@ -75,6 +78,8 @@ impl Calls {
 pub(crate) struct Payments<DB: Database> {
     pub(crate) pool: Pool<DB>,
     pub(crate) calls: Calls,
+    /// No handler finishes while a test holds the write lock.
+    pub(crate) gate: Arc<RwLock<()>>,
     /// Kept until the test has ended.
     _file: Option<SqliteFile>,
 }
@@ -111,6 +116,7 @@ macro_rules! payments {
                 Self {
                     pool,
                     calls: Calls::default(),
+                    gate: Arc::default(),
                     _file: file,
                 }
             }
@@ -122,13 +128,15 @@ macro_rules! payments {
                 settings: MessageBusSettings,
             ) -> Consumer<$db> {
                 let inbox = Inbox::new(self.pool.clone(), name).await.unwrap();
-                let calls = self.calls.clone();
+                let (calls, gate) = (self.calls.clone(), Arc::clone(&self.gate));
                 let consumer = Consumer::new(inbox, settings).unwrap();
                 consumer.on(move |paid: Delivery<Paid>, mut tx| {
                     let call = calls.add(&paid.item);
+                    let gate = Arc::clone(&gate);
                     async move {
                         let insert = sqlx::query("INSERT INTO payments (item) VALUES ($1)");
                         insert.bind(&paid.item).execute(&mut *tx).await?;
+                        drop(gate.read().await);
                         sleep(Duration::from_millis(paid.takes)).await;
                         let update = sqlx::query("UPDATE payments SET item = $1 WHERE item = $1");
                         update.bind(&paid.item).execute(&mut *tx).await?;

@@ -77,20 +77,23 @@ async fn a_message_without_a_confirmation_is_not_published<B: Broker>() {
     let mut broker = B::new().await;
     broker.bind("billing", "paid", None).await;
     let (proxy, url) = proxied(broker.url());
-    let publisher = broker.publisher(&url, Duration::from_secs(2));
+    let publisher = broker.publisher(&url, Duration::from_secs(4));
     assert_eq!(publish(&publisher, ["paid"]).await, [Ok(())]);
     for then in [Then::Close, Then::Hang] {
         proxy.lose_reply_to(b"lost.reply", then);
         let start = Instant::now();
-        let lost = [
+        let batch = [
             Message::new("lost.reply", "paid", "{}"),
             new_message("paid"),
         ];
-        let outcomes = publisher.publish(&lost).await;
-        assert!(
-            outcomes.iter().flatten().all(Result::is_err),
-            "{then:?}: {outcomes:?}"
-        );
+        let connections = proxy.connections();
+        let outcomes = publisher.publish(&batch).await;
+        if let Ok(outcomes) = outcomes {
+            assert!(outcomes[0].is_err(), "{then:?}: {outcomes:?}");
+            // The client of NATS can reconnect during a batch, and then get a real confirmation.
+            let has_reconnected = proxy.connections() > connections;
+            assert!(outcomes[1].is_err() || has_reconnected, "{then:?}");
+        }
         assert!(start.elapsed() < Duration::from_secs(10), "{then:?}");
         assert_eq!(publish(&publisher, ["paid"]).await, [Ok(())], "{then:?}");
     }

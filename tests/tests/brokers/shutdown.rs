@@ -28,18 +28,22 @@ async fn a_shutdown_finishes_running_handlers_and_leaves_other_messages_in_the_q
     let settings = MessageBusSettings::default().prefetch(2);
     let consumer = payments.consumer("billing", settings.clone()).await;
     let running = Running::start(broker.source("billing"), consumer);
+    let gate = payments.gate.write().await;
     for item in ["a", "b", "c", "d", "e"] {
         let slow = format!(r#"{{"item": "{item}", "takes": 500}}"#);
         broker.publish(item, &slow).await;
     }
+    // Either of the two prefetched messages can get the write lock of SQLite first.
+    let has_begun = |item: &str| !payments.calls.of(item).is_empty();
     eventually("the first handler is running", async || {
-        !payments.calls.of("a").is_empty()
+        has_begun("a") || has_begun("b")
     })
     .await;
-    running.end().await;
+    let first = if has_begun("a") { "a" } else { "b" };
+    tokio::join!(running.end(), async move { drop(gate) });
     let handled = payments.items().await;
     assert!(
-        handled.contains(&"a".to_owned()) && handled.len() < 5,
+        handled.contains(&first.to_owned()) && handled.len() < 5,
         "{handled:?}"
     );
     // The broker may still be taking back a message that was on its way.

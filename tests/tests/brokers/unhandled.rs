@@ -123,7 +123,11 @@ async fn an_event_without_a_handler_is_a_dead_letter_after_the_timeout<B: Broker
 /// The message goes to a replica with the handler, to one without it, and back.
 async fn failures_are_counted_across_replicas_without_a_handler<B: Broker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
-    let settings = MessageBusSettings::default().retry_limit(1);
+    // The first replica must stop before the retry, also on a busy machine.
+    let backoff = Duration::from_secs(7);
+    let settings = MessageBusSettings::default()
+        .retry_limit(1)
+        .min_backoff(backoff);
     let new = next_version(&payments, settings.clone()).await;
     let new = Running::start(broker.source("billing"), new);
     cancel(&broker, "bad").await;
@@ -134,8 +138,7 @@ async fn failures_are_counted_across_replicas_without_a_handler<B: Broker>() {
     new.end().await;
     let old = payments.consumer("billing", settings.clone()).await;
     let old = Running::start(broker.source("billing"), old);
-    // The first retry comes after a second.
-    sleep(Duration::from_millis(1500)).await;
+    sleep(backoff + Duration::from_millis(500)).await;
     old.end().await;
     assert_eq!(broker.len("billing.dead").await, Some(0));
     let new = next_version(&payments, settings).await;

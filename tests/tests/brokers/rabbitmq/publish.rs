@@ -85,7 +85,7 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
     let mut exchange = TestExchange::new().await;
     exchange.bind("stuck", "few", None).await;
     exchange.bind("billing", "paid", None).await;
-    let publisher = publisher(&exchange, exchange.url()).confirm_timeout(Duration::from_secs(2));
+    let publisher = publisher(&exchange, exchange.url()).confirm_timeout(Duration::from_secs(5));
     assert_eq!(publish(&publisher, ["few"]).await, [Ok(())]);
     exchange
         .server
