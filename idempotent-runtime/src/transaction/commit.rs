@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use sqlx::{Connection as _, SqlSafeStr as _, Transaction};
+use sqlx::{SqlSafeStr as _, Transaction};
 use sqlx_core::transaction::TransactionManager as _;
 use tokio::time::sleep;
 
@@ -45,7 +45,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         permit: WritePermit,
     ) -> sqlx::Result<(Tx<DB>, Self)> {
         let (mut tx, receiver) = Tx::lend(transaction);
-        tx.commit_guard = DB::prevent_commits(&mut tx).await?;
+        tx.commit_guard = within(TIMEOUT, DB::prevent_commits(&mut tx)).await?;
         Ok((tx, Self { receiver, permit }))
     }
 
@@ -55,10 +55,11 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         Ok(Self::new(transaction, permit).await?)
     }
 
-    fn take(&mut self) -> Result<(Transaction<'static, DB>, WritePermit), StoreError> {
-        let transaction = self.receiver.take();
-        let transaction = transaction.ok_or_else(|| StoreError::rolled_back(STILL_IN_USE))?;
-        Ok((transaction, self.permit.take()))
+    async fn take(&mut self) -> Result<(Transaction<'static, DB>, WritePermit), StoreError> {
+        let returned = self.receiver.receive();
+        let returned = returned.ok_or_else(|| StoreError::rolled_back(STILL_IN_USE))?;
+        let transaction = within(TIMEOUT, returned.allow_commits()).await;
+        Ok((transaction.map_err(not_committed)?, self.permit.take()))
     }
 
     /// # Errors
@@ -66,10 +67,10 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
     /// transaction may have been committed. After any other error, it was not committed.
     pub(crate) async fn commit(mut self, limit: Duration) -> Result<(), StoreError> {
-        let (transaction, _permit) = self.take()?;
+        let (transaction, _permit) = self.take().await?;
         let mut transaction = guard(transaction, close::<DB>);
         let committed = async {
-            check_savepoints::<DB>(&mut transaction).await?;
+            check_savepoints::<DB>(&transaction)?;
             let committed = DB::run(&mut transaction, DB::COMMIT.into_sql_str());
             within(limit, committed).await.map_err(not_committed)
         };
@@ -94,10 +95,10 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         expected: EntryVersion,
         journal: &Entry,
     ) -> Result<Swap, StoreError> {
-        let (transaction, _permit) = self.take()?;
+        let (transaction, _permit) = self.take().await?;
         let mut transaction = guard(transaction, close::<DB>);
         let swap = async {
-            check_savepoints::<DB>(&mut transaction).await?;
+            check_savepoints::<DB>(&transaction)?;
             DB::run(&mut transaction, DB::CHECK_OPEN.into_sql_str())
                 .await
                 .map_err(not_committed)?;
@@ -129,7 +130,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     }
 
     pub(crate) async fn roll_back(mut self) {
-        if let Ok((transaction, _permit)) = self.take() {
+        if let Ok((transaction, _permit)) = self.take().await {
             roll_back(transaction).await;
         }
     }
@@ -139,7 +140,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
 /// be unfinished: see [`roll_back`].
 impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
     fn drop(&mut self) {
-        if let Ok(transaction) = self.take() {
+        if let Some(transaction) = self.receiver.receive() {
             close::<DB>(transaction);
         }
     }
@@ -192,9 +193,9 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
     }
 
     async fn commit_with_record(&self, key: &StorageKey, record: &Entry) -> store::Result<Put> {
-        let (mut transaction, _permit) = self.take()?.take()?;
+        let (mut transaction, _permit) = self.take()?.take().await?;
         let recorded = async {
-            check_savepoints::<DB>(&mut transaction).await?;
+            check_savepoints::<DB>(&transaction)?;
             tracing::trace!(%key, "recording in the transaction");
             let completed = self.store.complete(&mut transaction, key, record);
             let completed = within(TIMEOUT + record.transfer_time(), completed).await;
@@ -327,14 +328,7 @@ impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
 
 /// Fails if the handler has left a savepoint open. Otherwise `sqlx` would commit only the
 /// savepoint, not the transaction.
-async fn check_savepoints<DB: SqlDatabase>(
-    connection: &mut DB::Connection,
-) -> Result<(), StoreError> {
-    if depth::<DB>(connection) > 1 {
-        // With SQLite, the rollback of a dropped savepoint may still be running. This waits for its
-        // end.
-        drop(within(TIMEOUT, connection.ping()).await);
-    }
+fn check_savepoints<DB: SqlDatabase>(connection: &DB::Connection) -> Result<(), StoreError> {
     if depth::<DB>(connection) == 1 {
         return Ok(());
     }

@@ -7,9 +7,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, Database, Transaction};
 use sqlx_core::transaction::TransactionManager;
-use tokio::sync::oneshot::{Receiver, Sender, channel};
+use tokio::{
+    runtime::Handle,
+    sync::oneshot::{Receiver, Sender, channel},
+};
 
 use crate::store::sql::CommitGuard;
 
@@ -28,8 +32,8 @@ use crate::store::sql::CommitGuard;
 /// transaction.
 ///
 /// SQLite rolls back the whole transaction after `RAISE(ROLLBACK)` or `ON CONFLICT ROLLBACK`, and
-/// may do so if the disk is full. Further writes then fail, and so does the request. For this the
-/// library sets the commit hook of the SQLite connection, which replaces a hook of your own.
+/// may do so if the disk is full. Further writes are never committed, and the request fails. For
+/// this the library sets the commit hook of the SQLite connection, which replaces your own hook.
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -67,7 +71,7 @@ pub struct Tx<DB: Database> {
     /// When the `Tx` is dropped, it sends the transaction through this channel to its
     /// [`TxReceiver`]. From there, the library takes the transaction and commits it, or a unit test
     /// reads what the handler wrote. Without a channel, the transaction is rolled back.
-    sender: Option<Sender<Transaction<'static, DB>>>,
+    sender: Option<Sender<ReturnedTransaction<DB>>>,
     /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends
     /// the whole transaction, and each later write would be committed immediately.
     has_ended: bool,
@@ -209,10 +213,9 @@ impl<DB: Database> DerefMut for Tx<DB> {
 
 impl<DB: Database> Drop for Tx<DB> {
     fn drop(&mut self) {
-        // The receiver may commit as soon as it has the transaction.
-        self.commit_guard = None;
         if let (Some(sender), Some(transaction)) = (self.sender.take(), self.transaction.take()) {
-            drop(sender.send(transaction));
+            let parts = (self.commit_guard.take(), transaction);
+            drop(sender.send(ReturnedTransaction(guard(parts, drop_when_idle))));
         }
     }
 }
@@ -224,7 +227,7 @@ impl<DB: Database> fmt::Debug for Tx<DB> {
 }
 
 /// Receives the transaction of a [`Tx`] when that `Tx` is dropped. See [`Tx::lend`].
-pub struct TxReceiver<DB: Database>(Mutex<Receiver<Transaction<'static, DB>>>);
+pub struct TxReceiver<DB: Database>(Mutex<Receiver<ReturnedTransaction<DB>>>);
 
 impl<DB: Database> TxReceiver<DB> {
     /// Returns the transaction with everything that the handler wrote. Call this only after the
@@ -232,6 +235,10 @@ impl<DB: Database> TxReceiver<DB> {
     /// soon as the `Tx` is dropped.
     #[must_use]
     pub fn take(&self) -> Option<Transaction<'static, DB>> {
+        self.receive().map(ReturnedTransaction::into_inner)
+    }
+
+    pub(super) fn receive(&self) -> Option<ReturnedTransaction<DB>> {
         let mut receiver = self.0.lock();
         receiver.close();
         receiver.try_recv().ok()
@@ -241,6 +248,37 @@ impl<DB: Database> TxReceiver<DB> {
 impl<DB: Database> fmt::Debug for TxReceiver<DB> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "TxReceiver<{}>", DB::NAME)
+    }
+}
+
+/// The transaction of a dropped [`Tx`]. SQLite continues a statement whose future was dropped, so
+/// the [`CommitGuard`] must stay until the connection is idle.
+pub(super) struct ReturnedTransaction<DB: Database>(ScopeGuard<Parts<DB>, fn(Parts<DB>)>);
+
+type Parts<DB> = (CommitGuard, Transaction<'static, DB>);
+
+impl<DB: Database> ReturnedTransaction<DB> {
+    /// Waits for the statements of the handler, including the rollback of a dropped savepoint.
+    pub(super) async fn allow_commits(mut self) -> sqlx::Result<Transaction<'static, DB>> {
+        if let (Some(_), transaction) = &mut *self.0 {
+            transaction.ping().await?;
+        }
+        Ok(self.into_inner())
+    }
+
+    fn into_inner(self) -> Transaction<'static, DB> {
+        ScopeGuard::into_inner(self.0).1
+    }
+}
+
+fn drop_when_idle<DB: Database>((commit_guard, mut transaction): Parts<DB>) {
+    if commit_guard.is_some()
+        && let Ok(runtime) = Handle::try_current()
+    {
+        drop(runtime.spawn(async move {
+            drop(transaction.ping().await);
+            drop(commit_guard);
+        }));
     }
 }
 

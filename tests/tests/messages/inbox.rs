@@ -314,6 +314,38 @@ async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     assert!(!handle(&mail, "1").await);
 }
 
+/// SQLite continues the cancelled statement after the `Tx` is gone.
+#[tokio::test]
+async fn a_write_that_is_cancelled_after_sqlite_has_rolled_back_is_not_committed() {
+    const SLOW_WRITE: &str = "
+        WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT 500000)
+        INSERT INTO effects SELECT 'slow' FROM numbers WHERE n = 500000";
+    let shop = Shop::sqlite().await;
+    let inbox = shop.inbox().await;
+    for end in ["handler returns", "handler is dropped"] {
+        let message = placed(end);
+        let cancel = Notify::new();
+        let processed = inbox.process(&message, async |mut tx| {
+            let abort = "INSERT OR ROLLBACK INTO effects VALUES (NULL)";
+            Sqlite::run(&mut tx, abort).await.unwrap_err();
+            let write = Sqlite::run(&mut tx, SLOW_WRITE);
+            drop(timeout(Duration::from_millis(1), write).await);
+            if end == "handler is dropped" {
+                cancel.notify_one();
+                std::future::pending::<()>().await;
+            }
+            Ok::<_, Failure>(())
+        });
+        tokio::select! {
+            outcome = processed => assert!(outcome.is_err()),
+            () = cancel.notified() => {}
+        }
+        // The next transaction waits for the write lock of the slow statement.
+        assert!(handle(&inbox, end).await);
+        assert_eq!(shop.effects("slow").await, 0, "{end}");
+    }
+}
+
 #[tokio::test]
 async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
     let shop = Shop::sqlite().await;

@@ -46,7 +46,7 @@ async fn a_commit_by_the_handler_never_takes_effect_twice(shop: Shop) {
         // The commit becomes a rollback.
         Database::Sqlite(_) => {
             assert_eq!(again.problem(), FAILED);
-            assert_eq!(shop.rows("tea").await, 0);
+            assert_eq!((shop.rows("tea").await, shop.runs.count()), (0, 2));
         }
     }
     later_requests_succeed(&shop).await;
