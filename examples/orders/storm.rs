@@ -83,7 +83,9 @@ impl Storm {
         let clients = (0..CLIENTS).map(|first| Arc::clone(&storm).client(first));
         let results = clients.collect::<JoinSet<_>>().join_all().await;
 
-        let (mut runs, mut replays, mut failures) = (0, 0, Vec::new());
+        let mut runs = 0;
+        let mut replays = 0;
+        let mut failures = Vec::new();
         let mut responses = HashSet::new();
         for result in results.into_iter().flatten() {
             match result {

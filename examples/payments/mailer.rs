@@ -1,7 +1,7 @@
 //! A stand-in for the service that sends receipts. It fails for two customers, so that the outbox
 //! has events for an operator.
 
-use async_trait::async_trait;
+use idempotent_runtime::async_trait;
 use idempotent_runtime::messages::{Failure, Message, Outcome, Publisher};
 
 pub(crate) struct Mailer;
@@ -10,9 +10,9 @@ pub(crate) struct Mailer;
 impl Publisher for Mailer {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         let send = |message: &Message| match message.ordering_key.as_deref() {
-            Some("Ada") => Err(Failure::Temporary("the mailbox is full".to_owned())),
-            Some("Cleo") => Err(Failure::Permanent(
-                "the mail server has rejected the address".to_owned(),
+            Some("Ada") => Err(Failure::temporary("the mailbox is full")),
+            Some("Cleo") => Err(Failure::permanent(
+                "the mail server has rejected the address",
             )),
             _ => Ok(()),
         };

@@ -116,7 +116,7 @@ async fn close(
             (CANCELLED, json!("cancelled, and a refund follows"))
         }
     };
-    let decision = Decision::Close { status, json };
+    let decision = Decision::close(status, json);
     shop.runtime.decide(journal.id, version, decision).await?;
     report(journal, &format!("closed with {status}"));
     Ok(())

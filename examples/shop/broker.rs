@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use async_trait::async_trait;
+use idempotent_runtime::async_trait;
 use idempotent_runtime::messages::{
     Consumer, Failure, InProcessBus, Message, Outcome, Publisher, RabbitMq, RabbitPublisher,
 };
@@ -79,7 +79,7 @@ impl Publisher for Forgetful {
         for outcome in outcomes.iter_mut().filter(|outcome| outcome.is_ok()) {
             // 37 and 100 have no common divisor, so the lost ones are spread.
             if self.confirmed.fetch_add(1, Ordering::Relaxed) * 37 % 100 < self.forgotten {
-                *outcome = Err(Failure::Outage("the confirmation was lost".to_owned()));
+                *outcome = Err(Failure::outage("the confirmation was lost"));
             }
         }
         Ok(outcomes)

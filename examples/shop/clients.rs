@@ -70,7 +70,7 @@ async fn place(
         return Err(format!("an order was rejected with {}", answer.status()));
     }
     let attempts = answer.attempts();
-    let replayed = answer.replayed();
+    let replayed = answer.is_replay();
     let order = answer.json().await.map_err(|error| error.to_string())?;
     Ok((order, attempts.into(), replayed))
 }

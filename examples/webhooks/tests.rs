@@ -18,6 +18,7 @@ use axum::{
 };
 use tower::ServiceExt;
 
+use self::Outcome::{Fresh, Replayed};
 use super::*;
 
 const SECRET: &str = "whsec_ZXhhbXBsZQ==";
@@ -32,9 +33,11 @@ const GITHUB_OTHER: &str =
 const STANDARD: &str = "v1,NIe8YS2YLKErfFt3kuZyuQipOpuz7jMCiNY4iQc8MFc=";
 const STANDARD_OTHER: &str = "v1,mr/8fVoB/dcujzovYRbtb1l5Nhv0tVnko8je00O4Ssg=";
 
-const RUN: (u16, bool) = (200, false);
-const REPLAY: (u16, bool) = (200, true);
-const UNAUTHORIZED: (u16, bool) = (401, false);
+#[derive(Debug, PartialEq)]
+enum Outcome {
+    Fresh(u16),
+    Replayed(u16),
+}
 
 /// The fixed signatures are old, so most tests need an unlimited tolerance.
 fn service(tolerance: Duration) -> Router {
@@ -73,9 +76,13 @@ fn is_replay(headers: &HeaderMap) -> bool {
     headers.contains_key("x-idempotent-replay")
 }
 
-async fn deliver(app: &Router, request: Builder, body: &str) -> (u16, bool) {
+async fn deliver(app: &Router, request: Builder, body: &str) -> Outcome {
     let (status, headers, _) = send(app, request, body).await;
-    (status, is_replay(&headers))
+    if is_replay(&headers) {
+        Replayed(status)
+    } else {
+        Fresh(status)
+    }
 }
 
 fn from_stripe(timestamp: u64, signatures: &[&str]) -> Builder {
@@ -102,29 +109,29 @@ fn from_standard(id: &str, signatures: &[&str]) -> Builder {
 async fn a_signed_event_runs_once_and_a_forged_one_gets_no_replay() {
     let app = service(Duration::MAX);
     for (request, outcome) in [
-        (from_stripe(SIGNED_AT, &[STRIPE]), RUN),
-        (from_stripe(SIGNED_AT, &[STRIPE, STRIPE_OTHER]), REPLAY),
+        (from_stripe(SIGNED_AT, &[STRIPE]), Fresh(200)),
+        (
+            from_stripe(SIGNED_AT, &[STRIPE, STRIPE_OTHER]),
+            Replayed(200),
+        ),
         (
             from_stripe(SIGNED_AT, &[STRIPE_OTHER, STRIPE, "v0=00"]),
-            REPLAY,
+            Replayed(200),
         ),
-        (from_stripe(SIGNED_AT, &[STRIPE_OTHER, "v1="]), UNAUTHORIZED),
-        (from_stripe(SIGNED_AT + 1, &[STRIPE]), UNAUTHORIZED),
-        (Request::post("/stripe"), UNAUTHORIZED),
-        (from_github("one", 1, GITHUB), RUN),
-        (from_github("one", 1, GITHUB), REPLAY),
-        (from_github("one", 1, GITHUB_OTHER), UNAUTHORIZED),
-        (from_github("one", 1, &GITHUB[..9]), UNAUTHORIZED),
-        (from_standard("msg_1", &[STANDARD]), RUN),
+        (from_stripe(SIGNED_AT, &[STRIPE_OTHER, "v1="]), Fresh(401)),
+        (from_stripe(SIGNED_AT + 1, &[STRIPE]), Fresh(401)),
+        (Request::post("/stripe"), Fresh(401)),
+        (from_github("one", 1, GITHUB), Fresh(200)),
+        (from_github("one", 1, GITHUB), Replayed(200)),
+        (from_github("one", 1, GITHUB_OTHER), Fresh(401)),
+        (from_github("one", 1, &GITHUB[..9]), Fresh(401)),
+        (from_standard("msg_1", &[STANDARD]), Fresh(200)),
         (
             from_standard("msg_1", &[STANDARD_OTHER, "v1a,AA==", STANDARD]),
-            REPLAY,
+            Replayed(200),
         ),
-        (
-            from_standard("msg_1", &[STANDARD_OTHER, "v1,"]),
-            UNAUTHORIZED,
-        ),
-        (from_standard("msg_2", &[STANDARD]), UNAUTHORIZED),
+        (from_standard("msg_1", &[STANDARD_OTHER, "v1,"]), Fresh(401)),
+        (from_standard("msg_2", &[STANDARD]), Fresh(401)),
     ] {
         let case = format!("{request:?}");
         assert_eq!(deliver(&app, request, PAYLOAD).await, outcome, "{case}");
@@ -138,7 +145,7 @@ async fn a_timestamp_must_be_within_five_minutes() {
         from_stripe(SIGNED_AT, &[STRIPE]),
         from_standard("msg_1", &[STANDARD]),
     ] {
-        assert_eq!(deliver(&app, request, PAYLOAD).await, UNAUTHORIZED);
+        assert_eq!(deliver(&app, request, PAYLOAD).await, Fresh(401));
     }
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     for (timestamp, is_valid) in [
@@ -164,7 +171,7 @@ fn an_empty_secret_is_an_error() {
 #[tokio::test]
 async fn each_github_hook_handles_the_same_delivery_id() {
     let app = service(TOLERANCE);
-    for outcome in [RUN, REPLAY] {
+    for outcome in [Fresh(200), Replayed(200)] {
         for (project, hook_id) in [("one", 1), ("one", 2), ("two", 1)] {
             let request = from_github(project, hook_id, GITHUB);
             assert_eq!(deliver(&app, request, PAYLOAD).await, outcome);
@@ -177,7 +184,10 @@ async fn a_github_payload_may_exceed_the_default_body_limit() {
     let body = PAYLOAD.to_owned() + &" ".repeat(3_000_000);
     let signature = "sha256=8b0f8419500243ff0339bbe2b2e685e031abc221a98d620c7804cb323202fcfa";
     let request = from_github("one", 1, signature);
-    assert_eq!(deliver(&service(TOLERANCE), request, &body).await, RUN);
+    assert_eq!(
+        deliver(&service(TOLERANCE), request, &body).await,
+        Fresh(200)
+    );
 }
 
 #[tokio::test]

@@ -94,12 +94,12 @@ pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
     jittered(min.saturating_mul(factor).min(max))
 }
 
-/// A random time between half of `pause` and `pause`. Otherwise clients that failed at the same
+/// A random time between half of `delay` and `delay`. Otherwise clients that failed at the same
 /// moment would all try again at the same moment.
 #[cfg(any(feature = "redis", feature = "_sql"))]
-pub(crate) fn jittered(pause: Duration) -> Duration {
+pub(crate) fn jittered(delay: Duration) -> Duration {
     // Each `RandomState` has different random keys. So the hash of an empty input is a random
     // number.
     let [random, ..] = RandomState::new().build_hasher().finish().to_le_bytes();
-    pause * (256 + u32::from(random)) / 512
+    delay * (256 + u32::from(random)) / 512
 }

@@ -249,7 +249,7 @@ impl<'a> CanonicalJson<'a> {
 
     fn write_value(&mut self) -> Option<()> {
         if self.skip(b'{') {
-            self.write_members()
+            self.write_fields()
         } else if self.skip(b'[') {
             self.write_elements()
         } else if self.input.starts_with(b"\"") {
@@ -268,12 +268,12 @@ impl<'a> CanonicalJson<'a> {
         }
     }
 
-    fn write_members(&mut self) -> Option<()> {
+    fn write_fields(&mut self) -> Option<()> {
         /// A longer object is replaced by its digest. Each object contains the text of its fields.
         /// So without digests, the innermost of 100 nested objects would be copied 100 times.
         const MAX_LENGTH: usize = 64;
         let start = self.output.len();
-        let mut members = BTreeMap::new();
+        let mut fields = BTreeMap::new();
         while !self.skip(b'}') {
             self.skip(b',');
             let (name, _) = self.read::<String>()?;
@@ -282,11 +282,11 @@ impl<'a> CanonicalJson<'a> {
             if self.write_child(&name)? {
                 // If two fields have the same name, the last one counts. Most JSON parsers do the
                 // same.
-                members.insert(name, value_start..self.output.len());
+                fields.insert(name, value_start..self.output.len());
             }
         }
         let mut sorted = Vec::new();
-        for (name, value) in members {
+        for (name, value) in fields {
             serde_json::to_writer(&mut sorted, &name).ok()?;
             sorted.push(b':');
             sorted.extend_from_slice(self.output.get(value)?);
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spelling_of_json_and_ignored_members_may_differ() {
+    fn the_spelling_of_json_and_ignored_fields_may_differ() {
         for (one, other) in [
             (
                 r#"{"a":1,"sentAt":"x","meta":{"try":1,"b":2}}"#,

@@ -41,9 +41,9 @@ impl<F> RunOnce<F> {
         }
     }
 
-    /// How long the key stays taken after a success. Any duration is allowed, and one of more than
-    /// 100 years means 100 years. Default: the setting [`retention`](crate::Settings::retention) of
-    /// the runtime.
+    /// How long the key stays taken after a success. With zero, the next call runs the work again.
+    /// More than 100 years mean 100 years. Default: the setting
+    /// [`retention`](crate::Settings::retention) of the runtime.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.policy.retention = retention.min(NO_LIMIT);
         self

@@ -208,7 +208,8 @@ async fn non_idempotent_changes_nothing() {
         let answer = Post::json("/h", JSON)
             .send(&router, Some("non-idempotent"))
             .await;
-        assert_eq!((answer.body.as_str(), answer.replayed), (JSON, false));
+        assert_eq!(answer.body.as_str(), JSON);
+        assert!(!answer.replayed);
     }
     let Json(body) = h(Json(Body { n: 1 })).await;
     assert_eq!(body.n, 1, "the function is the user's own");

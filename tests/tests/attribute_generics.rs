@@ -142,12 +142,14 @@ async fn types_and_constants() {
     let router = protected(router);
     let first = Post::json("/pg", "").send(&router, Some("generic")).await;
     let other = Post::json("/mem", "").send(&router, Some("generic")).await;
-    assert_eq!((first.body.as_str(), first.replayed), ("pg3", false));
+    assert_eq!(first.body.as_str(), "pg3");
+    assert!(!first.replayed);
     assert_eq!(
-        (other.body.as_str(), other.replayed),
-        ("mem4", false),
+        other.body.as_str(),
+        "mem4",
         "another route is another scope"
     );
+    assert!(!other.replayed, "another route is another scope");
 }
 
 #[tokio::test]

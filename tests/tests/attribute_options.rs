@@ -223,7 +223,8 @@ async fn verdict() {
     ] {
         let first = Post::json("/h", body).send(&router, Some(key)).await;
         let again = Post::json("/h", body).send(&router, Some(key)).await;
-        assert_eq!((first.status, first.replayed), (status, false));
+        assert_eq!(first.status, status);
+        assert!(!first.replayed);
         assert_eq!((again.status, again.replayed), (status, stored));
     }
 }

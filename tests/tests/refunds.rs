@@ -74,10 +74,7 @@ async fn paid_after_close(status: StatusCode, charge_id: Option<&str>) -> i64 {
         .unwrap();
     let retry = sqlx::query("UPDATE orders SET charge_id = $1").bind(charge_id);
     retry.execute(&pool).await.unwrap();
-    let close = Decision::Close {
-        status,
-        json: "closed".into(),
-    };
+    let close = Decision::close(status, "closed".into());
     shop.runtime
         .decide(journal.id, journal.version.unwrap(), close)
         .await

@@ -19,6 +19,10 @@ fn assert_cases(directory: &str, least: usize) {
 }
 
 #[test]
+#[rustversion::attr(
+    not(stable(1.95)),
+    ignore = "the expected messages are those of Rust 1.95"
+)]
 fn messages() {
     assert_cases("fail", 40);
     assert_cases("pass", 2);

@@ -68,7 +68,7 @@ pub(super) struct AttemptContext<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
     /// The response is final. It can be a success or an error.
-    Settled,
+    Final,
     /// A retry cannot help until somebody changes the credentials, the URL or the service, or
     /// resolves an unfinished request. The request may still have taken effect, so the caller keeps
     /// its intent.
@@ -188,10 +188,10 @@ impl Attempt {
     ) -> Result<Response, Error> {
         let mut response = self.result?;
         let is_replay = is_replay(&response, replay_header);
-        let is_settled = self.decision == Decision::Settled;
+        let is_final = self.decision == Decision::Final;
         response.extensions_mut().insert(History {
             is_replay,
-            is_settled,
+            is_final,
             attempts,
         });
         Ok(response)
@@ -203,7 +203,7 @@ impl Attempt {
 #[derive(Clone, Copy)]
 struct History {
     is_replay: bool,
-    is_settled: bool,
+    is_final: bool,
     attempts: u32,
 }
 
@@ -215,7 +215,7 @@ impl History {
             .copied()
             .unwrap_or_else(|| Self {
                 is_replay: is_replay(response, &REPLAY_HEADER),
-                is_settled: decide(response, &REPLAY_HEADER, None, false) == Decision::Settled,
+                is_final: decide(response, &REPLAY_HEADER, None, false) == Decision::Final,
                 attempts: 1,
             })
     }
@@ -228,26 +228,26 @@ impl History {
 pub trait ResponseExt {
     /// True if the server has sent the recorded response of an earlier attempt, and has not done
     /// the work again.
-    fn replayed(&self) -> bool;
+    fn is_replay(&self) -> bool;
 
     /// True if the response is final. It can be a success or an error.
     ///
     /// False if a later retry with the same key can still succeed. Either the client gave up before
     /// it got a final response, or somebody must first resolve an unfinished request or change the
     /// credentials, the URL or the service: see the [table](crate::client#what-is-retried).
-    fn settled(&self) -> bool;
+    fn is_final(&self) -> bool;
 
     /// How many times the request was sent.
     fn attempts(&self) -> u32;
 }
 
 impl ResponseExt for Response {
-    fn replayed(&self) -> bool {
+    fn is_replay(&self) -> bool {
         History::of(self).is_replay
     }
 
-    fn settled(&self) -> bool {
-        History::of(self).is_settled
+    fn is_final(&self) -> bool {
+        History::of(self).is_final
     }
 
     fn attempts(&self) -> u32 {
@@ -268,7 +268,7 @@ fn decide(
 ) -> Decision {
     if is_replay(response, replay_header) {
         // Every further attempt would get the same recorded response, even if it is a 503.
-        return Decision::Settled;
+        return Decision::Final;
     }
     let retry = problem.and_then(|problem| problem.retry.as_deref());
     match (
@@ -280,8 +280,8 @@ fn decide(
         // An unfinished request with a different payload holds the key.
         (Some("key-reused"), _) if retry == Some("same-key") => Decision::Blocked,
         // The server asks for a new key, but the client never changes a key by itself.
-        _ if matches!(retry, Some("never" | "new-key")) => Decision::Settled,
-        (Some("response-unavailable"), _) => Decision::Settled,
+        _ if matches!(retry, Some("never" | "new-key")) => Decision::Final,
+        (Some("response-unavailable"), _) => Decision::Final,
         (Some("caller-unidentified" | "misconfigured"), _)
         | (_, 301 | 302 | 307 | 308 | 401 | 407) => Decision::Blocked,
         (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => Decision::Retry,
@@ -293,7 +293,7 @@ fn decide(
         (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,
         // The handler has given its own response, but its steps are not finished.
         _ if response.headers().contains_key(UNFINISHED_HEADER) => Decision::Blocked,
-        _ => Decision::Settled,
+        _ => Decision::Final,
     }
 }
 

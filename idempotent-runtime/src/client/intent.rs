@@ -33,7 +33,7 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// 1. **Store** the intent durably. If a database transaction makes the request necessary, store
 ///    the intent in the same transaction.
 /// 2. **Send** it: [`client.send(&intent)`](ClientExt::send).
-/// 3. **Delete** it when the response is [settled](super::ResponseExt::settled) and stored. After
+/// 3. **Delete** it when the response is [final](super::ResponseExt::is_final) and stored. After
 ///    an error, keep the intent and send it again later.
 ///
 /// When your process starts, it must send all stored intents. The

@@ -35,7 +35,7 @@
 //! let response = client.post(url).body("tea").send().await?;
 //!
 //! assert_eq!(response.status(), StatusCode::CREATED);
-//! assert!(response.replayed());
+//! assert!(response.is_replay());
 //! assert_eq!(response.attempts(), 2);
 //! assert_eq!(response.text().await?, "order 1 of tea");
 //! # Ok(())
@@ -91,7 +91,7 @@
 //! exponential backoff.
 //!
 //! At the [deadline](Retry::deadline), or after the last of the [attempts](Retry::attempts), the
-//! client returns the last response or error. If it is not final ([`settled`](ResponseExt::settled)
+//! client returns the last response or error. If it is not final ([`is_final`](ResponseExt::is_final)
 //! is false), you can send the request again later, with the same key. For that, use your own key
 //! or an [`Intent`], because each new call gets a new key.
 //!

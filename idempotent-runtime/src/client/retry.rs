@@ -110,11 +110,11 @@ impl Retry {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) unless 1 ms ≤ `first` ≤ `longest` ≤ 1 h.
-    pub fn backoff(mut self, first: Duration, longest: Duration) -> Result<Self, error::Error> {
-        let first = in_bounds("Retry::backoff(first, _)", first, MIN_BACKOFF..=MAX_BACKOFF)?;
-        let longest = in_bounds("Retry::backoff(_, longest)", longest, first..=MAX_BACKOFF)?;
-        self.backoff = backoff(first, longest);
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless 1 ms ≤ `min` ≤ `max` ≤ 1 h.
+    pub fn backoff(mut self, min: Duration, max: Duration) -> Result<Self, error::Error> {
+        let min = in_bounds("Retry::backoff(min, _)", min, MIN_BACKOFF..=MAX_BACKOFF)?;
+        let max = in_bounds("Retry::backoff(_, max)", max, min..=MAX_BACKOFF)?;
+        self.backoff = backoff(min, max);
         Ok(self)
     }
 

@@ -113,7 +113,7 @@ enum Start {
     },
     /// The request has no key, but the handler needs a transaction.
     Transaction {
-        transaction: HandlerTransaction,
+        transaction: PendingTransaction,
         handler_name: &'static str,
         judge: Judge,
     },
@@ -126,10 +126,10 @@ enum Start {
     missing_debug_implementations,
     reason = "only generated code uses this type"
 )]
-pub struct RunIn(pub(super) Option<HandlerTransaction>);
+pub struct RunIn(pub(super) Option<PendingTransaction>);
 
 /// A transaction that has not begun yet, and the runtime that it belongs to.
-pub(super) struct HandlerTransaction {
+pub(super) struct PendingTransaction {
     pub(super) runtime: Arc<Runtime>,
     pub(super) store: Arc<dyn TransactionStore>,
 }
@@ -509,7 +509,7 @@ async fn finish(
 
 /// Runs a handler in a transaction for a request without a key.
 async fn run_without_key<F>(
-    HandlerTransaction { runtime, store }: HandlerTransaction,
+    PendingTransaction { runtime, store }: PendingTransaction,
     name: &'static str,
     judge: Judge,
     handler: F,

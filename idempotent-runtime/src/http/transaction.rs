@@ -9,7 +9,7 @@ use sqlx::Database;
 use super::{
     Idempotent, RunIn,
     problem::{Problem, no_runtime},
-    run::HandlerTransaction,
+    run::PendingTransaction,
     upload::UploadTimeout,
 };
 use crate::{
@@ -84,7 +84,7 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
             return Err(Problem::Misconfigured.response(Some(runtime)));
         };
         let transaction = Arc::new(OpenTransaction::new(store.clone()));
-        let run_in = RunIn(Some(HandlerTransaction {
+        let run_in = RunIn(Some(PendingTransaction {
             runtime: Arc::clone(runtime),
             store: Arc::clone(&transaction) as _,
         }));

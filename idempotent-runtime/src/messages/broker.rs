@@ -98,7 +98,7 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
             // Restarts during an outage must not make a dead letter. So after half of its
             // deliveries the message is copied, and the broker counts from 0 again.
             let can_wait = earlier_deliveries < DELIVERY_LIMIT / 2;
-            let is_outage = matches!(failure, Failure::Outage(_));
+            let is_outage = matches!(failure, Failure::Outage { .. });
             let Some(backoff) = backoff.filter(|_| is_outage && can_wait) else {
                 return Err(FailedDelivery { failure, backoff });
             };

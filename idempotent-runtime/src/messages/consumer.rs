@@ -192,14 +192,14 @@ impl<DB: SqlDatabase> Consumer<DB> {
         // If an event type has two handlers, the code must be corrected. An `Outage` makes all
         // messages wait until then, and they never become dead letters.
         self.check()
-            .map_err(|error| Failure::Outage(error.to_string()))?;
+            .map_err(|error| Failure::outage(error.to_string()))?;
         let span = OutcomeSpan::delivery(&self.inbox.consumer, &message.id, &message.event_type);
         #[cfg(feature = "opentelemetry")]
         super::trace_context::set_parent(&span.handle(), message);
         let Some(handler) = self.handlers.get(&*message.event_type) else {
             metrics::inbox("inbox.unhandled");
             span.record("unhandled");
-            return Err(Failure::Temporary(format!(
+            return Err(Failure::temporary(format!(
                 "this process has no handler for `{}`: add one with `Consumer::on`, or do not subscribe to these events",
                 message.event_type
             )));
@@ -210,7 +210,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let outcome = handling
             .instrument(span.handle())
             .await
-            .unwrap_or_else(|_| Err(Failure::Temporary("the handler has panicked".to_owned())));
+            .unwrap_or_else(|_| Err(Failure::temporary("the handler has panicked")));
         metrics::inbox(match outcome {
             Ok(Handled::Processed) => "inbox.processed",
             Ok(Handled::Duplicate) => "inbox.duplicate",
@@ -220,9 +220,9 @@ impl<DB: SqlDatabase> Consumer<DB> {
         match outcome {
             Ok(Handled::Processed) => span.record("processed"),
             Ok(Handled::Duplicate) => span.record("duplicate"),
-            Err(Failure::Permanent(_)) => span.record_failure("Permanent"),
-            Err(Failure::Temporary(_)) => span.record_failure("Temporary"),
-            Err(Failure::Outage(_)) => span.record_failure("Outage"),
+            Err(Failure::Permanent { .. }) => span.record_failure("Permanent"),
+            Err(Failure::Temporary { .. }) => span.record_failure("Temporary"),
+            Err(Failure::Outage { .. }) => span.record_failure("Outage"),
         }
         drop(span);
         self.inbox.purge_if_due().await;
@@ -238,8 +238,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let min_backoff = self.settings.min_backoff;
         let max_backoff = self.settings.max_backoff;
         match failure {
-            Failure::Outage(_) => return Some(clock::jittered(OUTAGE_BACKOFF)),
-            Failure::Temporary(_) if !self.handles(&message.event_type) => {
+            Failure::Outage { .. } => return Some(clock::jittered(OUTAGE_BACKOFF)),
+            Failure::Temporary { .. } if !self.handles(&message.event_type) => {
                 let waited = message.unhandled_for;
                 let backoff = clock::jittered(waited.max(min_backoff).min(MAX_UNHANDLED_BACKOFF));
                 message.unhandled_for += backoff;
@@ -249,7 +249,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         }
         message.unhandled_for = Duration::ZERO;
         let is_last = message.failures > self.settings.retry_limit;
-        (!is_last && matches!(failure, Failure::Temporary(_)))
+        (!is_last && matches!(failure, Failure::Temporary { .. }))
             .then(|| clock::backoff(min_backoff, max_backoff, message.failures))
     }
 
@@ -260,14 +260,14 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let run = async |tx| {
             has_begun = true;
             timeout(limit, call(tx)).await.unwrap_or_else(|_| {
-                Err(Failure::Temporary(format!(
+                Err(Failure::temporary(format!(
                     "the handler has taken longer than `handler_timeout`, which is {limit:?}"
                 )))
             })
         };
         match self.inbox.process(&message, run).await {
-            Err(Failure::Outage(reason)) if has_begun && self.is_last_outage(&message.id) => {
-                Err(Failure::Temporary(reason))
+            Err(Failure::Outage { reason }) if has_begun && self.is_last_outage(&message.id) => {
+                Err(Failure::temporary(reason))
             }
             Err(failure) => Err(failure),
             Ok(Some(())) => Ok(Handled::Processed),
@@ -318,7 +318,7 @@ fn read_json<E: Event + DeserializeOwned>(message: &Message) -> Result<E, Failur
             problem = format!("see line {}, column {}", error.line(), error.column());
         }
         let event_type = E::TYPE;
-        Failure::Permanent(format!(
+        Failure::permanent(format!(
             "the body is not a valid event `{event_type}`: {problem}"
         ))
     })

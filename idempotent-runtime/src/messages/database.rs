@@ -198,7 +198,7 @@ fn is_conflict(error: &sqlx::Error) -> bool {
 }
 
 fn outage(error: &sqlx::Error) -> Failure {
-    Failure::Outage(format!(
+    Failure::outage(format!(
         "{} ({})",
         SqlErrorKind::of(error).advice(),
         describe(error)

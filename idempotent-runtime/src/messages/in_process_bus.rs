@@ -111,10 +111,10 @@ impl<DB: SqlDatabase> Subscriber for Consumer<DB> {
             // permanent failure.
             match failure {
                 _ if self.count_failure(&mut message.clone(), &failure).is_none() => {
-                    Failure::Permanent(reason)
+                    Failure::permanent(reason)
                 }
-                Failure::Outage(_) => Failure::Outage(reason),
-                _ => Failure::Temporary(reason),
+                Failure::Outage { .. } => Failure::outage(reason),
+                _ => Failure::temporary(reason),
             }
         })
     }
@@ -159,13 +159,13 @@ impl InProcessBus {
         // The outcome that allows the most retries wins, so that no consumer misses the message.
         let outcome = outcomes.into_iter().max_by_key(|outcome| match outcome {
             Ok(()) => 0,
-            Err(Failure::Permanent(_)) => 1,
-            Err(Failure::Temporary(_)) => 2,
-            Err(Failure::Outage(_)) => 3,
+            Err(Failure::Permanent { .. }) => 1,
+            Err(Failure::Temporary { .. }) => 2,
+            Err(Failure::Outage { .. }) => 3,
         });
         outcome.unwrap_or_else(|| {
             let event_type = &message.event_type;
-            Err(Failure::Temporary(format!(
+            Err(Failure::temporary(format!(
                 "no consumer of the bus handles `{event_type}`"
             )))
         })
@@ -196,7 +196,7 @@ impl Publisher for InProcessBus {
         }
         let outcomes = deliveries.join_all().await;
         for outcome in &outcomes {
-            if let Err(Failure::Permanent(_)) = outcome {
+            if let Err(Failure::Permanent { .. }) = outcome {
                 metrics::inbox("inbox.dead_lettered");
             }
         }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     clock::{self, Instant},
     error::{Error, ErrorKind},
-    settings::{MessageBusSettings, Transport},
+    settings::{MessageBusSettings, Transport, in_bounds},
     store::{SqlDatabase, sql::TIMEOUT},
     transaction::{HandlerTransaction, Tx},
 };
@@ -173,10 +173,14 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// How long the id of a handled message is stored. Default 7 days. If the message is delivered
     /// again after this time, it takes effect a second time. This can happen if somebody moves an
     /// old dead letter back to the queue.
-    #[must_use]
-    pub fn retention(mut self, retention: Duration) -> Self {
-        self.retention = retention;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](ErrorKind::Configuration) unless the time is between 1 s and 100 years.
+    pub fn retention(mut self, retention: Duration) -> Result<Self, Error> {
+        let bounds = Duration::from_secs(1)..=Duration::from_hours(100 * 365 * 24);
+        self.retention = in_bounds("Inbox::retention", retention, bounds)?;
+        Ok(self)
     }
 
     /// Runs the handler and returns its value. If this message was handled before, returns `None`

@@ -153,7 +153,7 @@ pub(super) fn check_name(kind: &str, name: &str) -> Result<(), Failure> {
     } else {
         return Ok(());
     };
-    Err(Failure::Permanent(format!(
+    Err(Failure::permanent(format!(
         "the {kind} {problem}: use 1 to 255 bytes without control characters"
     )))
 }

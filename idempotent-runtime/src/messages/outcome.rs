@@ -24,28 +24,61 @@ pub type Outcome = Result<(), Failure>;
 /// fn check(order: &str) -> Outcome {
 ///     let number: u64 = order.parse()?; // a temporary failure, although a retry cannot help
 ///     if number == 0 {
-///         return Err(Failure::Permanent("order 0 does not exist".to_owned()));
+///         return Err(Failure::permanent("order 0 does not exist"));
 ///     }
 ///     Ok(())
 /// }
-/// assert!(matches!(check("tea"), Err(Failure::Temporary(_))));
+/// assert!(matches!(check("tea"), Err(Failure::Temporary { .. })));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Failure {
     /// A retry cannot help. The message becomes a dead letter.
-    Permanent(String),
+    #[non_exhaustive]
+    Permanent {
+        /// What went wrong.
+        reason: String,
+    },
     /// The message is redelivered after a backoff. After too many failures it becomes a dead
     /// letter.
-    Temporary(String),
+    #[non_exhaustive]
+    Temporary {
+        /// What went wrong.
+        reason: String,
+    },
     /// The database or the broker cannot be reached. The message is redelivered after a backoff,
     /// and this does not count as a failure. But the message may cause the outage itself. So if
     /// five outages happen while a [`Consumer`](super::Consumer) handles the same message, they
     /// count as one failure.
-    Outage(String),
+    #[non_exhaustive]
+    Outage {
+        /// What went wrong.
+        reason: String,
+    },
 }
 
 impl Failure {
+    /// Returns a [permanent](Self::Permanent) failure, which is not retried.
+    pub fn permanent(reason: impl Into<String>) -> Self {
+        Self::Permanent {
+            reason: reason.into(),
+        }
+    }
+
+    /// Returns a [temporary](Self::Temporary) failure, which is retried.
+    pub fn temporary(reason: impl Into<String>) -> Self {
+        Self::Temporary {
+            reason: reason.into(),
+        }
+    }
+
+    /// Returns an [outage](Self::Outage), which is retried without counting against the message.
+    pub fn outage(reason: impl Into<String>) -> Self {
+        Self::Outage {
+            reason: reason.into(),
+        }
+    }
+
     /// The first 1000 characters of the reason. They are stored with the failed message.
     pub(super) fn short_reason(&self) -> String {
         // RabbitMQ limits the total size of the headers of a message. PostgreSQL cannot store the
@@ -60,7 +93,8 @@ impl Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Permanent(reason) | Self::Temporary(reason) | Self::Outage(reason)) = self;
+        let (Self::Permanent { reason } | Self::Temporary { reason } | Self::Outage { reason }) =
+            self;
         f.write_str(reason)
     }
 }
@@ -71,11 +105,11 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
         let reason = describe(&*error);
         let mut database_errors = causes(&*error).filter_map(|error| error.downcast_ref());
         match database_errors.next() {
-            Some(error) if is_locked_file(error) => Self::Temporary(format!(
+            Some(error) if is_locked_file(error) => Self::temporary(format!(
                 "{reason}: only one transaction at a time can write to an SQLite file, and the handler already has a transaction. Write through the `Tx` of the handler"
             )),
-            Some(error) if is_outage(error) => Self::Outage(reason),
-            _ => Self::Temporary(reason),
+            Some(error) if is_outage(error) => Self::outage(reason),
+            _ => Self::temporary(reason),
         }
     }
 }

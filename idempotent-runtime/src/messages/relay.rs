@@ -135,13 +135,13 @@ pub trait Publisher: Send + Sync + 'static {
     /// # impl Kafka {
     /// fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
     ///     message.record_failure();
-    ///     let can_retry = matches!(failure, Failure::Temporary(_)) && message.failures() < 10;
+    ///     let can_retry = matches!(failure, Failure::Temporary { .. }) && message.failures() < 10;
     ///     can_retry.then_some(Duration::from_secs(5))
     /// }
     /// # }
     /// ```
     fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
-        if let Failure::Permanent(_) = failure {
+        if let Failure::Permanent { .. } = failure {
             return None;
         }
         message.record_failure();
@@ -421,11 +421,11 @@ impl<DB: SqlDatabase> Relay<DB> {
         let mut outcomes = published.unwrap_or_default();
         outcomes.resize_with(messages.len(), || {
             Err(batch_failure.clone().unwrap_or_else(|| {
-                Failure::Temporary("`Publisher::publish` has panicked, or has returned no outcome for this message".to_owned())
+                Failure::temporary("`Publisher::publish` has panicked, or has returned no outcome for this message")
             }))
         });
 
-        let is_outage = |outcome| matches!(outcome, &Err(Failure::Outage(_)));
+        let is_outage = |outcome| matches!(outcome, &Err(Failure::Outage { .. }));
         if !outcomes.iter().all(is_outage) {
             end_outage(&self.broker_outages);
         }
@@ -444,7 +444,7 @@ impl<DB: SqlDatabase> Relay<DB> {
         if !failed.is_empty() {
             self.write(WRITE_FAILURES, *lease, failed.into()).await;
         }
-        let outage = batch_failure.filter(|failure| matches!(failure, Failure::Outage(_)));
+        let outage = batch_failure.filter(|failure| matches!(failure, Failure::Outage { .. }));
         outage.map(|outage| count_outage(&self.broker_outages, &outage))
     }
 
@@ -453,7 +453,7 @@ impl<DB: SqlDatabase> Relay<DB> {
     fn failed_row(&self, id: i64, message: &Message, failure: &Failure) -> Json {
         let mut counted = message.clone();
         let backoff = match failure {
-            Failure::Outage(_) => Some(clock::jittered(MIN_BACKOFF)),
+            Failure::Outage { .. } => Some(clock::jittered(MIN_BACKOFF)),
             _ => self.publisher.count_failure(&mut counted, failure),
         };
         let is_first = message.failures == 0 && counted.failures == 1;
@@ -569,7 +569,7 @@ fn count_outage(outages: &AtomicU32, outage: &Failure) -> Duration {
 fn read(row: OutboxRow) -> (Message, Outcome) {
     let headers = serde_json::from_str(&row.headers);
     let checked = headers.as_ref().map(drop).map_err(|error| {
-        Failure::Permanent(format!("the headers are not a JSON list of pairs: {error}"))
+        Failure::permanent(format!("the headers are not a JSON list of pairs: {error}"))
     });
     let message = Message {
         headers: headers.unwrap_or_default(),

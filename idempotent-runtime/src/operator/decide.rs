@@ -40,12 +40,21 @@ pub enum Decision {
     /// and no further step runs. This is rejected while a call is in doubt.
     ///
     /// **Close first, then refund.** In the other order, a retry can ship on the refunded charge.
+    #[non_exhaustive]
     Close {
         /// The status of the response.
         status: StatusCode,
         /// The body, which is sent as `application/json`.
         json: Value,
     },
+}
+
+impl Decision {
+    /// Returns a decision to [close](Self::Close) the journal with this response.
+    #[must_use]
+    pub fn close(status: StatusCode, json: Value) -> Self {
+        Self::Close { status, json }
+    }
 }
 
 impl IdempotencyRuntime {

@@ -26,11 +26,11 @@ on_both! {
 }
 
 fn temporary() -> Outcome {
-    Err(Failure::Temporary("no queue".to_owned()))
+    Err(Failure::temporary("no queue"))
 }
 
 fn permanent() -> Outcome {
-    Err(Failure::Permanent(SCRIPT.to_owned()))
+    Err(Failure::permanent(SCRIPT))
 }
 
 async fn failed_events_are_listed_with_their_escaped_error_and_without_their_payload<

@@ -28,6 +28,8 @@ pub(crate) trait Broker: Sized {
     const SUBSCRIBE: &[u8];
     /// A part of the reason why a message that no queue receives is not published.
     const UNROUTABLE: &str;
+    /// True if the client library can send the rest of a batch on a new connection.
+    const RESUMES_BATCH: bool = false;
 
     async fn new() -> Self;
     /// Uses a server that the test may restart.
@@ -171,7 +173,7 @@ pub(crate) async fn publish<const N: usize>(
 }
 
 pub(crate) fn is_temporary(outcome: &Outcome) -> bool {
-    matches!(outcome, Err(Failure::Temporary(_)))
+    matches!(outcome, Err(Failure::Temporary { .. }))
 }
 
 /// A proxy in front of the server at this address, and the address of the proxy.

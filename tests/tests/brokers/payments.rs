@@ -145,7 +145,7 @@ macro_rules! payments {
                         let count: i64 = count.bind(&paid.item).fetch_one(&mut *tx).await?;
                         assert!(count > 0, "the transaction does not see its own row");
                         if paid.rejects {
-                            return Err(Failure::Permanent("nobody ordered this".to_owned()));
+                            return Err(Failure::permanent("nobody ordered this"));
                         }
                         if paid.breaks {
                             let error = std::io::ErrorKind::UnexpectedEof;

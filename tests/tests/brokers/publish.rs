@@ -64,9 +64,9 @@ async fn an_invalid_message_does_not_stop_the_others<B: Broker>() {
             &*outcomes,
             [
                 Ok(()),
-                Err(Failure::Permanent(_)),
+                Err(Failure::Permanent { .. }),
                 Ok(()),
-                Err(Failure::Temporary(_))
+                Err(Failure::Temporary { .. })
             ]
         ),
         "{outcomes:?}"
@@ -90,9 +90,8 @@ async fn a_message_without_a_confirmation_is_not_published<B: Broker>() {
         let outcomes = publisher.publish(&batch).await;
         if let Ok(outcomes) = outcomes {
             assert!(outcomes[0].is_err(), "{then:?}: {outcomes:?}");
-            // The client of NATS can reconnect during a batch, and then get a real confirmation.
-            let has_reconnected = proxy.connections() > connections;
-            assert!(outcomes[1].is_err() || has_reconnected, "{then:?}");
+            let has_resumed = B::RESUMES_BATCH && proxy.connections() > connections;
+            assert!(outcomes[1].is_err() || has_resumed, "{then:?}");
         }
         assert!(start.elapsed() < Duration::from_secs(10), "{then:?}");
         assert_eq!(publish(&publisher, ["paid"]).await, [Ok(())], "{then:?}");

@@ -37,7 +37,7 @@ async fn a_lost_answer_is_sent_again_and_the_work_is_done_once() {
         proxy.lose_replies(2, then);
         let response = client.post(&url).body("0").send().await.unwrap();
         assert_eq!((response.status().as_u16(), response.attempts()), (201, 3));
-        assert!(response.replayed());
+        assert!(response.is_replay());
         assert_eq!(response.text().await.unwrap(), format!("run {}", order + 1));
     }
     assert_eq!(runs.count(), 2, "one each");
@@ -51,7 +51,7 @@ async fn a_slow_handler_is_retried_until_it_has_finished() {
     let client = client(quick().timeout(millis(300)));
     let response = client.post(&url).body("1000").send().await.unwrap();
     assert_eq!(response.status().as_u16(), 201);
-    assert!(response.replayed());
+    assert!(response.is_replay());
     assert!(response.attempts() > 2, "the others got a 409");
     assert_eq!(runs.count(), 1);
 }
@@ -64,7 +64,7 @@ async fn a_response_that_was_not_recorded_is_not_retried() {
     proxy.lose_replies(1, Then::Close);
     let response = client(quick()).post(&url).body("0").send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 2));
-    assert!(response.settled());
+    assert!(response.is_final());
     assert_eq!(runs.count(), 1);
 }
 
@@ -85,7 +85,7 @@ async fn a_recorded_error_is_final() {
     let url = run(InMemory::shared().on(app.with_state(runs.clone()))).await;
     let response = client(quick()).post(url).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (502, 2));
-    assert!(response.replayed() && response.settled());
+    assert!(response.is_replay() && response.is_final());
     assert_eq!(response.text().await.unwrap(), "declined 1");
     assert_eq!(runs.count(), 1);
 }
@@ -103,6 +103,6 @@ async fn a_service_that_is_not_set_up_is_not_retried() {
     for app in [bare(), bare().layer(Extension(runtime))] {
         let response = client(quick()).post(run(app).await).send().await.unwrap();
         assert_eq!((response.status().as_u16(), response.attempts()), (500, 1));
-        assert!(!response.settled(), "somebody can set up the service");
+        assert!(!response.is_final(), "somebody can set up the service");
     }
 }

@@ -32,7 +32,7 @@ async fn a_new_process_gets_the_answer_to_the_request_of_a_dead_one() {
 
     let intent: Intent = serde_json::from_str(&stored).unwrap();
     let response = client(quick()).send(&intent).await.unwrap();
-    assert!(response.replayed() && response.settled());
+    assert!(response.is_replay() && response.is_final());
     assert_eq!(response.text().await.unwrap(), "run 1");
     assert_eq!(runs.count(), 1);
 }

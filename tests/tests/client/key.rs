@@ -21,7 +21,7 @@ async fn all_attempts_of_a_call_have_one_key_and_each_call_its_own() {
         server.follow(script.clone());
         let response = client.post(server.url()).body("tea").send().await.unwrap();
         assert_eq!((response.status().as_u16(), response.attempts()), (201, 4));
-        assert!(response.settled() && !response.replayed());
+        assert!(response.is_final() && !response.is_replay());
 
         let seen = server.seen();
         assert_eq!(seen.len(), 4);

@@ -21,7 +21,7 @@ async fn the_answer_to_the_last_attempt_is_returned() {
         .await
         .unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (503, 3));
-    assert!(!response.settled(), "another call may succeed");
+    assert!(!response.is_final(), "another call may succeed");
     assert_eq!(server.seen().len(), 3);
 }
 
@@ -31,7 +31,7 @@ async fn the_deadline_is_for_all_attempts_together() {
     let start = Instant::now();
     let patient = client(quick().deadline(millis(300)));
     match patient.post(server.url()).send().await {
-        Ok(response) => assert!(!response.settled()),
+        Ok(response) => assert!(!response.is_final()),
         // The last attempt had too little time.
         Err(error) => assert!(error.is_timeout(), "{error:?}"),
     }
@@ -57,7 +57,7 @@ async fn the_last_answer_is_returned_if_another_attempt_has_no_time() {
     let client = client(quick().deadline(millis(1150)));
     let response = client.post(url).send().await.unwrap();
     assert_eq!(response.status().as_u16(), 503);
-    assert!(response.attempts() > 1 && !response.settled());
+    assert!(response.attempts() > 1 && !response.is_final());
 }
 
 #[tokio::test]
@@ -111,9 +111,9 @@ async fn a_server_that_cannot_be_reached_is_retried() {
 fn a_setting_out_of_bounds_is_an_error() {
     for (name, result) in [
         ("attempts", quick().attempts(0)),
-        ("first", quick().backoff(Duration::ZERO, millis(5))),
-        ("longest", quick().backoff(millis(5), millis(4))),
-        ("longest", quick().backoff(millis(5), Duration::MAX)),
+        ("min", quick().backoff(Duration::ZERO, millis(5))),
+        ("max", quick().backoff(millis(5), millis(4))),
+        ("max", quick().backoff(millis(5), Duration::MAX)),
     ] {
         assert!(result.unwrap_err().to_string().contains(name));
     }

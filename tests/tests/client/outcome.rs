@@ -23,7 +23,7 @@ async fn a_request_that_is_still_in_progress_is_retried() {
     let client = client(quick().timeout(millis(200)));
     let response = client.post(server.url()).body("tea").send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (201, 4));
-    assert!(response.replayed() && response.settled());
+    assert!(response.is_replay() && response.is_final());
     let seen = server.seen();
     assert!(seen.iter().all(|attempt| attempt.key() == seen[0].key()));
 
@@ -34,7 +34,7 @@ async fn a_request_that_is_still_in_progress_is_retried() {
             (response.status().as_u16(), response.attempts()),
             (rejection, 1)
         );
-        assert!(response.settled());
+        assert!(response.is_final());
     }
 }
 
@@ -54,18 +54,18 @@ async fn a_plain_409_is_retried_while_the_server_may_work_on_a_lost_attempt() {
     let client = client(quick().attempts(3).unwrap());
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 3));
-    assert!(!response.settled(), "the server may still work");
+    assert!(!response.is_final(), "the server may still work");
     // After the time of one attempt the server has finished, so this 409 is the result.
     let hasty = self::client(quick().timeout(millis(100)));
     server.follow([Act::Close, status(409)]);
     let response = hasty.post(server.url()).send().await.unwrap();
     assert_eq!(response.status(), 409);
-    assert!(response.settled() && response.attempts() > 2);
+    assert!(response.is_final() && response.attempts() > 2);
     // A 503 says that the server does not work on the request.
     server.follow([status(503), status(409)]);
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 2));
-    assert!(response.settled());
+    assert!(response.is_final());
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn only_answers_that_may_change_are_retried() {
         server.follow([answer, status(201)]);
         let response = client.post(server.url()).send().await.unwrap();
         assert_eq!(response.attempts(), 1 + u32::from(again), "{what}");
-        assert!(response.settled(), "{what}");
+        assert!(response.is_final(), "{what}");
     }
 }
 
@@ -126,13 +126,13 @@ async fn a_request_that_was_not_handled_is_not_settled() {
         let server = Server::new([answer]).await;
         let response = client(quick()).post(server.url()).send().await.unwrap();
         assert_eq!(response.attempts(), 1, "{what}");
-        assert!(!response.settled(), "{what}");
+        assert!(!response.is_final(), "{what}");
     }
 }
 
 #[tokio::test]
 async fn an_unfinished_request_is_neither_retried_nor_settled() {
-    for (code, name, retry, is_settled) in [
+    for (code, name, retry, is_final) in [
         (409, "outcome-unknown", Some("same-key"), false),
         (409, "outcome-unknown", Some("new-key"), false),
         (409, "outcome-unknown", Some("never"), false),
@@ -148,7 +148,7 @@ async fn an_unfinished_request_is_neither_retried_nor_settled() {
         let server = Server::new([Act::Answer(code, headers, body.to_string()), status(201)]).await;
         let response = client(quick()).post(server.url()).send().await.unwrap();
         assert_eq!(response.attempts(), 1, "{code} {body}");
-        assert_eq!(response.settled(), is_settled, "{code} {body}");
+        assert_eq!(response.is_final(), is_final, "{code} {body}");
     }
 }
 
@@ -157,11 +157,11 @@ async fn a_response_that_is_marked_as_unfinished_is_not_settled() {
     for code in [200, 400, 402, 404, 422] {
         let marked = with(code, "x-idempotent-unfinished: true");
         let server = Server::new([marked, status(code)]).await;
-        for is_settled in [false, true] {
+        for is_final in [false, true] {
             let response = client(quick()).post(server.url()).send().await.unwrap();
             assert_eq!(
-                (response.attempts(), response.settled()),
-                (1, is_settled),
+                (response.attempts(), response.is_final()),
+                (1, is_final),
                 "{code}"
             );
         }
@@ -177,7 +177,8 @@ async fn an_unfinished_request_is_retried_after_a_temporary_failure() {
     ])
     .await;
     let response = client(quick()).post(server.url()).send().await.unwrap();
-    assert_eq!((response.attempts(), response.settled()), (3, true));
+    assert_eq!(response.attempts(), 3);
+    assert!(response.is_final());
 }
 
 /// Some servers record errors too, and send the same one for each attempt.
@@ -191,7 +192,7 @@ async fn a_replayed_error_is_final() {
             (response.status().as_u16(), response.attempts()),
             (rejection, 2)
         );
-        assert!(response.replayed() && response.settled(), "{rejection}");
+        assert!(response.is_replay() && response.is_final(), "{rejection}");
     }
 }
 
@@ -208,9 +209,9 @@ async fn without_the_middleware_the_status_and_headers_count() {
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     let server = Server::new([with(201, "x-idempotent-replay: true"), status(503)]).await;
     let replay = http.post(server.url()).send().await.unwrap();
-    assert!(replay.replayed() && replay.settled());
+    assert!(replay.is_replay() && replay.is_final());
     let rejection = http.post(server.url()).send().await.unwrap();
-    assert!(!rejection.replayed() && !rejection.settled());
+    assert!(!rejection.is_replay() && !rejection.is_final());
     assert_eq!(rejection.attempts(), 1);
 }
 
@@ -228,7 +229,7 @@ async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
     for moved in [307, 308] {
         let server = Server::new([with(moved, "location: /new"), status(201)]).await;
         let request = client.post(server.url()).body("tea");
-        assert!(request.send().await.unwrap().settled());
+        assert!(request.send().await.unwrap().is_final());
         let seen = server.seen();
         assert_eq!(seen[1].line, "POST /new HTTP/1.1");
         assert_eq!(
@@ -239,7 +240,7 @@ async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
     let server = Server::new([with(301, "location: /new"), status(200)]).await;
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!(response.status(), 301);
-    assert!(!response.settled());
+    assert!(!response.is_final());
     assert_eq!(server.seen().len(), 1);
 }
 
@@ -263,6 +264,6 @@ async fn the_client_does_what_a_problem_says() {
         let server = Server::new([problem(status, retry), self::status(201)]).await;
         let response = client(quick()).post(server.url()).send().await.unwrap();
         assert_eq!(response.attempts(), attempts, "{status} {retry}");
-        assert!(response.settled());
+        assert!(response.is_final());
     }
 }

@@ -117,7 +117,8 @@ async fn the_memory_of_waiting_responses_is_limited() {
         for n in 0..100 {
             let reply = send(&one, keyed("/", &format!("k{n}"), "")).await;
             if reply.status == 201 {
-                assert_eq!((reply.is_replay(), reply.body.len()), (true, MIB));
+                assert!(reply.is_replay());
+                assert_eq!(reply.body.len(), MIB);
                 replayed += 1;
             } else {
                 assert_eq!(reply.problem(), "urn:idempotency:response-unavailable");

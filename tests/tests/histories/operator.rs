@@ -71,10 +71,7 @@ impl Operator {
         let decision = match step.map(|step| &step.provider_key) {
             Some(Some(key)) if providers.had_effect(key) => Decision::StepResult(true.into()),
             Some(_) => Decision::NoEffect,
-            None => Decision::Close {
-                status: StatusCode::GONE,
-                json: Value::Null,
-            },
+            None => Decision::close(StatusCode::GONE, Value::Null),
         };
         self.process
             .log(format_args!("reads the journal and plans {decision:?}"));

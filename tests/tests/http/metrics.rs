@@ -194,13 +194,8 @@ fn running_requests_and_waiting_times_are_measured() {
         tokio::time::sleep(Duration::from_millis(500)).await;
         assert_eq!(seen.get("idempotency.in_flight"), 1.0);
         let second = spawn();
-        assert_eq!(
-            (
-                first.await.unwrap().is_replay(),
-                second.await.unwrap().is_replay()
-            ),
-            (false, true)
-        );
+        assert!(!first.await.unwrap().is_replay());
+        assert!(second.await.unwrap().is_replay());
         assert_eq!(seen.get("idempotency.in_flight"), 0.0);
         let waited = seen.get("idempotency.wait{route=/}");
         assert!((1.5..1.6).contains(&waited), "{waited} seconds");

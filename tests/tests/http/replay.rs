@@ -50,10 +50,9 @@ async fn a_replay_has_the_status_and_body_of_the_first_response() {
     for code in ["200", "201", "202", "204", "206"] {
         let first = send(&app, keyed("/", code, code)).await;
         let again = send(&app, keyed("/", code, code)).await;
-        assert_eq!(
-            (first.status.as_str(), again.status, again.is_replay()),
-            (code, first.status, true)
-        );
+        assert_eq!(first.status.as_str(), code);
+        assert_eq!(again.status, first.status);
+        assert!(again.is_replay());
         assert_eq!(first.body, again.body);
         if code == "204" {
             assert!(
@@ -194,13 +193,8 @@ async fn a_replay_is_compressed_for_the_client_that_gets_it() {
         request
     };
     let first = send(&app, with("gzip")).await;
-    assert_eq!(
-        (
-            first.is_replay(),
-            first.headers["content-encoding"].as_bytes()
-        ),
-        (false, &b"gzip"[..])
-    );
+    assert!(!first.is_replay());
+    assert_eq!(first.headers["content-encoding"].as_bytes(), &b"gzip"[..]);
     let plain = send(&app, with("identity")).await;
     assert!(plain.is_replay() && !plain.headers.contains_key("content-encoding"));
     assert_eq!(
@@ -208,13 +202,8 @@ async fn a_replay_is_compressed_for_the_client_that_gets_it() {
         1
     );
     let again = send(&app, with("gzip")).await;
-    assert_eq!(
-        (
-            again.is_replay(),
-            again.headers["content-encoding"].as_bytes()
-        ),
-        (true, &b"gzip"[..])
-    );
+    assert!(again.is_replay());
+    assert_eq!(again.headers["content-encoding"].as_bytes(), &b"gzip"[..]);
     assert_eq!(again.body, first.body);
     assert_eq!(runs.count(), 1);
 }

@@ -90,7 +90,7 @@ impl Publisher for Broker {
             })
             .collect();
         match &outcomes[0] {
-            Err(outage @ Failure::Outage(_)) if outcomes.iter().all(Result::is_err) => {
+            Err(outage @ Failure::Outage { .. }) if outcomes.iter().all(Result::is_err) => {
                 Err(outage.clone())
             }
             _ => Ok(outcomes),

@@ -47,7 +47,7 @@ async fn billing<DB: TestDatabase>(shop: &Shop<DB>) -> Consumer<DB> {
             DB::write(&mut tx, &placed.item).await?;
             match &*placed.item {
                 "sold out" => Err("no tea".into()),
-                "unknown" => Err(Failure::Permanent("no such tea".to_owned())),
+                "unknown" => Err(Failure::permanent("no such tea")),
                 "boom" => panic!("boom"),
                 _ => Ok(()),
             }
@@ -103,7 +103,7 @@ async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB
     ] {
         let failure = billing.deliver(&message).await.unwrap_err();
         assert_eq!(
-            matches!(failure, Failure::Permanent(_)),
+            matches!(failure, Failure::Permanent { .. }),
             is_permanent,
             "{failure:?}"
         );
@@ -135,7 +135,9 @@ async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(shop: Shop<D
     let message = Message::from_event(&order("tea")).unwrap();
     let late = slow(&shop.pool, 60_000, Arc::default()).await;
     match late.deliver(&message).await {
-        Err(Failure::Temporary(why)) => assert!(why.contains("`handler_timeout`"), "{why}"),
+        Err(Failure::Temporary { reason: why, .. }) => {
+            assert!(why.contains("`handler_timeout`"), "{why}");
+        }
         other => panic!("{other:?}"),
     }
     assert_eq!(shop.effects("tea").await, 0);
@@ -165,7 +167,11 @@ async fn a_consumer_forgets_old_messages<DB: TestDatabase>(shop: Shop<DB>) {
         .await
         .unwrap();
     sleep(Duration::from_millis(3100)).await;
-    let inbox = shop.inbox().await.retention(Duration::from_secs(3));
+    let inbox = shop
+        .inbox()
+        .await
+        .retention(Duration::from_secs(3))
+        .unwrap();
     let next = Consumer::new(inbox, MessageBusSettings::default()).unwrap();
     let next = next.on(async |_: Delivery<OrderPlaced>, _| Ok(()));
     next.deliver(&Message::from_event(&order("new")).unwrap())
@@ -229,7 +235,7 @@ async fn a_statement_with_too_few_values_is_no_outage() {
         .deliver(&Message::from_event(&order("tea")).unwrap())
         .await;
     assert!(
-        matches!(delivered, Err(Failure::Temporary(_))),
+        matches!(delivered, Err(Failure::Temporary { .. })),
         "{delivered:?}"
     );
 }
@@ -256,7 +262,7 @@ async fn a_write_through_another_connection_to_the_file_is_an_error_that_names_t
         .deliver(&Message::from_event(&order("tea")).unwrap())
         .await
     {
-        Err(Failure::Temporary(why)) => assert!(why.contains("`Tx`"), "{why}"),
+        Err(Failure::Temporary { reason: why, .. }) => assert!(why.contains("`Tx`"), "{why}"),
         other => panic!("{other:?}"),
     }
 }
@@ -267,8 +273,8 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
     let billing = billing(&shop).await;
     let mut message = Message::from_event(&order("tea")).unwrap();
     let (failed, outage) = (
-        Failure::Temporary(String::new()),
-        Failure::Outage(String::new()),
+        Failure::temporary(String::new()),
+        Failure::outage(String::new()),
     );
     for longest in [1, 2, 4, 8, 16] {
         assert!(
@@ -286,7 +292,7 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
 
     let mut permanent = Message::from_event(&order("tea")).unwrap();
     assert_eq!(
-        billing.count_failure(&mut permanent, &Failure::Permanent(String::new())),
+        billing.count_failure(&mut permanent, &Failure::permanent(String::new())),
         None
     );
 
@@ -314,7 +320,7 @@ async fn two_handlers_for_one_type_of_event_are_an_error() {
         .deliver(&Message::from_event(&order("tea")).unwrap())
         .await
     {
-        Err(Failure::Outage(why)) => {
+        Err(Failure::Outage { reason: why, .. }) => {
             assert!(why.contains("two handlers for `order.shipped`"), "{why}");
         }
         other => panic!("{other:?}"),

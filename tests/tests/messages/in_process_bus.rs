@@ -206,7 +206,10 @@ async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(shop: Sh
     let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 1).await);
     let message = Message::from_event(&order("tea")).unwrap();
     let failed = bus.publish(&message).await;
-    assert!(matches!(failed, Err(Failure::Temporary(_))), "{failed:?}");
+    assert!(
+        matches!(failed, Err(Failure::Temporary { .. })),
+        "{failed:?}"
+    );
     assert_eq!(bus.publish(&message).await, Ok(()));
     assert_eq!(bus.publish(&message).await, Ok(()));
     assert_eq!(shop.effects("mail tea").await, 1);

@@ -34,6 +34,8 @@ on_both! {
     a_missing_table_is_an_error_at_the_start
 }
 
+const MIN_RETENTION: Duration = Duration::from_secs(1);
+
 fn placed(id: &str) -> Message {
     Message::new(id, "order.placed", "{}")
 }
@@ -90,7 +92,7 @@ async fn a_handler_that_fails_or_is_dropped_leaves_nothing<DB: TestDatabase>(sho
         DB::write(&mut tx, "tea").await.unwrap();
         Err::<(), _>("no tea")
     });
-    assert_eq!(failed.await, Err(Failure::Temporary("no tea".to_owned())));
+    assert_eq!(failed.await, Err(Failure::temporary("no tea")));
     let message = placed("1");
     let slow = inbox.process(&message, async |mut tx| {
         DB::write(&mut tx, "tea").await.unwrap();
@@ -176,7 +178,7 @@ async fn a_handler_that_ends_its_transaction_has_failed<DB: TestDatabase>(shop: 
             DB::write(&mut tx, end).await?;
             DB::run(&mut tx, end).await
         });
-        assert!(matches!(ended.await, Err(Failure::Temporary(_))));
+        assert!(matches!(ended.await, Err(Failure::Temporary { .. })));
         assert_eq!(shop.effects(end).await, effects);
         // After COMMIT the message counts as handled.
         assert_eq!(handle(&inbox, end).await, effects == 0);
@@ -191,7 +193,9 @@ async fn a_tx_that_outlives_its_handler_is_rolled_back<DB: TestDatabase>(shop: S
         DB::write(&mut tx, "tea").await?;
         Ok::<_, sqlx::Error>(tx)
     });
-    assert!(matches!(held.await, Err(Failure::Temporary(why)) if why.contains("`Tx`")));
+    assert!(
+        matches!(held.await, Err(Failure::Temporary { reason: why, .. }) if why.contains("`Tx`"))
+    );
     assert_eq!(shop.effects("tea").await, 0);
     later_messages_are_handled(&shop).await;
 }
@@ -249,15 +253,22 @@ async fn old_messages_are_forgotten<DB: TestDatabase>(shop: Shop<DB>) {
         handle(&inbox, id).await;
     }
     assert_eq!(inbox.purge().await, Ok(0));
-    sleep(Duration::from_millis(100)).await;
-    let short = Duration::from_millis(50);
+    sleep(2 * MIN_RETENTION).await;
     let mail = Inbox::new(shop.pool.clone(), "mail").await.unwrap();
     assert_eq!(
-        mail.retention(short).purge().await,
+        mail.retention(MIN_RETENTION).unwrap().purge().await,
         Ok(0),
         "they belong to another consumer"
     );
-    assert_eq!(shop.inbox().await.retention(short).purge().await, Ok(3));
+    assert_eq!(
+        shop.inbox()
+            .await
+            .retention(MIN_RETENTION)
+            .unwrap()
+            .purge()
+            .await,
+        Ok(3)
+    );
     assert!(handle(&inbox, "1").await);
 }
 
@@ -283,7 +294,7 @@ async fn a_message_without_a_valid_id_is_rejected() {
         ("a\nb", "control characters"),
     ] {
         match inbox.try_begin(&placed(id)).await {
-            Err(Failure::Permanent(why)) => assert!(why.contains(problem), "{why}"),
+            Err(Failure::Permanent { reason: why, .. }) => assert!(why.contains(problem), "{why}"),
             other => panic!("{id:?}: {other:?}"),
         }
     }
@@ -309,7 +320,8 @@ async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     Inbox::migrate(&shop.pool).await.unwrap();
     let mail = Inbox::new(shop.pool.clone(), "mail").await.unwrap();
     assert!(handle(&shop.inbox().await, "1").await && handle(&mail, "1").await);
-    let billing = shop.inbox().await.retention(Duration::ZERO);
+    let billing = shop.inbox().await.retention(MIN_RETENTION).unwrap();
+    sleep(2 * MIN_RETENTION).await;
     assert_eq!(billing.purge().await, Ok(1));
     assert!(!handle(&mail, "1").await);
 }
@@ -352,9 +364,17 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
     let schema = Inbox::<Sqlite>::SCHEMA.replace("\n);", "\n) WITHOUT ROWID;");
     let create = AssertSqlSafe(format!("DROP TABLE inbox_messages; {schema}"));
     sqlx::raw_sql(create).execute(&shop.pool).await.unwrap();
-    let inbox = shop.inbox().await.retention(Duration::ZERO);
+    let inbox = shop.inbox().await.retention(MIN_RETENTION).unwrap();
     handle(&inbox, "1").await;
+    sleep(2 * MIN_RETENTION).await;
     assert_eq!(inbox.purge().await, Ok(1));
+}
+
+#[tokio::test]
+async fn a_retention_of_zero_is_rejected() {
+    let shop = Shop::sqlite().await;
+    let error = shop.inbox().await.retention(Duration::ZERO).unwrap_err();
+    assert!(error.to_string().contains("`Inbox::retention`"), "{error}");
 }
 
 /// The connection must not be used again, because the next command would read an answer to this

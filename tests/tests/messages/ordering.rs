@@ -31,8 +31,8 @@ on_both! {
 async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(shop: Shop<DB>) {
     let tries = AtomicU32::new(0);
     let broker = Broker::answering(move |_| match tries.fetch_add(1, Ordering::Relaxed) % 11 {
-        3 => Err(Failure::Outage("away".to_owned())),
-        7 => Err(Failure::Temporary("no queue".to_owned())),
+        3 => Err(Failure::outage("away")),
+        7 => Err(Failure::temporary("no queue")),
         _ => Ok(()),
     });
     let messages = (0..10).flat_map(|number| {
@@ -66,7 +66,7 @@ async fn a_failure_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: S
     let begun = Instant::now();
     let broker = Broker::answering(move |message| {
         if &message.body[..] == b"a1" && begun.elapsed() < Duration::from_secs(2) {
-            return Err(Failure::Temporary("no queue".to_owned()));
+            return Err(Failure::temporary("no queue"));
         }
         Ok(())
     });
@@ -82,7 +82,7 @@ async fn a_failure_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: S
 async fn a_dead_letter_delays_nothing<DB: TestDatabase>(shop: Shop<DB>) {
     let broker = Broker::answering(|message| {
         if &message.body[..] == b"a1" {
-            return Err(Failure::Permanent("never".to_owned()));
+            return Err(Failure::permanent("never"));
         }
         Ok(())
     });

@@ -30,7 +30,7 @@ fn down_for(time: Duration) -> Broker {
     let begun = Instant::now();
     Broker::answering(move |_| {
         if begun.elapsed() < time {
-            return Err(Failure::Outage("connection refused".to_owned()));
+            return Err(Failure::outage("connection refused"));
         }
         Ok(())
     })
@@ -86,9 +86,9 @@ async fn each_outage_is_logged() {
     let broker = Broker::answering(move |message| {
         Err(
             match (&message.body[..], attempts.fetch_add(1, Ordering::Relaxed)) {
-                (b"large", 0) => Failure::Outage("the first outage".to_owned()),
-                (b"large", _) => Failure::Permanent("too large".to_owned()),
-                _ => Failure::Outage("the second outage".to_owned()),
+                (b"large", 0) => Failure::outage("the first outage"),
+                (b"large", _) => Failure::permanent("too large"),
+                _ => Failure::outage("the second outage"),
             },
         )
     });
@@ -174,7 +174,7 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     shop: Shop<DB>,
 ) {
     let broker = Broker::answering(|message| match &message.body[..] {
-        b"failed" => Err(Failure::Temporary("not yet".to_owned())),
+        b"failed" => Err(Failure::temporary("not yet")),
         _ => Ok(()),
     });
     let broker = broker.slow(Duration::from_mins(10)).only_for("in work");

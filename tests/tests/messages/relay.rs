@@ -140,7 +140,7 @@ async fn a_message_that_no_queue_receives_is_published_again_later<DB: TestDatab
     let begun = Instant::now();
     let broker = Broker::answering(move |message| {
         if &message.body[..] == b"odd" && begun.elapsed() < Duration::from_secs(3) {
-            return Err(Failure::Temporary("no queue".to_owned()));
+            return Err(Failure::temporary("no queue"));
         }
         Ok(())
     });
@@ -162,7 +162,7 @@ async fn a_message_that_is_never_accepted_is_a_dead_letter<DB: TestDatabase>(sho
     let broker = Broker::answering(|message| {
         if &message.body[..] == b"large" {
             // No database can store the character NUL.
-            return Err(Failure::Permanent("too \0large".to_owned()));
+            return Err(Failure::permanent("too \0large"));
         }
         Ok(())
     });
@@ -346,7 +346,7 @@ fn messages_are_counted() {
             let shop = Shop::sqlite().await;
             let broker = Broker::answering(|message| {
                 if &message.body[..] == b"0" {
-                    return Err(Failure::Temporary("no queue".to_owned()));
+                    return Err(Failure::temporary("no queue"));
                 }
                 Ok(())
             });

@@ -27,7 +27,7 @@ async fn a_lost_connection_is_an_outage_and_no_failure_of_a_message() {
         .unwrap_err();
     let in_savepoint = TransactionError::Transaction(error.clone());
     for failure in [Failure::from(error), Failure::from(in_savepoint)] {
-        assert!(matches!(failure, Failure::Outage(_)), "{failure:?}");
+        assert!(matches!(failure, Failure::Outage { .. }), "{failure:?}");
     }
 }
 

@@ -190,7 +190,7 @@ async fn a_dead_connection_leaves_the_pool_after_its_transaction() {
         Ok::<_, Infallible>(())
     });
     let failure = processed.await.unwrap_err();
-    assert!(matches!(failure, Failure::Outage(_)), "{failure}");
+    assert!(matches!(failure, Failure::Outage { .. }), "{failure}");
     timeout(SECOND * 5, pool.acquire())
         .await
         .expect("the pool has a free place")

@@ -43,7 +43,7 @@ async fn pay(replica: &Replica, amount: u32) -> End {
     let response = client.send(&intent).await.unwrap();
     server.abort();
     let status = response.status().as_u16();
-    if response.settled() {
+    if response.is_final() {
         End::Settled(status)
     } else {
         End::Unsettled(status)

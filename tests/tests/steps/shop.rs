@@ -341,10 +341,7 @@ impl Replica {
 
 /// The decision to close a journal with a 410.
 pub(crate) fn cancel() -> Decision {
-    Decision::Close {
-        status: StatusCode::GONE,
-        json: json!("cancelled"),
-    }
+    Decision::close(StatusCode::GONE, json!("cancelled"))
 }
 
 /// The status, followed by `replay`, `unfinished` or the name of a problem. The `retry` field of a

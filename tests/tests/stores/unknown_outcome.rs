@@ -87,10 +87,7 @@ pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: 
     let kept = two.runtime.forget(None, ROUTE, "k").await.unwrap();
     assert_eq!(kept, withheld);
 
-    let paid = Decision::Close {
-        status: StatusCode::CREATED,
-        json: json!({ "payment": 7 }),
-    };
+    let paid = Decision::close(StatusCode::CREATED, json!({ "payment": 7 }));
     let journal = decide(&two, ROUTE, paid.clone()).await;
     let age = journal
         .opened_at
@@ -133,10 +130,7 @@ pub(crate) async fn the_outcome_of_a_dead_replica_can_be_decided(service: Servic
         living.send("/unknown", "tea").await.problem(),
         "urn:idempotency:outcome-unknown"
     );
-    let paid = Decision::Close {
-        status: StatusCode::CREATED,
-        json: json!(7),
-    };
+    let paid = Decision::close(StatusCode::CREATED, json!(7));
     decide(&living, "POST /unknown", paid).await;
     let reply = living.send("/unknown", "tea").await;
     reply.assert_replayed(201);

@@ -52,7 +52,7 @@ impl Connection {
         drop(rustls::crypto::ring::default_provider().install_default());
         let client = Box::pin(self.options.clone().connect(self.servers.clone()))
             .await
-            .map_err(|error| Failure::Outage(format!("NATS cannot be reached: {error}")))?;
+            .map_err(|error| Failure::outage(format!("NATS cannot be reached: {error}")))?;
         Ok(open.insert(jetstream::new(client)).clone())
     }
 

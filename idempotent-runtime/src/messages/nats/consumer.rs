@@ -282,7 +282,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         loop {
             let begun = clock::now();
             let Err(error) = self.consume(subscription, &permits, failures).await;
-            if let Failure::Permanent(reason) = error {
+            if let Failure::Permanent { reason } = error {
                 return Err(Error::new(ErrorKind::Configuration, reason));
             }
             self.nats.connection.discard();
@@ -395,7 +395,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         let deliveries = received.earlier_deliveries;
         // The setting `max_deliver` of NATS would skip the message without making a dead letter.
         if deliveries >= DELIVERY_LIMIT {
-            let failure = Failure::Permanent(format!(
+            let failure = Failure::permanent(format!(
                 "the message was delivered {deliveries} times without an acknowledgement: its handler may crash the process"
             ));
             return Err(FailedDelivery {
@@ -430,7 +430,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         } = &self.nats;
         let jetstream = connection.jetstream().await?;
         let stored = send(connection, &jetstream, received.copy(name, failed)).await;
-        if let Err(Failure::Temporary(_)) = stored {
+        if let Err(Failure::Temporary { .. }) = stored {
             // Somebody may have deleted the stream. The next delivery needs it.
             drop(declare_failure_streams(&jetstream, name).await);
         }

@@ -35,7 +35,7 @@ impl Publishing {
     pub(super) fn event(prefix: &str, message: &Message) -> Result<Self, Failure> {
         message.check()?;
         let reject =
-            |problem: &str| Err(Failure::Permanent(format!("NATS cannot carry {problem}")));
+            |problem: &str| Err(Failure::permanent(format!("NATS cannot carry {problem}")));
         if !is_subject(&message.event_type) {
             return reject(
                 "the event type: use words between dots, without whitespace, `*` and `>`",

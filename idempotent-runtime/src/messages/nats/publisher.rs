@@ -134,22 +134,22 @@ pub(super) async fn send(
         Err(error) => error,
     };
     Err(match error.kind() {
-        PublishErrorKind::StreamNotFound => Failure::Temporary(format!(
+        PublishErrorKind::StreamNotFound => Failure::temporary(format!(
             "NATS has no stream for the subject `{subject}`: start a consumer, or create the stream"
         )),
         PublishErrorKind::TimedOut => {
             connection.discard();
-            Failure::Temporary(format!(
+            Failure::temporary(format!(
                 "NATS has not confirmed the message in time: the connection may be lost, or this user may not publish to `{subject}`"
             ))
         }
         PublishErrorKind::BrokenPipe => {
-            Failure::Outage(format!("the connection to NATS is closed: {error}"))
+            Failure::outage(format!("the connection to NATS is closed: {error}"))
         }
         _ if is_too_large(&error) => {
-            Failure::Permanent(format!("the message is too large for NATS: {error}"))
+            Failure::permanent(format!("the message is too large for NATS: {error}"))
         }
-        _ => Failure::Temporary(format!(
+        _ => Failure::temporary(format!(
             "NATS has rejected the message for `{subject}`: {error}"
         )),
     })

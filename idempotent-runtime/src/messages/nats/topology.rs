@@ -94,7 +94,7 @@ impl Subscription {
             [] => jetstream.create_stream(&self.stream).await?,
             [name] => jetstream.get_stream(name).await?,
             several => {
-                return Err(Failure::Permanent(format!(
+                return Err(Failure::permanent(format!(
                     "the streams {several:?} all store subjects of `{filter}`: call `bind` once for each stream"
                 )));
             }
@@ -115,7 +115,7 @@ impl Subscription {
             || found.ack_policy != AckPolicy::Explicit
             || found.max_deliver > 0
         {
-            return Err(Failure::Permanent(format!(
+            return Err(Failure::permanent(format!(
                 "the durable consumer `{durable_name}` could lose messages: give it the filter `{filter}`, explicit acknowledgements and no `max_deliver`"
             )));
         }

@@ -501,7 +501,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                 // RabbitMQ has rejected the copy, because its headers have become too large. So the
                 // copy is sent again without them. The handler may need them, so the copy is a dead
                 // letter.
-                Err(rejection @ Failure::Permanent(_)) => {
+                Err(rejection @ Failure::Permanent { .. }) => {
                     received.remove_headers();
                     failed.failure = rejection;
                     failed.backoff = None;
@@ -514,7 +514,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                     }
                     // Creates the retry queues and the dead-letter queue again, because somebody
                     // may have deleted them.
-                    if !matches!(error, Failure::Outage(_))
+                    if !matches!(error, Failure::Outage { .. })
                         && let Ok(connection) = self.publisher.connection().await
                     {
                         drop(self.declare(&connection).await);

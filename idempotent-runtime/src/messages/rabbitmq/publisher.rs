@@ -177,7 +177,7 @@ impl RabbitPublisher {
         }
         let is_rejected = confirmations.iter().flatten().any(|confirmed| {
             let error = confirmed.as_ref().err().map(failure);
-            error.is_some_and(|failure| !matches!(failure, Failure::Outage(_)))
+            error.is_some_and(|failure| !matches!(failure, Failure::Outage { .. }))
         });
         Ok(SentBatch {
             outcomes: self.outcomes(messages, confirmations),
@@ -200,10 +200,10 @@ impl RabbitPublisher {
                     let full = "RabbitMQ has rejected the message: a queue may be full";
                     is_stored
                         .then_some(())
-                        .ok_or_else(|| Failure::Temporary(full.to_owned()))
+                        .ok_or_else(|| Failure::temporary(full))
                 }
                 Ok(Err(error)) => Err(failure(&error)),
-                Err(_) => Err(Failure::Temporary(format!(
+                Err(_) => Err(Failure::temporary(format!(
                     "RabbitMQ has not confirmed the message within {:?}",
                     self.confirm_timeout
                 ))),
@@ -216,7 +216,7 @@ impl RabbitPublisher {
                 let is_returned = message.routing_key == returned.routing_key
                     && message.properties.message_id() == returned.properties.message_id();
                 if is_returned {
-                    *outcome = Err(Failure::Temporary(format!(
+                    *outcome = Err(Failure::temporary(format!(
                         "the exchange `{}` has no queue for the routing key `{}`: bind a queue to the exchange, or create the missing queue",
                         self.exchange, message.routing_key
                     )));
@@ -268,7 +268,7 @@ impl RabbitPublisher {
 }
 
 fn outage(reason: impl fmt::Display) -> Failure {
-    Failure::Outage(format!("RabbitMQ cannot be used: {reason}"))
+    Failure::outage(format!("RabbitMQ cannot be used: {reason}"))
 }
 
 /// Converts an error of the client library lapin. If the message has not caused the error, returns
@@ -276,13 +276,13 @@ fn outage(reason: impl fmt::Display) -> Failure {
 fn failure(error: &lapin::Error) -> Failure {
     let reason = format!("RabbitMQ does not accept the message: {error}");
     match error.kind() {
-        ErrorKind::SerialisationError(_) => Failure::Permanent(reason),
+        ErrorKind::SerialisationError(_) => Failure::permanent(reason),
         ErrorKind::ProtocolError(rejection) => match rejection.kind() {
             // Not permanent, because somebody can give the permission or create the exchange later.
-            Soft(ACCESSREFUSED | NOTFOUND) => Failure::Temporary(reason),
+            Soft(ACCESSREFUSED | NOTFOUND) => Failure::temporary(reason),
             // RabbitMQ will never accept this message. For example, the message is too large, or
             // its headers do not fit into one AMQP frame.
-            Soft(_) | Hard(FRAMEERROR) => Failure::Permanent(reason),
+            Soft(_) | Hard(FRAMEERROR) => Failure::permanent(reason),
             Hard(_) => outage(error),
         },
         _ => outage(error),

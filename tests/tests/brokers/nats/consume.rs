@@ -129,7 +129,10 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
     let url = format!("nats://127.0.0.1:1, {}", server.url());
     let publisher = NatsPublisher::new(&url).unwrap();
     let rejected = publisher.publish(&[new_message(PAID)]).await;
-    assert!(matches!(rejected, Err(Failure::Outage(_))), "{rejected:?}");
+    assert!(
+        matches!(rejected, Err(Failure::Outage { .. })),
+        "{rejected:?}"
+    );
 
     let options = ConnectOptions::with_token("secret".to_owned());
     let publisher = publisher.options(options.clone());

@@ -66,7 +66,7 @@ async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
             .await
             .unwrap();
         assert!(
-            matches!(&*outcomes, [Err(Failure::Permanent(_)), Ok(())]),
+            matches!(&*outcomes, [Err(Failure::Permanent { .. }), Ok(())]),
             "{outcomes:?}"
         );
     }

@@ -44,6 +44,7 @@ impl Broker for TestStream {
     const UNREACHABLE: &str = "nats://127.0.0.1:1";
     const SUBSCRIBE: &[u8] = b"MSG.NEXT.shop";
     const UNROUTABLE: &str = "has no stream";
+    const RESUMES_BATCH: bool = true;
 
     async fn new() -> Self {
         let server = NatsServer::start(&[]);

@@ -25,7 +25,7 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
     // An address can end with a slash.
     let publisher = publisher(&exchange, &format!("{}/", exchange.url()));
     let publisher = publisher.confirm_timeout(Duration::MAX);
-    let [Err(Failure::Temporary(reason))] = &*publish(&publisher, ["paid"]).await else {
+    let [Err(Failure::Temporary { reason, .. })] = &*publish(&publisher, ["paid"]).await else {
         panic!("no queue receives the message");
     };
     assert!(
@@ -117,7 +117,9 @@ async fn an_address_with_tls_is_rejected_without_tls_support() {
             .publish(&[new_message("paid")])
             .await
         {
-            Err(Failure::Outage(error)) => assert!(error.contains(reason), "{error}"),
+            Err(Failure::Outage { reason: error, .. }) => {
+                assert!(error.contains(reason), "{error}");
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -129,7 +131,7 @@ async fn a_message_without_an_id_fails_permanently() {
     let nameless = Message::new("", "paid", "{}");
     let rejected = publisher.publish(&[nameless]).await;
     assert!(
-        matches!(rejected, Err(Failure::Permanent(_))),
+        matches!(rejected, Err(Failure::Permanent { .. })),
         "{rejected:?}"
     );
 }
