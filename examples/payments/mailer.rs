@@ -1,8 +1,10 @@
 //! A stand-in for the service that sends receipts. It fails for two customers, so that the outbox
 //! has events for an operator.
 
-use idempotent_runtime::async_trait;
-use idempotent_runtime::messages::{Failure, Message, Outcome, Publisher};
+use idempotent_runtime::{
+    async_trait,
+    messages::{Failure, Message, Outcome, Publisher},
+};
 
 pub(crate) struct Mailer;
 

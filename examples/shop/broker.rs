@@ -9,9 +9,11 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::async_trait;
-use idempotent_runtime::messages::{
-    Consumer, Failure, InProcessBus, Message, Outcome, Publisher, RabbitMq, RabbitPublisher,
+use idempotent_runtime::{
+    async_trait,
+    messages::{
+        Consumer, Failure, InProcessBus, Message, Outcome, Publisher, RabbitMq, RabbitPublisher,
+    },
 };
 use tokio::task::JoinHandle;
 

@@ -91,9 +91,9 @@
 //! exponential backoff.
 //!
 //! At the [deadline](Retry::deadline), or after the last of the [attempts](Retry::attempts), the
-//! client returns the last response or error. If it is not final ([`is_final`](ResponseExt::is_final)
-//! is false), you can send the request again later, with the same key. For that, use your own key
-//! or an [`Intent`], because each new call gets a new key.
+//! client returns the last response or error. If it is not [final](ResponseExt::is_final), you can
+//! send the request again later, with the same key. For that, use your own key or an [`Intent`],
+//! because each new call gets a new key.
 //!
 //! A request whose body is a stream is rejected before it is sent, because a stream can be sent
 //! only once.
