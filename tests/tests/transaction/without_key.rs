@@ -1,6 +1,9 @@
 //! Requests without a key have a transaction too, but no record.
 
-use crate::{on_both, shop::Shop};
+use crate::{
+    on_both,
+    shop::{Database, Shop},
+};
 
 on_both! {
     each_success_is_committed
@@ -28,10 +31,13 @@ async fn failures_are_rolled_back(shop: Shop) {
         failed
     );
     assert_eq!(shop.rows("tea").await, 0);
-    // The handler has committed its row, but its request fails.
+    // The request fails. PostgreSQL keeps the row, and SQLite turns the commit into a rollback.
     assert_eq!(
         shop.order_without_key("milk", "commit").await.problem(),
         failed
     );
-    assert_eq!(shop.rows("milk").await, 1);
+    match shop.database {
+        Database::Postgres(_) => assert_eq!(shop.rows("milk").await, 1),
+        Database::Sqlite(_) => assert_eq!(shop.rows("milk").await, 0),
+    }
 }
