@@ -75,7 +75,8 @@ pub struct Tx<DB: Database> {
     /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends
     /// the whole transaction, and each later write would be committed immediately.
     has_ended: bool,
-    pub(super) commit_guard: CommitGuard,
+    /// `None` with PostgreSQL, and in a unit test.
+    pub(super) commit_guard: Option<CommitGuard>,
 }
 
 pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has failed or was cancelled, or the database has rolled it back: return an error from the handler";
@@ -214,8 +215,11 @@ impl<DB: Database> DerefMut for Tx<DB> {
 impl<DB: Database> Drop for Tx<DB> {
     fn drop(&mut self) {
         if let (Some(sender), Some(transaction)) = (self.sender.take(), self.transaction.take()) {
-            let parts = (self.commit_guard.take(), transaction);
-            drop(sender.send(ReturnedTransaction(guard(parts, drop_when_idle))));
+            let parts = Parts {
+                transaction,
+                commit_guard: self.commit_guard.take(),
+            };
+            drop(sender.send(ReturnedTransaction(guard(parts, Parts::drop_when_idle))));
         }
     }
 }
@@ -255,30 +259,42 @@ impl<DB: Database> fmt::Debug for TxReceiver<DB> {
 /// the [`CommitGuard`] must stay until the connection is idle.
 pub(super) struct ReturnedTransaction<DB: Database>(ScopeGuard<Parts<DB>, fn(Parts<DB>)>);
 
-type Parts<DB> = (CommitGuard, Transaction<'static, DB>);
+struct Parts<DB: Database> {
+    transaction: Transaction<'static, DB>,
+    commit_guard: Option<CommitGuard>,
+}
+
+impl<DB: Database> Parts<DB> {
+    /// Waits for the statements of the handler, including the rollback of a dropped savepoint.
+    async fn allow_commits(&mut self) -> sqlx::Result<()> {
+        if self.commit_guard.is_some() {
+            self.transaction.ping().await?;
+        }
+        if let Some(commit_guard) = self.commit_guard.take() {
+            commit_guard.release();
+        }
+        Ok(())
+    }
+
+    /// If the runtime shuts down first, the guard is never released. The connection is then closed,
+    /// because it needs the same runtime to return to its pool.
+    fn drop_when_idle(mut self) {
+        if self.commit_guard.is_some()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            drop(runtime.spawn(async move { self.allow_commits().await }));
+        }
+    }
+}
 
 impl<DB: Database> ReturnedTransaction<DB> {
-    /// Waits for the statements of the handler, including the rollback of a dropped savepoint.
     pub(super) async fn allow_commits(mut self) -> sqlx::Result<Transaction<'static, DB>> {
-        if let (Some(_), transaction) = &mut *self.0 {
-            transaction.ping().await?;
-        }
+        self.0.allow_commits().await?;
         Ok(self.into_inner())
     }
 
     fn into_inner(self) -> Transaction<'static, DB> {
-        ScopeGuard::into_inner(self.0).1
-    }
-}
-
-fn drop_when_idle<DB: Database>((commit_guard, mut transaction): Parts<DB>) {
-    if commit_guard.is_some()
-        && let Ok(runtime) = Handle::try_current()
-    {
-        drop(runtime.spawn(async move {
-            drop(transaction.ping().await);
-            drop(commit_guard);
-        }));
+        ScopeGuard::into_inner(self.0).transaction
     }
 }
 

@@ -1,14 +1,18 @@
 //! The inbox commits a message together with the writes of its handler, and only once.
 
-use std::{thread, time::Duration};
+use std::{future::pending, thread, time::Duration};
 
 use futures_util::future::join_all;
-use idempotent_runtime::messages::{Failure, Inbox, Message, NoopInbox};
+use idempotent_runtime::{
+    Tx,
+    messages::{Failure, Inbox, Message, NoopInbox},
+};
 use sqlx::{
     AssertSqlSafe, Postgres, Sqlite, SqlitePool,
     sqlite::{SqliteConnectOptions, SqlitePoolOptions},
 };
 use tokio::{
+    runtime::Runtime,
     sync::Notify,
     time::{sleep, timeout},
 };
@@ -326,36 +330,63 @@ async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     assert!(!handle(&mail, "1").await);
 }
 
-/// SQLite continues the cancelled statement after the `Tx` is gone.
-#[tokio::test]
-async fn a_write_that_is_cancelled_after_sqlite_has_rolled_back_is_not_committed() {
+/// Makes SQLite roll back, then starts a slow write and cancels it. SQLite continues this statement
+/// after the `Tx` is gone.
+async fn cancel_a_write_after_a_rollback(tx: &mut Tx<Sqlite>) {
     const SLOW_WRITE: &str = "
         WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers LIMIT 500000)
         INSERT INTO effects SELECT 'slow' FROM numbers WHERE n = 500000";
+    let abort = "INSERT OR ROLLBACK INTO effects VALUES (NULL)";
+    Sqlite::run(tx, abort).await.unwrap_err();
+    drop(timeout(Duration::from_millis(1), Sqlite::run(tx, SLOW_WRITE)).await);
+}
+
+/// Drops the handler while its slow write is running.
+async fn drop_a_handler_after_a_rollback(inbox: &Inbox<Sqlite>, id: &str) {
+    let message = placed(id);
+    let cancel = Notify::new();
+    let processed = inbox.process(&message, async |mut tx| {
+        cancel_a_write_after_a_rollback(&mut tx).await;
+        cancel.notify_one();
+        pending::<Result<(), Failure>>().await
+    });
+    tokio::select! {
+        outcome = processed => panic!("{outcome:?}"),
+        () = cancel.notified() => {}
+    }
+}
+
+#[tokio::test]
+async fn a_write_that_is_cancelled_after_sqlite_has_rolled_back_is_not_committed() {
     let shop = Shop::sqlite().await;
     let inbox = shop.inbox().await;
-    for end in ["handler returns", "handler is dropped"] {
-        let message = placed(end);
-        let cancel = Notify::new();
-        let processed = inbox.process(&message, async |mut tx| {
-            let abort = "INSERT OR ROLLBACK INTO effects VALUES (NULL)";
-            Sqlite::run(&mut tx, abort).await.unwrap_err();
-            let write = Sqlite::run(&mut tx, SLOW_WRITE);
-            drop(timeout(Duration::from_millis(1), write).await);
-            if end == "handler is dropped" {
-                cancel.notify_one();
-                std::future::pending::<()>().await;
-            }
-            Ok::<_, Failure>(())
-        });
-        tokio::select! {
-            outcome = processed => assert!(outcome.is_err()),
-            () = cancel.notified() => {}
-        }
-        // The next transaction waits for the write lock of the slow statement.
-        assert!(handle(&inbox, end).await);
-        assert_eq!(shop.effects("slow").await, 0, "{end}");
-    }
+    let message = placed("returns");
+    let processed = inbox.process(&message, async |mut tx| {
+        cancel_a_write_after_a_rollback(&mut tx).await;
+        Ok::<_, Failure>(())
+    });
+    assert!(processed.await.is_err());
+    // The next transaction waits for the write lock of the slow statement.
+    assert!(handle(&inbox, "returns").await);
+    assert_eq!(shop.effects("slow").await, 0);
+
+    drop_a_handler_after_a_rollback(&inbox, "dropped").await;
+    assert!(handle(&inbox, "dropped").await);
+    assert_eq!(shop.effects("slow").await, 0);
+}
+
+#[test]
+fn a_write_after_sqlite_has_rolled_back_is_not_committed_during_shutdown() {
+    let runtime = Runtime::new().unwrap();
+    let shop = runtime.block_on(Shop::sqlite());
+    let inbox = runtime.block_on(shop.inbox());
+
+    let short_lived = Runtime::new().unwrap();
+    short_lived.block_on(drop_a_handler_after_a_rollback(&inbox, "1"));
+    drop(short_lived);
+
+    assert!(runtime.block_on(handle(&inbox, "1")));
+    assert_eq!(runtime.block_on(shop.effects("slow")), 0);
 }
 
 #[tokio::test]

@@ -1,7 +1,15 @@
 //! Sends statements to PostgreSQL or SQLite. The statements differ, but their placeholders have the
 //! same values in the same order.
 
-use std::{future::ready, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    future::ready,
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use sqlx::{
     AssertSqlSafe, ColumnIndex, Database, Decode, Encode, Executor, FromRow, IntoArguments, Pool,
@@ -16,9 +24,17 @@ use sqlx::{
 #[expect(private_bounds, reason = "no other crate may implement this trait")]
 pub trait SqlDatabase: Statements {}
 
-/// While this exists, SQLite turns each commit of a connection into a rollback. `None` with
-/// PostgreSQL.
-pub(crate) type CommitGuard = Option<Arc<()>>;
+/// Makes SQLite turn each commit of a connection into a rollback, until it is released. Dropping it
+/// does not release it, because a statement may still be running.
+pub(crate) struct CommitGuard {
+    may_commit: Arc<AtomicBool>,
+}
+
+impl CommitGuard {
+    pub(crate) fn release(self) {
+        self.may_commit.store(true, Ordering::Release);
+    }
+}
 
 /// The statements and properties in which PostgreSQL and SQLite differ.
 pub(crate) trait Dialect: Database {
@@ -70,7 +86,7 @@ pub(crate) trait Dialect: Database {
     /// PostgreSQL rejects further statements by itself.
     fn prevent_commits(
         _: &mut Self::Connection,
-    ) -> impl Future<Output = sqlx::Result<CommitGuard>> + Send {
+    ) -> impl Future<Output = sqlx::Result<Option<CommitGuard>>> + Send {
         ready(Ok(None))
     }
 
@@ -181,12 +197,16 @@ impl Dialect for sqlx::Sqlite {
         "BEGIN IMMEDIATE; SAVEPOINT idempotent".to_owned()
     }
 
-    async fn prevent_commits(connection: &mut Self::Connection) -> sqlx::Result<CommitGuard> {
-        let guard = Arc::new(());
-        let weak = Arc::downgrade(&guard);
-        // The hook stays on the connection, because a `Drop` could not wait to remove it.
-        let may_commit = move || weak.strong_count() == 0;
-        connection.lock_handle().await?.set_commit_hook(may_commit);
+    async fn prevent_commits(
+        connection: &mut Self::Connection,
+    ) -> sqlx::Result<Option<CommitGuard>> {
+        let may_commit = Arc::new(AtomicBool::new(false));
+        let guard = CommitGuard {
+            may_commit: Arc::clone(&may_commit),
+        };
+        // The hook stays on the connection, because removing it would cost another round trip.
+        let hook = move || may_commit.load(Ordering::Acquire);
+        connection.lock_handle().await?.set_commit_hook(hook);
         Ok(Some(guard))
     }
 
