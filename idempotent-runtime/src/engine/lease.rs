@@ -209,8 +209,10 @@ impl Lease {
                 let rejection = match error.kind() {
                     // The answer to the commit was lost, so the transaction may have been
                     // committed. After a 503 the client retries, and gets the record if there is
-                    // one.
-                    StoreErrorKind::Unavailable => Rejection::StoreUnavailable,
+                    // one. After a conflict, the retry runs the handler.
+                    StoreErrorKind::Unavailable | StoreErrorKind::Busy => {
+                        Rejection::StoreUnavailable
+                    }
                     _ => Rejection::TransactionFailed,
                 };
                 events::transaction_failed(

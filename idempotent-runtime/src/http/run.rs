@@ -31,6 +31,7 @@ use super::{
 use crate::{
     caller::Subject,
     engine::{self, Admission, Detached, Lease, Rejection, admit},
+    error::StoreErrorKind,
     idempotency_key::{IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     openapi::OptionalKey,
@@ -532,14 +533,14 @@ where
         if judge.verdict(&runtime, &parts) == Verdict::Release {
             store.roll_back().await;
         } else if let Err(error) = store.commit().await {
-            // The transaction may have been committed. The request has no key, so a retry would
-            // write everything again. So the client never gets a 503, after which it would retry.
-            engine::transaction_failed(None, name, &error, Rejection::TransactionFailed);
-            return reject(
-                Rejection::TransactionFailed,
-                &runtime,
-                RouteMetrics::unknown(),
-            );
+            // A 503 asks for a retry, which has no key and would write everything again. This is
+            // only safe after a conflict: after a lost reply, the transaction may be committed.
+            let rejection = match error.kind() {
+                StoreErrorKind::Busy => Rejection::StoreUnavailable,
+                _ => Rejection::TransactionFailed,
+            };
+            engine::transaction_failed(None, name, &error, rejection);
+            return reject(rejection, &runtime, RouteMetrics::unknown());
         }
         without_release(Response::from_parts(parts, body))
     };

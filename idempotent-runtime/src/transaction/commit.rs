@@ -342,7 +342,7 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     use SqlErrorKind::{Busy, Conflict, NoFreeConnection, Outage};
     let error = error.into();
     match SqlErrorKind::of_source(&error) {
-        Conflict => StoreError::unavailable(Conflict.advice()),
+        Conflict => StoreError::busy(Conflict.advice()),
         Outage | NoFreeConnection | Busy => {
             StoreError::unavailable("the commit of a transaction failed or timed out")
         }

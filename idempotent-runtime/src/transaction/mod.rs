@@ -34,7 +34,8 @@ use crate::{error::StoreError, store::Store};
 /// transaction, the record commits it, and the removal of the claim rolls it back.
 ///
 /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
-/// transaction may have been committed. After any other error, it was not committed.
+/// transaction may have been committed. After any other error, it was not committed. After
+/// [`Busy`](crate::store::StoreErrorKind::Busy), a retry can succeed.
 #[async_trait]
 pub(crate) trait TransactionStore: Store {
     /// Begins the transaction of a request without a key.

@@ -2,7 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{Extension, Router, extract::State, routing::post};
+use axum::{
+    Extension, Router,
+    body::Body,
+    extract::{Request, State},
+    routing::post,
+};
 use futures_util::future::join_all;
 use idempotent_runtime::{Caller, IdempotencyRuntime, StepError, Steps, Tx, idempotent};
 use idempotent_tests::{
@@ -75,4 +80,30 @@ async fn a_conflict_while_the_record_is_written_is_a_503_with_its_cause() {
     pool.execute(conflict).await.unwrap();
     assert_eq!(send(&app, keyed("/", "k", "")).await.status, 503);
     assert_eq!(log.with("a serialization failure or a deadlock").len(), 1);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_conflict_at_the_commit_is_a_503_also_without_a_key() {
+    #[idempotent(transaction)]
+    async fn order(mut tx: Tx<Postgres>) {
+        tx.execute("INSERT INTO orders VALUES (1)").await.unwrap();
+    }
+
+    let database = PostgresDatabase::new().await;
+    let pool = database.pool(2);
+    let conflict = "CREATE TABLE orders (id int);
+        CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN RAISE serialization_failure; END';
+        CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON orders INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION fail()";
+    pool.execute(conflict).await.unwrap();
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(stores::postgres(pool).await);
+    let app = Router::new()
+        .route("/", post(order))
+        .layer(Extension(runtime.build().unwrap()));
+    let without_key = Request::post("/").body(Body::empty()).unwrap();
+    for request in [keyed("/", "k", ""), without_key] {
+        assert_eq!(send(&app, request).await.status, 503);
+    }
 }
