@@ -1,6 +1,6 @@
 //! What a store checks at its start: the database, the table and the permissions.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     Caller, Error, ErrorKind, IdempotencyRuntime, PostgresStore, Settings, SqliteStore,
@@ -13,6 +13,10 @@ use idempotent_tests::{
     store::{Commands as _, claim, key},
 };
 use sqlx::{AssertSqlSafe, Executor as _, PgPool, postgres::PgPoolOptions};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpListener,
+};
 
 use super::stores;
 
@@ -260,4 +264,43 @@ async fn a_second_store_on_a_connection_checks_the_current_schema() {
         .await
         .unwrap();
     must_advise(SqliteStore::new(pool, "two").await, "`migrate`");
+}
+
+/// The messages are those of `PgBouncer` 1.18, which has one error code for all of them.
+#[tokio::test]
+async fn a_login_that_a_pooler_always_rejects_is_an_error() {
+    for (message, is_permanent) in [
+        ("password authentication failed", true),
+        ("SASL authentication failed", true),
+        ("no such database: shop", true),
+        ("no such user", true),
+        ("no more connections allowed (max_client_conn)", false),
+    ] {
+        let pooler = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!(
+            "postgres://{}?sslmode=disable",
+            pooler.local_addr().unwrap()
+        );
+        let started = PostgresStore::new(PgPool::connect_lazy(&url).unwrap(), "tests");
+        let started = tokio::select! {
+            started = started => started,
+            never = reject_logins(pooler, message) => match never {},
+        };
+        if is_permanent {
+            must_advise(started, message);
+        } else {
+            started.unwrap();
+        }
+    }
+}
+
+async fn reject_logins(pooler: TcpListener, message: &str) -> Infallible {
+    let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
+    let length = u32::try_from(4 + fields.len()).unwrap().to_be_bytes();
+    let error = [b"E", &length[..], fields.as_bytes()].concat();
+    loop {
+        let (mut client, _) = pooler.accept().await.unwrap();
+        drop(client.read(&mut [0; 1024]).await);
+        drop(client.write_all(&error).await);
+    }
 }

@@ -159,7 +159,7 @@ async fn count_columns<DB: SqlDatabase>(
 ///
 /// # Errors
 ///
-/// The database can be reached, but TLS fails or the table cannot be used.
+/// The database can be reached, but TLS or the login fails, or the table cannot be used.
 pub(crate) async fn is_ready(
     table: &Table,
     check: impl Future<Output = Result<(), StoreError>>,
@@ -175,6 +175,12 @@ pub(crate) async fn is_ready(
         );
         return Err(Error::new(ErrorKind::Store, message));
     }
+    if is_rejected_login(&reason) {
+        let message = format!(
+            "the table {table} cannot be used: {reason}. Check the user, the password and the name of the database"
+        );
+        return Err(Error::new(ErrorKind::Store, message));
+    }
     let reason = format!("{error} ({reason})");
     if let SqlErrorKind::Outage | SqlErrorKind::NoFreeConnection | SqlErrorKind::Busy =
         SqlErrorKind::of_source(&error)
@@ -184,4 +190,11 @@ pub(crate) async fn is_ready(
     }
     let message = format!("the table {table} cannot be used: {reason}");
     Err(Error::new(ErrorKind::Store, message))
+}
+
+/// `PgBouncer` has one error code for a wrong login and for an outage, so only its message tells
+/// them apart.
+fn is_rejected_login(reason: &str) -> bool {
+    let messages = ["authentication failed", "no such database", "no such user"];
+    messages.iter().any(|message| reason.contains(message))
 }
