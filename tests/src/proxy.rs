@@ -51,6 +51,8 @@ enum Network {
     Slow(Duration),
     /// Connections stay open, but carry nothing for now.
     Stalled,
+    /// The same, but only for the connections after this number.
+    StalledAfter(usize),
     /// Logins to PostgreSQL pass, and statements wait.
     Queueing,
     Cut,
@@ -158,6 +160,12 @@ impl Proxy {
     /// Then the delayed bytes arrive.
     pub fn stall(&self) {
         self.change(|rules| rules.network = Network::Stalled);
+    }
+
+    /// Like [`stall`](Self::stall), but the present connections still work.
+    pub fn stall_new_connections(&self) {
+        let present = self.connections();
+        self.change(move |rules| rules.network = Network::StalledAfter(present));
     }
 
     /// Acts like a full pooler in front of PostgreSQL: clients can log in, but their statements
@@ -409,8 +417,11 @@ impl Connection {
     /// Returns when this connection may carry bytes.
     async fn until_working(&self) {
         let mut rules = self.rules.subscribe();
-        let is_working =
-            |rules: &Rules| rules.stranded < self.number && rules.network != Network::Stalled;
+        let is_working = |rules: &Rules| match rules.network {
+            Network::Stalled => false,
+            Network::StalledAfter(number) if self.number > number => false,
+            _ => rules.stranded < self.number,
+        };
         drop(rules.wait_for(is_working).await);
     }
 

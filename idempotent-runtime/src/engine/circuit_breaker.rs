@@ -79,6 +79,8 @@ enum Circuit {
     Open {
         since: Instant,
         error: StoreErrorKind,
+        /// True if only a part of the store is down, and entries can still be read.
+        is_readable: bool,
     },
 }
 
@@ -198,6 +200,24 @@ impl CircuitBreaker {
         }
     }
 
+    /// Reads an entry from a store that is down but can still be read, such as a cache without its
+    /// lock. Returns `None` for any other store.
+    async fn read_while_down(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        if !matches!(
+            *self.circuit.borrow(),
+            Circuit::Open {
+                is_readable: true,
+                ..
+            }
+        ) {
+            return Ok(None);
+        }
+        let stored = clock::within(self.timeout, self.store.get(key)).await;
+        let stored = stored.unwrap_or_else(|| Err(StoreError::no_answer("the read timed out")));
+        // Only a probe decides that the rest of the store is down too.
+        stored.map_err(|error| StoreError::busy("the store could not be read").with_source(error))
+    }
+
     /// Lists or counts journals. This can be slow on a healthy store, so a timeout does not open
     /// the circuit.
     async fn query_index<T>(
@@ -230,6 +250,7 @@ impl CircuitBreaker {
                 *circuit = Circuit::Open {
                     since: clock::now(),
                     error: StoreErrorKind::Busy,
+                    is_readable: false,
                 };
             } else if failed.is_some_and(|failed| failed.elapsed() < PROBE_BACKOFF) {
                 is_probing = false;
@@ -313,8 +334,11 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
                 "is down: requests do not use it until it answers again",
                 &error,
             );
-            let error = StoreErrorKind::Unavailable;
-            this.circuit.send_replace(Circuit::Open { since, error });
+            this.circuit.send_replace(Circuit::Open {
+                since,
+                error: StoreErrorKind::Unavailable,
+                is_readable: error.is_read_only(),
+            });
         }
     };
     let answers = this.answers.fetch_add(1, Ordering::Relaxed) + 1;
@@ -339,6 +363,13 @@ impl Store for CircuitBreaker {
         let put = self.send(limit, kind, || self.store.put(key, entry.clone(), lifetime));
         let put = put.await;
         tracing::trace!(%key, "{operation}: answered by the store");
+        if kind == CommandKind::Claim
+            && put.as_ref().is_err_and(is_outage)
+            && let Some(stored) = self.read_while_down(key).await?
+            && !entry.may_replace(&stored)
+        {
+            return Ok(Put::Rejected { stored });
+        }
         put
     }
 

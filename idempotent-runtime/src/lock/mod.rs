@@ -78,7 +78,8 @@ pub trait DistributedLock: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The lock is unavailable.
+    /// The lock is unavailable. Choose the error as in
+    /// [`Store::probe`](crate::store::Store::probe).
     async fn probe(&self) -> Result<(), StoreError> {
         let acquired = self.try_acquire("probe", Duration::from_secs(1), Duration::ZERO);
         acquired.await.map(drop)

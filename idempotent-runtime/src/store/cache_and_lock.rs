@@ -46,7 +46,10 @@ pub trait Cache: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The cache has failed. Never return `None` then, because the request would run again.
+    /// The cache has failed. Never return `None` then, because the request would run again. Choose
+    /// the error as in [`Store::probe`]: a cache with too many connections is
+    /// [`busy`](StoreError::busy). With [`unavailable`](StoreError::unavailable), handlers may fail
+    /// open.
     fn get(&self, key: &str) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
 
     /// Writes the value of `key`, and replaces an earlier value. The value expires after `expiry`.
@@ -101,6 +104,9 @@ pub trait Cache: Send + Sync + 'static {
 /// A lock can expire before its owner has written, for example if a server or this process hangs
 /// for ten seconds. Then two requests with the same key can run. Use another store if that must not
 /// happen.
+///
+/// While only the lock is down, requests with new keys are treated as in any outage. Finished
+/// requests are still replayed.
 ///
 /// This store has no journals, so handlers with [`Steps`](crate::Steps) get a 500.
 ///
@@ -389,7 +395,7 @@ impl<C: Cache> Store for LockedStore<C> {
             .map_err(|error| error.with_message("the cache does not work"))?;
         if let Some(lock) = &self.lock {
             // The lock may use another server than the cache.
-            store::probe::reset_reachable();
+            store::probe::mark_readable();
             lock.probe()
                 .await
                 .map_err(|error| error.with_message("the lock does not work"))?;

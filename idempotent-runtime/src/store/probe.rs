@@ -3,6 +3,7 @@
 
 use std::{cell::Cell, time::Duration};
 
+use futures_util::TryFutureExt as _;
 use tokio::{task::spawn_blocking, time::timeout};
 
 use super::{Result, Store, StoreError};
@@ -13,7 +14,16 @@ const MAX_EXECUTOR_DELAY: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
     /// A task-local value also reaches a store that is wrapped in other stores.
-    static IS_REACHABLE: Cell<bool>;
+    static PROGRESS: Cell<Progress>;
+}
+
+/// What the running probe has found out so far.
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    /// The server that is being probed has replied.
+    is_reachable: bool,
+    /// The store can be read, even if the rest of the probe fails.
+    is_readable: bool,
 }
 
 /// Probes `store`. If its server is known to be reachable after `limit`, the probe gets this time
@@ -37,7 +47,7 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
                 "this process is too overloaded to probe the store: look for tasks that block their thread, and for a full blocking pool",
             ));
         }
-        if !IS_REACHABLE.with(Cell::get) {
+        if !PROGRESS.with(Cell::get).is_reachable {
             return Err(StoreError::no_answer(
                 "no answer to a probe within `store_grace_period`",
             ));
@@ -48,7 +58,14 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
             None => Err(too_slow()),
         }
     };
-    IS_REACHABLE.scope(Cell::new(false), probe).await
+    let probe = probe.map_err(|error| {
+        if PROGRESS.with(Cell::get).is_readable {
+            error.read_only()
+        } else {
+            error
+        }
+    });
+    PROGRESS.scope(Cell::default(), probe).await
 }
 
 fn too_slow() -> StoreError {
@@ -56,18 +73,24 @@ fn too_slow() -> StoreError {
 }
 
 /// Tells the running probe that its server is reachable. Does nothing outside a probe.
-#[cfg(feature = "redis")]
+#[cfg(any(feature = "redis", feature = "_sql"))]
 pub(super) fn mark_reachable() {
-    set_reachable(true);
+    update(|progress| Progress {
+        is_reachable: true,
+        ..progress
+    });
 }
 
-/// Tells the running probe that it continues with a server that has not replied yet.
-pub(super) fn reset_reachable() {
-    set_reachable(false);
+/// Tells the running probe that the store can be read, and that the probe continues with a server
+/// that has not replied yet.
+pub(super) fn mark_readable() {
+    update(|_| Progress {
+        is_reachable: false,
+        is_readable: true,
+    });
 }
 
-fn set_reachable(is_reachable: bool) {
-    IS_REACHABLE
-        .try_with(|cell| cell.set(is_reachable))
-        .unwrap_or_default();
+fn update(change: impl FnOnce(Progress) -> Progress) {
+    let updated = PROGRESS.try_with(|progress| progress.update(change));
+    updated.unwrap_or_default();
 }

@@ -23,9 +23,10 @@ use idempotent_tests::{
     log::Log,
     redis::{RedisSentinel, RedisServer},
     service::{Replica, Service},
+    wait::eventually,
 };
 use redis::aio::ConnectionManager;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     client::{NAMESPACE, proxied, store, store_at},
@@ -81,18 +82,22 @@ async fn a_server_that_rejects_new_connections_is_not_down() {
         let (log, _guard) = Log::begin();
         let server = RedisServer::start();
         let replica = with_record(store(&server).await).await;
-        let mut admin = redis::Client::open(server.url())
-            .unwrap()
-            .get_connection()
-            .unwrap();
-        let mut commands = redis::pipe();
-        commands.cmd("CONFIG").arg("SET").arg(&setting);
-        commands.cmd("CLIENT").arg(&["KILL", "TYPE", "normal"]);
-        commands.exec(&mut admin).unwrap();
+        let _admin = set_and_close_connections(&server, setting);
         assert_eq!(replica.send("/", "x").await.status, 503, "{setting:?}");
         let logged = log.with("a probe has failed").concat().to_lowercase();
         assert!(logged.contains(cause), "{logged}");
     }
+}
+
+/// Returns the only connection that stays open.
+fn set_and_close_connections(server: &RedisServer, setting: [&str; 2]) -> redis::Connection {
+    let client = redis::Client::open(server.url()).unwrap();
+    let mut admin = client.get_connection().unwrap();
+    let mut commands = redis::pipe();
+    commands.cmd("CONFIG").arg("SET").arg(&setting);
+    commands.cmd("CLIENT").arg(&["KILL", "TYPE", "normal"]);
+    commands.exec(&mut admin).unwrap();
+    admin
 }
 
 #[tokio::test]
@@ -110,20 +115,38 @@ async fn a_master_is_not_down_because_its_sentinels_hang() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_connection_of_the_application_is_down_only_after_it_is_closed() {
-    for (is_closed, status) in [(false, 503), (true, 201)] {
-        let server = RedisServer::start();
-        let (proxy, url) = proxied(&server);
-        let manager = ConnectionManager::new(redis::Client::open(url).unwrap()).await;
-        let store = RedisStore::from_connection(manager.unwrap(), NAMESPACE).await;
-        let replica = with_record(store.unwrap()).await;
-        if is_closed {
-            proxy.cut();
-        } else {
-            proxy.strand();
-        }
-        assert_eq!(replica.send("/", "x").await.status, status);
+async fn a_connection_of_the_application_is_down_only_after_it_is_refused() {
+    let server = RedisServer::start();
+    let (proxy, url) = proxied(&server);
+    let replica = with_record(store_with_manager(&url).await).await;
+    proxy.strand();
+    assert_eq!(replica.send("/", "x").await.status, 503);
+    proxy.cut();
+    // The manager reports the refusal after its own retries.
+    eventually("the handler fails open", async || {
+        replica.send("/", "x").await.outcome() == Fresh(201)
+    })
+    .await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_full_server_is_not_down_for_a_connection_of_the_application() {
+    let server = RedisServer::start();
+    let replica = with_record(store_with_manager(&server.url()).await).await;
+    let _admin = set_and_close_connections(&server, ["maxclients", "1"]);
+    // This is longer than the retries of the manager.
+    let start = Instant::now();
+    while start.elapsed() < Duration::from_secs(15) {
+        assert_eq!(replica.send("/", "x").await.status, 503);
+        sleep(Duration::from_millis(100)).await;
     }
+}
+
+async fn store_with_manager(url: &str) -> RedisStore {
+    let manager = ConnectionManager::new(redis::Client::open(url).unwrap()).await;
+    let store = RedisStore::from_connection(manager.unwrap(), NAMESPACE);
+    store.await.unwrap()
 }
 
 /// The proxy accepts each connection and closes it, like a load balancer without a server.

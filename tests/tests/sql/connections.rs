@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{PostgresStore, Settings, store::Token};
+use idempotent_runtime::{
+    PostgresStore, Settings,
+    store::{Store as _, Token},
+};
 use idempotent_tests::{
+    http::Outcome::{Fresh, Replayed},
     postgres::{PostgresDatabase, proxied},
     service::{Replica, Service},
     store::{Commands as _, claim, key},
     wait::eventually,
 };
 use sqlx::{Executor as _, PgPool, postgres::PgPoolOptions};
+use tokio::time::{sleep, timeout};
 
 use super::stores;
 
@@ -70,6 +75,36 @@ async fn a_server_that_rejects_logins_is_not_down() {
         let replica = Service::on([store.clone()]).replica();
         assert_eq!(replica.send("/", "x").await.status, 503, "{change}");
     }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_probe_succeeds_if_logins_hang_but_a_connection_of_the_pool_answers() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 1);
+    let store = stores::postgres(pool.clone()).await;
+    let in_use = pool.acquire().await.unwrap();
+    proxy.stall_new_connections();
+    let probe = timeout(Duration::from_secs(10), store.probe());
+    let release = async {
+        sleep(Duration::from_secs(1)).await;
+        drop(in_use);
+    };
+    let (probed, ()) = tokio::join!(probe, release);
+    probed.expect("the probe ends").unwrap();
+}
+
+/// Each round trip is shorter than the grace period, but a login takes two of them.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_server_with_a_slow_login_is_not_down() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 5);
+    let replica = with_record(stores::postgres(pool).await).await;
+    proxy.strand();
+    proxy.delay(Duration::from_millis(1200));
+    let outcome = replica.send("/", "x").await.outcome();
+    assert!(matches!(outcome, Replayed(201) | Fresh(503)), "{outcome:?}");
 }
 
 #[tokio::test]

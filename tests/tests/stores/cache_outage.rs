@@ -111,6 +111,19 @@ async fn the_health_notices_a_failing_lock_before_a_request_does() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_record_is_replayed_while_only_the_lock_is_down() {
+    for fail in [Calls::fail, Calls::hang] {
+        let shop = Shop::new();
+        let replica = shop.replica(OnStoreFailure::Open);
+        replica.send("/", "tea").await.assert_fresh(201);
+        fail(&shop.lock.acquires);
+        let new_key = replica.spawn_with("/", "new", "tea").await.unwrap();
+        new_key.assert_fresh(201);
+        replica.send("/", "tea").await.assert_replayed(201);
+    }
+}
+
 /// Another program holds the lock. A request waits for the lock like for another request with its
 /// key.
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::{error::Error, io, sync::Arc};
 
 use redis::{ErrorKind, RedisError, RetryMethod, ServerErrorKind};
 
-use crate::error::StoreError;
+use crate::error::{StoreError, StoreErrorKind};
 
 /// True if the connection is lost, or if it leads to a server that is not the master any more.
 pub(super) fn is_connection_lost(error: &RedisError) -> bool {
@@ -93,6 +93,12 @@ pub(super) fn connect_failed(error: &RedisError) -> StoreError {
         _ if is_closed(error) => StoreError::no_answer(message),
         _ => StoreError::busy(message),
     }
+}
+
+/// True if the connection was refused, or the server has no route or no address.
+pub(super) fn is_unreachable(error: &RedisError) -> bool {
+    let failure = connect_failed(error);
+    error.is_io_error() && failure.kind() == StoreErrorKind::Unavailable && !failure.is_no_answer()
 }
 
 /// The error for a server that is reachable, although no connection could be opened.

@@ -8,17 +8,18 @@ use std::{
 use redis::{Cmd, RedisResult, Value, aio::ConnectionLike, cmd};
 use tokio::time::timeout;
 
+use super::errors::{busy, is_closed, is_unreachable};
 use crate::store::probe;
 
-/// How long a probe waits on a connection that is not lost.
+/// How long a probe waits, unless the server is known to be unreachable.
 const INFO_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct GivenConnection {
     clone: Box<dyn Fn() -> Box<dyn ConnectionLike + Send> + Send + Sync>,
     /// A key in the namespace. A proxy needs a key to route a script.
     key: String,
-    /// True from a closed or refused connection until the next reply.
-    is_lost: AtomicBool,
+    /// True if the last result was a refused connection, a missing route or an unknown host.
+    is_unreachable: AtomicBool,
 }
 
 impl GivenConnection {
@@ -29,32 +30,32 @@ impl GivenConnection {
         Self {
             clone: Box::new(move || Box::new(connection.clone())),
             key,
-            is_lost: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
         }
     }
 
     pub(super) async fn send(&self, command: &Cmd) -> RedisResult<Value> {
         let reply = (self.clone)().req_packed_command(command).await;
-        match &reply {
-            Err(error) if !error.is_connection_dropped() => {}
-            reply => self.is_lost.store(reply.is_err(), Ordering::Relaxed),
-        }
+        let is_unreachable = reply.as_ref().is_err_and(is_unreachable);
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
         reply?.extract_error()
     }
 
     /// Runs `INFO` in a script, because some proxies close the connection after a plain `INFO`.
     ///
-    /// Returns `Nil` if an open connection gives no reply. Without a new handshake, a hung server
-    /// looks the same as a congested connection, so this is not an outage.
+    /// Returns `Nil` if the connection gives no reply. Without a new handshake, a hung server looks
+    /// the same as a congested connection, and a dead server the same as a full one that has closed
+    /// the connection. So neither is an outage.
     pub(super) async fn info(&self) -> RedisResult<Value> {
         let mut info = cmd("EVAL");
         info.arg("return redis.pcall('INFO')").arg(1).arg(&self.key);
-        if self.is_lost.load(Ordering::Relaxed) {
+        if self.is_unreachable.load(Ordering::Relaxed) {
             return self.send(&info).await;
         }
         probe::mark_reachable();
         match timeout(INFO_TIMEOUT, self.send(&info)).await {
             Ok(Err(error)) if error.is_timeout() => Ok(Value::Nil),
+            Ok(Err(error)) if is_closed(&error) => Err(busy(error.to_string())),
             reply => reply.unwrap_or(Ok(Value::Nil)),
         }
     }

@@ -95,9 +95,9 @@ pub(crate) trait Dialect: Database {
         None
     }
 
-    /// False for a file and for a Unix socket.
-    fn uses_tcp(_: &Pool<Self>) -> bool {
-        false
+    /// The host and the port of the server. `None` for a file and for a Unix socket.
+    fn tcp_address(_: &Pool<Self>) -> Option<(String, u16)> {
+        None
     }
 
     fn rows_affected(result: &Self::QueryResult) -> u64;
@@ -150,9 +150,12 @@ impl Dialect for sqlx::Postgres {
         )
     }
 
-    fn uses_tcp(pool: &Pool<Self>) -> bool {
+    fn tcp_address(pool: &Pool<Self>) -> Option<(String, u16)> {
         let options = pool.connect_options();
-        options.get_socket().is_none() && !options.get_host().starts_with('/')
+        let host = options.get_host();
+        // An IPv6 address from a URL has brackets.
+        let address = (host.trim_matches(['[', ']']).to_owned(), options.get_port());
+        (options.get_socket().is_none() && !host.starts_with('/')).then_some(address)
     }
 
     fn rows_affected(result: &Self::QueryResult) -> u64 {

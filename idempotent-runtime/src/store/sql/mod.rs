@@ -448,7 +448,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
             // SQLite uses a file, which can always be reached.
             return Ok(());
         }
-        self.pool.log_in().await.map_err(login_failed)
+        self.pool.probe().await.map_err(login_failed)
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {

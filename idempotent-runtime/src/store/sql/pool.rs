@@ -14,14 +14,19 @@ use once_cell::sync::Lazy;
 use scopeguard::guard;
 use sqlx::{AssertSqlSafe, Connection as _, Pool, SqlSafeStr, Transaction, pool::PoolConnection};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
     runtime::{Builder, Handle},
     select,
     sync::{Mutex, OwnedMutexGuard},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use super::{dialect::SqlDatabase, errors::SqlErrorKind};
-use crate::clock::{self, Instant};
+use crate::{
+    clock::{self, Instant},
+    store::probe,
+};
 
 /// How long a command may take, including the time until a connection is free.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +42,8 @@ const SPARE_AFTER: Duration = Duration::from_millis(25);
 /// If the pool needs longer than this to open or test a connection, a second connection shows
 /// whether the server is down.
 const PROBE_AFTER: Duration = Duration::from_millis(250);
+/// How often a probe looks for an idle connection in the pool.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A command fails if the server takes longer to accept a new connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection waits for the reply to a cancelled command. Then it is closed.
@@ -180,11 +187,42 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         }
     }
 
+    /// Logs in to PostgreSQL. A login has several round trips, and can hang although the server
+    /// works. So if it takes long, other replies of the server count too.
+    pub(super) async fn probe(&self) -> sqlx::Result<()> {
+        let other_replies = async {
+            sleep(PROBE_AFTER).await;
+            let mut pinged = pin!(self.ping_idle_connections());
+            select! {
+                () = &mut pinged => return,
+                Ok(()) = begin_handshake(DB::tcp_address(&self.pool)) => probe::mark_reachable(),
+            }
+            pinged.await;
+        };
+        select! {
+            biased;
+            login = self.log_in() => login,
+            () = other_replies => Ok(()),
+        }
+    }
+
+    /// Returns when a connection of the pool has replied.
+    async fn ping_idle_connections(&self) {
+        loop {
+            if let Some(mut connection) = self.pool.try_acquire().map(ConnectionGuard)
+                && connection.0.ping().await.is_ok()
+            {
+                return;
+            }
+            sleep(IDLE_POLL_INTERVAL).await;
+        }
+    }
+
     /// Checks that the server is reachable, on a connection outside of the pool.
     ///
     /// This connection must not run a statement. The hooks of the pool have not prepared it, and a
     /// full pooler accepts logins but queues statements.
-    pub(crate) async fn log_in(&self) -> sqlx::Result<()> {
+    async fn log_in(&self) -> sqlx::Result<()> {
         let options = self.pool.connect_options();
         let login = DB::Connection::connect_with(&options).await;
         login
@@ -198,7 +236,8 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         use io::ErrorKind::{InvalidData, NotFound};
         match error {
             sqlx::Error::Io(error)
-                if matches!(error.kind(), InvalidData | NotFound) && DB::uses_tcp(&self.pool) =>
+                if matches!(error.kind(), InvalidData | NotFound)
+                    && DB::tcp_address(&self.pool).is_some() =>
             {
                 sqlx::Error::Tls(error.into())
             }
@@ -269,6 +308,17 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             }
         }
     }
+}
+
+/// Asks PostgreSQL whether it supports TLS, and waits for the reply. This is the first round trip of
+/// a login, which `sqlx` does not report. An open socket would prove nothing, because the kernel
+/// also accepts connections for a frozen server.
+async fn begin_handshake(address: Option<(String, u16)>) -> io::Result<()> {
+    /// <https://www.postgresql.org/docs/current/protocol-message-formats.html>
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+    let mut socket = TcpStream::connect(address.ok_or(io::ErrorKind::Unsupported)?).await?;
+    socket.write_all(&SSL_REQUEST).await?;
+    socket.read_u8().await.map(drop)
 }
 
 /// A connection for a command that may be cancelled.
