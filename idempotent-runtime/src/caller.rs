@@ -161,6 +161,10 @@ impl Caller {
     }
 
     /// Uses `other` for requests whose caller `self` does not find.
+    ///
+    /// If `other` is [`shared`](Self::shared), [`build`](crate::RuntimeBuilder::build) returns an
+    /// error, because all guests would get each other's responses. See the guide on
+    /// [guests](crate::guide::settings#guests).
     #[must_use]
     pub fn or(mut self, other: Self) -> Self {
         self.sources.extend(other.sources);
@@ -181,11 +185,17 @@ impl Caller {
         self
     }
 
-    /// Returns an error message for each invalid name in `credential_headers`.
+    /// Returns an error message for each mistake that could make two callers look like one.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let names = self.credential_headers.iter();
         let invalid = names.filter(|name| HeaderName::from_bytes(name.as_bytes()).is_err());
-        invalid.map(|name| format!("`credential_headers` has {name:?}, which is not a header name"))
+        let mut fallbacks = self.sources.iter().skip(1);
+        let shared_fallback = fallbacks.any(|source| matches!(source, Source::Shared)).then(|| {
+            "`Caller::shared()` is a fallback, so unidentified callers would get each other's responses: remove it, and use the option `shared_scope` on the routes for guests".to_owned()
+        });
+        invalid
+            .map(|name| format!("`credential_headers` has {name:?}, which is not a header name"))
+            .chain(shared_fallback)
     }
 
     /// Adds the caller of a request to `scope`, which becomes part of the storage key. If the
@@ -199,6 +209,10 @@ impl Caller {
         scope: &mut Scope,
         key_source: KeySource,
     ) -> Result<Identity, Response> {
+        // `IdempotencyRuntime::in_memory` cannot reject an invalid caller.
+        if let Some(problem) = self.problems().next() {
+            return Ok(Identity::Unknown(problem));
+        }
         let is_weak = |source: &Source| matches!(source, Source::Peer | Source::Shared);
         for source in self
             .sources

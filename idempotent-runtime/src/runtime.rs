@@ -121,6 +121,9 @@ impl IdempotencyRuntime {
 
     /// A runtime with default settings that keeps its records in the memory of this process. Other
     /// replicas do not see the records, and a restart loses them.
+    ///
+    /// If [`build`](RuntimeBuilder::build) would reject `caller`, it identifies nobody: requests
+    /// with a key get a 500, and the log says why.
     pub fn in_memory(caller: Caller) -> Self {
         Self::builder(caller).assemble()
     }

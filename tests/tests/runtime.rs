@@ -118,6 +118,14 @@ fn one_error_names_every_bad_value() {
 }
 
 #[test]
+fn a_shared_scope_as_a_fallback_is_an_error() {
+    let caller = Caller::subject().or(Caller::shared());
+    let error = IdempotencyRuntime::builder(caller).build().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Configuration);
+    assert!(error.to_string().contains("`shared_scope`"), "{error}");
+}
+
+#[test]
 fn a_wrong_credential_header_is_an_error() {
     let with = |name| {
         let caller = Caller::peer().credential_headers([name]);

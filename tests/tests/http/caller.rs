@@ -419,3 +419,22 @@ async fn a_missing_json_value_is_no_subject() {
         assert_eq!(send(&app, request).await.status, status);
     }
 }
+
+/// `in_memory` cannot return the error that `build` returns.
+#[tokio::test]
+async fn an_invalid_caller_identifies_nobody() {
+    let (log, _guard) = Log::begin();
+    let misspelled = Caller::peer().credential_headers(["x-session "]);
+    let shared_fallback = Caller::subject().or(Caller::shared());
+    for (caller, advice) in [
+        (misspelled, "not a header name"),
+        (shared_fallback, "`shared_scope`"),
+    ] {
+        let app = router(&Runs::default())
+            .layer(Extension(IdempotencyRuntime::in_memory(caller)))
+            .layer(MockConnectInfo(SocketAddr::from(([10, 0, 0, 1], 80))));
+        let reply = send(&app, keyed("/orders", "k", "{}")).await;
+        assert_eq!(reply.status, 500, "{advice}");
+        assert_eq!(log.with(advice).len(), 1, "{advice}");
+    }
+}

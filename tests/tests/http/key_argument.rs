@@ -252,7 +252,7 @@ async fn the_sender_must_be_known() {
     for caller in [
         Caller::shared(),
         Caller::peer(),
-        Caller::peer().or(Caller::shared()),
+        Caller::shared().or(Caller::peer()),
     ] {
         let rejected = json(&app(caller), "/uploads/7", "").await;
         assert_eq!(rejected.status, 500);
