@@ -51,6 +51,16 @@ pub(crate) fn unix_millis() -> UnixMillis {
     to_millis(system_time().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
+/// Like [`unix_millis`], but also advances with the paused time of a test.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "compares the clock of Tokio with the real one"
+)]
+pub(crate) fn pausable_unix_millis() -> UnixMillis {
+    let skipped = now().saturating_duration_since(std::time::Instant::now().into());
+    unix_millis().saturating_add(to_millis(skipped))
+}
+
 /// The clock of a store in this process. It also advances with the paused time of a test.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StoreClock {

@@ -85,7 +85,7 @@ impl IdempotencyRuntime {
             let (store, entry) = entries
                 .find(|(_, entry)| entry.token() == version.0)
                 .ok_or_else(|| conflict(id))?;
-            let journal = open_journal(&entry)?
+            let journal = open_journal(&entry, self.inner.settings.call_margin())?
                 .filter(Journal::is_quiet)
                 .ok_or_else(|| conflict(id))?;
             let step = journal.content.steps.last().map(|step| step.name.clone());

@@ -218,7 +218,8 @@ fn state(entry: &Entry) -> Result<Option<KeyState>, Error> {
     {
         return Ok(Some(KeyState::Running));
     }
-    Ok(match (open_journal(entry)?, entry) {
+    // The margin only delays decisions, and does not change the state.
+    Ok(match (open_journal(entry, Duration::ZERO)?, entry) {
         (Some(journal), _) if journal.needs_decision() => Some(KeyState::OutcomeUnknown),
         (Some(_), _) => Some(KeyState::Unfinished),
         (None, Entry::Claim(_)) => Some(KeyState::Running),

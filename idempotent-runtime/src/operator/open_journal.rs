@@ -168,21 +168,30 @@ fn time(millis: Option<UnixMillis>) -> SystemTime {
 
 /// Returns the open journal in an entry. A store without journals keeps an unknown outcome as a
 /// claim or a record, which is shown as a journal too. Every store keeps a timeout below the layer
-/// as such a record.
-pub(super) fn open_journal(entry: &Entry) -> Result<Option<Journal>, StoreError> {
-    let ended = match entry {
+/// as such a record. A call of that run can still reach its provider within `call_margin`.
+pub(super) fn open_journal(
+    entry: &Entry,
+    call_margin: Duration,
+) -> Result<Option<Journal>, StoreError> {
+    let (ended, margin) = match entry {
         Entry::Journal(entry) => return Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
-        Entry::Claim(claim) if claim.lease.is_zero() => clock::unix_millis(),
+        // A claim does not say when it has expired, so a margin would never end.
+        Entry::Claim(claim) if claim.lease.is_zero() => (clock::unix_millis(), Duration::ZERO),
         Entry::Record { record, .. } if record.is_unknown => {
-            clock::to_millis(Duration::from_secs(record.completed_at_secs))
+            let ended = Duration::from_secs(record.completed_at_secs);
+            // The time of a record is rounded down to seconds.
+            (
+                clock::to_millis(ended),
+                call_margin + Duration::from_secs(1),
+            )
         }
         _ => return Ok(None),
     };
     let mut journal = Journal::new(*entry.fingerprint());
     journal.version = entry.token();
-    journal.content.steps.push(Step::whole_run(Duration::ZERO));
+    journal.content.steps.push(Step::whole_run(margin));
     journal.stamp(ended);
-    journal.read_at = clock::unix_millis().max(ended);
+    journal.read_at = clock::pausable_unix_millis().max(ended);
     Ok(Some(journal))
 }
 
@@ -198,7 +207,7 @@ impl IdempotencyRuntime {
     /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
     pub async fn journal(&self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
         for (store, entry) in self.entries(id).await? {
-            if let Some(journal) = open_journal(&entry)? {
+            if let Some(journal) = open_journal(&entry, self.inner.settings.call_margin())? {
                 return Ok(Some(OpenJournal::new(store, id, &journal)));
             }
         }

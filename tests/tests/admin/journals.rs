@@ -1,7 +1,10 @@
 //! Lists, lookups and decisions.
 
+use std::time::Duration;
+
 use axum::http::request::Parts;
 use idempotent_runtime::{
+    Settings,
     admin::{Admin, Operator},
     lock::InProcessLock,
     store::{LockedStore, RedisCache},
@@ -139,7 +142,13 @@ async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
     let server = RedisServer::start();
     let cache = RedisCache::connect(&server.url(), "tests").await.unwrap();
     let store = LockedStore::new(cache).lock(InProcessLock::new());
-    let replica = Service::on([store]).replica().next_run(Run::new().panics());
+    let moment = Duration::from_millis(100);
+    let settings = Settings::default()
+        .call_timeout(moment)
+        .call_grace_period(moment);
+    let replica = Service::on([store])
+        .replica_with(settings)
+        .next_run(Run::new().panics());
     let app = replica.app.clone();
     drop(tokio::spawn(async move { send(&app, keyed("/unknown", "k", "")).await }).await);
     let olga = async |_: Parts| Ok::<_, ()>(Operator::decider("olga"));
@@ -152,8 +161,9 @@ async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
 
     let lookup = json!({ "route": "POST /unknown", "key": "k" });
     let find = async || json_of(&site.post("api/lookup", lookup.clone()).await);
-    eventually("the run is lost", async || {
-        find().await["state"] == "outcome_unknown"
+    eventually("the run is lost and can be decided", async || {
+        let found = find().await;
+        found["state"] == "outcome_unknown" && found["journal"]["version"].is_string()
     })
     .await;
     let stuck = Stuck::of(&find().await["journal"]);

@@ -1,5 +1,7 @@
 //! The unknown outcome of a run without steps is a journal with one step in doubt.
 
+use std::time::Duration;
+
 use axum::{
     Extension,
     http::{StatusCode, response::Parts},
@@ -11,7 +13,7 @@ use idempotent_runtime::{
     once::OnceError,
     operator::{Decision, StepKind},
 };
-use idempotent_tests::redis::RedisServer;
+use idempotent_tests::{redis::RedisServer, wait::eventually};
 use serde_json::json;
 use tokio::time::advance;
 
@@ -136,6 +138,7 @@ async fn without_journals_an_unknown_outcome_is_decided_by_id_but_not_listed() {
     let server = RedisServer::start();
     let shop = Shop::without_journals(&server)
         .await
+        .with_short_margin()
         .with_route(post(withholding));
     let replica = shop.replica();
     for decision in [Decision::NoEffect, cancel()] {
@@ -143,30 +146,38 @@ async fn without_journals_an_unknown_outcome_is_decided_by_id_but_not_listed() {
         assert_eq!(replica.pay().await, "504 unfinished");
         assert_eq!(replica.pay().await, "409 outcome-unknown");
         assert_eq!(replica.journals().await, []);
-        let id = replica
-            .runtime
-            .id_of(None, ROUTE, "k")
-            .await
-            .unwrap()
-            .unwrap();
-        let journal = replica.runtime.journal(id).await.unwrap().unwrap();
-        replica.try_decide(&journal, decision).await.unwrap();
+        decide_by_id(&replica, decision).await;
     }
     assert_eq!(replica.pay().await, "410 replay");
 }
 
 pub(crate) async fn a_timeout_below_the_layer_is_decided_by_its_id(shop: Shop) {
     let route = post(async || StatusCode::GATEWAY_TIMEOUT).layer(IdempotencyLayer::default());
-    let shop = shop.with_route(route);
+    let shop = shop.with_short_margin().with_route(route);
     let replica = shop.replica();
     for decision in [Decision::NoEffect, cancel()] {
         assert_eq!(replica.pay().await, "504 unfinished");
         replica.runtime.drain(DAY).await.unwrap();
         assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
         assert_eq!(replica.journals().await, []);
-        let id = replica.runtime.id_of(None, ROUTE, "k").await.unwrap();
-        let journal = replica.runtime.journal(id.unwrap()).await.unwrap().unwrap();
-        replica.try_decide(&journal, decision).await.unwrap();
+        decide_by_id(&replica, decision).await;
     }
     assert_eq!(replica.pay().await, "410 replay");
+}
+
+/// Decides an unknown outcome that is stored as a record, after the short margin.
+async fn decide_by_id(replica: &Replica, decision: Decision) {
+    let id = replica.runtime.id_of(None, ROUTE, "k").await.unwrap();
+    let read = async || replica.runtime.journal(id.unwrap()).await.unwrap().unwrap();
+    let journal = read().await;
+    let margin = journal.steps[0]
+        .decidable_at
+        .unwrap()
+        .duration_since(journal.opened_at);
+    assert!(margin.unwrap() >= Duration::from_secs(2));
+    eventually("the margin is over", async || {
+        read().await.version.is_some()
+    })
+    .await;
+    replica.try_decide(&read().await, decision).await.unwrap();
 }
