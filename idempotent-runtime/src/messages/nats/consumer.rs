@@ -44,8 +44,11 @@ use crate::{
 const PULL_EXPIRY: Duration = Duration::from_secs(2);
 /// Without an answer after this time, the connection or the durable consumer is gone.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6);
+const MALFORMED_HEADER_ADVICE: &str =
+    "If this repeats, look for a message with a malformed header, and delete it from the stream";
 
-/// A subscription to NATS JetStream whose messages a [`Consumer`] handles. Needs NATS 2.9 or later.
+/// A subscription to NATS JetStream whose messages a [`Consumer`] handles. Needs NATS 2.9.10 or
+/// later.
 ///
 /// ```no_run
 /// # #[cfg(feature = "sqlite")]
@@ -98,10 +101,12 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 ///   after 20 it becomes a dead letter.
 /// * **NATS does not store the retry or the dead letter,** for example because the additional
 ///   headers make it too large: the process logs an error and does not acknowledge the message. So
-///   NATS delivers it again after the `ack_wait`.
-/// * **A header is malformed,** for example not UTF-8: `async-nats` cannot read the message, so it
-///   cannot become a dead letter. After each `ack_wait`, it interrupts the consumer for several
-///   seconds and causes a warning. Delete it from the stream.
+///   NATS delivers it again after the `ack_wait`. After 20 deliveries its handler no longer runs,
+///   and the message stays in its stream until there is room for the dead letter. So keep events a
+///   few KiB below the `max_payload` of the server.
+/// * **A header is malformed,** for example not UTF-8, or a status line: `async-nats` cannot read
+///   the message, so it cannot become a dead letter. After each `ack_wait`, it interrupts the
+///   consumer for several seconds and causes a warning. Delete it from the stream.
 pub struct Nats {
     connection: Connection,
     name: String,
@@ -328,7 +333,9 @@ impl<DB: SqlDatabase> Worker<DB> {
             let pull = pin!(self.pull(&durable, subscription.prefix.as_deref(), permits, count));
             let pulled = clock::within(PULL_TIMEOUT, pull).await;
             if statistics.connects.load(Relaxed) != connects {
-                return Err("the connection was interrupted. If this repeats, look for a message with a malformed header, and delete it from the stream".into());
+                return Err(
+                    format!("the connection was interrupted. {MALFORMED_HEADER_ADVICE}").into(),
+                );
             }
             pulled.ok_or("NATS has not answered a pull request")??;
         }
@@ -345,9 +352,12 @@ impl<DB: SqlDatabase> Worker<DB> {
     ) -> Outcome {
         let progress_interval = durable.cached_info().config.ack_wait / 3;
         let request = durable.batch().max_messages(count);
+        let begun = clock::now();
         let mut batch = request.expires(PULL_EXPIRY).messages().await?;
+        let mut missing = count;
         while let Some(delivery) = batch.next().await {
             let delivery = delivery?;
+            missing = missing.saturating_sub(1);
             let permit = Arc::clone(permits).acquire_owned().await?;
             let find_id = AssertUnwindSafe(|| (self.nats.find_id)(&delivery));
             let received = Received::new(&delivery, prefix, || catch_unwind(find_id).ok()?);
@@ -364,6 +374,11 @@ impl<DB: SqlDatabase> Worker<DB> {
                 }
                 drop(permit);
             });
+        }
+        // The client takes a status in the headers of a message for the end of the batch, and drops
+        // the messages behind it. NATS itself ends an incomplete batch only when it expires.
+        if missing > 0 && begun.elapsed() < PULL_EXPIRY / 2 {
+            return Err(format!("a batch has ended early. {MALFORMED_HEADER_ADVICE}").into());
         }
         Ok(())
     }

@@ -24,8 +24,8 @@ pub(super) struct Subscription {
     /// The part of a subject before the event type, with its final dot. `None` for retries.
     pub(super) prefix: Option<String>,
     durable_name: String,
-    /// Where the durable consumer begins if it is new.
-    start: DeliverPolicy,
+    /// A new durable consumer skips older messages. `None` for retries.
+    max_age: Option<Duration>,
     /// Created if no stream stores the subjects.
     stream: Config,
 }
@@ -49,18 +49,11 @@ impl Subscription {
             );
             return Err(Error::new(ErrorKind::Configuration, reason));
         }
-        // An earlier binding may have handled older events, which the inbox has forgotten. The
-        // last tenth of the retention is the time to catch up.
-        let oldest = clock::system_time().checked_sub(inbox_retention / 10 * 9);
-        let start = match oldest {
-            Some(time) if time > UNIX_EPOCH => DeliverPolicy::ByStartTime {
-                start_time: time.into(),
-            },
-            _ => DeliverPolicy::All,
-        };
         Ok(Self {
             filter,
-            start,
+            // An earlier durable consumer may have handled older events, which the inbox has
+            // forgotten. The last tenth of the retention is the time to catch up.
+            max_age: Some(inbox_retention / 10 * 9),
             prefix: Some(format!("{prefix}.")),
             durable_name,
             // With the policy `Interest`, NATS would confirm and drop an event that has no durable
@@ -74,7 +67,7 @@ impl Subscription {
             filter: retry_subject(name),
             prefix: None,
             durable_name: escape(name),
-            start: DeliverPolicy::All,
+            max_age: None,
             stream: retry_stream(name),
         }
     }
@@ -102,7 +95,7 @@ impl Subscription {
         let config = pull::Config {
             durable_name: Some(durable_name.clone()),
             filter_subject: filter.clone(),
-            deliver_policy: self.start,
+            deliver_policy: self.start(),
             ack_policy: AckPolicy::Explicit,
             ack_wait,
             // Messages count as pending during their backoff. A limit would block the others.
@@ -120,6 +113,19 @@ impl Subscription {
             )));
         }
         Ok(durable)
+    }
+
+    /// Where a durable consumer begins if it is created now.
+    fn start(&self) -> DeliverPolicy {
+        let oldest = self
+            .max_age
+            .and_then(|age| clock::system_time().checked_sub(age));
+        match oldest {
+            Some(time) if time > UNIX_EPOCH => DeliverPolicy::ByStartTime {
+                start_time: time.into(),
+            },
+            _ => DeliverPolicy::All,
+        }
     }
 
     /// `Context::stream_by_subject` would return only the first of several streams.

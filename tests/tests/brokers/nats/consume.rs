@@ -4,7 +4,7 @@ use std::{future::pending, time::Duration};
 
 use async_nats::{
     ConnectOptions,
-    jetstream::consumer::{DeliverPolicy, pull},
+    jetstream::consumer::{DeliverPolicy, Info, pull},
 };
 use idempotent_runtime::{
     ErrorKind,
@@ -186,6 +186,29 @@ async fn a_new_binding_skips_the_events_that_the_inbox_may_have_forgotten() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_durable_consumer_that_is_created_again_also_skips_old_events() {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let running = Running::start(broker.source("billing"), consumer);
+    broker.publish("one", &paid("tea")).await;
+    payments.until_handled(1).await;
+    let first = broker.durable("billing").await.unwrap();
+    let stream = broker.jetstream.get_stream("shop").await.unwrap();
+    stream.delete_consumer(&first.name).await.unwrap();
+    eventually("the durable consumer exists again", async || {
+        broker.durable("billing").await.is_some()
+    })
+    .await;
+    running.end().await;
+    let start_time = |durable: Info| match durable.config.deliver_policy {
+        DeliverPolicy::ByStartTime { start_time } => start_time,
+        policy => panic!("{policy:?}"),
+    };
+    assert!(start_time(broker.durable("billing").await.unwrap()) > start_time(first));
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let nats = broker.source("billing").bind("outlet", PAID);
@@ -218,14 +241,26 @@ async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unreadable_message_does_not_block_the_rest_of_its_batch() {
+    handle_the_message_after(b"NATS/1.0\r\na: \xff\r\n\r\n").await;
+}
+
+/// The client library takes this status for the end of the batch.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_message_with_a_status_does_not_block_the_rest_of_its_batch() {
+    handle_the_message_after(b"NATS/1.0 408\r\n\r\n").await;
+}
+
+/// Stores a message with headers that the client library would not send, and then a valid message.
+async fn handle_the_message_after(headers: &[u8]) {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     broker.bind("shop", ">", None).await;
-    // The client library sends only UTF-8.
     let address = broker.url().strip_prefix("nats://").unwrap();
     let mut producer = TcpStream::connect(address).await.unwrap();
-    let commands =
-        b"CONNECT {\"headers\":true}\r\nHPUB shop.paid 18 18\r\nNATS/1.0\r\na: \xff\r\n\r\n\r\n";
-    producer.write_all(commands).await.unwrap();
+    let length = headers.len();
+    let start = format!("CONNECT {{\"headers\":true}}\r\nHPUB shop.paid {length} {length}\r\n");
+    let commands = [start.as_bytes(), headers, b"\r\n"].concat();
+    producer.write_all(&commands).await.unwrap();
     eventually("the message is stored", async || {
         broker.len("shop").await == Some(1)
     })
