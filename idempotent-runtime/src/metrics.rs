@@ -297,7 +297,7 @@ pub(crate) fn describe_outbox() {
     describe_gauge!(
         "outbox.counted_at",
         Unit::Seconds,
-        "Unix time at which the relay last counted the messages"
+        "Unix time at which the relay started or last counted the messages"
     );
     describe_gauge!("outbox.pending", "Messages that are not published yet");
     describe_gauge!(
@@ -305,6 +305,14 @@ pub(crate) fn describe_outbox() {
         Unit::Seconds,
         "Age of the oldest message that is not published yet"
     );
+    // If the relay can never read the outbox, an alert on this gauge must still fire.
+    outbox_counted();
+}
+
+#[cfg(feature = "_sql")]
+fn outbox_counted() {
+    let now = crate::clock::from_millis(crate::clock::unix_millis());
+    gauge!("outbox.counted_at").set(now.as_secs_f64());
 }
 
 #[cfg(feature = "_sql")]
@@ -326,7 +334,7 @@ pub(crate) fn outbox(published: usize, failed: usize) {
     reason = "a gauge is an f64, which is exact up to 2^53 messages"
 )]
 pub(crate) fn outbox_waits(pending: i64, oldest: Duration) {
-    gauge!("outbox.counted_at").set(crate::clock::unix_millis() as f64 / 1000.0);
+    outbox_counted();
     gauge!("outbox.pending").set(pending as f64);
     gauge!("outbox.lag").set(oldest.as_secs_f64());
 }

@@ -380,6 +380,22 @@ fn messages_are_counted() {
     assert!((60.0..100.0).contains(&lag.into_inner()), "{lag}");
 }
 
+/// Without this gauge, a restart during an outage would end the alert `OutboxRelayStalled`.
+#[test]
+fn a_relay_that_cannot_count_its_messages_reports_its_start() {
+    let recorder = DebuggingRecorder::new();
+    metrics::with_local_recorder(&recorder, || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build().unwrap().block_on(async {
+            let shop = Shop::sqlite().await;
+            shop.run("DROP TABLE outbox_messages").await;
+            Relay::new(&shop.outbox, Broker::new()).run(async {}).await;
+        });
+    });
+    let mut seen = recorder.snapshotter().snapshot().into_vec().into_iter();
+    assert!(seen.any(|(key, ..)| key.key().name() == "outbox.counted_at"));
+}
+
 /// The handlers of the service may use the whole pool for a long time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
