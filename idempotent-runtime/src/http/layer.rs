@@ -59,7 +59,8 @@ use crate::{
 /// | `IdempotencyLayer` | a closure, a generated HTTP router, or routes with a layer that commits their transaction |
 ///
 /// - Add the layer with `route_layer`, so that it sees only requests that have a route.
-/// - Timeouts and compression belong outside: see [the order of layers](crate::guide::layers).
+/// - Timeouts, compression, body limits and `CatchPanicLayer` belong outside: see
+///   [the order of layers](crate::guide::layers).
 /// - By default a 2xx is stored. A 408 or 504 is an unknown outcome, because the handler may have
 ///   been cancelled. Any other response frees the key. A [`Verdict`] changes this.
 /// - gRPC is not supported. A gRPC request with a key is rejected.
