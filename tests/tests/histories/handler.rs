@@ -85,10 +85,14 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     async fn order(&mut self, cart: i64, quantity: i64) -> Result<StatusCode, StepError> {
         let world = &self.process.world;
-        if world.percent(10) {
-            return Ok(world.choose(&[StatusCode::NOT_FOUND, StatusCode::PAYMENT_REQUIRED]));
+        let early_statuses = [StatusCode::NOT_FOUND, StatusCode::PAYMENT_REQUIRED];
+        if world.percent(5) {
+            return Ok(world.choose(&early_statuses));
         }
         let total = self.value("cart", cart).await? * quantity;
+        if world.percent(5) {
+            return Ok(world.choose(&early_statuses));
+        }
         self.call(Action::Order, total).await?;
         if !self.call(Action::Charge, total).await? {
             return Ok(StatusCode::PAYMENT_REQUIRED);
