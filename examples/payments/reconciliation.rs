@@ -77,7 +77,7 @@ async fn decide_charge(
         .ok_or("this job can only decide the step `charge`")?;
     let (decision, finding) = match shop.provider.find_charge(key).await? {
         Some(charge) => (
-            Decision::StepResult(serde_json::to_value(&charge)?),
+            Decision::step_result(serde_json::to_value(&charge)?),
             format!("the provider's answer was {charge:?}"),
         ),
         None => (Decision::NoEffect, "the provider has no charge".to_owned()),

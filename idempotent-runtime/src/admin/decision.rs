@@ -58,7 +58,7 @@ impl DecisionForm {
             })
         };
         let decision = match self.kind {
-            DecisionKind::StepResult => Decision::StepResult(json()?),
+            DecisionKind::StepResult => Decision::step_result(json()?),
             DecisionKind::NoEffect => Decision::NoEffect,
             DecisionKind::Close => Decision::Close {
                 status: final_status(self.status.parse().ok())?,
@@ -101,7 +101,7 @@ pub(super) async fn json(
 ) -> Result<StatusCode, Problem> {
     let Json(body) = body?;
     let decision = match body.decision {
-        JsonDecision::StepResult(result) => Decision::StepResult(result),
+        JsonDecision::StepResult(result) => Decision::step_result(result),
         JsonDecision::NoEffect => Decision::NoEffect,
         JsonDecision::Close { status, body } => Decision::Close {
             status: final_status(Some(status))?,
@@ -138,7 +138,7 @@ async fn decide(
 ) -> Result<(), Problem> {
     // Results and bodies can contain personal data, so they are not logged.
     let action = match &decision {
-        Decision::StepResult(_) => format!("set the last result of {id}"),
+        Decision::StepResult { .. } => format!("set the last result of {id}"),
         Decision::NoEffect => format!("record no effect for {id}"),
         Decision::Close { status, .. } => format!("close {id} with {status}"),
     };

@@ -68,7 +68,9 @@ impl Request {
 
     async fn take_over(&self, stored: Box<JournalEntry>) -> store::Result<ClaimOutcome> {
         let mut journal = Journal::read(&stored)?;
-        let expected = EntryVersion::Journal(stored.version);
+        let expected = EntryVersion::Journal {
+            version: stored.version,
+        };
         if journal.is_owned_by(self.token) {
             // The reply to an earlier claim was lost.
         } else if let lease_left @ Some(_) = journal.lease_left() {
@@ -161,7 +163,7 @@ impl Request {
                 };
                 let swap =
                     self.store()
-                        .swap(key, EntryVersion::Journal(version), Some(new), lifetime);
+                        .swap(key, EntryVersion::Journal { version }, Some(new), lifetime);
                 if let Swap::Written { .. } = swap.await? {
                     self.engine.journal_limit.closed(self);
                     return Ok(CompleteOutcome::Stored);
@@ -262,7 +264,9 @@ impl Request {
             if journal.is_open() {
                 self.engine.journal_limit.left_open(&journal);
             }
-            let expected = EntryVersion::Journal(journal.version);
+            let expected = EntryVersion::Journal {
+                version: journal.version,
+            };
             let swap = if journal.is_open() || journal.content.salt.is_some() {
                 journal.replace(store, &self.key, expected).await?
             } else {
@@ -286,9 +290,14 @@ impl Request {
     /// Returns the journal for the next step, and the entry that its write must replace.
     pub(crate) fn journal_for_step(&self) -> (Journal, EntryVersion) {
         let Some(mut journal) = self.journal.lock().as_deref().cloned() else {
-            return (self.new_journal(), EntryVersion::Claim(self.token));
+            return (
+                self.new_journal(),
+                EntryVersion::Claim { token: self.token },
+            );
         };
-        let expected = EntryVersion::Journal(journal.version);
+        let expected = EntryVersion::Journal {
+            version: journal.version,
+        };
         journal.remove_whole_run();
         if !journal.is_open() {
             journal = self.reuse_empty(&journal);

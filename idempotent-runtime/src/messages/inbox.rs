@@ -342,6 +342,7 @@ impl NoopInbox {
 /// The transaction in which a message is handled: see [`Inbox::try_begin`]. If you drop this value,
 /// the transaction is rolled back, and the next delivery of the message is handled.
 #[derive(Debug)]
+#[must_use = "the transaction is rolled back unless you call `complete`"]
 pub struct InboxTransaction<DB: SqlDatabase> {
     /// Write through this transaction.
     pub tx: Tx<DB>,

@@ -31,7 +31,11 @@ pub enum Decision {
     ///
     /// If the step is the [whole run](super::StepKind::Run), this is the same as `Close` with
     /// a 200. For `once`, the value is the result of the work.
-    StepResult(Value),
+    #[non_exhaustive]
+    StepResult {
+        /// The result of the step.
+        result: Value,
+    },
     /// The step in doubt had no effect, and is removed from the journal. A retry runs it again,
     /// with a new provider key. If no effect is left in the journal, the idempotency key is free
     /// for any request.
@@ -50,6 +54,12 @@ pub enum Decision {
 }
 
 impl Decision {
+    /// Returns the decision that the last step had this [result](Self::StepResult).
+    #[must_use]
+    pub fn step_result(result: Value) -> Self {
+        Self::StepResult { result }
+    }
+
     /// Returns a decision to [close](Self::Close) the journal with this response.
     #[must_use]
     pub fn close(status: StatusCode, json: Value) -> Self {
@@ -76,7 +86,7 @@ impl IdempotencyRuntime {
     ) -> Result<(), Error> {
         // Results and bodies can contain personal data, so they are not logged.
         let summary = match &decision {
-            Decision::StepResult(_) => "step result".to_owned(),
+            Decision::StepResult { .. } => "step result".to_owned(),
             Decision::NoEffect => "no effect".to_owned(),
             Decision::Close { status, .. } => format!("close with {status}"),
         };
@@ -110,10 +120,10 @@ async fn apply(
         Decision::Close { status, json } => {
             return close(store, id, expected, journal, status, &json).await;
         }
-        Decision::StepResult(result) if journal.is_whole_run_in_doubt() => {
+        Decision::StepResult { result } if journal.is_whole_run_in_doubt() => {
             return close(store, id, expected, journal, StatusCode::OK, &result).await;
         }
-        Decision::StepResult(result) => {
+        Decision::StepResult { result } => {
             if let Some(step) = journal.content.steps.last_mut() {
                 step.result = Some(result.to_string());
             }

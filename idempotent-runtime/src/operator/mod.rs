@@ -28,7 +28,7 @@
 //!         return Ok(()); // No charge is in doubt, or it may still be in flight.
 //!     };
 //!     let decision = match find_charge(key).await? {
-//!         Some(charge) => Decision::StepResult(charge),
+//!         Some(charge) => Decision::step_result(charge),
 //!         None => Decision::NoEffect,
 //!     };
 //!     Ok(runtime.decide(journal.id, version, decision).await?)

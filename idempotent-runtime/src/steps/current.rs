@@ -192,7 +192,9 @@ impl<'a> CurrentStep<'a> {
             return Err(self.error(StepErrorKind::LeaseLost, message));
         };
         self.journal.stamp(at);
-        self.expected = EntryVersion::Journal(self.journal.version);
+        self.expected = EntryVersion::Journal {
+            version: self.journal.version,
+        };
         self.request.set_journal(self.journal.clone());
         if let Some(stamped) = self.journal.content.steps.get(self.position) {
             self.step = stamped.clone();

@@ -143,7 +143,7 @@ impl Steps {
             step.set_result(&value)?;
             step.read_result::<T>()?;
             // Without a stored journal, the value is written together with the first effect.
-            if let EntryVersion::Journal(_) = step.expected {
+            if let EntryVersion::Journal { .. } = step.expected {
                 step.write().await?;
             }
         }

@@ -9,6 +9,7 @@ use super::{
 
 /// The result of [`claim`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum ClaimOutcome {
     /// The request may run.
     Claimed,
@@ -36,6 +37,7 @@ pub enum ClaimOutcome {
 
 /// The result of [`renew`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RenewOutcome {
     /// The lease was renewed.
     Renewed,
@@ -51,6 +53,7 @@ pub enum RenewOutcome {
 
 /// The result of [`complete`], which stores the record of a successful request.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CompleteOutcome {
     /// The record is stored.
     Stored,

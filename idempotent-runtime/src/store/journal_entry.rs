@@ -52,6 +52,8 @@ impl JournalEntry {
 }
 
 /// Whether a journal has recorded an effect.
+///
+/// The enum is exhaustive, because a store must keep every state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum JournalState {
     /// No step has taken effect. The journal is not listed, and expires like a record.
@@ -105,6 +107,8 @@ impl ListPosition {
 }
 
 /// Selects the journals that [`Store::count_journals`](super::Store::count_journals) counts.
+///
+/// The enum is exhaustive, because a store must count every set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JournalSet {
     /// All open journals, including those in doubt.

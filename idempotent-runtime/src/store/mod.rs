@@ -397,9 +397,11 @@ impl Entry {
     #[must_use]
     pub fn version(&self) -> EntryVersion {
         match self {
-            Self::Claim(claim) => EntryVersion::Claim(claim.token),
-            Self::Journal(journal) => EntryVersion::Journal(journal.version),
-            Self::Record { token, .. } => EntryVersion::Record(*token),
+            Self::Claim(claim) => EntryVersion::Claim { token: claim.token },
+            Self::Journal(journal) => EntryVersion::Journal {
+                version: journal.version,
+            },
+            Self::Record { token, .. } => EntryVersion::Record { token: *token },
         }
     }
 
@@ -441,6 +443,7 @@ pub struct Claim {
 
 /// The result of [`Store::put`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Put {
     /// The entry was written.
     Written {
@@ -459,17 +462,30 @@ pub enum Put {
 
 /// The kind and the token of an entry. The token alone is not enough for [`Store::swap`], because
 /// the claim and the record of a request have the same token.
+///
+/// The enum is exhaustive, because a store must handle every variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryVersion {
-    /// A claim with this token.
-    Claim(Token),
-    /// A journal with this version.
-    Journal(Token),
-    /// A record with this token.
-    Record(Token),
+    /// A claim.
+    Claim {
+        /// The token of the request that holds the claim.
+        token: Token,
+    },
+    /// A journal.
+    Journal {
+        /// The [version](JournalEntry::version) of the journal.
+        version: Token,
+    },
+    /// A record.
+    Record {
+        /// The token of the request that has stored the record.
+        token: Token,
+    },
 }
 
 /// The result of [`Store::swap`].
+///
+/// The enum is exhaustive, because a compare-and-set has only these two results.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Swap {
     /// The entry was replaced or deleted.

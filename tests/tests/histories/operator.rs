@@ -69,7 +69,7 @@ impl Operator {
         // Sometimes the operator overlooks a call in doubt. The library must reject that decision.
         let step = journal.step_in_doubt().filter(|_| world.percent(90));
         let decision = match step.map(|step| &step.provider_key) {
-            Some(Some(key)) if providers.had_effect(key) => Decision::StepResult(true.into()),
+            Some(Some(key)) if providers.had_effect(key) => Decision::step_result(true.into()),
             Some(_) => Decision::NoEffect,
             None => Decision::close(StatusCode::GONE, Value::Null),
         };
@@ -98,7 +98,7 @@ impl Operator {
         } = finding;
         let closes = matches!(decision, Decision::Close { .. });
         let summary = match decision {
-            Decision::StepResult(_) => "the result",
+            Decision::StepResult { .. } => "the result",
             Decision::NoEffect => "no effect",
             _ => "to close",
         };

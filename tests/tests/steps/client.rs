@@ -67,7 +67,7 @@ async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
     });
     shop.provider.next("charge", Plan::LoseReply);
     assert_eq!(pay(&replica, 5).await, End::Unsettled(409));
-    replica.decide(Decision::StepResult(json!(5))).await;
+    replica.decide(Decision::step_result(json!(5))).await;
     assert_eq!(pay(&replica, 5).await, End::Settled(201));
     assert_eq!(shop.provider.keys("charge").len(), 1);
 }

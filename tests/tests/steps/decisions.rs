@@ -33,7 +33,7 @@ pub(crate) async fn a_crashed_payment_is_listed_and_decided_without_a_retry(shop
     let version = journal.version.unwrap().to_string().parse().unwrap();
     replica
         .runtime
-        .decide(journal.id, version, Decision::StepResult(json!(5)))
+        .decide(journal.id, version, Decision::step_result(json!(5)))
         .await
         .unwrap();
     assert_eq!(replica.pay().await, "201");
@@ -100,7 +100,7 @@ pub(crate) async fn of_two_opposite_decisions_exactly_one_counts(shop: Shop) {
             .next(Operation::Journal, Fault::Delay(Duration::from_millis(50)));
     }
     match tokio::join!(
-        one.try_decide(&journal, Decision::StepResult(json!(5))),
+        one.try_decide(&journal, Decision::step_result(json!(5))),
         two.try_decide(&journal, Decision::NoEffect),
     ) {
         (Ok(()), Err(ErrorKind::Conflict)) => assert_eq!(one.steps().await, "charge: 5"),
@@ -208,7 +208,7 @@ pub(crate) async fn a_decision_whose_reply_was_lost_has_succeeded(shop: Shop) {
     let replica = shop.with_short_margin().replica();
     replica.fail_at("charge", Plan::LoseReply).await;
     replica.link.next(Operation::Journal, Fault::LoseReply);
-    replica.decide(Decision::StepResult(json!(5))).await;
+    replica.decide(Decision::step_result(json!(5))).await;
     replica.link.next(Operation::Complete, Fault::LoseReply);
     replica.decide(cancel()).await;
     assert_eq!(replica.pay().await, "410 replay");

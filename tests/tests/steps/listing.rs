@@ -218,7 +218,7 @@ pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
     advance(DAY).await;
     let journal = replica.journal().await;
     replica.try_decide(&journal, cancel()).await.unwrap_err();
-    replica.decide(Decision::StepResult(json!("secret"))).await;
+    replica.decide(Decision::step_result(json!("secret"))).await;
     replica.decide(cancel()).await;
     replica.runtime.forget_by_id(journal.id).await.unwrap();
 

@@ -83,7 +83,7 @@ pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop
         assert_eq!(replica.steps().await, "charge: {}");
     }
     replica
-        .decide(Decision::StepResult(json!({ "fees": [1] })))
+        .decide(Decision::step_result(json!({ "fees": [1] })))
         .await;
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.keys("charge").len(), 1);

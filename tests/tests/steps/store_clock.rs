@@ -172,7 +172,7 @@ async fn a_first_try_in_the_future_can_be_decided_after_the_margin() {
     };
     assert_eq!(journal_at(START + 89_999).await.version, None);
     let journal = journal_at(START + 90_000).await;
-    let decision = Decision::StepResult(json!(5));
+    let decision = Decision::step_result(json!(5));
     replica.try_decide(&journal, decision).await.unwrap();
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.keys("charge").len(), 1);

@@ -108,7 +108,7 @@ pub(crate) async fn work_that_panics_runs_once_on_three_replicas_and_is_listed(s
     assert_eq!(journal.id, IdempotencyRuntime::id_of_once("payout"));
     assert_eq!(journal.label.route, "once");
     assert_eq!(journal.label.reference.unwrap(), "payout");
-    replicas[0].decide(Decision::StepResult(json!(7))).await;
+    replicas[0].decide(Decision::step_result(json!(7))).await;
     assert_eq!(run(&replicas[1]).await.unwrap(), Ok(7));
     assert_eq!(shop.provider.effects(), "charge 5");
 }

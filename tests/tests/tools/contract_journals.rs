@@ -168,7 +168,7 @@ impl Store for Flawed {
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
         let stored = self.store.remove(key, token).await?;
         if self.flaw == Flaw::RemoveDeletesJournal {
-            let expected = EntryVersion::Journal(token);
+            let expected = EntryVersion::Journal { version: token };
             self.store.swap(key, expected, None, Duration::ZERO).await?;
         }
         Ok(stored)
@@ -181,16 +181,16 @@ impl Store for Flawed {
         mut new: Option<Entry>,
         mut lifetime: Duration,
     ) -> Result<Swap> {
-        let (EntryVersion::Claim(token)
-        | EntryVersion::Journal(token)
-        | EntryVersion::Record(token)) = expected;
+        let (EntryVersion::Claim { token }
+        | EntryVersion::Journal { version: token }
+        | EntryVersion::Record { token }) = expected;
         match (self.flaw, self.store.get(key).await?, &mut new) {
             (Flaw::SwapIsUnsupported, ..) => return Err(StoreError::unsupported("no swap")),
             (Flaw::SwapIgnoresKind, Some(stored), _) if stored.token() == token => {
                 expected = stored.version();
             }
             (Flaw::SwapIgnoresToken, Some(stored @ Entry::Journal(_)), _)
-                if expected == EntryVersion::Journal(token) =>
+                if expected == EntryVersion::Journal { version: token } =>
             {
                 expected = stored.version();
             }

@@ -58,9 +58,9 @@ impl RedisStore {
         let key = self.key(key);
         let expected = expected.map_or_else(String::new, |expected| {
             let (kind, token) = match expected {
-                EntryVersion::Claim(token) => (format::CLAIM, token),
-                EntryVersion::Journal(version) => (JOURNAL, version),
-                EntryVersion::Record(token) => (format::RECORD, token),
+                EntryVersion::Claim { token } => (format::CLAIM, token),
+                EntryVersion::Journal { version } => (JOURNAL, version),
+                EntryVersion::Record { token } => (format::RECORD, token),
             };
             format!("{kind} {}", encode(token.as_bytes()))
         });

@@ -214,9 +214,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         lifetime: Duration,
     ) -> Result<Option<Swap>, StoreError> {
         let (kind, token) = match expected {
-            EntryVersion::Claim(token) => ("claim", token),
-            EntryVersion::Journal(version) => ("journal", version),
-            EntryVersion::Record(token) => ("record", token),
+            EntryVersion::Claim { token } => ("claim", token),
+            EntryVersion::Journal { version } => ("journal", version),
+            EntryVersion::Record { token } => ("record", token),
         };
         let condition = [Value::Text(kind), Value::Bytes(token.as_bytes())];
         let row = new.map(NewRow::of).transpose()?;

@@ -173,7 +173,9 @@ impl TestRequests {
 
     pub(super) async fn has_swap(&self) -> bool {
         let key = new_key();
-        let expected = EntryVersion::Claim(Token::unique());
+        let expected = EntryVersion::Claim {
+            token: Token::unique(),
+        };
         let swap = self.store.swap(&key, expected, None, Duration::ZERO);
         let answer = time::timeout(COMMAND_TIMEOUT, swap).await;
         !matches!(answer, Ok(Err(error)) if error.kind() == StoreErrorKind::Unsupported)

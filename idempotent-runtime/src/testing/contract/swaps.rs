@@ -91,7 +91,7 @@ async fn check_expired(requests: &TestRequests) -> Result<(), String> {
         with_timeout(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
         sleep(SETTLE_DELAY).await;
         let answer = requests
-            .swap(&key, EntryVersion::Record(first.token), new)
+            .swap(&key, EntryVersion::Record { token: first.token }, new)
             .await?;
         compare(
             "swap of an expired record",
