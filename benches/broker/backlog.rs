@@ -32,11 +32,14 @@ async fn compare<DB: SqlDatabase>(database: &str, pool: &Pool<DB>)
 where
     for<'c> &'c Pool<DB>: Executor<'c>,
 {
+    let clear = async || {
+        let statement = sqlx::raw_sql("DROP TABLE outbox_messages");
+        statement.execute(pool).await.expect("a table");
+    };
     let measure = async |name: &str, waiting, key, events| {
         let seconds = drain(&fill(pool, waiting, key).await, events).await;
         println!("US backlog_{database}/{name} {:.3}", seconds * 1e6);
-        let clear = sqlx::raw_sql("DROP TABLE outbox_messages");
-        clear.execute(pool).await.expect("a table");
+        clear().await;
         seconds
     };
     measure("no_key_200k", 200_000, "NULL", 50_000).await;
@@ -47,6 +50,15 @@ where
         "RATIO backlog_{database}/hot_key_1m_vs_2k {:.3}",
         long / short
     );
+
+    let last_has_other_key = "CASE WHEN n < 1000000 THEN 'hot' ELSE 'other' END";
+    let outbox = fill(pool, 1_000_000, last_has_other_key).await;
+    let delay = time_until_published(&outbox, "1000000").await;
+    println!(
+        "MS backlog_{database}/other_key_behind_1m {:.1}",
+        delay.as_secs_f64() * 1e3
+    );
+    clear().await;
 }
 
 /// `key` is an SQL expression for the ordering key of the event number `n`.
@@ -66,25 +78,44 @@ where
 }
 
 /// Publishes this many events, and returns the seconds per event.
-async fn drain<DB: SqlDatabase>(outbox: &Outbox<DB>, events: u32) -> f64 {
-    let (sender, mut batches) = mpsc::unbounded_channel();
+async fn drain<DB: SqlDatabase>(outbox: &Outbox<DB>, events: usize) -> f64 {
+    let (sender, mut batches) = mpsc::unbounded_channel::<Vec<String>>();
     let start = Instant::now();
     let mut published = 0;
     let finished = async {
         while published < events && start.elapsed() < MAX_DURATION {
-            published += batches.recv().await.expect("the relay runs");
+            published += batches.recv().await.expect("the relay runs").len();
         }
     };
-    Relay::new(outbox, BatchSizes(sender)).run(finished).await;
-    start.elapsed().as_secs_f64() / f64::from(published)
+    Relay::new(outbox, BatchIds(sender)).run(finished).await;
+    start.elapsed().as_secs_f64() / published as f64
 }
 
-struct BatchSizes(mpsc::UnboundedSender<u32>);
+/// The time from the start of a relay until it publishes the event with this id.
+async fn time_until_published<DB: SqlDatabase>(outbox: &Outbox<DB>, id: &str) -> Duration {
+    let (sender, mut batches) = mpsc::unbounded_channel::<Vec<String>>();
+    let start = Instant::now();
+    let mut time = Duration::ZERO;
+    let published = async {
+        while !batches
+            .recv()
+            .await
+            .expect("the relay runs")
+            .contains(&id.to_owned())
+        {}
+        time = start.elapsed();
+    };
+    Relay::new(outbox, BatchIds(sender)).run(published).await;
+    time
+}
+
+struct BatchIds(mpsc::UnboundedSender<Vec<String>>);
 
 #[async_trait]
-impl Publisher for BatchSizes {
+impl Publisher for BatchIds {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
-        self.0.send(messages.len().try_into()?)?;
+        self.0
+            .send(messages.iter().map(|message| message.id.clone()).collect())?;
         Ok(vec![Ok(()); messages.len()])
     }
 }
