@@ -8,6 +8,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::time;
 pub(crate) use tokio::time::Instant;
 
+/// 100 years, which stand for no limit. Clocks, databases and Redis can all add this to the current
+/// time without an overflow.
+pub(crate) const FOREVER: Duration = Duration::from_hours(100 * 365 * 24);
+
 /// If a timer fires later than this, the process was suspended or overloaded.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(20);
 

@@ -123,21 +123,33 @@ impl Fingerprint {
         }
     }
 
-    /// True if the two requests are the same, so that one is a retry of the other. `None` if the
-    /// fingerprints cannot be compared, because another release of this library has computed one of
-    /// the digests in a way that this release does not know.
-    pub(crate) fn same_request(&self, other: &Self) -> Option<bool> {
+    pub(crate) fn compare(&self, other: &Self) -> Payloads {
         let has_same_bytes = self.digest.split_at(HALF).0 == other.digest.split_at(HALF).0;
-        match (self.scheme, other.scheme) {
+        let is_same = match (self.scheme, other.scheme) {
             (JSON, JSON) | (JSON_VALUES, JSON_VALUES) => {
-                Some(has_same_bytes || self.canonical_part() == other.canonical_part())
+                has_same_bytes || self.canonical_part() == other.canonical_part()
             }
-            (RAW..=JSON_VALUES, RAW..=JSON_VALUES) if self.scheme != other.scheme => {
-                Some(has_same_bytes)
-            }
-            (one, another) => (one == another).then_some(self.digest == other.digest),
+            (one, another) if one == another => self.digest == other.digest,
+            (RAW..=JSON_VALUES, RAW..=JSON_VALUES) => has_same_bytes,
+            _ => return Payloads::Incomparable,
+        };
+        if is_same {
+            Payloads::Same
+        } else {
+            Payloads::Different
         }
     }
+}
+
+/// What the fingerprints of two requests say about their payloads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Payloads {
+    /// One request is a retry of the other.
+    Same,
+    Different,
+    /// Another release of this library has computed a digest in a way that this release does not
+    /// know.
+    Incomparable,
 }
 
 /// A digest of JSON that does not depend on the order of the keys in its objects.
@@ -279,7 +291,7 @@ impl<'a> CanonicalJson<'a> {
             let (name, _) = self.read::<String>()?;
             self.skip(b':');
             let value_start = self.output.len();
-            if self.write_child(&name)? {
+            if self.write_child(&name)? == Child::Written {
                 // If two fields have the same name, the last one counts. Most JSON parsers do the
                 // same.
                 fields.insert(name, value_start..self.output.len());
@@ -307,7 +319,7 @@ impl<'a> CanonicalJson<'a> {
         let mut index = 0_usize;
         while !self.skip(b']') {
             self.skip(b',');
-            if self.write_child(&index.to_string())? {
+            if self.write_child(&index.to_string())? == Child::Written {
                 self.output.push(b',');
             }
             index += 1;
@@ -316,9 +328,9 @@ impl<'a> CanonicalJson<'a> {
         Some(())
     }
 
-    /// Writes the value of a field or an array element. Returns `Some(false)` if this value is
-    /// ignored, and `None` if values are nested too deeply.
-    fn write_child(&mut self, name: &str) -> Option<bool> {
+    /// Writes the value of a field or an array element. Returns `None` if it is malformed or nested
+    /// too deeply.
+    fn write_child(&mut self, name: &str) -> Option<Child> {
         /// `serde_json` has the same limit.
         const MAX_DEPTH: usize = 128;
         let start = self.output.len();
@@ -332,12 +344,14 @@ impl<'a> CanonicalJson<'a> {
         }
         self.write_value()?;
         self.depth -= 1;
-        let is_ignored = self.ignored.contains(&&*self.pointer);
-        if is_ignored {
+        let child = if self.ignored.contains(&&*self.pointer) {
             self.output.truncate(start);
-        }
+            Child::Ignored
+        } else {
+            Child::Written
+        };
         self.pointer.truncate(parent_length);
-        Some(!is_ignored)
+        Some(child)
     }
 
     /// Reads the next value. Returns the value and its JSON text.
@@ -357,6 +371,13 @@ impl<'a> CanonicalJson<'a> {
         self.input = rest.unwrap_or(self.input);
         rest.is_some()
     }
+}
+
+/// What has happened to a field or an array element.
+#[derive(PartialEq, Eq)]
+enum Child {
+    Written,
+    Ignored,
 }
 
 /// Writes a JSON number so that `1`, `1.0` and `10e-1` have the same text. Returns `None` for other
@@ -435,7 +456,7 @@ mod tests {
                 r#"{"list":[1,9,3]}"#,
             ),
         ] {
-            assert_eq!(json(one).same_request(&json(other)), Some(true), "{one}");
+            assert_eq!(json(one).compare(&json(other)), Payloads::Same, "{one}");
             assert_eq!(
                 json(one).canonical_part(),
                 json(other).canonical_part(),
@@ -460,7 +481,11 @@ mod tests {
             ("{", "{ "),
             (&deep("1"), &deep("1 ")),
         ] {
-            assert_eq!(json(one).same_request(&json(other)), Some(false), "{one}");
+            assert_eq!(
+                json(one).compare(&json(other)),
+                Payloads::Different,
+                "{one}"
+            );
         }
     }
 

@@ -8,15 +8,12 @@ use futures_util::future::BoxFuture;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
+    clock::FOREVER,
     engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, admit},
     fingerprint::{Comparison, Fingerprint},
     settings::OnLostRun,
     storage_key::{Part, Scope, StorageKey},
 };
-
-/// Without [`RunOnce::wait`], other calls wait until the work ends, however long it takes. 100
-/// years stand for no limit.
-const NO_LIMIT: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// Work that runs once for its key: see
 /// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once). It begins when you `.await` this
@@ -32,7 +29,7 @@ pub struct RunOnce<F> {
 impl<F> RunOnce<F> {
     pub(crate) fn new(engine: &Arc<Engine>, name: &str, work: F) -> Self {
         let key = scope(name);
-        let policy = Policy::new(&engine.settings, "IdempotencyRuntime::once", NO_LIMIT);
+        let policy = Policy::new(&engine.settings, "IdempotencyRuntime::once", FOREVER);
         Self {
             engine: Arc::clone(engine),
             key,
@@ -45,14 +42,14 @@ impl<F> RunOnce<F> {
     /// More than 100 years mean 100 years. Default: the setting
     /// [`retention`](crate::Settings::retention) of the runtime.
     pub fn retention(mut self, retention: Duration) -> Self {
-        self.policy.retention = retention.min(NO_LIMIT);
+        self.policy.retention = retention.min(FOREVER);
         self
     }
 
     /// How long to wait while another call runs the work. After that, the result is
     /// [`OnceError::StillRunning`]. Any duration is allowed. Default: until the work ends.
     pub fn wait(mut self, wait: Duration) -> Self {
-        self.policy.wait = wait.min(NO_LIMIT);
+        self.policy.wait = wait.min(FOREVER);
         self
     }
 

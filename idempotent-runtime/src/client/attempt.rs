@@ -83,15 +83,10 @@ impl Attempt {
         sending: impl Future<Output = Result<Response, Error>>,
         context: AttemptContext<'_>,
     ) -> Self {
-        let AttemptContext {
-            replay_header,
-            has_key,
-            is_server_busy,
-        } = context;
-        let read = async { Ok::<_, Error>(read_body(sending.await?, has_key).await?) };
+        let read = async { Ok::<_, Error>(read_body(sending.await?, context.has_key).await?) };
         match read.await {
             Ok((response, problem)) => {
-                let decision = decide(&response, replay_header, problem.as_ref(), is_server_busy);
+                let decision = decide(&response, problem.as_ref(), &context);
                 Self {
                     result: Ok(response),
                     decision,
@@ -209,15 +204,19 @@ struct History {
 
 impl History {
     fn of(response: &Response) -> Self {
-        response
-            .extensions()
-            .get()
-            .copied()
-            .unwrap_or_else(|| Self {
-                is_replay: is_replay(response, &REPLAY_HEADER),
-                is_final: decide(response, &REPLAY_HEADER, None, false) == Decision::Final,
-                attempts: 1,
-            })
+        if let Some(history) = response.extensions().get() {
+            return *history;
+        }
+        let only_attempt = AttemptContext {
+            replay_header: &REPLAY_HEADER,
+            has_key: false,
+            is_server_busy: false,
+        };
+        Self {
+            is_replay: is_replay(response, &REPLAY_HEADER),
+            is_final: decide(response, None, &only_attempt) == Decision::Final,
+            attempts: 1,
+        }
     }
 }
 
@@ -262,11 +261,10 @@ fn is_replay(response: &Response, replay_header: &HeaderName) -> bool {
 
 fn decide(
     response: &Response,
-    replay_header: &HeaderName,
     problem: Option<&Problem>,
-    is_server_busy: bool,
+    context: &AttemptContext<'_>,
 ) -> Decision {
-    if is_replay(response, replay_header) {
+    if is_replay(response, context.replay_header) {
         // Every further attempt would get the same recorded response, even if it is a 503.
         return Decision::Final;
     }
@@ -287,7 +285,7 @@ fn decide(
         (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => Decision::Retry,
         _ if retry == Some("same-key") => Decision::Retry,
         // Many servers answer a plain 409 while they work on an earlier attempt.
-        (_, 409) if is_server_busy => Decision::Retry,
+        (_, 409) if context.is_server_busy => Decision::Retry,
         // For example a 403 because of too many requests, or a 413 because the server has no room
         // now.
         (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,

@@ -45,7 +45,7 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// current time together with the intent. If an intent is older than the retention, do not send it
 /// again: ask the service for the result instead.
 ///
-/// The server also compares the callers. If it recognises them by their credentials, a request with
+/// The server also compares the callers. If it recognizes them by their credentials, a request with
 /// other credentials is a new request: see [`Caller::authorization`](crate::Caller::authorization).
 ///
 /// # What it stores

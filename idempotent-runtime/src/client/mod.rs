@@ -131,9 +131,9 @@
 //! must not send a request again**, because each time the request gets a new key, and the work can
 //! be done twice. If you need such a middleware, give the request your own key.
 //!
-//! If a server recognises its callers by their tokens
+//! If a server recognizes its callers by their tokens
 //! ([`Caller::authorization`](crate::Caller::authorization)), a new token is a new caller, and the
-//! server does the work again. Such a server should recognise its callers by a
+//! server does the work again. Such a server should recognize its callers by a
 //! [`Subject`](crate::Subject) instead.
 //!
 //! # If the client stops

@@ -282,7 +282,7 @@ fn copy(request: &Request) -> Result<Request, error::Error> {
     })
 }
 
-/// The last characters of a key, for log lines: enough to recognise the key, and too few to use it.
+/// The last characters of a key, for log lines: enough to recognize the key, and too few to use it.
 fn key_end(key: &IdempotencyKey) -> &str {
     let key = key.as_str();
     let length = (key.len() / 4).min(8);
@@ -302,7 +302,7 @@ fn log_retry(
     let outcome = attempt.summary();
     tracing::info!(
         %method, host, key, attempts, outcome, ?backoff,
-        "a request is sent again after a backoff"
+        "retrying the request after a backoff"
     );
 }
 
@@ -328,7 +328,7 @@ fn log_end(
     };
     tracing::warn!(
         %method, host, key, attempts, outcome,
-        "a request is given up, because {reason}{effect}"
+        "the client stops retrying, because {reason}{effect}"
     );
 }
 

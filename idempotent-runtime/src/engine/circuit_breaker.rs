@@ -171,7 +171,7 @@ impl CircuitBreaker {
                     self.answers.fetch_add(1, Ordering::Relaxed);
                     return answer;
                 }
-                None => StoreError::no_answer(format!("the store gave no answer within {limit:?}")),
+                None => StoreError::no_answer(format!("the store timed out after {limit:?}")),
             };
             if kind == CommandKind::Claim {
                 self.unanswered_claims.fetch_add(1, Ordering::Relaxed);

@@ -12,6 +12,7 @@ use super::Request;
 use crate::{
     clock,
     error::{StoreError, StoreErrorKind},
+    fingerprint::Payloads,
     record::Record,
     settings::OnLostRun,
     store::{
@@ -79,7 +80,7 @@ impl Request {
                 lease_left,
             });
         } else if journal.is_open() {
-            let is_retry = journal.fingerprint.same_request(&self.fingerprint) == Some(true);
+            let is_retry = journal.fingerprint.compare(&self.fingerprint) == Payloads::Same;
             if journal.expire_future_try() {
                 journal.content.owner = None;
                 journal.replace(self.store(), &self.key, expected).await?;

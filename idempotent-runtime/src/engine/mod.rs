@@ -65,7 +65,7 @@ use self::{
     single_flight::SingleFlight,
 };
 use crate::{
-    fingerprint::Fingerprint,
+    fingerprint::{Fingerprint, Payloads},
     metrics::RouteMetrics,
     record::{Record, Token},
     settings::{OnLostRun, OnStoreFailure, Settings},
@@ -283,7 +283,7 @@ impl Request {
             policy.on_store_failure = OnStoreFailure::Closed;
             // A claim in a transaction disappears if the connection is lost, so it needs no lease.
             // Other requests see the claim only if the handler has committed the transaction
-            // itself. Then a retry must not run, because nobody knows what the handler has written.
+            // itself. Then a retry must not run, because the outcome of the handler is unknown.
             policy.lease = Duration::ZERO;
             policy.on_lost_run = OnLostRun::Unknown;
         }
@@ -346,10 +346,10 @@ impl Request {
 
     /// Fails if `stored` is the fingerprint of a different request.
     fn compare(&self, stored: &Fingerprint) -> Result<(), Rejection> {
-        match stored.same_request(&self.fingerprint) {
-            Some(true) => Ok(()),
-            Some(false) => Err(Rejection::KeyReused),
-            None => {
+        match stored.compare(&self.fingerprint) {
+            Payloads::Same => Ok(()),
+            Payloads::Different => Err(Rejection::KeyReused),
+            Payloads::Incomparable => {
                 events::incomparable(self, stored);
                 Err(Rejection::RecordUnreadable)
             }

@@ -64,7 +64,7 @@ pub(super) fn check_setup(request: &Request) -> Result<(), Problem<'static>> {
     } else {
         return Ok(());
     };
-    tracing::error!(key = %request.key, handler = request.policy.handler, "a handler with `Steps` gets a 500, because {mistake}");
+    tracing::error!(key = %request.key, handler = request.policy.handler, "a request to a handler with `Steps` gets a 500, because {mistake}");
     Err(Problem::Misconfigured)
 }
 

@@ -83,7 +83,7 @@ impl HttpBody for TimedBody {
             this.progress = 0;
             this.time_left = this.timeout;
         }
-        // Axum would not recognise the error of a body limit inside a further wrapper.
+        // Axum would not recognize the error of a body limit inside a further wrapper.
         Poll::Ready(frame).map_err(axum::Error::into_inner)
     }
 

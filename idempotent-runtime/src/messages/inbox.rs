@@ -11,6 +11,7 @@ use super::{
     outcome::{Failure, Outcome},
 };
 use crate::{
+    clock::FOREVER,
     clock::{self, Instant},
     error::{Error, ErrorKind},
     settings::{MessageBusSettings, Transport, in_bounds},
@@ -178,7 +179,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
     ///
     /// [`Configuration`](ErrorKind::Configuration) unless the time is between 1 s and 100 years.
     pub fn retention(mut self, retention: Duration) -> Result<Self, Error> {
-        let bounds = Duration::from_secs(1)..=Duration::from_hours(100 * 365 * 24);
+        let bounds = Duration::from_secs(1)..=FOREVER;
         self.retention = in_bounds("Inbox::retention", retention, bounds)?;
         Ok(self)
     }
@@ -319,7 +320,7 @@ impl<DB: SqlDatabase> Clone for Inbox<DB> {
     }
 }
 
-/// A disabled inbox, for handlers that may run twice without harm. It does not recognise
+/// A disabled inbox, for handlers that may run twice without harm. It does not recognize
 /// duplicates, so the handler runs for each delivery. The handler still gets a transaction.
 #[derive(Debug)]
 pub struct NoopInbox;

@@ -46,7 +46,7 @@ pub trait Event: Send + 'static {
 /// An event with its id and its headers, as a broker stores it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
-    /// The [inbox](super::Inbox) recognises duplicates by this id. All copies of a message have the
+    /// The [inbox](super::Inbox) recognizes duplicates by this id. All copies of a message have the
     /// same id, and all other messages have different ids. 1 to 255 bytes without control
     /// characters.
     pub id: String,

@@ -27,7 +27,7 @@
 //!
 //! # Message ids
 //!
-//! The inbox recognises a duplicate by the message id, which the producer sets. The outbox sets
+//! The inbox recognizes a duplicate by the message id, which the producer sets. The outbox sets
 //! this id for you. Most clients of RabbitMQ do not set it (pika, kombu, celery, dramatiq, amqplib
 //! and `rabbitmq-client` among them), so set the property `message_id` there. Do not use the
 //! delivery tag as the id, because it changes with each delivery. Do not use the correlation id,

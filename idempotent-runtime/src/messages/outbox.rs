@@ -44,7 +44,7 @@ const COLUMNS: &[&str] = &[
     "leased_by",
     "last_error",
     "dead_at",
-    "paused_at",
+    "waiting_since",
     "unhandled_ms",
 ];
 

@@ -50,7 +50,7 @@ const WRITE_FAILURES: Statement = Statement {
     postgres: include_str!("sql/postgres/write_failures.sql"),
     sqlite: include_str!("sql/sqlite/write_failures.sql"),
 };
-/// A failed message waits from `paused_at` to `due_at` before it is published again. If somebody
+/// A failed message waits from `waiting_since` to `due_at` before it is published again. If somebody
 /// sets the clock of the database back, a stored backoff seems to begin in the future, and would
 /// last too long. This statement ends such backoffs.
 ///

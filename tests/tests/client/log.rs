@@ -17,13 +17,13 @@ async fn no_secret_is_logged() {
         .body("body-secret");
     request.send().await.unwrap();
 
-    let again = log.with("sent again after a backoff");
+    let again = log.with("retrying the request after a backoff");
     assert_eq!(again.len(), 2, "{again:?}");
     assert!(
         again[0].contains("503") && again[1].contains("was interrupted"),
         "{again:?}"
     );
-    assert_eq!(log.with("given up").len(), 1);
+    assert_eq!(log.with("stops retrying").len(), 1);
     let key = server.seen()[0].key().trim_matches('"').to_owned();
     assert!(
         again[0].contains(&key[28..]),

@@ -13,7 +13,7 @@ mod body;
 mod outcome;
 mod permanent;
 mod limit;
-mod pause;
+mod backoff;
 mod log;
 mod handler;
 mod intent;

@@ -111,7 +111,7 @@ async fn only_answers_that_may_change_are_retried() {
 /// The caller must keep a stored request, because it can succeed with other credentials, with
 /// another URL or after a change of the service.
 #[tokio::test]
-async fn a_request_that_was_not_handled_is_not_settled() {
+async fn a_request_that_was_not_handled_is_not_final() {
     for answer in [
         status(401),
         status(407),
@@ -131,7 +131,7 @@ async fn a_request_that_was_not_handled_is_not_settled() {
 }
 
 #[tokio::test]
-async fn an_unfinished_request_is_neither_retried_nor_settled() {
+async fn an_unfinished_request_is_neither_retried_nor_final() {
     for (code, name, retry, is_final) in [
         (409, "outcome-unknown", Some("same-key"), false),
         (409, "outcome-unknown", Some("new-key"), false),
@@ -153,7 +153,7 @@ async fn an_unfinished_request_is_neither_retried_nor_settled() {
 }
 
 #[tokio::test]
-async fn a_response_that_is_marked_as_unfinished_is_not_settled() {
+async fn a_response_that_is_marked_as_unfinished_is_not_final() {
     for code in [200, 400, 402, 404, 422] {
         let marked = with(code, "x-idempotent-unfinished: true");
         let server = Server::new([marked, status(code)]).await;

@@ -49,8 +49,8 @@ async fn gives_up(http: Client, url: &str, cause: &str) -> String {
         causes.any(|found| found.to_string().contains(cause)),
         "{cause}: {error:?}"
     );
-    assert_eq!(log.with("sent again"), [""; 0]);
-    let mut lines = log.with("given up");
+    assert_eq!(log.with("retrying the request"), [""; 0]);
+    let mut lines = log.with("stops retrying");
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(lines[0].contains(cause), "{cause}: {}", lines[0]);
     lines.remove(0)
@@ -110,7 +110,7 @@ async fn a_name_that_is_unknown_is_tried_again_unless_it_cannot_exist() {
     let client = ClientBuilder::new(http()).with(retry).build();
     let sent = client.post("http://orders.example./").send().await;
     assert!(sent.unwrap_err().is_connect());
-    let again = log.with("sent again");
+    let again = log.with("retrying the request");
     assert_eq!(again.len(), 2, "{again:?}");
     assert!(again[0].contains("no such host"), "{}", again[0]);
 }
@@ -229,7 +229,7 @@ async fn a_handshake_that_is_cut_off_is_tried_again() {
         .build();
     let sent = client.post("http://localhost:1/").send().await;
     assert!(sent.unwrap_err().is_connect());
-    assert_eq!(log.with("sent again").len(), 2);
+    assert_eq!(log.with("retrying the request").len(), 2);
 }
 
 #[tokio::test]
@@ -247,8 +247,8 @@ async fn only_a_request_that_was_sent_may_have_taken_effect() {
     for (intent, sent) in [(new, false), (stored, true), (intent(&server.url()), true)] {
         let (log, _guard) = Log::begin();
         client.send(&intent).await.unwrap_err();
-        assert_eq!(log.with("sent again").len(), 1);
-        let lines = log.with("given up");
+        assert_eq!(log.with("retrying the request").len(), 1);
+        let lines = log.with("stops retrying");
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert_eq!(lines[0].contains(MAY_HAVE), sent, "{}", lines[0]);
     }

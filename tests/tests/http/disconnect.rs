@@ -37,6 +37,43 @@ async fn nap(State(counts): State<Counts>, body: String) -> (StatusCode, String)
     (StatusCode::CREATED, run.to_string())
 }
 
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Totals {
+    begun: usize,
+    ended: usize,
+    claims: usize,
+    records: usize,
+    in_flight: usize,
+}
+
+impl Totals {
+    fn running(runs: usize) -> Self {
+        Self {
+            begun: runs,
+            claims: runs,
+            in_flight: runs,
+            ..Self::default()
+        }
+    }
+
+    fn recorded(runs: usize) -> Self {
+        Self {
+            begun: runs,
+            ended: runs,
+            records: runs,
+            ..Self::default()
+        }
+    }
+
+    /// The runs have begun but not ended, and their keys are free.
+    fn aborted(runs: usize) -> Self {
+        Self {
+            begun: runs,
+            ..Self::default()
+        }
+    }
+}
+
 struct Fixture {
     in_memory: InMemory,
     app: Router,
@@ -57,17 +94,16 @@ impl Fixture {
         }
     }
 
-    /// The numbers of begun runs, ended runs, claims, records and running requests.
-    fn state(&self) -> (usize, usize, usize, usize, usize) {
+    fn totals(&self) -> Totals {
         let in_progress = self.in_memory.store.in_progress();
         let records = self.in_memory.store.len().saturating_sub(in_progress);
-        (
-            self.counts.began.count(),
-            self.counts.ended.count(),
-            in_progress,
+        Totals {
+            begun: self.counts.began.count(),
+            ended: self.counts.ended.count(),
+            claims: in_progress,
             records,
-            self.in_memory.runtime.in_flight(),
-        )
+            in_flight: self.in_memory.runtime.in_flight(),
+        }
     }
 }
 
@@ -99,7 +135,7 @@ fn a_handler_finishes_after_a_timeout() {
                 _ = it.app.clone().oneshot(keyed("/", "b", "60")) => panic!("the response came too early"),
                 () = tokio::time::sleep(Duration::from_millis(10)) => {}
             }
-            until(|| it.state() == (2, 2, 0, 2, 0)).await;
+            until(|| it.totals() == Totals::recorded(2)).await;
             send(&app, keyed("/", "a", "60")).await.assert_replayed(201);
         });
     });
@@ -116,7 +152,7 @@ fn a_panic_without_a_client_frees_the_key() {
                 Duration::from_millis(5),
             )
             .await;
-            until(|| it.state() == (1, 0, 0, 0, 0)).await;
+            until(|| it.totals() == Totals::aborted(1)).await;
             send(&it.app, keyed("/", "k", "400 panic"))
                 .await
                 .assert_fresh(201);
@@ -135,9 +171,9 @@ fn a_handler_is_not_polled_after_its_panic() {
             tokio::time::sleep(Duration::from_millis(30)).await;
             let poll = std::panic::AssertUnwindSafe(|| run.as_mut().poll(&mut cx).is_ready());
             assert!(std::panic::catch_unwind(poll).is_err());
-            assert_eq!(it.state(), (1, 0, 0, 0, 0));
+            assert_eq!(it.totals(), Totals::aborted(1));
             drop(run);
-            assert_eq!(it.state(), (1, 0, 0, 0, 0));
+            assert_eq!(it.totals(), Totals::aborted(1));
         });
     });
 }
@@ -154,7 +190,7 @@ fn a_handler_finishes_after_a_panic_in_its_task() {
                 panic!("the test wants it");
             });
             assert!(task.await.is_err());
-            until(|| it.state() == (1, 1, 0, 1, 0)).await;
+            until(|| it.totals() == Totals::recorded(1)).await;
         });
     });
 }
@@ -182,7 +218,7 @@ fn the_shutdown_of_the_runtime_frees_the_keys() {
                     "600000",
                 ))));
             }
-            until(|| it.state() == (16, 0, 16, 0, 16)).await;
+            until(|| it.totals() == Totals::running(16)).await;
         });
         match how {
             0 => drop(runtime),
@@ -190,7 +226,7 @@ fn the_shutdown_of_the_runtime_frees_the_keys() {
             _ => runtime.shutdown_background(),
         }
         let other = Builder::new_current_thread().enable_all().build().unwrap();
-        other.block_on(until(|| it.state() == (16, 0, 0, 0, 0)));
+        other.block_on(until(|| it.totals() == Totals::aborted(16)));
     }
 }
 
@@ -203,7 +239,7 @@ fn a_handler_that_was_dropped_outside_of_a_runtime_finishes_on_its_last_one() {
             Poll::Ready(assert!(run.as_mut().poll(cx).is_pending()))
         }));
         std::thread::spawn(move || drop(run)).join().unwrap();
-        runtime.block_on(until(|| it.state() == (1, 1, 0, 1, 0)));
+        runtime.block_on(until(|| it.totals() == Totals::recorded(1)));
     });
     // No runtime is left to finish the handler, so its key is free.
     let it = Fixture::new();
@@ -214,7 +250,7 @@ fn a_handler_that_was_dropped_outside_of_a_runtime_finishes_on_its_last_one() {
     }));
     drop(runtime);
     drop(run);
-    assert_eq!(it.state(), (1, 0, 0, 0, 0));
+    assert_eq!(it.totals(), Totals::aborted(1));
 }
 
 #[test]
@@ -223,7 +259,7 @@ fn a_request_that_was_never_polled_claims_no_key() {
         runtime.block_on(async {
             let it = Fixture::new();
             drop(it.app.clone().oneshot(keyed("/", "k", "40")));
-            assert_eq!(it.state(), (0, 0, 0, 0, 0));
+            assert_eq!(it.totals(), Totals::default());
         });
     });
 }
@@ -242,7 +278,7 @@ fn a_handler_finishes_when_its_connection_is_closed() {
                 .write_all(b"POST / HTTP/1.1\r\nhost: a\r\nidempotency-key: k\r\ncontent-type: text/plain\r\ncontent-length: 3\r\n\r\n200")
                 .await
                 .unwrap();
-            until(|| it.state().0 == 1).await;
+            until(|| it.totals().begun == 1).await;
             drop(client);
             let mut again = TcpStream::connect(address).await.unwrap();
             again
@@ -252,7 +288,7 @@ fn a_handler_finishes_when_its_connection_is_closed() {
             let mut reply = String::new();
             again.read_to_string(&mut reply).await.unwrap();
             assert!(reply.starts_with("HTTP/1.1 201") && reply.contains("x-idempotent-replay: true"), "{reply}");
-            until(|| it.state() == (1, 1, 0, 1, 0)).await;
+            until(|| it.totals() == Totals::recorded(1)).await;
         });
     });
 }

@@ -87,7 +87,7 @@ async fn the_time_of_the_handler_does_not_count() {
 }
 
 #[tokio::test]
-async fn the_extractor_still_recognises_the_limit_of_a_layer() {
+async fn the_extractor_still_recognizes_the_limit_of_a_layer() {
     let app = app().layer(RequestBodyLimitLayer::new(3));
     assert_eq!(
         send(&app, keyed("/text", "k", chunked("long")))

@@ -349,7 +349,8 @@ fn the_outcomes_of_messages_are_counted() {
     });
     let seen = recorder.snapshotter().snapshot().into_vec().into_iter();
     let seen: BTreeMap<_, _> = seen
-        .map(|(key, _, help, value)| (key.key().name().to_owned(), (help.is_some(), value)))
+        .filter(|(_, _, help, _)| help.is_some())
+        .map(|(key, _, _, value)| (key.key().name().to_owned(), value))
         .collect();
     for (name, count) in [
         ("inbox.processed", 1),
@@ -358,6 +359,6 @@ fn the_outcomes_of_messages_are_counted() {
         ("inbox.unhandled", 1),
         ("inbox.dead_lettered", 0),
     ] {
-        assert_eq!(seen[name], (true, DebugValue::Counter(count)), "{name}");
+        assert_eq!(seen.get(name), Some(&DebugValue::Counter(count)), "{name}");
     }
 }

@@ -216,15 +216,9 @@ async fn a_failed_statement_is_never_committed<DB: TestDatabase>(shop: Shop<DB>)
     });
     // In PostgreSQL the whole transaction has failed, although COMMIT reports no error. In SQLite
     // only the statement has.
-    let (is_ok, effects) = (swallowed.await.is_ok(), shop.effects("tea").await);
-    assert_eq!(
-        (is_ok, effects),
-        if DB::NAME == "SQLite" {
-            (true, 1)
-        } else {
-            (false, 0)
-        }
-    );
+    let is_committed = DB::NAME == "SQLite";
+    assert_eq!(swallowed.await.is_ok(), is_committed);
+    assert_eq!(shop.effects("tea").await, i64::from(is_committed));
     later_messages_are_handled(&shop).await;
 }
 

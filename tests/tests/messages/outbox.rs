@@ -236,7 +236,7 @@ async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDa
 ) {
     let pool = &shop.pool;
     SqlStore::migrate(pool).await.unwrap();
-    shop.run("ALTER TABLE outbox_messages DROP COLUMN paused_at")
+    shop.run("ALTER TABLE outbox_messages DROP COLUMN waiting_since")
         .await;
     shop.run("ALTER TABLE idempotency_records DROP COLUMN replaced_token")
         .await;
@@ -249,7 +249,7 @@ async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDa
         SqlStore::new(pool.clone(), "tests").await.unwrap_err(),
     ];
     for (errors, table, column) in [
-        (outbox, "outbox_messages", "paused_at"),
+        (outbox, "outbox_messages", "waiting_since"),
         (store, "idempotency_records", "replaced_token"),
     ] {
         for message in errors.map(|error| error.to_string()) {

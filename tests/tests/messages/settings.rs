@@ -66,30 +66,21 @@ async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
     let (log, _guard) = Log::begin();
     let shop = Shop::sqlite().await;
     let unset = MessageBusSettings::default();
-    let (on, off) = (
-        unset.clone().enable_inbox(true),
-        unset.clone().enable_inbox(false),
-    );
-    for (settings, transport, expected, warnings) in [
-        (&unset, Transport::Broker, true, 0),
-        (&unset, Transport::InProcess, false, 0),
-        (&on, Transport::Broker, true, 0),
-        (&on, Transport::InProcess, true, 0),
-        (&off, Transport::InProcess, false, 0),
-        (&off, Transport::Broker, false, 1),
-    ] {
+    let on = unset.clone().enable_inbox(true);
+    let off = unset.clone().enable_inbox(false);
+    let is_enabled = async |settings, transport| {
         let inbox = Inbox::from_settings(shop.pool.clone(), "billing", settings, transport);
-        assert_eq!(
-            inbox.await.unwrap().is_enabled(),
-            expected,
-            "{settings:?}, {transport:?}"
-        );
-        assert_eq!(
-            log.with("WARN").len(),
-            warnings,
-            "{settings:?}, {transport:?}"
-        );
-    }
+        inbox.await.unwrap().is_enabled()
+    };
+    assert!(is_enabled(&unset, Transport::Broker).await);
+    assert!(!is_enabled(&unset, Transport::InProcess).await);
+    assert!(is_enabled(&on, Transport::Broker).await);
+    assert!(is_enabled(&on, Transport::InProcess).await);
+    assert!(!is_enabled(&off, Transport::InProcess).await);
+    assert_eq!(log.with("WARN").len(), 0);
+
+    assert!(!is_enabled(&off, Transport::Broker).await);
+    assert_eq!(log.with("WARN").len(), 1);
     assert!(log.with("WARN")[0].contains("the inbox is off"));
 }
 

@@ -66,7 +66,7 @@ macro_rules! shop {
                 $hour,
                 ", due_at = due_at + ",
                 $hour,
-                ", paused_at = paused_at + ",
+                ", waiting_since = waiting_since + ",
                 $hour
             );
 

@@ -19,8 +19,8 @@ use crate::{
 /// The last status, and whether the client may delete its intent.
 #[derive(Debug, PartialEq)]
 enum End {
-    Settled(u16),
-    Unsettled(u16),
+    Final(u16),
+    NotFinal(u16),
 }
 
 /// Pays over a socket.
@@ -44,9 +44,9 @@ async fn pay(replica: &Replica, amount: u32) -> End {
     server.abort();
     let status = response.status().as_u16();
     if response.is_final() {
-        End::Settled(status)
+        End::Final(status)
     } else {
-        End::Unsettled(status)
+        End::NotFinal(status)
     }
 }
 
@@ -54,7 +54,7 @@ async fn pay(replica: &Replica, amount: u32) -> End {
 async fn the_client_retries_a_failed_step() {
     let shop = Shop::on(MemoryStore::new());
     shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(pay(&shop.replica(), 5).await, End::Settled(201));
+    assert_eq!(pay(&shop.replica(), 5).await, End::Final(201));
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
 }
 
@@ -66,9 +66,9 @@ async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(pay(&replica, 5).await, End::Unsettled(409));
+    assert_eq!(pay(&replica, 5).await, End::NotFinal(409));
     replica.decide(Decision::step_result(json!(5))).await;
-    assert_eq!(pay(&replica, 5).await, End::Settled(201));
+    assert_eq!(pay(&replica, 5).await, End::Final(201));
     assert_eq!(shop.provider.keys("charge").len(), 1);
 }
 
@@ -76,18 +76,18 @@ async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
 async fn the_client_keeps_its_intent_after_every_response_that_is_not_final() {
     let shop = Shop::on(MemoryStore::new());
     let replica = shop.replica_with(charge_then_404);
-    assert_eq!(pay(&replica, 5).await, End::Unsettled(404));
-    assert_eq!(pay(&replica, 9).await, End::Unsettled(422));
+    assert_eq!(pay(&replica, 5).await, End::NotFinal(404));
+    assert_eq!(pay(&replica, 9).await, End::NotFinal(422));
     assert_eq!(
         pay(&shop.replica_with(pay_for_cart), 5).await,
-        End::Unsettled(409)
+        End::NotFinal(409)
     );
     assert_eq!(
         pay(&shop.replica_with(|_| async { Ok(200) }), 5).await,
-        End::Unsettled(200)
+        End::NotFinal(200)
     );
     replica.decide(cancel()).await;
-    assert_eq!(pay(&replica, 5).await, End::Settled(410));
+    assert_eq!(pay(&replica, 5).await, End::Final(410));
 }
 
 #[tokio::test]
@@ -100,6 +100,6 @@ async fn the_client_keeps_its_intent_with_the_error_bodies_of_a_protocol() {
     });
     shop.provider.next("charge", Plan::LoseReply);
     assert!(replica.pay().await.starts_with("502"));
-    assert_eq!(pay(&replica, 5).await, End::Unsettled(409));
-    assert_eq!(pay(&replica, 9).await, End::Unsettled(422));
+    assert_eq!(pay(&replica, 5).await, End::NotFinal(409));
+    assert_eq!(pay(&replica, 9).await, End::NotFinal(422));
 }

@@ -152,11 +152,17 @@ async fn a_busy_lock_is_no_outage() {
     }
 }
 
+#[derive(Clone, Copy)]
+struct Expected {
+    status: u16,
+    runs: usize,
+}
+
 /// Counts the failures by operation while one kind of call fails.
 fn degraded(
     on_store_failure: OnStoreFailure,
     fail: impl Fn(&Shop),
-    expected: (u16, usize),
+    expected: Expected,
 ) -> BTreeMap<String, u64> {
     let recorder = DebuggingRecorder::new();
     metrics::with_local_recorder(&recorder, || {
@@ -169,7 +175,8 @@ fn degraded(
             let replica = shop.replica(on_store_failure);
             fail(&shop);
             let reply = replica.send("/", "tea").await;
-            assert_eq!((reply.status.as_u16(), shop.service.runs.count()), expected);
+            assert_eq!(reply.status, expected.status);
+            assert_eq!(shop.service.runs.count(), expected.runs);
         });
     });
     let counters = recorder.snapshotter().snapshot().into_vec().into_iter();
@@ -195,8 +202,20 @@ fn failures_of_the_cache_and_of_the_lock_are_counted_separately() {
         ("write", |shop| shop.cache.writes.fail()),
     ];
     for (policy, outcome) in [
-        (OnStoreFailure::Open, (201, 1)),
-        (OnStoreFailure::Closed, (503, 0)),
+        (
+            OnStoreFailure::Open,
+            Expected {
+                status: 201,
+                runs: 1,
+            },
+        ),
+        (
+            OnStoreFailure::Closed,
+            Expected {
+                status: 503,
+                runs: 0,
+            },
+        ),
     ] {
         for (operation, fail) in failures {
             let counted = degraded(policy, fail, outcome);
@@ -209,6 +228,16 @@ fn failures_of_the_cache_and_of_the_lock_are_counted_separately() {
                 );
             }
         }
-        assert_eq!(degraded(policy, |_| {}, (201, 1)), BTreeMap::new());
+        assert_eq!(
+            degraded(
+                policy,
+                |_| {},
+                Expected {
+                    status: 201,
+                    runs: 1
+                }
+            ),
+            BTreeMap::new()
+        );
     }
 }

@@ -19,7 +19,7 @@ on_both! {
     requests_with_other_keys_all_succeed
 }
 
-async fn send_duplicates(apps: &[Router], count: usize) -> (usize, usize) {
+async fn assert_one_runs_and_the_others_replay(apps: &[Router], count: usize) {
     let replies: Vec<Reply> = join_all((0..count).map(|number| {
         let app = apps[number % apps.len()].clone();
         async move { send(&app, order("k", "tea", "succeed", 300)).await }
@@ -31,20 +31,18 @@ async fn send_duplicates(apps: &[Router], count: usize) -> (usize, usize) {
             .filter(|reply| reply.outcome() == outcome)
             .count()
     };
-    (of(Fresh(201)), of(Replayed(201)))
+    assert_eq!(of(Fresh(201)), 1);
+    assert_eq!(of(Replayed(201)), count - 1);
 }
 
 async fn duplicates_in_one_process_run_once(shop: Shop) {
-    assert_eq!(
-        send_duplicates(std::slice::from_ref(&shop.app), 50).await,
-        (1, 49)
-    );
+    assert_one_runs_and_the_others_replay(std::slice::from_ref(&shop.app), 50).await;
     assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
 }
 
 async fn duplicates_in_two_processes_run_once(shop: Shop) {
     let apps = [shop.app.clone(), shop.other_process().await];
-    assert_eq!(send_duplicates(&apps, 50).await, (1, 49));
+    assert_one_runs_and_the_others_replay(&apps, 50).await;
     assert_eq!((shop.rows("tea").await, shop.runs.count()), (1, 1));
 }
 

@@ -22,7 +22,7 @@ const FAILED: &str = "urn:idempotency:transaction-failed";
 
 async fn a_tx_in_a_task_that_continues_is_rolled_back(shop: Shop) {
     assert_eq!(shop.order("k", "tea", "spawn").await.problem(), FAILED);
-    let next = shop.order_until_settled("k", "milk").await;
+    let next = shop.order_until_final("k", "milk").await;
     next.assert_fresh(201);
     assert_eq!((shop.rows("tea").await, shop.rows("late").await), (0, 0));
     assert_eq!(shop.rows("milk").await, 1);
@@ -30,7 +30,7 @@ async fn a_tx_in_a_task_that_continues_is_rolled_back(shop: Shop) {
 
 async fn a_tx_in_the_body_of_the_response_is_rolled_back(shop: Shop) {
     assert_eq!(shop.order("k", "tea", "stream").await.problem(), FAILED);
-    let next = shop.order_until_settled("k", "milk").await;
+    let next = shop.order_until_final("k", "milk").await;
     next.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 0);
 }
@@ -63,7 +63,7 @@ async fn nothing_is_written_after_the_database_has_aborted_the_transaction(shop:
 
 async fn after_a_rollback_by_the_handler_a_retry_runs(shop: Shop) {
     assert_eq!(shop.order("k", "tea", "roll_back").await.problem(), FAILED);
-    let again = shop.order_until_settled("k", "milk").await;
+    let again = shop.order_until_final("k", "milk").await;
     again.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 0);
     later_requests_succeed(&shop).await;
@@ -100,7 +100,7 @@ async fn a_savepoint_that_never_ends_harms_no_other_request(shop: Shop) {
 async fn nothing_is_committed_after_a_savepoint_was_given_up(shop: Shop) {
     let reply = shop.order("k", "tea", "cut_savepoint").await;
     assert_eq!(reply.status, 500);
-    let again = shop.order_until_settled("k", "milk").await;
+    let again = shop.order_until_final("k", "milk").await;
     again.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 0);
     later_requests_succeed(&shop).await;

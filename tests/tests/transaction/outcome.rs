@@ -36,7 +36,7 @@ async fn a_failure_leaves_neither_a_row_nor_a_record(shop: Shop) {
 async fn a_panic_leaves_neither_a_row_nor_a_record(shop: Shop) {
     assert_eq!(shop.order("k", "tea", "panic").await.status, 500);
     assert_eq!(shop.rows("tea").await, 0);
-    let next = shop.order_until_settled("k", "milk").await;
+    let next = shop.order_until_final("k", "milk").await;
     next.assert_fresh(201);
     assert_eq!(shop.rows("milk").await, 1);
 }

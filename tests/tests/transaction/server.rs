@@ -7,7 +7,7 @@ use idempotent_tests::{
     postgres::{PARTITIONS, PostgresDatabase, PostgresServer},
 };
 
-use crate::shop::{Database, Shop, order, settled};
+use crate::shop::{Database, Shop, order, until_final};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
@@ -35,7 +35,7 @@ async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
     }
     let reply = cut.await.unwrap();
     assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
-    let again = settled(|| send(&shop.app, order("k", "tea", "succeed", 500))).await;
+    let again = until_final(|| send(&shop.app, order("k", "tea", "succeed", 500))).await;
     again.assert_fresh(201);
     assert_eq!(shop.rows("tea").await, 1);
 }
@@ -67,7 +67,7 @@ async fn duplicates_run_once_with_serializable_transactions() {
     let shop = Shop::on(PostgresDatabase::isolated("serializable").await, 10).await;
     let replies = futures_util::future::join_all((0..20).map(|_| {
         let app = shop.app.clone();
-        async move { settled(|| send(&app, order("k", "tea", "succeed", 50))).await }
+        async move { until_final(|| send(&app, order("k", "tea", "succeed", 50))).await }
     }))
     .await;
     assert!(replies.iter().all(|reply| reply.status == 201));
@@ -107,9 +107,9 @@ async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
     until(|| shop.runs.count() == 2).await;
     server.restart();
     assert!(cut.await.unwrap().status.is_server_error());
-    let again = shop.order_until_settled("a", "tea").await;
+    let again = shop.order_until_final("a", "tea").await;
     again.assert_replayed(201);
-    let again = settled(|| send(&shop.app, order("b", "milk", "succeed", 300))).await;
+    let again = until_final(|| send(&shop.app, order("b", "milk", "succeed", 300))).await;
     again.assert_fresh(201);
     assert_eq!((shop.rows("tea").await, shop.rows("milk").await), (1, 1));
 }

@@ -251,13 +251,13 @@ impl Shop {
     }
 
     /// Sends an order until its outcome is known.
-    pub(crate) async fn order_until_settled(&self, key: &str, item: &str) -> Reply {
-        settled(|| self.order(key, item, "succeed")).await
+    pub(crate) async fn order_until_final(&self, key: &str, item: &str) -> Reply {
+        until_final(|| self.order(key, item, "succeed")).await
     }
 }
 
 /// Repeats a request as long as the response has `Retry-After`.
-pub(crate) async fn settled<F: Future<Output = Reply>>(send: impl Fn() -> F) -> Reply {
+pub(crate) async fn until_final<F: Future<Output = Reply>>(send: impl Fn() -> F) -> Reply {
     for _ in 0..200 {
         let reply = send().await;
         if !reply.headers.contains_key("retry-after") {

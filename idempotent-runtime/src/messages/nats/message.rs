@@ -89,7 +89,7 @@ impl Received {
         let prefix = prefix.unwrap_or_default();
         let header = |name: &str| Some(copy_headers?.get(name)?.to_string());
         let subject = delivery.subject.as_str();
-        // A copy must have exactly the same id, or the inbox would not recognise a duplicate.
+        // A copy must have exactly the same id, or the inbox would not recognize a duplicate.
         let id = header(ID).or_else(find_id).filter(|id| is_header_value(id));
         let event_type = header(EVENT_TYPE)
             .unwrap_or_else(|| subject.strip_prefix(prefix).unwrap_or(subject).to_owned());

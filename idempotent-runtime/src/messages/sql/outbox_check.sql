@@ -11,6 +11,6 @@ SET namespace = namespace,
     leased_by = leased_by,
     last_error = last_error,
     dead_at = dead_at,
-    paused_at = paused_at,
+    waiting_since = waiting_since,
     unhandled_ms = unhandled_ms
 WHERE false

@@ -32,6 +32,7 @@ use super::{
     StoreError, Swap, Token, format,
 };
 use crate::{
+    clock::FOREVER,
     error::{Error, ErrorKind},
     storage_key::Namespace,
     store,
@@ -58,8 +59,6 @@ const MAX_SCRIPT_BYTES: usize = 2 << 10;
 const STAGING_TTL: Duration = Duration::from_secs(10);
 /// If a value is larger, Redis closes the connection that all requests share.
 const MAX_VALUE_BYTES: usize = 512 << 20;
-/// 100 years. Redis rejects an expiry that is much later.
-const MAX_LIFETIME: Duration = Duration::from_hours(100 * 365 * 24);
 
 /// The value that was stored under a key, and the milliseconds until it expires. A negative number
 /// means that the value never expires. For a journal, the number is the time of the server.
@@ -458,6 +457,6 @@ fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreEr
 
 /// Rounds up, because Redis rejects an expiry of zero.
 fn milliseconds(lifetime: Duration) -> u64 {
-    let milliseconds = lifetime.min(MAX_LIFETIME).as_nanos().div_ceil(1_000_000);
+    let milliseconds = lifetime.min(FOREVER).as_nanos().div_ceil(1_000_000);
     u64::try_from(milliseconds).unwrap_or(u64::MAX).max(1)
 }

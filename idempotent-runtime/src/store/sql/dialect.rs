@@ -16,6 +16,8 @@ use sqlx::{
     Row as _, SqlSafeStr as _, SqlStr, Type, database::HasStatementCache, query::Query,
 };
 
+use crate::clock;
+
 /// A database that can keep claims, records and messages: `Postgres` or `Sqlite`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot keep claims, records and messages",
@@ -112,8 +114,8 @@ macro_rules! after_find {
             include_str!("postgres/find.sql"),
             "), written AS (",
             include_str!($statement),
-            ") SELECT * FROM found UNION ALL SELECT true, other_token, ",
-            "NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM written"
+            ")\n",
+            include_str!("postgres/found_or_written.sql"),
         )
     };
 }
@@ -132,8 +134,7 @@ impl Dialect for sqlx::Postgres {
     const SWAP: &'static str = include_str!("postgres/swap.sql");
     const DELETE: &'static str = include_str!("postgres/delete.sql");
     const LIST_JOURNALS: &'static str = include_str!("postgres/list.sql");
-    const CHECK_OPEN: &'static str =
-        "SELECT coalesce(current_setting('idempotent.open', true), '')::bool";
+    const CHECK_OPEN: &'static str = include_str!("postgres/check_open.sql");
     const COMPLETE: &'static str = include_str!("postgres/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
     const PURGE: &'static str = include_str!("postgres/purge.sql");
@@ -475,6 +476,5 @@ fn millis(time: Duration) -> i64 {
 
 /// Limits a duration, so that any database can add it to the current time without an overflow.
 pub(crate) fn bounded(time: Duration) -> Duration {
-    const MAX: Duration = Duration::from_hours(100 * 365 * 24);
-    time.min(MAX)
+    time.min(clock::FOREVER)
 }

@@ -40,7 +40,7 @@ due AS MATERIALIZED (
     -- Skips the rows that another relay is leasing at this moment.
     ORDER BY due_at, id LIMIT $2 FOR UPDATE SKIP LOCKED)
 UPDATE outbox_messages
-SET leased_by = $3, paused_at = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $4)
+SET leased_by = $3, waiting_since = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $4)
 WHERE id = ANY (ARRAY (
     SELECT id FROM (SELECT id, sum(size) OVER (ORDER BY due_at, id) - size AS before FROM due) AS due WHERE before < $5))
 RETURNING id, message_id, event_type, body, headers, ordering_key, failures, unhandled_ms

@@ -16,7 +16,7 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     last_error text,
     dead_at timestamptz,
     -- The start of the current lease or backoff. `due_at` is its end.
-    paused_at timestamptz,
+    waiting_since timestamptz,
     -- How long the message has waited for a replica that has a handler for it: the sum of the
     -- backoffs.
     unhandled_ms bigint NOT NULL DEFAULT 0

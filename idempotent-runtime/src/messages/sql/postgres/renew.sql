@@ -1,3 +1,3 @@
 UPDATE outbox_messages
-SET paused_at = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $3)
+SET waiting_since = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $3)
 WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))

@@ -1,7 +1,7 @@
 UPDATE outbox_messages AS message
 SET leased_by = NULL, last_error = failure.reason, attempts = attempts + 1,
     failures = failure.failures, unhandled_ms = failure.unhandled_ms,
-    paused_at = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => failure.backoff),
+    waiting_since = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => failure.backoff),
     dead_at = CASE WHEN failure.is_dead THEN clock_timestamp() END
 FROM json_to_recordset($2::json) AS failure (
     id bigint, reason text, failures bigint, unhandled_ms bigint, backoff float8, is_dead boolean)

@@ -39,7 +39,7 @@ due AS MATERIALIZED (
     WHERE id IN (SELECT id FROM without_key UNION ALL SELECT id FROM first_of_key UNION ALL SELECT id FROM others)
     ORDER BY due_at, id LIMIT $2)
 UPDATE outbox_messages
-SET leased_by = $3, paused_at = CAST(unixepoch('subsec') * 1000 AS INTEGER),
+SET leased_by = $3, waiting_since = CAST(unixepoch('subsec') * 1000 AS INTEGER),
     due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $4
 WHERE id IN (
     SELECT id FROM (SELECT id, sum(size) OVER (ORDER BY due_at, id) - size AS before FROM due) WHERE before < $5)

@@ -15,7 +15,7 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     last_error TEXT,
     dead_at INTEGER,
     -- The start of the current lease or backoff. `due_at` is its end.
-    paused_at INTEGER,
+    waiting_since INTEGER,
     -- How long the message has waited for a replica that has a handler for it: the sum of the
     -- backoffs.
     unhandled_ms INTEGER NOT NULL DEFAULT 0
