@@ -11,8 +11,7 @@ use super::{
     outcome::{Failure, Outcome},
 };
 use crate::{
-    clock::FOREVER,
-    clock::{self, Instant},
+    clock::{self, FOREVER, Instant},
     error::{Error, ErrorKind},
     settings::{MessageBusSettings, Transport, in_bounds},
     store::{SqlDatabase, sql::TIMEOUT},

@@ -40,7 +40,7 @@ use crate::{
     store::SqlDatabase,
 };
 
-/// NATS answers a pull request after this time, even if it has no messages.
+/// NATS answers a pull request within this time, even if it has no messages.
 const PULL_EXPIRY: Duration = Duration::from_secs(2);
 /// Without an answer after this time, the connection or the durable consumer is gone.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6);
@@ -352,8 +352,10 @@ impl<DB: SqlDatabase> Worker<DB> {
     ) -> Outcome {
         let progress_interval = durable.cached_info().config.ack_wait / 3;
         let request = durable.batch().max_messages(count);
+        // With a fixed expiry, a redelivery could always arrive just before the end of a batch.
+        let expiry = clock::jittered(PULL_EXPIRY);
         let begun = clock::now();
-        let mut batch = request.expires(PULL_EXPIRY).messages().await?;
+        let mut batch = request.expires(expiry).messages().await?;
         let mut missing = count;
         while let Some(delivery) = batch.next().await {
             let delivery = delivery?;
@@ -377,7 +379,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         }
         // The client takes a status in the headers of a message for the end of the batch, and drops
         // the messages behind it. NATS itself ends an incomplete batch only when it expires.
-        if missing > 0 && begun.elapsed() < PULL_EXPIRY / 2 {
+        if missing > 0 && begun.elapsed() < expiry * 99 / 100 {
             return Err(format!("a batch has ended early. {MALFORMED_HEADER_ADVICE}").into());
         }
         Ok(())
