@@ -162,8 +162,8 @@ impl Caller {
 
     /// Uses `other` for requests whose caller `self` does not find.
     ///
-    /// If `other` is [`shared`](Self::shared), [`build`](crate::RuntimeBuilder::build) returns an
-    /// error, because all guests would get each other's responses. See the guide on
+    /// If either is [`shared`](Self::shared), [`build`](crate::RuntimeBuilder::build) returns an
+    /// error, because different callers would get each other's responses. See the guide on
     /// [guests](crate::guide::settings#guests).
     #[must_use]
     pub fn or(mut self, other: Self) -> Self {
@@ -189,13 +189,16 @@ impl Caller {
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let names = self.credential_headers.iter();
         let invalid = names.filter(|name| HeaderName::from_bytes(name.as_bytes()).is_err());
-        let mut fallbacks = self.sources.iter().skip(1);
-        let shared_fallback = fallbacks.any(|source| matches!(source, Source::Shared)).then(|| {
-            "`Caller::shared()` is a fallback, so unidentified callers would get each other's responses: remove it, and use the option `shared_scope` on the routes for guests".to_owned()
+        let has_shared = self
+            .sources
+            .iter()
+            .any(|source| matches!(source, Source::Shared));
+        let combined_shared = (has_shared && self.sources.len() > 1).then(|| {
+            "`Caller::shared()` is combined with `or`, so different callers would get each other's responses: remove it, and use the option `shared_scope` on the routes for guests".to_owned()
         });
         invalid
             .map(|name| format!("`credential_headers` has {name:?}, which is not a header name"))
-            .chain(shared_fallback)
+            .chain(combined_shared)
     }
 
     /// Adds the caller of a request to `scope`, which becomes part of the storage key. If the

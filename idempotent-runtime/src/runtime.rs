@@ -123,7 +123,7 @@ impl IdempotencyRuntime {
     /// replicas do not see the records, and a restart loses them.
     ///
     /// If [`build`](RuntimeBuilder::build) would reject `caller`, it identifies nobody: requests
-    /// with a key get a 500, and the log says why.
+    /// that need it get a 500, and the log says why.
     pub fn in_memory(caller: Caller) -> Self {
         Self::builder(caller).assemble()
     }

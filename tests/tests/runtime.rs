@@ -118,11 +118,15 @@ fn one_error_names_every_bad_value() {
 }
 
 #[test]
-fn a_shared_scope_as_a_fallback_is_an_error() {
-    let caller = Caller::subject().or(Caller::shared());
-    let error = IdempotencyRuntime::builder(caller).build().unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Configuration);
-    assert!(error.to_string().contains("`shared_scope`"), "{error}");
+fn a_shared_scope_beside_another_caller_is_an_error() {
+    for caller in [
+        Caller::subject().or(Caller::shared()),
+        Caller::shared().or(Caller::subject()),
+    ] {
+        let error = IdempotencyRuntime::builder(caller).build().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Configuration);
+        assert!(error.to_string().contains("`shared_scope`"), "{error}");
+    }
 }
 
 #[test]

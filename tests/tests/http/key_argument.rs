@@ -252,7 +252,7 @@ async fn the_sender_must_be_known() {
     for caller in [
         Caller::shared(),
         Caller::peer(),
-        Caller::shared().or(Caller::peer()),
+        Caller::peer().or(Caller::subject()),
     ] {
         let rejected = json(&app(caller), "/uploads/7", "").await;
         assert_eq!(rejected.status, 500);
@@ -266,7 +266,7 @@ async fn the_sender_must_be_known() {
             .get("x-sender")
             .map(|sender| Subject::new(format!("{sender:?}"))))
     });
-    let app = app(Caller::shared().or(by_header));
+    let app = app(Caller::peer().or(by_header));
     for (sender, outcome) in [("a", Fresh(200)), ("a", Replayed(200)), ("b", Fresh(200))] {
         let request = post("/uploads/7").header("x-sender", sender);
         let reply = send(&app, request.body(Bytes::new().into()).unwrap()).await;
