@@ -98,12 +98,19 @@ async fn a_conflict_at_the_commit_is_a_503_also_without_a_key() {
         CREATE CONSTRAINT TRIGGER fail AFTER INSERT ON orders INITIALLY DEFERRED
             FOR EACH ROW EXECUTE FUNCTION fail()";
     pool.execute(conflict).await.unwrap();
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(stores::postgres(pool).await);
+    let runtime =
+        IdempotencyRuntime::builder(Caller::shared()).store(stores::postgres(pool.clone()).await);
     let app = Router::new()
         .route("/", post(order))
         .layer(Extension(runtime.build().unwrap()));
-    let without_key = Request::post("/").body(Body::empty()).unwrap();
-    for request in [keyed("/", "k", ""), without_key] {
+    let without_key = || Request::post("/").body(Body::empty()).unwrap();
+    for request in [keyed("/", "k", ""), without_key()] {
         assert_eq!(send(&app, request).await.status, 503);
     }
+
+    // This code has the class of a conflict, but the transaction may have committed.
+    let unknown = "CREATE OR REPLACE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RAISE statement_completion_unknown; END'";
+    pool.execute(unknown).await.unwrap();
+    assert_eq!(send(&app, without_key()).await.status, 500);
 }

@@ -56,6 +56,8 @@ impl SqlErrorKind {
         if code.len() == 5 {
             return match code {
                 "53300" => Self::NoFreeConnection,
+                // `statement_completion_unknown`: unlike a conflict, this may have committed.
+                "40003" => Self::Outage,
                 _ if code.starts_with("40") => Self::Conflict,
                 _ if code.starts_with("53") || code == "55P03" => Self::Busy,
                 "25006" => Self::ReadOnly,
