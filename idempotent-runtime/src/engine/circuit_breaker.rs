@@ -214,8 +214,13 @@ impl CircuitBreaker {
         }
         let stored = clock::within(self.timeout, self.store.get(key)).await;
         let stored = stored.unwrap_or_else(|| Err(StoreError::no_answer("the read timed out")));
-        // Only a probe decides that the rest of the store is down too.
-        stored.map_err(|error| StoreError::busy("the store could not be read").with_source(error))
+        stored.map_err(|error| match error.kind() {
+            // Only a probe decides that the rest of the store is down too.
+            StoreErrorKind::Unavailable => {
+                StoreError::busy("the store could not be read").with_source(error)
+            }
+            _ => error,
+        })
     }
 
     /// Lists or counts journals. This can be slow on a healthy store, so a timeout does not open

@@ -105,8 +105,8 @@ pub trait Cache: Send + Sync + 'static {
 /// for ten seconds. Then two requests with the same key can run. Use another store if that must not
 /// happen.
 ///
-/// While only the lock is down, requests with new keys are treated as in any outage. Finished
-/// requests are still replayed.
+/// While only the lock is down, requests with new keys are treated as in any outage. Requests
+/// that have finished before this outage are still replayed.
 ///
 /// This store has no journals, so handlers with [`Steps`](crate::Steps) get a 500.
 ///

@@ -1,7 +1,8 @@
 //! The connections of the store: the options and hooks of the pool, poolers and connection limits.
 
-use std::time::Duration;
+use std::{future::pending, time::Duration};
 
+use futures_util::future::join_all;
 use idempotent_runtime::{
     PostgresStore, Settings,
     store::{Store as _, Token},
@@ -80,18 +81,29 @@ async fn a_server_that_rejects_logins_is_not_down() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_probe_succeeds_if_logins_hang_but_a_connection_of_the_pool_answers() {
-    let database = PostgresDatabase::new().await;
-    let (proxy, pool) = proxied(database.url(), 1);
-    let store = stores::postgres(pool.clone()).await;
-    let in_use = pool.acquire().await.unwrap();
-    proxy.stall_new_connections();
-    let probe = timeout(Duration::from_secs(10), store.probe());
-    let release = async {
-        sleep(Duration::from_secs(1)).await;
-        drop(in_use);
-    };
-    let (probed, ()) = tokio::join!(probe, release);
-    probed.expect("the probe ends").unwrap();
+    // A full pool has a queue. A pool with room opens another connection.
+    for max_connections in [1, 5] {
+        let database = PostgresDatabase::new().await;
+        let (proxy, pool) = proxied(database.url(), max_connections);
+        let store = stores::postgres(pool.clone()).await;
+        let in_use = join_all((0..pool.size()).map(|_| pool.acquire())).await;
+        proxy.stall_new_connections();
+        let probe = timeout(Duration::from_secs(10), store.probe());
+        let release = async {
+            sleep(Duration::from_secs(1)).await;
+            drop(in_use);
+            if max_connections == 1 {
+                // The next query of the application is already waiting.
+                let _in_use = pool.acquire().await.unwrap();
+                pending::<()>().await;
+            }
+            pending::<()>().await;
+        };
+        tokio::select! {
+            probed = probe => probed.expect("the probe ends").unwrap(),
+            () = release => {}
+        }
+    }
 }
 
 /// Each round trip is shorter than the grace period, but a login takes two of them.
@@ -100,9 +112,12 @@ async fn a_probe_succeeds_if_logins_hang_but_a_connection_of_the_pool_answers() 
 async fn a_server_with_a_slow_login_is_not_down() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
-    let replica = with_record(stores::postgres(pool).await).await;
+    let store = stores::postgres(pool).await;
+    drop(with_record(store.clone()).await);
+    let settings = Settings::default().store_grace_period(Duration::from_secs(6));
+    let replica = Service::on([store]).replica_with(settings);
     proxy.strand();
-    proxy.delay(Duration::from_millis(1200));
+    proxy.delay(Duration::from_millis(3200));
     let outcome = replica.send("/", "x").await.outcome();
     assert!(matches!(outcome, Replayed(201) | Fresh(503)), "{outcome:?}");
 }

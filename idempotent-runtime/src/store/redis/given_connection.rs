@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use redis::{Cmd, RedisResult, Value, aio::ConnectionLike, cmd};
+use redis::{Cmd, RedisError, RedisResult, Value, aio::ConnectionLike, cmd};
 use tokio::time::timeout;
 
 use super::errors::{busy, is_closed, is_unreachable};
@@ -36,8 +36,11 @@ impl GivenConnection {
 
     pub(super) async fn send(&self, command: &Cmd) -> RedisResult<Value> {
         let reply = (self.clone)().req_packed_command(command).await;
-        let is_unreachable = reply.as_ref().is_err_and(is_unreachable);
-        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+        // A timeout says nothing new about the server.
+        if !reply.as_ref().is_err_and(RedisError::is_timeout) {
+            let is_unreachable = reply.as_ref().is_err_and(is_unreachable);
+            self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
+        }
         reply?.extract_error()
     }
 

@@ -205,8 +205,9 @@ impl RedisStore {
     ///
     /// This also works through a proxy without RESP3, such as twemproxy. The store cannot open a
     /// second connection to find out why this one is silent. So requests get a 503 while it hangs or
-    /// reconnects, and fail open only after it has reported that the server is unreachable. With
-    /// its default retries, a `ConnectionManager` needs about ten seconds for this.
+    /// reconnects, and fail open only after it has reported a refused connection, a missing route
+    /// or an unknown host. With its default retries, a `ConnectionManager` needs about ten seconds
+    /// for this. A host that drops all packets never counts as down.
     ///
     /// # Errors
     ///

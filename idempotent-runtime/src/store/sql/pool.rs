@@ -192,7 +192,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     pub(super) async fn probe(&self) -> sqlx::Result<()> {
         let other_replies = async {
             sleep(PROBE_AFTER).await;
-            let mut pinged = pin!(self.ping_idle_connections());
+            let mut pinged = pin!(self.ping_any_connection());
             select! {
                 () = &mut pinged => return,
                 Ok(()) = begin_handshake(DB::tcp_address(&self.pool)) => probe::mark_reachable(),
@@ -207,14 +207,27 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     }
 
     /// Returns when a connection of the pool has replied.
-    async fn ping_idle_connections(&self) {
-        loop {
-            if let Some(mut connection) = self.pool.try_acquire().map(ConnectionGuard)
-                && connection.0.ping().await.is_ok()
-            {
-                return;
+    async fn ping_any_connection(&self) {
+        let replies = async |connection| {
+            let mut connection = ConnectionGuard::<DB>(connection);
+            within(PROBE_AFTER, connection.0.ping()).await.is_ok()
+        };
+        // If other tasks wait for the pool, a connection never becomes idle.
+        let queued = async { replies(self.pool.acquire().await.ok()?).await.then_some(()) };
+        // If nobody waits, `acquire` opens a new connection, which may hang like the login.
+        let idle = async {
+            loop {
+                if let Some(connection) = self.pool.try_acquire()
+                    && replies(connection).await
+                {
+                    return;
+                }
+                sleep(IDLE_POLL_INTERVAL).await;
             }
-            sleep(IDLE_POLL_INTERVAL).await;
+        };
+        select! {
+            Some(()) = Box::pin(queued) => {}
+            () = idle => {}
         }
     }
 
