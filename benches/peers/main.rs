@@ -29,6 +29,11 @@ use self::{
     variant::{Library, StoreKind, Variant},
 };
 
+/// One thread builds the requests, and other threads free them. The allocator of glibc makes this so
+/// slow that the bare handler gains nothing from a second worker, and can lose against a replay.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 const ROUNDS: usize = 61;
 /// Requests of one variant in one round.
 const REQUESTS: u64 = 1024;
