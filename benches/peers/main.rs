@@ -29,8 +29,8 @@ use self::{
     variant::{Library, StoreKind, Variant},
 };
 
-/// One thread builds the requests, and other threads free them. The allocator of glibc makes this so
-/// slow that the bare handler gains nothing from a second worker, and can lose against a replay.
+/// One thread builds the requests, and other threads free them. The allocator of glibc makes this
+/// so slow that the bare handler gains nothing from a second worker, and can lose against a replay.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

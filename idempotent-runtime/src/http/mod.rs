@@ -9,6 +9,7 @@
 mod aide;
 mod layer;
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod transaction;
 mod run;
 mod steps;

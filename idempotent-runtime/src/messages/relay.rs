@@ -50,9 +50,9 @@ const WRITE_FAILURES: Statement = Statement {
     postgres: include_str!("sql/postgres/write_failures.sql"),
     sqlite: include_str!("sql/sqlite/write_failures.sql"),
 };
-/// A failed message waits from `waiting_since` to `due_at` before it is published again. If somebody
-/// sets the clock of the database back, a stored backoff seems to begin in the future, and would
-/// last too long. This statement ends such backoffs.
+/// A failed message waits from `waiting_since` to `due_at` before it is published again. If
+/// somebody sets the clock of the database back, a stored backoff seems to begin in the future, and
+/// would last too long. This statement ends such backoffs.
 ///
 /// `clock_timestamp()` reads the clock again for each row. With the time at which the statement
 /// began, a backoff that another relay writes meanwhile would seem to begin in the future.

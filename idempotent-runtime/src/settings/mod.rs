@@ -66,6 +66,7 @@ macro_rules! settings {
 }
 
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod message_bus;
 
 #[cfg(feature = "_sql")]

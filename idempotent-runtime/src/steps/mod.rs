@@ -3,6 +3,7 @@
 
 mod call;
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod transaction;
 mod current;
 mod attempt;

@@ -106,6 +106,7 @@
 mod redis;
 mod cache_and_lock;
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub(crate) mod sql;
 mod memory;
 mod format;

@@ -11,6 +11,7 @@ mod commit;
 #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
 mod orm;
 #[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod tx;
 
 use async_trait::async_trait;

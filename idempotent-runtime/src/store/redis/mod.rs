@@ -204,10 +204,10 @@ impl RedisStore {
     /// waiting requests over this connection, so they poll the store at least every 250 ms.
     ///
     /// This also works through a proxy without RESP3, such as twemproxy. The store cannot open a
-    /// second connection to find out why this one is silent. So requests get a 503 while it hangs or
-    /// reconnects, and fail open only after it has reported a refused connection, a missing route
-    /// or an unknown host. With its default retries, a `ConnectionManager` needs about ten seconds
-    /// for this. A host that drops all packets never counts as down.
+    /// second connection to find out why this one is silent. So requests get a 503 while it hangs
+    /// or reconnects, and fail open only after it has reported a refused connection, a missing
+    /// route or an unknown host. With its default retries, a `ConnectionManager` needs about ten
+    /// seconds for this. A host that drops all packets never counts as down.
     ///
     /// # Errors
     ///

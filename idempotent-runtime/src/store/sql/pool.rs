@@ -323,8 +323,8 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     }
 }
 
-/// Asks PostgreSQL whether it supports TLS, and waits for the reply. This is the first round trip of
-/// a login, which `sqlx` does not report. An open socket would prove nothing, because the kernel
+/// Asks PostgreSQL whether it supports TLS, and waits for the reply. This is the first round trip
+/// of a login, which `sqlx` does not report. An open socket would prove nothing, because the kernel
 /// also accepts connections for a frozen server.
 async fn begin_handshake(address: Option<(String, u16)>) -> io::Result<()> {
     /// <https://www.postgresql.org/docs/current/protocol-message-formats.html>
