@@ -261,7 +261,7 @@ impl Runtime {
         // Searches from the end, because the stores from [`RuntimeBuilder::transactions`] come
         // after the main store and take precedence.
         let mut stores = self.engine.stores.iter().rev();
-        stores.find_map(|store| store.sql_store()?.downcast_ref())
+        stores.find_map(|store| store.journals()?.sql_store()?.downcast_ref())
     }
 }
 

@@ -22,7 +22,10 @@ use crate::{
     record::Token,
     settings::Settings,
     storage_key::StorageKey,
-    store::{self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, Swap},
+    store::{
+        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
+        Swap, journals_of,
+    },
 };
 
 /// If a command still fails after a probe, further failures start no probe for this time. Each
@@ -385,6 +388,21 @@ impl Store for CircuitBreaker {
         .await
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        self.store.journals().and(Some(self))
+    }
+
+    async fn purge(&self) -> store::Result<u64> {
+        self.store.purge().await
+    }
+
+    async fn changed(&self, key: &StorageKey) {
+        self.store.changed(key).await;
+    }
+}
+
+#[async_trait]
+impl Journals for CircuitBreaker {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -398,41 +416,31 @@ impl Store for CircuitBreaker {
             Some(Entry::Journal(_)) => CommandKind::Claim,
             _ => CommandKind::Other,
         };
-        let swap = || self.store.swap(key, expected, new.clone(), lifetime);
+        let journals = journals_of(&*self.store)?;
+        let swap = || journals.swap(key, expected, new.clone(), lifetime);
         self.send(self.timeout.saturating_add(transfer_time), kind, swap)
             .await
     }
 
-    async fn list_journals(
+    async fn list(
         &self,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        self.query_index(self.store.list_journals(after, limit))
+        self.query_index(journals_of(&*self.store)?.list(after, limit))
             .await
     }
 
-    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
-        self.query_index(self.store.count_journals(set)).await
-    }
-
-    fn has_journals(&self) -> bool {
-        self.store.has_journals()
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+        self.query_index(journals_of(&*self.store)?.count(set))
+            .await
     }
 
     fn namespace(&self) -> &str {
-        self.store.namespace()
+        self.store.journals().map_or("", Journals::namespace)
     }
 
     fn sql_store(&self) -> Option<&dyn Any> {
-        self.store.sql_store()
-    }
-
-    async fn purge(&self) -> store::Result<u64> {
-        self.store.purge().await
-    }
-
-    async fn changed(&self, key: &StorageKey) {
-        self.store.changed(key).await;
+        self.store.journals()?.sql_store()
     }
 }

@@ -19,6 +19,7 @@ use crate::{
         self, Entry, EntryVersion, JournalEntry, Put, Swap,
         claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
         journal::{Journal, JournalLabel, Owner, Step, StepKind, WEEK},
+        journals_of,
     },
 };
 
@@ -52,7 +53,7 @@ impl Request {
     /// list.
     async fn put_claim(&self) -> store::Result<Put> {
         let store = self.store();
-        if !(self.is_unknown_if_lost() && store.has_journals()) {
+        if !(self.is_unknown_if_lost() && store.journals().is_some()) {
             return store
                 .put(&self.key, Entry::Claim(self.claim()), self.claim_lifetime())
                 .await;
@@ -90,7 +91,7 @@ impl Request {
             }
         } else if self.transaction.is_some() {
             // An empty journal only keeps a salt, which a handler without steps does not need.
-            self.store()
+            journals_of(self.store())?
                 .swap(&self.key, expected, None, Duration::ZERO)
                 .await?;
             return Ok(claim_rules::claim_outcome(
@@ -131,9 +132,12 @@ impl Request {
         }
         // The version stays the same, so that the next write of a step still succeeds.
         let entry = journal.to_entry();
-        let swap = self
-            .store()
-            .swap(&self.key, entry.version(), Some(entry), journal.lifetime());
+        let swap = journals_of(self.store())?.swap(
+            &self.key,
+            entry.version(),
+            Some(entry),
+            journal.lifetime(),
+        );
         let is_owner = match swap.await? {
             Swap::Written { .. } => true,
             // If a step of this request came first, its write has renewed the lease.
@@ -162,9 +166,12 @@ impl Request {
                     token: *token,
                     record: Arc::clone(&record),
                 };
-                let swap =
-                    self.store()
-                        .swap(key, EntryVersion::Journal { version }, Some(new), lifetime);
+                let swap = journals_of(self.store())?.swap(
+                    key,
+                    EntryVersion::Journal { version },
+                    Some(new),
+                    lifetime,
+                );
                 if let Swap::Written { .. } = swap.await? {
                     self.engine.journal_limit.closed(self);
                     return Ok(CompleteOutcome::Stored);
@@ -271,7 +278,7 @@ impl Request {
             let swap = if journal.is_open() || journal.content.salt.is_some() {
                 journal.replace(store, &self.key, expected).await?
             } else {
-                store
+                journals_of(store)?
                     .swap(&self.key, expected, None, Duration::ZERO)
                     .await?
             };

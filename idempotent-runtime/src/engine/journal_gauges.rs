@@ -54,10 +54,10 @@ pub(crate) async fn count_journals(
     let mut oldest_age = 0;
     let mut counted = Vec::new();
     for (index, store) in stores.iter().enumerate() {
-        if !store.has_journals() || duplicates.contains(&index) {
+        let Some(journals) = store.journals().filter(|_| !duplicates.contains(&index)) else {
             continue;
-        }
-        let Some((key, oldest)) = store.list_journals(ListPosition::START, 1).await?.pop() else {
+        };
+        let Some((key, oldest)) = journals.list(ListPosition::START, 1).await?.pop() else {
             continue;
         };
         // `RuntimeBuilder::store` and `RuntimeBuilder::transactions` may have got the same table.
@@ -67,8 +67,8 @@ pub(crate) async fn count_journals(
         }
         counted.push(oldest.position(key));
         oldest_age = oldest_age.max(oldest.opened_at.map_or(0, |opened| oldest.read_at - opened));
-        open += store.count_journals(JournalSet::Open).await?;
-        in_doubt += store.count_journals(JournalSet::InDoubt).await?;
+        open += journals.count(JournalSet::Open).await?;
+        in_doubt += journals.count(JournalSet::InDoubt).await?;
     }
     Ok(JournalStats {
         open,

@@ -8,7 +8,7 @@ use hashlink::LruCache;
 use parking_lot::Mutex;
 
 use super::Request;
-use crate::store::{self, CallerId, JournalSet, journal::Journal};
+use crate::store::{self, CallerId, JournalSet, journal::Journal, journals_of};
 
 /// Bounds the memory of the estimates to about a megabyte.
 const MAX_CALLERS: usize = 16_384;
@@ -43,9 +43,8 @@ impl JournalLimit {
         if estimate.open <= limit && !estimate.is_stale {
             return Ok(true);
         }
-        let open = request
-            .store()
-            .count_journals(JournalSet::OpenBy(caller))
+        let open = journals_of(request.store())?
+            .count(JournalSet::OpenBy(caller))
             .await?
             + 1;
         self.update(caller, |estimate| {

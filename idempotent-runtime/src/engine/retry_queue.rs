@@ -75,7 +75,7 @@ impl LastWrite {
         let Self::Complete(record) = self else {
             return Box::pin(request.release()).await;
         };
-        let outcome = if record.needs_decision() && request.store().has_journals() {
+        let outcome = if record.needs_decision() && request.store().journals().is_some() {
             let first = Box::pin(request.withhold()).await?;
             first.map_or(CompleteOutcome::Stored, CompleteOutcome::Completed)
         } else {

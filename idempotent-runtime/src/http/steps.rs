@@ -59,7 +59,7 @@ fn extract(parts: &mut Parts) -> Result<Steps, Problem<'static>> {
 pub(super) fn check_setup(request: &Request) -> Result<(), Problem<'static>> {
     let mistake = if request.is_transactional() {
         "it has the option `transaction`, and no transaction may stay open during a call to another service: remove the option, and use `steps.transaction`"
-    } else if !request.store().has_journals() {
+    } else if request.store().journals().is_none() {
         "the store has no journals: use `PostgresStore`, `SqliteStore`, `RedisStore` or `MemoryStore`"
     } else {
         return Ok(());

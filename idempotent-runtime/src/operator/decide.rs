@@ -1,6 +1,6 @@
 //! The decisions of an operator.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use axum::http::{HeaderValue, StatusCode, header};
 use serde_json::Value;
@@ -19,6 +19,7 @@ use crate::{
     store::{
         Entry, EntryVersion, Store, Swap,
         journal::{Journal, WEEK},
+        journals_of,
     },
 };
 
@@ -76,8 +77,8 @@ impl IdempotencyRuntime {
     ///
     /// - [`Conflict`](ErrorKind::Conflict): a retry or another decision came first.
     /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the decision does not fit the journal.
-    /// - [`Store`](ErrorKind::Store): the store cannot be used. The decision may still have been
-    ///   stored, which [`find_by_id`](Self::find_by_id) shows.
+    /// - [`Store`](ErrorKind::Store): the store cannot be used, or has no journals. The decision
+    ///   may still have been stored, which [`find_by_id`](Self::find_by_id) shows.
     pub async fn decide(
         &self,
         id: StorageKey,
@@ -127,9 +128,6 @@ async fn apply(
             if let Some(step) = journal.content.steps.last_mut() {
                 step.result = Some(result.to_string());
             }
-        }
-        Decision::NoEffect if !store.has_journals() => {
-            return require_written(id, &store.swap(&id, expected, None, Duration::ZERO).await?);
         }
         Decision::NoEffect => {
             if journal
@@ -182,14 +180,17 @@ async fn close(
         Some(body.to_string().into()),
     )
     .ending_now();
-    record.closes_journal = store.has_journals();
+    record.closes_journal = true;
     let token = Token::unique();
     let new = Entry::Record {
         token,
         record: Arc::new(record),
     };
     let lifetime = WEEK.max(clock::from_millis(journal.content.retention_ms));
-    match store.swap(&id, expected, Some(new), lifetime).await? {
+    match journals_of(store)?
+        .swap(&id, expected, Some(new), lifetime)
+        .await?
+    {
         // The command was sent twice, because the first reply was lost.
         Swap::Rejected {
             stored: Some(stored),

@@ -13,7 +13,7 @@ use crate::{
     error::{Error, ErrorKind},
     runtime::IdempotencyRuntime,
     store::{
-        ListPosition, Store,
+        Journals, ListPosition,
         journal::{Journal, report_unlisted},
     },
 };
@@ -93,21 +93,21 @@ impl JournalFilter {
     /// Returns the first `limit` matching journals of one store.
     async fn search(
         &self,
-        store: &dyn Store,
+        store: &dyn Journals,
         limit: usize,
     ) -> Result<Vec<(ListPosition, OpenJournal)>, Error> {
         let batch_size = limit.max(DEFAULT_PAGE_SIZE);
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
         let mut found = Vec::new();
         loop {
-            let batch = store.list_journals(after, batch_size).await?;
+            let batch = store.list(after, batch_size).await?;
             for (id, entry) in &batch {
                 after = entry.position(*id).unwrap_or(after);
                 match Journal::read(entry) {
                     // All later journals are younger.
                     Ok(journal) if journal.age() < self.older_than => return Ok(found),
                     Ok(journal) if self.matches(&journal) => {
-                        found.push((after, OpenJournal::new(store, *id, &journal)));
+                        found.push((after, OpenJournal::new(store.namespace(), *id, &journal)));
                     }
                     Ok(_) => {}
                     Err(error) => report_unlisted(id, &error),
@@ -190,9 +190,9 @@ impl IdempotencyRuntime {
         }
         let mut found = BTreeMap::new();
         for store in &*self.inner.engine.stores {
-            if store.has_journals() {
+            if let Some(journals) = store.journals() {
                 // One more journal shows whether there is another page.
-                found.extend(filter.search(&**store, page_size + 1).await?);
+                found.extend(filter.search(journals, page_size + 1).await?);
             }
         }
         let last = found.keys().nth(page_size - 1).copied();

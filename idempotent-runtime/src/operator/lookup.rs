@@ -12,7 +12,7 @@ use crate::{
     once,
     runtime::IdempotencyRuntime,
     storage_key::{Part, Scope, StorageKey, without_names},
-    store::{Entry, Swap, journal::Journal},
+    store::{Entry, Swap, journal::Journal, journals_of},
 };
 
 /// What the store knows about a request.
@@ -96,7 +96,7 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// The errors of [`find`](Self::find), and [`Conflict`](ErrorKind::Conflict) if the record was
-    /// replaced at the same time.
+    /// replaced at the same time. [`Store`](ErrorKind::Store) also if the store has no journals.
     pub async fn forget(
         &self,
         caller: Option<&Subject>,
@@ -126,7 +126,7 @@ impl IdempotencyRuntime {
                     empty.randomize_salt();
                     empty.replace(store, &id, entry.version()).await?
                 } else {
-                    store
+                    journals_of(store)?
                         .swap(&id, entry.version(), None, Duration::ZERO)
                         .await?
                 };

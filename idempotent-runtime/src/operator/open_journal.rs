@@ -16,7 +16,7 @@ use crate::{
     runtime::IdempotencyRuntime,
     storage_key::StorageKey,
     store::{
-        Entry, Store,
+        Entry, Journals,
         journal::{Journal, JournalLabel, Step, StepKind},
     },
 };
@@ -116,12 +116,12 @@ impl OpenJournal {
         Err(Error::new(ErrorKind::InvalidArgument, message))
     }
 
-    pub(super) fn new(store: &dyn Store, id: StorageKey, journal: &Journal) -> Self {
+    pub(super) fn new(namespace: &str, id: StorageKey, journal: &Journal) -> Self {
         let recorded = |(position, step): (usize, &Step)| RecordedStep {
             name: step.name.clone(),
             kind: step.kind,
             provider_key: (step.kind == StepKind::Call)
-                .then(|| journal.provider_key(store.namespace(), &id, position, step)),
+                .then(|| journal.provider_key(namespace, &id, position, step)),
             first_try: time(step.first_try),
             last_try: time(step.last_try),
             retry_deadline: step
@@ -208,7 +208,8 @@ impl IdempotencyRuntime {
     pub async fn journal(&self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
         for (store, entry) in self.entries(id).await? {
             if let Some(journal) = open_journal(&entry, self.inner.settings.call_margin())? {
-                return Ok(Some(OpenJournal::new(store, id, &journal)));
+                let namespace = store.journals().map_or("", Journals::namespace);
+                return Ok(Some(OpenJournal::new(namespace, id, &journal)));
             }
         }
         Ok(None)

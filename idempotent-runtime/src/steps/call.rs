@@ -13,7 +13,10 @@ use super::{
     current::{CurrentStep, RequestedStep},
     error::{StepError, StepErrorKind},
 };
-use crate::clock::{self, Instant};
+use crate::{
+    clock::{self, Instant},
+    store::Journals,
+};
 
 /// Stripe keeps idempotency keys for at least this long.
 const DEFAULT_KEY_LIFETIME: Duration = Duration::from_hours(24);
@@ -172,7 +175,7 @@ async fn write_ahead(
     }
     let request = &current.request;
     Ok(current.journal.provider_key(
-        request.store().namespace(),
+        request.store().journals().map_or("", Journals::namespace),
         &request.key,
         current.position,
         &current.step,

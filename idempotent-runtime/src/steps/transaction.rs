@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     record::Token,
-    store::{SqlDatabase, SqlStore, journal::StepKind},
+    store::{Journals, SqlDatabase, SqlStore, journal::StepKind},
     transaction::{HandlerTransaction, Tx},
 };
 
@@ -100,7 +100,11 @@ impl Steps {
 }
 
 fn journal_database<DB: SqlDatabase>(step: &CurrentStep<'_>) -> Result<SqlStore<DB>, StepError> {
-    let store = step.request.store().sql_store();
+    let store = step
+        .request
+        .store()
+        .journals()
+        .and_then(Journals::sql_store);
     store.and_then(|store| store.downcast_ref().cloned()).ok_or_else(|| {
         let message = format!(
             "did not run, because its transaction must also write the journal, which is not in {0}: give `RuntimeBuilder::store` a store in your {0} database",

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use once_cell::sync::Lazy;
 use tokio::{runtime::Handle, time::timeout};
 
-use super::{Entry, EntryVersion, Put, StorageKey, Store, StoreError, Swap, Token, format};
+use super::{Entry, Put, StorageKey, Store, StoreError, Token, format};
 use crate::{
     clock,
     lock::{DistributedLock, LockGuard, StripedLock},
@@ -366,26 +366,6 @@ impl<C: Cache> Store for LockedStore<C> {
             }
         }
         Ok(stored)
-    }
-
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> store::Result<Swap> {
-        let key = key.to_string();
-        let is_expected = |stored: &Entry| stored.version() == expected;
-        let (stored, guard) = self.read_locked(&key, is_expected).await?;
-        if !stored.as_ref().is_some_and(is_expected) {
-            return Ok(Swap::Rejected { stored });
-        }
-        let guard = guard.ok_or_else(|| StoreError::busy(BUSY))?;
-        self.write(guard, key, new, lifetime).await?;
-        Ok(Swap::Written {
-            at: clock::unix_millis(),
-        })
     }
 
     async fn probe(&self) -> Result<(), StoreError> {

@@ -15,7 +15,7 @@ pub enum ClaimOutcome {
     Claimed,
     /// A request with this key has succeeded. This is its record.
     Completed(Arc<Record>),
-    /// The key has a journal. A request may take it over with [`Store::swap`].
+    /// The key has a journal. A request may take it over with [`swap`](super::Journals::swap).
     Journal(Box<JournalEntry>),
     /// Another request with this key is running.
     InProgress {
@@ -43,7 +43,7 @@ pub enum RenewOutcome {
     Renewed,
     /// The store had no entry for this key any more, so the claim was written again.
     Restored,
-    /// The key has a journal, which only [`Store::swap`] can renew.
+    /// The key has a journal, which only [`swap`](super::Journals::swap) can renew.
     Journal(Box<JournalEntry>),
     /// Another request has the claim.
     Lost,
@@ -60,7 +60,8 @@ pub enum CompleteOutcome {
     /// The record is stored. It has replaced the claim of another request, so the handler has run
     /// for both requests.
     ReplacedOther,
-    /// The record is not stored. The key has a journal, which only [`Store::swap`] can replace.
+    /// The record is not stored. The key has a journal, which only
+    /// [`swap`](super::Journals::swap) can replace.
     Journal(Box<JournalEntry>),
     /// Another request has succeeded first. This is its record, which stays in the store.
     Completed(Arc<Record>),

@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 use super::{
     Entry, EntryVersion, Store, Swap,
     journal_entry::{JournalEntry, JournalState},
+    journals_of,
 };
 use crate::{
     clock::{self, UnixMillis},
@@ -228,7 +229,7 @@ impl Journal {
         expected: EntryVersion,
     ) -> Result<Swap, StoreError> {
         self.version = Token::unique();
-        let swap = store.swap(key, expected, Some(self.to_entry()), self.lifetime());
+        let swap = journals_of(store)?.swap(key, expected, Some(self.to_entry()), self.lifetime());
         match swap.await? {
             Swap::Written { at } => self.stamp(at),
             // The command was sent twice, because the first reply was lost.

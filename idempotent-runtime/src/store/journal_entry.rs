@@ -106,7 +106,7 @@ impl ListPosition {
     };
 }
 
-/// Selects the journals that [`Store::count_journals`](super::Store::count_journals) counts.
+/// Selects the journals that [`Journals::count`](super::Journals::count) counts.
 ///
 /// The enum is exhaustive, because a store must count every set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! A store in the memory of this process.
 
 use std::{
+    any::Any,
     collections::BTreeSet,
     fmt,
     ops::Bound,
@@ -18,8 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task;
 
 use super::{
-    Claim, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Record, StorageKey,
-    Store, StoreError, Swap, Token, journal::Journal,
+    Claim, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Record,
+    StorageKey, Store, StoreError, Swap, Token, journal::Journal,
 };
 use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
@@ -507,6 +508,27 @@ impl Store for MemoryStore {
         Ok(stored)
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+
+    async fn purge(&self) -> Result<u64, StoreError> {
+        let mut purged = 0;
+        for shard in &*self.shards {
+            purged += self.purge_shard(&mut shard.lock());
+            task::yield_now().await;
+        }
+        metrics::stored_bytes(self.stored_bytes());
+        Ok(purged)
+    }
+
+    fn is_in_process(&self) -> bool {
+        true
+    }
+}
+
+#[async_trait]
+impl Journals for MemoryStore {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -540,7 +562,7 @@ impl Store for MemoryStore {
         Ok(Swap::Written { at })
     }
 
-    async fn list_journals(
+    async fn list(
         &self,
         after: ListPosition,
         limit: usize,
@@ -564,31 +586,17 @@ impl Store for MemoryStore {
         Ok(journals)
     }
 
-    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let shards = self.shards.iter().map(Mutex::lock);
         Ok(shards.map(|shard| shard.count_journals(set)).sum())
-    }
-
-    fn has_journals(&self) -> bool {
-        true
     }
 
     fn namespace(&self) -> &str {
         self.namespace.as_ref().map_or("", Namespace::as_str)
     }
 
-    async fn purge(&self) -> Result<u64, StoreError> {
-        let mut purged = 0;
-        for shard in &*self.shards {
-            purged += self.purge_shard(&mut shard.lock());
-            task::yield_now().await;
-        }
-        metrics::stored_bytes(self.stored_bytes());
-        Ok(purged)
-    }
-
-    fn is_in_process(&self) -> bool {
-        true
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
     }
 }
 

@@ -14,10 +14,8 @@
 //! The functions of the module [`claim_rules`] use `put` and `remove` for the transitions in the
 //! diagram: claim, renew, complete and release.
 //!
-//! The other methods are optional. [`swap`](Store::swap) lets
-//! operators decide and forget keys. [Steps](crate::Steps) need a store that also [keeps
-//! journals](Store::has_journals). The first step replaces the claim with a journal, and the final
-//! response replaces the journal with a record.
+//! A store may also keep [`Journals`]. Steps, unknown outcomes and the decisions of operators need
+//! them.
 //!
 //! # Your cache and your lock
 //!
@@ -171,60 +169,12 @@ pub trait Store: Any + Send + Sync {
     /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
-    /// Compare-and-set: if the entry under `key` has the `expected` [version](Entry::version),
-    /// replaces it with `new`, or deletes it if `new` is `None`. The comparison, the write and the
-    /// change to the list of journals are one atomic step. `lifetime` is as in [`put`](Self::put).
+    /// Returns the journals of this store. A store without them never gets an [`Entry::Journal`].
     ///
-    /// Optional. Journals and the [operator API](crate::operator) need this method.
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> Result<Swap> {
-        drop((key, expected, new, lifetime));
-        Err(StoreError::unsupported(
-            "this store cannot change entries: implement `Store::swap`",
-        ))
-    }
-
-    /// Returns the first `limit` open journals that come `after` a position, in the order of their
-    /// positions. Returns fewer only at the end of the list. The cost must not depend on the number
-    /// of records.
-    ///
-    /// Optional: see [`has_journals`](Self::has_journals).
-    async fn list_journals(
-        &self,
-        after: ListPosition,
-        limit: usize,
-    ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        let _ = (after, limit);
-        Err(StoreError::unsupported("this store has no journals"))
-    }
-
-    /// Counts journals. Optional: see [`has_journals`](Self::has_journals).
-    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
-        let _ = set;
-        Err(StoreError::unsupported("this store has no journals"))
-    }
-
-    /// Returns `true` if the store keeps an [`Entry::Journal`], and implements
-    /// [`swap`](Self::swap), [`list_journals`](Self::list_journals),
-    /// [`count_journals`](Self::count_journals) and [`namespace`](Self::namespace). Other stores
-    /// never get a journal, and only serve requests without steps.
-    fn has_journals(&self) -> bool {
-        false
-    }
-
-    /// Returns the name of the service. Provider keys depend on it, so that two services with one
-    /// account at a provider never send the same key.
-    #[expect(
-        clippy::unnecessary_literal_bound,
-        reason = "stores return a borrowed name"
-    )]
-    fn namespace(&self) -> &str {
-        ""
+    /// A store that wraps another one returns the journals of that store, or implements
+    /// [`Journals`] itself.
+    fn journals(&self) -> Option<&dyn Journals> {
+        None
     }
 
     /// Waits until the entry under `key` has changed. This method is optional. Without it, a
@@ -271,12 +221,55 @@ pub trait Store: Any + Send + Sync {
     fn timeout(&self) -> Duration {
         Duration::ZERO
     }
+}
 
-    /// Returns the SQL store in which the transactions of handlers and steps run. A store that
-    /// wraps another store forwards this method. Other stores keep the default.
-    fn sql_store(&self) -> Option<&dyn Any> {
-        None
-    }
+/// The part of a [`Store`] that keeps journals. No method has a default, so that a store which
+/// wraps another one cannot forget to forward a method.
+///
+/// # Errors
+///
+/// As for [`Store`].
+#[async_trait]
+pub trait Journals: Send + Sync {
+    /// Compare-and-set: if the entry under `key` has the `expected` [version](Entry::version),
+    /// replaces it with `new`, or deletes it if `new` is `None`. The comparison, the write and the
+    /// change to the lists of journals are one atomic step. `lifetime` is as in [`Store::put`].
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> Result<Swap>;
+
+    /// Returns the first `limit` open journals that come `after` a position, in the order of their
+    /// [positions](JournalEntry::position). Returns fewer only at the end of the list. The cost
+    /// must not depend on the number of records.
+    async fn list(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>>;
+
+    /// Counts journals.
+    async fn count(&self, set: JournalSet) -> Result<usize>;
+
+    /// Returns the name of the service. Provider keys depend on it, so that two services with one
+    /// account at a provider never send the same key.
+    fn namespace(&self) -> &str;
+
+    /// Returns the `SqlStore` in which the transactions of handlers and steps run, or `None` if
+    /// the journals are not in such a store.
+    fn sql_store(&self) -> Option<&dyn Any>;
+}
+
+/// Like [`Store::journals`], for a command that needs them.
+pub(crate) fn journals_of(store: &(impl Store + ?Sized)) -> Result<&dyn Journals> {
+    store.journals().ok_or_else(|| {
+        StoreError::unsupported(
+            "the store has no journals: use `PostgresStore`, `SqliteStore`, `RedisStore` or `MemoryStore`",
+        )
+    })
 }
 
 /// Lets a service choose its store at run time, as an `Arc<dyn Store>`.
@@ -294,34 +287,8 @@ impl<S: Store + ?Sized> Store for Arc<S> {
         (**self).remove(key, token).await
     }
 
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> Result<Swap> {
-        (**self).swap(key, expected, new, lifetime).await
-    }
-
-    async fn list_journals(
-        &self,
-        after: ListPosition,
-        limit: usize,
-    ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        (**self).list_journals(after, limit).await
-    }
-
-    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
-        (**self).count_journals(set).await
-    }
-
-    fn has_journals(&self) -> bool {
-        (**self).has_journals()
-    }
-
-    fn namespace(&self) -> &str {
-        (**self).namespace()
+    fn journals(&self) -> Option<&dyn Journals> {
+        (**self).journals()
     }
 
     async fn changed(&self, key: &StorageKey) {
@@ -342,10 +309,6 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     fn timeout(&self) -> Duration {
         (**self).timeout()
-    }
-
-    fn sql_store(&self) -> Option<&dyn Any> {
-        (**self).sql_store()
     }
 }
 
@@ -394,7 +357,7 @@ impl Entry {
         }
     }
 
-    /// Returns the value that [`Store::swap`] compares.
+    /// Returns the value that [`Journals::swap`] compares.
     #[must_use]
     pub fn version(&self) -> EntryVersion {
         match self {
@@ -461,8 +424,8 @@ pub enum Put {
     Locked,
 }
 
-/// The kind and the token of an entry. The token alone is not enough for [`Store::swap`], because
-/// the claim and the record of a request have the same token.
+/// The kind and the token of an entry. The token alone is not enough for [`Journals::swap`],
+/// because the claim and the record of a request have the same token.
 ///
 /// The enum is exhaustive, because a store must handle every variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -484,7 +447,7 @@ pub enum EntryVersion {
     },
 }
 
-/// The result of [`Store::swap`].
+/// The result of [`Journals::swap`].
 ///
 /// The enum is exhaustive, because a compare-and-set has only these two results.
 #[derive(Debug, Clone, PartialEq, Eq)]

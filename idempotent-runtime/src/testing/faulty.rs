@@ -17,9 +17,10 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, StoreError,
-        Swap,
+        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
+        StoreError, Swap,
         journal::{Journal, Owner},
+        journals_of,
     },
 };
 
@@ -278,47 +279,8 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
         self.send(Operation::Release, remove).await
     }
 
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> store::Result<Swap> {
-        let operation = match &new {
-            None => Operation::Release,
-            Some(Entry::Record { .. }) => Operation::Complete,
-            Some(new) if new.version() == expected => Operation::Renew,
-            Some(_) => Operation::Journal,
-        };
-        let store = Arc::clone(&self.store);
-        let key = *key;
-        let swap = async move { store.swap(&key, expected, new, lifetime).await };
-        self.send(operation, swap).await
-    }
-
-    async fn list_journals(
-        &self,
-        after: ListPosition,
-        limit: usize,
-    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        let store = Arc::clone(&self.store);
-        let list = async move { store.list_journals(after, limit).await };
-        self.send(Operation::Read, list).await
-    }
-
-    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
-        let store = Arc::clone(&self.store);
-        let count = async move { store.count_journals(set).await };
-        self.send(Operation::Read, count).await
-    }
-
-    fn has_journals(&self) -> bool {
-        self.store.has_journals()
-    }
-
-    fn namespace(&self) -> &str {
-        self.store.namespace()
+    fn journals(&self) -> Option<&dyn Journals> {
+        self.store.journals().and(Some(self))
     }
 
     async fn changed(&self, key: &StorageKey) {
@@ -335,12 +297,58 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
         self.store.purge().await
     }
 
-    fn sql_store(&self) -> Option<&dyn Any> {
-        self.store.sql_store()
-    }
-
     fn timeout(&self) -> Duration {
         self.store.timeout()
+    }
+}
+
+#[async_trait]
+impl<S: Store + ?Sized> Journals for FaultyStore<S> {
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        let operation = match &new {
+            None => Operation::Release,
+            Some(Entry::Record { .. }) => Operation::Complete,
+            Some(new) if new.version() == expected => Operation::Renew,
+            Some(_) => Operation::Journal,
+        };
+        let store = Arc::clone(&self.store);
+        let key = *key;
+        let swap = async move {
+            journals_of(&*store)?
+                .swap(&key, expected, new, lifetime)
+                .await
+        };
+        self.send(operation, swap).await
+    }
+
+    async fn list(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        let store = Arc::clone(&self.store);
+        let list = async move { journals_of(&*store)?.list(after, limit).await };
+        self.send(Operation::Read, list).await
+    }
+
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+        let store = Arc::clone(&self.store);
+        let count = async move { journals_of(&*store)?.count(set).await };
+        self.send(Operation::Read, count).await
+    }
+
+    fn namespace(&self) -> &str {
+        self.store.journals().map_or("", Journals::namespace)
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        self.store.journals()?.sql_store()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A store for tests with several replicas. It is in memory, and its claims have a lease as on a
 //! server.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{any::Any, collections::HashMap, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -11,8 +11,8 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, Store, StoreError,
-        Swap,
+        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
+        StoreError, Swap,
     },
 };
 
@@ -82,7 +82,7 @@ impl LeasedStore {
         (age < stored.lifetime).then_some(entry)
     }
 
-    fn journals(&self) -> Vec<(StorageKey, JournalEntry)> {
+    fn all_journals(&self) -> Vec<(StorageKey, JournalEntry)> {
         let entries = self.entries.lock();
         let journals = entries
             .iter()
@@ -131,6 +131,13 @@ impl Store for LeasedStore {
         Ok(stored)
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl Journals for LeasedStore {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -154,27 +161,31 @@ impl Store for LeasedStore {
         Ok(Swap::Written { at })
     }
 
-    async fn list_journals(
+    async fn list(
         &self,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        let mut journals = self.journals();
+        let mut journals = self.all_journals();
         journals.retain(|(key, journal)| journal.position(*key) > Some(after));
         journals.sort_by_key(|(key, journal)| journal.position(*key));
         journals.truncate(limit);
         Ok(journals)
     }
 
-    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
-        let journals = self.journals();
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+        let journals = self.all_journals();
         Ok(journals
             .iter()
             .filter(|(_, journal)| set.contains(journal))
             .count())
     }
 
-    fn has_journals(&self) -> bool {
-        true
+    fn namespace(&self) -> &'static str {
+        ""
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
     }
 }

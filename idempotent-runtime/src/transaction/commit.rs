@@ -1,6 +1,6 @@
 //! Begins and ends the transaction of a handler.
 
-use std::time::Duration;
+use std::{any::Any, time::Duration};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -15,7 +15,8 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, Entry, EntryVersion, Put, SqlDatabase, SqlStore, Store, Swap,
+        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put,
+        SqlDatabase, SqlStore, Store, Swap,
         sql::{
             SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close, within,
             within_or_close,
@@ -274,6 +275,18 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
         }
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+
+    async fn remove(&self, _: &StorageKey, _: Token) -> Result<Option<Entry>, StoreError> {
+        self.roll_back().await;
+        Ok(None)
+    }
+}
+
+#[async_trait]
+impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
     /// While the transaction is open, `new` is the journal of an unknown outcome, and commits it.
     async fn swap(
         &self,
@@ -298,13 +311,24 @@ impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
         within(TIMEOUT, self.store.swap(key, expected, new, lifetime)).await
     }
 
-    fn has_journals(&self) -> bool {
-        true
+    async fn list(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        within(TIMEOUT, self.store.list(after, limit)).await
     }
 
-    async fn remove(&self, _: &StorageKey, _: Token) -> Result<Option<Entry>, StoreError> {
-        self.roll_back().await;
-        Ok(None)
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+        within(TIMEOUT, self.store.count(set)).await
+    }
+
+    fn namespace(&self) -> &str {
+        self.store.namespace()
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        self.store.sql_store()
     }
 }
 

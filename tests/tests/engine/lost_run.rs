@@ -67,7 +67,7 @@ async fn after_the_death_of_a_replica_retries_are_rejected() {
         // A claim expires with the retention. A journal never expires.
         sleep(HOUR).await;
         let late = two.send("/unknown", "x").await;
-        let (status, runs) = if two.link.has_journals() {
+        let (status, runs) = if two.link.journals().is_some() {
             (409, 1)
         } else {
             (201, 2)

@@ -1,11 +1,11 @@
 //! The connection of one process to the store. It loses and delays commands and replies.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{any::Any, collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::store::{
-    Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put, Result,
-    StorageKey, Store, StoreError, Swap, Token,
+    Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Put,
+    Result, StorageKey, Store, StoreError, Swap, Token,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -162,6 +162,13 @@ impl Store for Connection {
             .await
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl Journals for Connection {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -179,19 +186,23 @@ impl Store for Connection {
         .await
     }
 
-    async fn list_journals(
+    async fn list(
         &self,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        self.process.world.store.list_journals(after, limit).await
+        self.process.world.store.list(after, limit).await
     }
 
-    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
-        self.process.world.store.count_journals(set).await
+    async fn count(&self, set: JournalSet) -> Result<usize> {
+        self.process.world.store.count(set).await
     }
 
-    fn has_journals(&self) -> bool {
-        true
+    fn namespace(&self) -> &'static str {
+        ""
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
     }
 }

@@ -6,7 +6,7 @@ use axum::{Extension, Router, extract::Path, http::HeaderMap, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, RedisStore, Settings, StepError, Steps, Subject, idempotent,
     operator::JournalFilter,
-    store::{JournalSet, StorageKey, Store as _},
+    store::{JournalSet, Journals as _, StorageKey},
 };
 use idempotent_tests::{
     http::{Reply, Runs, keyed, send},
@@ -169,7 +169,7 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
 
     assert_eq!(payments.listed().await, [kept]);
     for set in [JournalSet::Open, JournalSet::InDoubt] {
-        assert_eq!(store.count_journals(set).await.unwrap(), 1, "{set:?}");
+        assert_eq!(store.count(set).await.unwrap(), 1, "{set:?}");
     }
     assert_eq!(payments.pay("kept").await.status, 200);
     assert_eq!(keys(&server).len(), 1, "no index is left");

@@ -6,7 +6,7 @@ use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
     StepError, Steps, idempotent,
     operator::JournalFilter,
-    store::{ListPosition, StorageKey, Store as _},
+    store::{Journals as _, ListPosition, StorageKey, Store as _},
 };
 use idempotent_tests::{
     http::{Reply, Runs, keyed, send},
@@ -111,7 +111,7 @@ async fn a_page_is_filled_up_after_an_unreadable_row(shop: Shop) {
     let intact = leave_open(&shop, "intact").await;
     let page = replica(&shop)
         .link
-        .list_journals(ListPosition::START, 1)
+        .list(ListPosition::START, 1)
         .await
         .unwrap();
     assert_eq!(page.first().map(|(id, _)| *id), Some(intact));

@@ -1,11 +1,14 @@
 //! Deadlines and weeks come from the clock of the store.
 
-use std::{sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::{
     operator::Decision,
-    store::{Entry, EntryVersion, Put, StorageKey, Store, StoreError, Swap, Token},
+    store::{
+        Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, StorageKey,
+        Store, StoreError, Swap, Token,
+    },
     testing::LeasedStore,
 };
 use parking_lot::Mutex;
@@ -78,6 +81,13 @@ impl Store for ManualClockStore {
             .map(|entry| self.with_times(entry)))
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl Journals for ManualClockStore {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -97,12 +107,24 @@ impl Store for ManualClockStore {
         Ok(Swap::Written { at })
     }
 
-    fn has_journals(&self) -> bool {
-        true
+    async fn list(
+        &self,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<(StorageKey, JournalEntry)>, StoreError> {
+        self.store.list(after, limit).await
+    }
+
+    async fn count(&self, set: JournalSet) -> Result<usize, StoreError> {
+        self.store.count(set).await
     }
 
     fn namespace(&self) -> &'static str {
         "shop"
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
     }
 }
 

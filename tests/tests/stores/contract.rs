@@ -22,7 +22,7 @@ async fn memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_store_that_is_chosen_at_run_time() {
     let store: Arc<dyn Store> = Arc::new(MemoryStore::new());
-    assert!(Store::has_journals(&store));
+    assert!(Store::journals(&store).is_some());
     testing::contract(async || Arc::clone(&store)).await;
 }
 
@@ -76,6 +76,21 @@ async fn sqlite() {
     SqliteStore::migrate(&file.pool()).await.unwrap();
     let store = SqliteStore::new(file.pool(), "tests").await.unwrap();
     testing::contract(async || store.clone()).await;
+}
+
+/// Provider keys depend on the namespace, and transactions need the SQL store.
+#[tokio::test]
+async fn a_wrapper_keeps_the_namespace_and_the_database_of_its_store() {
+    let file = SqliteFile::new();
+    SqliteStore::migrate(&file.pool()).await.unwrap();
+    let store = SqliteStore::new(file.pool(), "orders").await.unwrap();
+    let wrapped: Arc<dyn Store> = Arc::new(FaultyStore::new(Arc::new(store)));
+    let journals = Store::journals(&wrapped).unwrap();
+    assert_eq!(journals.namespace(), "orders");
+    assert!(journals.sql_store().unwrap().is::<SqliteStore>());
+
+    let without_journals = FaultyStore::new(LockedStore::new(MapCache::default()));
+    assert!(without_journals.journals().is_none());
 }
 
 /// A write of a long-lived entry holds the lock for longer than other commands wait for it.

@@ -17,6 +17,7 @@ mod failures;
 mod leases;
 mod once;
 mod unknown_outcome;
+mod without_journals;
 mod contract;
 mod memory;
 mod cache_and_lock;
@@ -46,6 +47,10 @@ idempotent_tests::stores! {
         once::work_without_a_readable_result_does_not_run_again,
         once::work_finishes_when_its_caller_leaves,
         once::a_limited_wait_ends,
+    }
+
+    // A cache has no journals.
+    [memory, leased, redis, postgres, sqlite] => {
         unknown_outcome::an_unknown_outcome_is_rejected_until_it_is_decided,
         unknown_outcome::a_request_that_had_no_effect_can_run_again,
     }
@@ -57,6 +62,9 @@ idempotent_tests::stores! {
         failures::a_response_that_could_not_be_stored_is_stored_later,
         leases::a_dead_replica_frees_its_key_after_the_lease,
         leases::a_late_failure_does_not_free_the_key_of_another_run,
+    }
+
+    [leased, redis, postgres, sqlite] => {
         unknown_outcome::the_outcome_of_a_dead_replica_can_be_decided,
     }
 }

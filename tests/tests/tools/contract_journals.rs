@@ -1,13 +1,13 @@
 //! The contract suite finds mistakes in the compare-and-set and the journals of a store.
 
-use std::{panic::AssertUnwindSafe, time::Duration};
+use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use idempotent_runtime::{
     store::{
-        Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put, Result,
-        StorageKey, Store, StoreError, Swap, Token,
+        Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Put,
+        Result, StorageKey, Store, Swap, Token,
     },
     testing::{self, LeasedStore},
 };
@@ -17,7 +17,6 @@ use tokio::task;
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Flaw {
     Nothing,
-    SwapIsUnsupported,
     SwapIgnoresKind,
     SwapIgnoresToken,
     SwapWritesFreeKey,
@@ -42,8 +41,7 @@ enum Flaw {
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 22] = [
-    (Flaw::SwapIsUnsupported, "it must implement `swap`"),
+const FOUND: [(Flaw, &str); 21] = [
     (
         Flaw::SwapIgnoresKind,
         "swap of the first request's claim for nothing while the first request's record",
@@ -134,7 +132,7 @@ async fn the_checks_share_a_store_and_delete_only_their_own_journals() {
     }
     let contract = || testing::contract(async || store.clone());
     tokio::join!(contract(), contract());
-    let left = store.list_journals(ListPosition::START, 10).await.unwrap();
+    let left = store.list(ListPosition::START, 10).await.unwrap();
     let left: Vec<_> = left.into_iter().map(|(key, _)| key).collect();
     assert_eq!(left, [key(1), key(2)]);
 }
@@ -174,6 +172,13 @@ impl Store for Flawed {
         Ok(stored)
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl Journals for Flawed {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -185,7 +190,6 @@ impl Store for Flawed {
         | EntryVersion::Journal { version: token }
         | EntryVersion::Record { token }) = expected;
         match (self.flaw, self.store.get(key).await?, &mut new) {
-            (Flaw::SwapIsUnsupported, ..) => return Err(StoreError::unsupported("no swap")),
             (Flaw::SwapIgnoresKind, Some(stored), _) if stored.token() == token => {
                 expected = stored.version();
             }
@@ -220,12 +224,12 @@ impl Store for Flawed {
         })
     }
 
-    async fn list_journals(
+    async fn list(
         &self,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        let mut page = self.store.list_journals(after, usize::MAX).await?;
+        let mut page = self.store.list(after, usize::MAX).await?;
         match self.flaw {
             Flaw::ListIsReversed => page.reverse(),
             Flaw::ListSkipsEqualTimes => {
@@ -241,16 +245,20 @@ impl Store for Flawed {
         Ok(page)
     }
 
-    async fn count_journals(&self, set: JournalSet) -> Result<usize> {
+    async fn count(&self, set: JournalSet) -> Result<usize> {
         let set = match (self.flaw, set) {
             (Flaw::CountIgnoresCaller, JournalSet::OpenBy(_))
             | (Flaw::CountIgnoresState, JournalSet::InDoubt) => JournalSet::Open,
             _ => set,
         };
-        self.store.count_journals(set).await
+        self.store.count(set).await
     }
 
-    fn has_journals(&self) -> bool {
-        true
+    fn namespace(&self) -> &'static str {
+        ""
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
     }
 }

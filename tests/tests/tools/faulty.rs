@@ -41,6 +41,8 @@ async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError
                 read_at: 0,
             }));
             store
+                .journals()
+                .expect("the store has journals")
                 .swap(&key(1), claim(TOKEN).version(), Some(journal), HOUR)
                 .await
                 .map(drop)

@@ -15,8 +15,9 @@
 //! in_doubt <id>                  only while a step is in doubt
 //! ```
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{any::Any, collections::BTreeMap, time::Duration};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use const_hex::{decode_to_array, encode};
 use futures_util::future::try_join_all;
@@ -25,8 +26,8 @@ use redis::cmd;
 
 use super::{RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, write};
 use crate::store::{
-    self, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, JournalState, ListPosition,
-    StorageKey, Store, StoreError, StoreErrorKind, Swap, Token, UnixMillis, format,
+    self, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, JournalState, Journals,
+    ListPosition, StorageKey, Store, StoreError, StoreErrorKind, Swap, Token, UnixMillis, format,
 };
 
 static SWAP: Lazy<Script> =
@@ -46,7 +47,7 @@ impl RedisStore {
         format!("{}:{{{tag}}}:journals", self.namespace.as_str())
     }
 
-    /// Like [`Store::swap`]. If `expected` is `None`, the key must be free.
+    /// Like [`Journals::swap`]. If `expected` is `None`, the key must be free.
     pub(super) async fn compare_and_set(
         &self,
         key: &StorageKey,
@@ -82,26 +83,6 @@ impl RedisStore {
                 stored: read(&key, Ok(stored))?,
             },
         })
-    }
-
-    pub(super) async fn list(
-        &self,
-        mut after: ListPosition,
-        limit: usize,
-    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        let mut journals = Vec::new();
-        while journals.len() < limit {
-            let members = self.next_members(after, limit - journals.len()).await?;
-            let Some((last, _)) = members.last_key_value() else {
-                break;
-            };
-            after = *last;
-            let listed = members
-                .into_iter()
-                .map(|(position, member)| self.read_listed(position, member));
-            journals.extend(try_join_all(listed).await?.into_iter().flatten());
-        }
-        Ok(journals)
     }
 
     /// Merges the indexes. Returns up to `limit` members, and none only at the end of the list.
@@ -177,8 +158,42 @@ impl RedisStore {
         }
         Ok(None)
     }
+}
 
-    pub(super) async fn count(&self, set: JournalSet) -> store::Result<usize> {
+#[async_trait]
+impl Journals for RedisStore {
+    async fn swap(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: Option<Entry>,
+        lifetime: Duration,
+    ) -> store::Result<Swap> {
+        self.compare_and_set(key, Some(expected), new, lifetime)
+            .await
+    }
+
+    async fn list(
+        &self,
+        mut after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
+        let mut journals = Vec::new();
+        while journals.len() < limit {
+            let members = self.next_members(after, limit - journals.len()).await?;
+            let Some((last, _)) = members.last_key_value() else {
+                break;
+            };
+            after = *last;
+            let listed = members
+                .into_iter()
+                .map(|(position, member)| self.read_listed(position, member));
+            journals.extend(try_join_all(listed).await?.into_iter().flatten());
+        }
+        Ok(journals)
+    }
+
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let prefix = &match set {
             JournalSet::Open => "open".to_owned(),
             JournalSet::InDoubt => "in_doubt".to_owned(),
@@ -195,6 +210,14 @@ impl RedisStore {
             count.map_err(|error| explain(&index, error))
         });
         Ok(try_join_all(counts).await?.into_iter().sum())
+    }
+
+    fn namespace(&self) -> &str {
+        self.namespace.as_str()
+    }
+
+    fn sql_store(&self) -> Option<&dyn Any> {
+        None
     }
 }
 

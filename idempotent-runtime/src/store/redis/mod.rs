@@ -27,10 +27,7 @@ use self::{
     journals::{JOURNAL, hash_tag, read_journal, write_journal},
     server::{Server, parse, parse_all},
 };
-use super::{
-    Entry, EntryVersion, JournalEntry, JournalSet, ListPosition, Put, StorageKey, Store,
-    StoreError, Swap, Token, format,
-};
+use super::{Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, format};
 use crate::{
     clock::FOREVER,
     error::{Error, ErrorKind},
@@ -363,35 +360,8 @@ impl Store for RedisStore {
         read(&key, stored)
     }
 
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> store::Result<Swap> {
-        self.compare_and_set(key, Some(expected), new, lifetime)
-            .await
-    }
-
-    async fn list_journals(
-        &self,
-        after: ListPosition,
-        limit: usize,
-    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        self.list(after, limit).await
-    }
-
-    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
-        self.count(set).await
-    }
-
-    fn has_journals(&self) -> bool {
-        true
-    }
-
-    fn namespace(&self) -> &str {
-        self.namespace.as_str()
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
     }
 
     async fn changed(&self, key: &StorageKey) {

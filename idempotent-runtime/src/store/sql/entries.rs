@@ -203,7 +203,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(DB::execute(connection, &statement, &values).await? > 0)
     }
 
-    /// Does what [`Store::swap`](crate::store::Store::swap) describes. Returns `None` if another
+    /// Does what [`Journals::swap`](crate::store::Journals::swap) describes. Returns `None` if another
     /// transaction is writing the entry.
     pub(crate) async fn compare_and_set(
         &self,
@@ -243,7 +243,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok((!is_locked).then_some(Swap::Rejected { stored }))
     }
 
-    pub(super) async fn list(
+    pub(super) async fn list_open(
         &self,
         connection: &mut DB::Connection,
         mut after: ListPosition,
@@ -274,7 +274,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(journals)
     }
 
-    pub(super) async fn count(
+    pub(super) async fn count_journals(
         &self,
         connection: &mut DB::Connection,
         set: JournalSet,

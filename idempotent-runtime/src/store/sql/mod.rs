@@ -36,8 +36,8 @@ use crate::{
     record::Token,
     storage_key::{Namespace, StorageKey},
     store::{
-        self, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, ListPosition, Put,
-        Store, Swap,
+        self, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, Journals,
+        ListPosition, Put, Store, Swap,
     },
 };
 
@@ -397,6 +397,35 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
         })
     }
 
+    fn journals(&self) -> Option<&dyn Journals> {
+        Some(self)
+    }
+
+    async fn probe(&self) -> Result<(), StoreError> {
+        if DB::ONE_WRITER {
+            // SQLite uses a file, which can always be reached.
+            return Ok(());
+        }
+        self.pool.probe().await.map_err(login_failed)
+    }
+
+    async fn purge(&self) -> Result<u64, StoreError> {
+        let purged = retry_on_conflict(|| async {
+            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
+            self.execute(&mut connection.0, DB::PURGE, &[]).await
+        });
+        Ok(purged.await?.unwrap_or_default())
+    }
+
+    fn timeout(&self) -> Duration {
+        // With SQLite, a command waits twice: first for writers in this process, then for writers
+        // in other processes.
+        if DB::ONE_WRITER { TIMEOUT * 2 } else { TIMEOUT }
+    }
+}
+
+#[async_trait]
+impl<DB: SqlDatabase> Journals for SqlStore<DB> {
     async fn swap(
         &self,
         key: &StorageKey,
@@ -421,52 +450,26 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
             .ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
     }
 
-    async fn list_journals(
+    async fn list(
         &self,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
         let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-        self.list(&mut connection.0, after, limit).await
+        self.list_open(&mut connection.0, after, limit).await
     }
 
-    async fn count_journals(&self, set: JournalSet) -> store::Result<usize> {
+    async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-        self.count(&mut connection.0, set).await
-    }
-
-    fn has_journals(&self) -> bool {
-        true
+        self.count_journals(&mut connection.0, set).await
     }
 
     fn namespace(&self) -> &str {
         self.namespace.as_str()
     }
 
-    async fn probe(&self) -> Result<(), StoreError> {
-        if DB::ONE_WRITER {
-            // SQLite uses a file, which can always be reached.
-            return Ok(());
-        }
-        self.pool.probe().await.map_err(login_failed)
-    }
-
-    async fn purge(&self) -> Result<u64, StoreError> {
-        let purged = retry_on_conflict(|| async {
-            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.execute(&mut connection.0, DB::PURGE, &[]).await
-        });
-        Ok(purged.await?.unwrap_or_default())
-    }
-
     fn sql_store(&self) -> Option<&dyn Any> {
         Some(self)
-    }
-
-    fn timeout(&self) -> Duration {
-        // With SQLite, a command waits twice: first for writers in this process, then for writers
-        // in other processes.
-        if DB::ONE_WRITER { TIMEOUT * 2 } else { TIMEOUT }
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTre
     if !requests.store.is_in_process() {
         situations.push(vec![Some(first.claim(Duration::ZERO))]);
     }
-    if requests.store.has_journals() {
+    if requests.has_journals() {
         situations.push(vec![Some(first.journal(JournalState::Empty))]);
         situations.push(vec![Some(first.journal(JournalState::InDoubt))]);
     }

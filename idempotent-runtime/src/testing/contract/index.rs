@@ -25,7 +25,7 @@ const COUNT_BACKOFF: Duration = Duration::from_millis(100);
 type Listed = (StorageKey, JournalEntry);
 
 pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<String>) {
-    if !requests.store.has_journals() {
+    if !requests.has_journals() {
         return;
     }
     let journals: Vec<_> = (0..JOURNALS).map(new_journal).collect();
@@ -85,7 +85,7 @@ async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, 
     let mut after = ListPosition::START;
     let mut listed = Vec::new();
     loop {
-        let page = with_timeout(requests.store.list_journals(after, page_size)).await?;
+        let page = with_timeout(requests.journals()?.list(after, page_size)).await?;
         let length = page.len();
         if length > page_size {
             return Err(format!(
@@ -127,7 +127,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         counts.push((
             name,
             set,
-            with_timeout(requests.store.count_journals(set)).await?,
+            with_timeout(requests.journals()?.count(set)).await?,
         ));
     }
     let mut stored = first.claim(LONG);
@@ -153,7 +153,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         };
         // The counts come first, because a store may repair its index while it lists.
         for &(name, set, before) in &counts {
-            let count = with_timeout(requests.store.count_journals(set)).await?;
+            let count = with_timeout(requests.journals()?.count(set)).await?;
             let wanted = before + members(set);
             compare(
                 &format!("count of {name} {situation}"),

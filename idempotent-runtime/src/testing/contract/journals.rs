@@ -39,7 +39,7 @@ const JOURNALS: [(&str, Change); 8] = [
 ];
 
 pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<String>) {
-    if !requests.store.has_journals() {
+    if !requests.has_journals() {
         return;
     }
     for (name, change) in JOURNALS {

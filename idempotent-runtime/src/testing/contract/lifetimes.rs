@@ -24,7 +24,7 @@ const EMPTY_JOURNAL: &str = "the first request's empty journal";
 pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<String>) {
     for short in SHORT {
         let mut cases = Vec::from(put_cases(requests, short));
-        if requests.has_swap().await {
+        if requests.has_journals() {
             cases.extend(swap_cases(requests, short));
         }
         let keys: Vec<_> = cases.iter().map(|_| new_key()).collect();
@@ -55,7 +55,12 @@ async fn check_with(
         for write in &case.writes {
             let (Write::Put(entry, lifetime) | Write::Swap(entry, lifetime)) = write.clone();
             if let (Write::Swap(..), Some(expected)) = (write, previous.replace(entry.version())) {
-                with_timeout(requests.store.swap(key, expected, Some(entry), lifetime)).await?;
+                with_timeout(
+                    requests
+                        .journals()?
+                        .swap(key, expected, Some(entry), lifetime),
+                )
+                .await?;
             } else {
                 with_timeout(requests.store.put(key, entry, lifetime)).await?;
             }
@@ -186,11 +191,14 @@ fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
     ]
 }
 
-fn swap_cases(requests: &TestRequests, short: Duration) -> Vec<Case> {
+fn swap_cases(requests: &TestRequests, short: Duration) -> [Case; 7] {
     let [first, ..] = &requests.all;
     let claim = |lease| Write::Put(first.claim(lease), lease);
     let to_record = |lifetime| Write::Swap(first.record(), lifetime);
-    let mut cases = vec![
+    let empty = || first.journal(JournalState::Empty);
+    let open = || Write::Put(first.journal(JournalState::Open), Duration::MAX);
+    let to_open = || Write::Swap(first.journal(JournalState::Open), Duration::MAX);
+    [
         Case {
             name: "a claim is swapped for a record that expires earlier",
             writes: vec![claim(LONG), to_record(short)],
@@ -203,43 +211,35 @@ fn swap_cases(requests: &TestRequests, short: Duration) -> Vec<Case> {
             halfway: RECORD,
             at_end: RECORD,
         },
-    ];
-    if requests.store.has_journals() {
-        let empty = || first.journal(JournalState::Empty);
-        let open = || Write::Put(first.journal(JournalState::Open), Duration::MAX);
-        let to_open = || Write::Swap(first.journal(JournalState::Open), Duration::MAX);
-        cases.extend([
-            Case {
-                name: "a claim is swapped for an open journal",
-                writes: vec![claim(short), to_open()],
-                halfway: JOURNAL,
-                at_end: JOURNAL,
-            },
-            Case {
-                name: "an empty journal is swapped for an open journal",
-                writes: vec![Write::Put(empty(), short), to_open()],
-                halfway: JOURNAL,
-                at_end: JOURNAL,
-            },
-            Case {
-                name: "a journal is open, so the store rejects a claim",
-                writes: vec![open(), claim(short)],
-                halfway: JOURNAL,
-                at_end: JOURNAL,
-            },
-            Case {
-                name: "an open journal is swapped for an empty journal",
-                writes: vec![open(), Write::Swap(empty(), short)],
-                halfway: EMPTY_JOURNAL,
-                at_end: "nothing",
-            },
-            Case {
-                name: "an open journal is swapped for a record",
-                writes: vec![open(), to_record(short)],
-                halfway: RECORD,
-                at_end: "nothing",
-            },
-        ]);
-    }
-    cases
+        Case {
+            name: "a claim is swapped for an open journal",
+            writes: vec![claim(short), to_open()],
+            halfway: JOURNAL,
+            at_end: JOURNAL,
+        },
+        Case {
+            name: "an empty journal is swapped for an open journal",
+            writes: vec![Write::Put(empty(), short), to_open()],
+            halfway: JOURNAL,
+            at_end: JOURNAL,
+        },
+        Case {
+            name: "a journal is open, so the store rejects a claim",
+            writes: vec![open(), claim(short)],
+            halfway: JOURNAL,
+            at_end: JOURNAL,
+        },
+        Case {
+            name: "an open journal is swapped for an empty journal",
+            writes: vec![open(), Write::Swap(empty(), short)],
+            halfway: EMPTY_JOURNAL,
+            at_end: "nothing",
+        },
+        Case {
+            name: "an open journal is swapped for a record",
+            writes: vec![open(), to_record(short)],
+            halfway: RECORD,
+            at_end: "nothing",
+        },
+    ]
 }

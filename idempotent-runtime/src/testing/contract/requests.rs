@@ -12,8 +12,8 @@ use crate::{
     record::{Record, Token},
     storage_key::StorageKey,
     store::{
-        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, Put, Store, StoreError,
-        StoreErrorKind, Swap,
+        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, Journals, Put, Store,
+        StoreError, StoreErrorKind, Swap, journals_of,
     },
 };
 
@@ -132,10 +132,18 @@ impl TestRequests {
         }
     }
 
+    pub(super) fn has_journals(&self) -> bool {
+        self.store.journals().is_some()
+    }
+
+    pub(super) fn journals(&self) -> Result<&dyn Journals, String> {
+        journals_of(&*self.store).map_err(|error| error.to_string())
+    }
+
     /// Returns an entry of each kind that the store supports, and `None`.
     pub(super) fn entries(&self, request: &TestRequest) -> Vec<Option<Entry>> {
         let mut entries = vec![Some(request.claim(LONG)), Some(request.record()), None];
-        if self.store.has_journals() {
+        if self.has_journals() {
             entries.push(Some(request.journal(JournalState::Open)));
         }
         entries
@@ -168,17 +176,8 @@ impl TestRequests {
         new: Option<Entry>,
     ) -> Result<Swap, String> {
         let lifetime = new.as_ref().map_or(Duration::ZERO, lifetime);
-        retry_if_busy(|| self.store.swap(key, expected, new.clone(), lifetime)).await
-    }
-
-    pub(super) async fn has_swap(&self) -> bool {
-        let key = new_key();
-        let expected = EntryVersion::Claim {
-            token: Token::unique(),
-        };
-        let swap = self.store.swap(&key, expected, None, Duration::ZERO);
-        let answer = time::timeout(COMMAND_TIMEOUT, swap).await;
-        !matches!(answer, Ok(Err(error)) if error.kind() == StoreErrorKind::Unsupported)
+        let journals = self.journals()?;
+        retry_if_busy(|| journals.swap(key, expected, new.clone(), lifetime)).await
     }
 
     /// Deletes a journal, because it may never expire. Other checks report a store that fails here.

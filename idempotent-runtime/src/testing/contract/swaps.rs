@@ -8,16 +8,13 @@ use super::requests::{
     SETTLE_DELAY, TestRequest, TestRequests, compare, lifetime, new_key, retry_if_busy,
     with_timeout,
 };
-use crate::store::{Entry, EntryVersion, JournalState, StorageKey, Swap};
+use crate::store::{Entry, EntryVersion, JournalState, StorageKey, Swap, journals_of};
 
 const ROUNDS: usize = 3;
 const RACING_SWAPS: usize = 20;
 
 pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<String>) {
-    if !requests.has_swap().await {
-        if requests.store.has_journals() {
-            violations.insert("the store has journals, so it must implement `swap`".to_owned());
-        }
+    if !requests.has_journals() {
         return;
     }
     let [first, _, other] = &requests.all;
@@ -111,13 +108,13 @@ async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result
     for _ in 0..RACING_SWAPS {
         let store = Arc::clone(&requests.store);
         let request = TestRequest::new("a request", "a body");
-        let new = if store.has_journals() {
-            request.journal(JournalState::Open)
-        } else {
-            request.record()
-        };
+        let new = request.journal(JournalState::Open);
         swaps.spawn(async move {
-            let swap = || store.swap(&key, expected, Some(new.clone()), lifetime(&new));
+            let swap = || async {
+                journals_of(&*store)?
+                    .swap(&key, expected, Some(new.clone()), lifetime(&new))
+                    .await
+            };
             (request.token, retry_if_busy(swap).await)
         });
     }
