@@ -21,7 +21,7 @@ use crate::{
     metrics,
     once::RunOnce,
     protocol::Protocol,
-    settings::{OnStoreFailure, Settings},
+    settings::Settings,
     store::{MemoryStore, Store},
 };
 
@@ -447,9 +447,6 @@ impl RuntimeBuilder {
     fn assemble(mut self) -> IdempotencyRuntime {
         if let Some(header) = &self.protocol.replay_header {
             self.settings.replay_header = header.clone();
-        }
-        if self.protocol.needs_store || self.protocol.requires_key {
-            self.settings.on_store_failure = OnStoreFailure::Closed;
         }
         let store = self.store.unwrap_or_else(|| Arc::new(MemoryStore::new()));
         if store.is_in_process() {

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use super::Request;
+use super::{Request, backend::Backend};
 use crate::{
     clock,
     error::{StoreError, StoreErrorKind},
@@ -89,7 +89,7 @@ impl Request {
             if !is_retry || journal.needs_decision() || !self.policy.may_have_steps {
                 return Ok(ClaimOutcome::Journal(stored));
             }
-        } else if self.transaction.is_some() {
+        } else if self.is_transactional() {
             // An empty journal only keeps a salt, which a handler without steps does not need.
             journals_of(self.store())?
                 .swap(&self.key, expected, None, Duration::ZERO)
@@ -347,7 +347,7 @@ impl Request {
     /// True if a crash or a panic makes the outcome of the whole run unknown.
     pub(super) fn is_unknown_if_lost(&self) -> bool {
         self.policy.on_lost_run == OnLostRun::Unknown
-            && self.transaction.is_none()
+            && !self.is_transactional()
             && !self.has_steps()
             && self.recorded_steps() == 0
     }
@@ -386,9 +386,10 @@ impl Request {
 
     fn owner(&self) -> Owner {
         // A store in this process disappears together with the owner, so no lease needs to expire.
-        let lease = self
-            .leased_store()
-            .map_or(Duration::MAX, |_| self.policy.lease);
+        let lease = match self.backend {
+            Backend::Leased(_) => self.policy.lease,
+            Backend::InProcess(_) | Backend::Transaction(_) => Duration::MAX,
+        };
         Owner::new(self.token, lease)
     }
 

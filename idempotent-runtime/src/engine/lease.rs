@@ -9,7 +9,9 @@ use futures_util::FutureExt;
 use tokio::time::timeout;
 
 use super::{
-    Rejection, Request, events,
+    Rejection, Request,
+    backend::Backend,
+    events,
     lease_renewal::{LeaseRenewal, RunningClaim},
     retry_queue::{LastWrite, PendingWrite},
     run_limit::RunPermit,
@@ -87,7 +89,7 @@ impl Lease {
 
     async fn send_claim(&mut self) -> Result<ClaimOutcome, StoreError> {
         let request = &*self.request;
-        let sent = request.leased_store().map(|_| clock::now());
+        let sent = request.backend.is_leased().then(clock::now);
         // This future may be dropped before the answer arrives, or the answer may be lost. Then the
         // store may have the claim. So if this request ends now, it must send a release.
         let earlier_write = self.last_write.replace(LastWrite::Release);
@@ -107,7 +109,7 @@ impl Lease {
     }
 
     pub(super) fn start(&mut self, leader: Leader, run: RunPermit) {
-        if self.request.leased_store().is_some() {
+        if self.request.backend.is_leased() {
             self.renewal = Some(LeaseRenewal::start(&self.request, self.claimed_at));
         }
         leader.report_run(Some(self.request.fingerprint));
@@ -117,10 +119,12 @@ impl Lease {
         self.is_handler_running = true;
     }
 
-    /// True if the key was claimed before the handler began. Always true for a store in this
-    /// process and in a transaction.
+    /// True if the key was claimed before the handler began.
     pub(crate) fn is_guarded(&self) -> bool {
-        self.claimed_at.is_some() || self.request.leased_store().is_none()
+        match self.request.backend {
+            Backend::Leased(_) => self.claimed_at.is_some(),
+            Backend::InProcess(_) | Backend::Transaction(_) => true,
+        }
     }
 
     /// Tells the handler whether its claim is lost. `None` if the claim needs no renewal, because
@@ -204,7 +208,7 @@ impl Lease {
             Err(_) if own.is_unknown => Ok(None),
             // While the journal is open, an operator may still close it and refund the payment.
             Err(_) if self.request.recorded_steps() > 0 => Err(Rejection::StoreUnavailable),
-            Err(_) if self.request.transaction.is_none() => Ok(None),
+            Err(_) if !self.request.is_transactional() => Ok(None),
             Err(error) => {
                 let rejection = match error.kind() {
                     // The answer to the commit was lost, so the transaction may have been
@@ -269,7 +273,7 @@ impl Lease {
         };
         let request = &*self.request;
         let sent = last_write.send(request, Duration::ZERO);
-        let stored = if request.leased_store().is_some() {
+        let stored = if request.backend.is_leased() {
             let no_answer = |_| Err(StoreError::unavailable("no answer yet"));
             let stored = if last_write.needs_confirmation(request) {
                 sent.await
@@ -313,12 +317,12 @@ impl Drop for Lease {
             // another service.
             Some(LastWrite::Complete(record)) if record.is_unknown => LastWrite::Complete(record),
             // The transaction was not committed, so the handler has changed nothing.
-            Some(_) if request.transaction.is_some() => LastWrite::Release,
+            Some(_) if request.is_transactional() => LastWrite::Release,
             Some(last_write) => last_write,
             None if self.renewal.as_ref().is_some_and(LeaseRenewal::was_sent) => LastWrite::Release,
             None => return,
         };
-        if request.store().is_in_process() {
+        if let Backend::InProcess(_) = request.backend {
             // A store in this process answers at once and needs no task. So this works even while
             // the Tokio runtime shuts down.
             drop(last_write.send(request, Duration::ZERO).now_or_never());

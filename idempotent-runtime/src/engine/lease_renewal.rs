@@ -21,7 +21,7 @@ use tokio::{
     time::sleep_until,
 };
 
-use super::{Engine, Request, events};
+use super::{Engine, Request, backend::Backend, events};
 use crate::{
     clock::{self, Instant},
     record::Token,
@@ -160,11 +160,7 @@ pub(super) async fn start_renewals(engine: Weak<Engine>) {
     let mut next_check = clock::now();
     loop {
         sleep_until(next_check).await;
-        // Without a circuit breaker, the store is in the memory of this process. Its claims
-        // disappear together with the process, so they need no renewal.
-        let engine = engine
-            .upgrade()
-            .filter(|engine| engine.circuit_breaker.is_some());
+        let engine = engine.upgrade().filter(|engine| engine.backend.is_leased());
         let Some(engine) = engine else { return };
         let now = clock::now();
         let mut waiting = engine.renewal_queue.waiting.lock();
@@ -188,7 +184,7 @@ async fn renew(renewal: Arc<RunningClaim>) {
     let lease = request.policy.lease;
     let mut due = clock::now();
     let mut backoff = Duration::ZERO;
-    while let Some(store) = request.leased_store() {
+    while let Backend::Leased(store) = &request.backend {
         let permit = async {
             sleep_until(due).await;
             store.until_closed().await;

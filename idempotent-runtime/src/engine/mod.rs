@@ -31,6 +31,7 @@ mod journal_limit;
 pub(crate) mod journal_gauges;
 mod health;
 mod purge;
+mod backend;
 mod circuit_breaker;
 mod events;
 mod detached;
@@ -55,6 +56,7 @@ pub(crate) use self::{
     lease_renewal::RunningClaim,
 };
 use self::{
+    backend::Backend,
     circuit_breaker::CircuitBreaker,
     journal_gauges::update_gauges,
     journal_limit::JournalLimit,
@@ -76,10 +78,8 @@ use crate::{
 
 /// The store, the limits and the queues that all requests of one runtime share.
 pub(crate) struct Engine {
-    /// The circuit breaker around the store. A store in the memory of this process needs no circuit
-    /// breaker, and is used directly.
-    store: Arc<dyn Store>,
-    circuit_breaker: Option<Arc<CircuitBreaker>>,
+    /// The backend of requests without a transaction.
+    backend: Backend,
     flights: SingleFlight,
     pub(crate) settings: Settings,
     pub(crate) journal_limit: JournalLimit,
@@ -112,8 +112,7 @@ pub(crate) struct Request {
     /// Marks the claim and the record of this request in the store.
     token: Token,
     pub(crate) policy: Policy,
-    /// Used instead of the engine's store if the request runs in a transaction.
-    transaction: Option<Arc<dyn TransactionStore>>,
+    backend: Backend,
     /// The journal of this request, as the store last confirmed it.
     journal: Mutex<Option<Box<Journal>>>,
     has_steps: AtomicBool,
@@ -138,8 +137,8 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// The options of [`once`](crate::IdempotencyRuntime::once). Handlers begin with the
-    /// same options, and then change some of them.
+    /// The options of work without an HTTP request, such as
+    /// [`once`](crate::IdempotencyRuntime::once).
     pub(crate) fn new(settings: &Settings, name: &'static str, wait: Duration) -> Self {
         Self {
             retention: settings.retention,
@@ -191,22 +190,16 @@ impl Engine {
         other_stores: Vec<Arc<dyn Store>>,
         settings: &Settings,
     ) -> Arc<Self> {
-        let circuit_breaker =
-            (!store.is_in_process()).then(|| CircuitBreaker::new(Arc::clone(&store), settings));
-        let store = match &circuit_breaker {
-            Some(circuit_breaker) => Arc::clone(circuit_breaker) as _,
-            None => store,
-        };
+        let backend = Backend::new(store, settings);
         let other_stores = other_stores
             .into_iter()
             .map(|store| CircuitBreaker::new(store, settings) as _);
-        let stores = [Arc::clone(&store)]
+        let stores = [backend.clone().into_store()]
             .into_iter()
             .chain(other_stores)
             .collect();
         let engine = Arc::new(Self {
-            store,
-            circuit_breaker,
+            backend,
             flights: SingleFlight::default(),
             settings: settings.clone(),
             journal_limit: JournalLimit::default(),
@@ -275,25 +268,17 @@ impl Request {
         key: StorageKey,
         scope: Scope,
         fingerprint: Fingerprint,
-        mut policy: Policy,
+        policy: Policy,
         transaction: Option<Arc<dyn TransactionStore>>,
     ) -> Arc<Self> {
-        if transaction.is_some() {
-            // The handler writes through its transaction, so it cannot run while the store is down.
-            policy.on_store_failure = OnStoreFailure::Closed;
-            // A claim in a transaction disappears if the connection is lost, so it needs no lease.
-            // Other requests see the claim only if the handler has committed the transaction
-            // itself. Then a retry must not run, because the outcome of the handler is unknown.
-            policy.lease = Duration::ZERO;
-            policy.on_lost_run = OnLostRun::Unknown;
-        }
+        let backend = transaction.map_or_else(|| engine.backend.clone(), Backend::Transaction);
         Arc::new(Self {
             engine,
             key,
             fingerprint,
             token: Token::unique(),
             policy,
-            transaction,
+            backend,
             scope,
             journal: Mutex::default(),
             has_steps: AtomicBool::new(false),
@@ -317,19 +302,7 @@ impl Request {
     }
 
     pub(crate) fn store(&self) -> &dyn Store {
-        self.transaction
-            .as_ref()
-            .map_or(&*self.engine.store, |transaction| &**transaction as _)
-    }
-
-    /// The store of this request with its circuit breaker, if a claim in this store needs a lease.
-    /// Returns `None` for a store in this process and for a transaction, where a claim disappears
-    /// together with the process or the connection.
-    fn leased_store(&self) -> Option<&CircuitBreaker> {
-        match self.transaction {
-            Some(_) => None,
-            None => self.engine.circuit_breaker.as_deref(),
-        }
+        self.backend.store()
     }
 
     /// Replays `record` if it has the fingerprint of this request. Otherwise the request is
@@ -387,8 +360,10 @@ impl Request {
     /// may still reach the store after its request has released it. `None` for a store in this
     /// process and in a transaction, where this cannot happen.
     fn unanswered_claims(&self) -> Option<u64> {
-        self.leased_store()
-            .map(|store| store.unanswered_claims.load(Ordering::Relaxed))
+        match &self.backend {
+            Backend::Leased(store) => Some(store.unanswered_claims.load(Ordering::Relaxed)),
+            _ => None,
+        }
     }
 
     /// True if `unanswered_claims` has changed since this request began, when it was `earlier`.
@@ -398,7 +373,7 @@ impl Request {
     }
 
     pub(crate) fn is_transactional(&self) -> bool {
-        self.transaction.is_some()
+        matches!(self.backend, Backend::Transaction(_))
     }
 
     fn claim(&self) -> Claim {

@@ -14,7 +14,9 @@ use std::{
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
 use tokio_util::task::TaskTracker;
 
-use super::{Request, events, lease_renewal::LeaseRenewal, single_flight::Leader};
+use super::{
+    Request, backend::Backend, events, lease_renewal::LeaseRenewal, single_flight::Leader,
+};
 use crate::{
     clock,
     error::StoreError,
@@ -153,7 +155,7 @@ impl RetryQueue {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        let is_unused_claim = write.leader.is_none() && write.request.leased_store().is_some();
+        let is_unused_claim = write.leader.is_none() && write.request.backend.is_leased();
         let mut reserved = None;
         if is_unused_claim && self.tasks.len() >= MAX_UNUSED_CLAIMS {
             if write.request.policy.on_lost_run == OnLostRun::Unknown {
@@ -211,10 +213,12 @@ impl PendingWrite {
 
         let began = clock::now();
         let lifetime = self.last_write.lifetime(&request);
-        let (renewal_interval, mut next_renewal) = match request.leased_store() {
-            Some(_) => (request.policy.lease / 3, began),
+        let (renewal_interval, mut next_renewal) = match request.backend {
+            Backend::Leased(_) => (request.policy.lease / 3, began),
             // The claim was in a transaction, which has ended. So there is nothing to renew.
-            None => (MAX_RETRY_BACKOFF, began + lifetime),
+            Backend::Transaction(_) | Backend::InProcess(_) => {
+                (MAX_RETRY_BACKOFF, began + lifetime)
+            }
         };
         let permits = if is_release {
             &queue.release_permits
@@ -250,7 +254,7 @@ impl PendingWrite {
             }
             drop(permit);
             sleep(backoff).await;
-            if let Some(store) = request.leased_store() {
+            if let Backend::Leased(store) = &request.backend {
                 store.until_closed().await;
             }
             // The backoff grows with the number of pending writes, so that only about a thousand

@@ -8,7 +8,8 @@ use crate::{
     idempotency_key::KeySource,
     metrics::RouteMetrics,
     protocol::Protocol,
-    settings::{MAX_RETENTION, OnLostRun, OnStoreFailure, Settings},
+    runtime::Runtime,
+    settings::{MAX_RETENTION, OnLostRun, OnStoreFailure},
 };
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
@@ -27,13 +28,13 @@ pub struct Options<'a> {
     pub ignore: &'a [&'a str],
     /// Decides which responses are stored.
     pub verdict: &'a Judge,
-    /// See [`Settings::retention`].
+    /// See [`Settings::retention`](crate::Settings::retention).
     pub retention: Option<Duration>,
-    /// See [`Settings::wait`].
+    /// See [`Settings::wait`](crate::Settings::wait).
     pub wait: Option<Duration>,
-    /// See [`Settings::lease`].
+    /// See [`Settings::lease`](crate::Settings::lease).
     pub lease: Option<Duration>,
-    /// See [`Settings::on_store_failure`].
+    /// See [`Settings::on_store_failure`](crate::Settings::on_store_failure).
     pub on_store_failure: Option<OnStoreFailure>,
     /// What a retry gets if the process crashed while the handler ran for the first attempt.
     pub on_lost_run: OnLostRun,
@@ -73,34 +74,63 @@ impl Options<'_> {
         (protocol.needs_store && is_open).then_some("on_store_failure")
     }
 
+    /// Resolves the options of a request. For each option, the first source that has a value wins:
+    ///
+    /// 1. what the kind of the handler needs,
+    /// 2. the attribute or the layer,
+    /// 3. the default that follows from another option or from the protocol,
+    /// 4. the settings of the runtime.
     pub(super) fn policy(
         &self,
-        settings: &Settings,
-        metrics: &'static RouteMetrics,
+        kind: HandlerKind,
         key_source: KeySource,
+        runtime: &Runtime,
+        metrics: &'static RouteMetrics,
     ) -> Policy {
-        // A handler that requires a key or has the option `key` needs protection against
-        // duplicates. So it fails closed by default.
-        let by_default = if self.required || key_source == KeySource::Argument {
-            OnStoreFailure::Closed
-        } else {
-            settings.on_store_failure
-        };
-        // The sender of a webhook retries for days.
-        let retention = if key_source == KeySource::Argument {
-            MAX_RETENTION
-        } else {
-            settings.retention
-        };
-        let wait = self.wait.unwrap_or(settings.wait);
+        let Runtime {
+            settings, protocol, ..
+        } = runtime;
+        let is_argument = key_source == KeySource::Argument;
+        let needs_protection =
+            self.required || is_argument || protocol.requires_key || protocol.needs_store;
         Policy {
-            retention: self.retention.unwrap_or(retention),
-            lease: self.lease.unwrap_or(settings.lease),
-            on_store_failure: self.on_store_failure.unwrap_or(by_default),
-            on_lost_run: self.on_lost_run,
-            may_have_steps: self.verdict.is_layer(),
+            retention: match self.retention {
+                Some(retention) => retention,
+                // The sender of a webhook retries for days.
+                None if is_argument => MAX_RETENTION,
+                None => settings.retention,
+            },
+            lease: match kind {
+                HandlerKind::Transaction => Duration::ZERO,
+                _ => self.lease.unwrap_or(settings.lease),
+            },
+            wait: self.wait.unwrap_or(settings.wait),
+            on_store_failure: match (kind, self.on_store_failure) {
+                (HandlerKind::Transaction | HandlerKind::Steps, _) => OnStoreFailure::Closed,
+                (_, Some(option)) => option,
+                _ if needs_protection => OnStoreFailure::Closed,
+                _ => settings.on_store_failure,
+            },
+            on_lost_run: match kind {
+                // Other requests see the claim only if the handler has committed the transaction
+                // itself. Then its outcome is unknown.
+                HandlerKind::Transaction => OnLostRun::Unknown,
+                HandlerKind::Steps => OnLostRun::Retry,
+                HandlerKind::Plain => self.on_lost_run,
+            },
+            may_have_steps: kind == HandlerKind::Steps || self.verdict.is_layer(),
+            handler: self.handler,
             metrics,
-            ..Policy::new(settings, self.handler, wait)
         }
     }
+}
+
+/// How a handler has its effects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum HandlerKind {
+    Plain,
+    /// It writes in the transaction that has its claim. So it needs the store, but no lease.
+    Transaction,
+    /// Its steps need the store, and their journal decides what happens after a crash.
+    Steps,
 }

@@ -10,7 +10,7 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    IdempotencyContext, Options, body::has_content_type, problem::Problem,
+    IdempotencyContext, Options, body::has_content_type, options::HandlerKind, problem::Problem,
     response::AcceptEncoding, target::Target,
 };
 use crate::{
@@ -20,7 +20,6 @@ use crate::{
     idempotency_key::{self, IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     runtime::Runtime,
-    settings::{OnLostRun, OnStoreFailure},
     storage_key::{Part, Scope, without_names},
     transaction::TransactionStore,
 };
@@ -195,13 +194,12 @@ impl KeyedRequest {
         };
         let fingerprint =
             Fingerprint::of(&self.target, multipart, &body, options.ignore, comparison);
-        let mut policy = options.policy(&self.runtime.settings, self.metrics, self.key_source);
-        if self.context.has_extracted_steps() {
-            // Steps need a claim, and their journal decides what happens after a crash.
-            policy.may_have_steps = true;
-            policy.on_store_failure = OnStoreFailure::Closed;
-            policy.on_lost_run = OnLostRun::Retry;
-        }
+        let kind = match transaction {
+            Some(_) => HandlerKind::Transaction,
+            None if self.context.has_extracted_steps() => HandlerKind::Steps,
+            None => HandlerKind::Plain,
+        };
+        let policy = options.policy(kind, self.key_source, &self.runtime, self.metrics);
         let scope = mem::take(&mut self.scope);
         let engine = Arc::clone(&self.runtime.engine);
         Ok(Request::new(
