@@ -96,8 +96,8 @@ impl ByHand {
         for _ in 0..REQUESTS {
             let number = fresh_key();
             let key = format!("bench:{{{}}}:{number:064x}", number % 64);
-            let claim = format!("IDP1P {:0114}", 1);
-            let record = format!("IDP1C {:0114}{}", 1, "x".repeat(280));
+            let claim = format!("IDP1P {:0101}", 1);
+            let record = format!("IDP1C {:0101}{}", 1, "x".repeat(280));
             let mut set = redis::cmd("SET");
             set.arg(&key)
                 .arg(&claim)

@@ -55,8 +55,8 @@ impl<F> RunOnce<F> {
 
     /// What happens if the work panics, or if its process dies. By default the work runs again.
     /// With [`OnLostRun::Unknown`], the result is [`OnceError::OutcomeUnknown`] until an
-    /// [operator](crate::operator) decides, because the work may have succeeded. A store without
-    /// journals keeps a decided result only for a week.
+    /// [operator](crate::operator) decides, because the work may have succeeded. This needs a
+    /// store with journals: on any other, the result is [`OnceError::StoreUnavailable`].
     pub fn on_lost_run(mut self, on_lost_run: OnLostRun) -> Self {
         self.policy.on_lost_run = on_lost_run;
         self
@@ -83,10 +83,14 @@ where
         let fingerprint = Fingerprint::of(&[], None, &[], &[], Comparison::Literal);
         let request = Request::new(self.engine, key, self.key, fingerprint, self.policy, None);
         Box::pin(async move {
+            if request.policy.on_lost_run == OnLostRun::Unknown && !request.engine.has_journals() {
+                tracing::error!(%key, "`OnLostRun::Unknown` needs a store with journals, so the work did not run: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`");
+                return Err(OnceError::StoreUnavailable);
+            }
             match admit(&request).await {
                 // `Detached` lets the work finish even if this future is dropped.
                 Admission::Run(lease) => Detached::new(run(request, lease, self.work)).await,
-                Admission::Replay(record) => read(key, record.body.as_deref()),
+                Admission::Replay(record) => read(key, record.body()),
                 Admission::Reject(Rejection::InFlight) => Err(OnceError::StillRunning),
                 Admission::Reject(Rejection::OutcomeUnknown) => Err(OnceError::OutcomeUnknown),
                 Admission::Reject(_) => Err(OnceError::StoreUnavailable),
@@ -127,12 +131,12 @@ async fn run<T: Serialize + DeserializeOwned, E>(
         .map(Bytes::from);
     match lease.complete(json.clone()).await {
         // This run had lost its claim, and another one has succeeded first.
-        Ok(Some(first)) => read(request.key, first.body.as_deref()),
-        _ => read(request.key, json.as_deref()),
+        Ok(Some(first)) => read(request.key, first.body()),
+        _ => read(request.key, json.as_ref()),
     }
 }
 
-fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&[u8]>) -> Result<T, OnceError<E>> {
+fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result<T, OnceError<E>> {
     let Some(json) = json else {
         tracing::error!(%key, "the result of `once` was not stored: it is larger than `max_response_bytes`, or cannot be written as JSON");
         return Err(OnceError::ResultUnavailable);

@@ -13,12 +13,39 @@ use once_cell::sync::Lazy;
 
 use crate::{clock, fingerprint::Fingerprint};
 
-/// The stored response of a successful request.
+/// What a store keeps about a request that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Record {
     /// The digest of path, query and body of the request.
     pub fingerprint: Fingerprint,
+    /// How the request has ended.
+    pub outcome: RecordedOutcome,
+    /// When the request has ended, in seconds since the Unix epoch.
+    pub completed_at_secs: u64,
+    /// True if this record has closed a journal. A store must not evict it, because a new request
+    /// could then reuse the provider keys of that journal.
+    pub closes_journal: bool,
+}
+
+/// How a request has ended.
+///
+/// The enum is exhaustive, because a store must keep every variant.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RecordedOutcome {
+    /// Retries get this response.
+    Response(RecordedResponse),
+    /// The request may have taken effect, so retries are rejected until the record expires. This
+    /// follows a timeout below the layer, or `Verdict::Withhold` on a store without journals. Every
+    /// other unknown outcome is a journal.
+    Unknown,
+}
+
+/// The response in a [`Record`].
+///
+/// The struct is exhaustive, because a store must keep every field.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordedResponse {
     /// The status of the response.
     pub status: StatusCode,
     /// The response headers that a retry gets too, in their order.
@@ -26,26 +53,10 @@ pub struct Record {
     /// The body. `None` if it was not recorded, because it was too large or its length was unknown.
     /// Then a retry is rejected, and the handler does not run again.
     pub body: Option<Bytes>,
-    /// When the request has ended, in seconds since the Unix epoch.
-    pub completed_at_secs: u64,
-    /// True if the outcome of the request is unknown. Then its retries are rejected. Every store
-    /// must keep this flag.
-    pub is_unknown: bool,
-    /// True if this record has closed a journal. A store must not evict it, because a new request
-    /// could then reuse the provider keys of that journal.
-    pub closes_journal: bool,
-}
-
-/// True for the statuses that report a timeout.
-pub(crate) fn is_timeout(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT
-    )
 }
 
 impl Record {
-    /// Creates a record from these parts.
+    /// Creates the record of a response.
     #[must_use]
     pub fn new(
         fingerprint: Fingerprint,
@@ -55,14 +66,42 @@ impl Record {
     ) -> Self {
         let headers = headers.into();
         Self {
+            outcome: RecordedOutcome::Response(RecordedResponse {
+                status,
+                headers,
+                body,
+            }),
+            ..Self::unknown(fingerprint)
+        }
+    }
+
+    /// Creates the record of an [unknown outcome](RecordedOutcome::Unknown).
+    #[must_use]
+    pub fn unknown(fingerprint: Fingerprint) -> Self {
+        Self {
             fingerprint,
-            status,
-            headers,
-            body,
+            outcome: RecordedOutcome::Unknown,
             completed_at_secs: 0,
-            is_unknown: false,
             closes_journal: false,
         }
+    }
+
+    /// Returns the response, or `None` if the outcome is unknown.
+    #[must_use]
+    pub fn response(&self) -> Option<&RecordedResponse> {
+        match &self.outcome {
+            RecordedOutcome::Response(response) => Some(response),
+            RecordedOutcome::Unknown => None,
+        }
+    }
+
+    /// The body of the response, if it was recorded.
+    pub(crate) fn body(&self) -> Option<&Bytes> {
+        self.response()?.body.as_ref()
+    }
+
+    pub(crate) fn headers(&self) -> &[(HeaderName, HeaderValue)] {
+        self.response().map_or(&[], |response| &response.headers)
     }
 
     /// Sets the time at which the request has ended to now.
@@ -80,37 +119,34 @@ impl Record {
     /// The length of the headers and the body.
     pub(crate) fn response_bytes(&self) -> usize {
         let headers = self
-            .headers
+            .headers()
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len());
-        headers.sum::<usize>() + self.body.as_ref().map_or(0, Bytes::len)
-    }
-
-    /// The value of the header `Location`.
-    pub(crate) fn location(&self) -> Option<&HeaderValue> {
-        let mut headers = self.headers.iter();
-        let found = headers.find(|(name, _)| name == header::LOCATION);
-        found.map(|(_, value)| value)
+        headers.sum::<usize>() + self.body().map_or(0, Bytes::len)
     }
 
     /// Returns a smaller record, for a response that there is no room for. It has only the status
     /// and the header `Location`. It still shows that the request has succeeded, so that a retry
     /// does not run the handler again.
     pub(crate) fn without_response(&self) -> Self {
-        let location = self
-            .location()
-            .map(|location| (header::LOCATION, location.clone()));
-        Self {
-            headers: location.into_iter().collect(),
-            body: None,
-            ..self.clone()
+        let mut record = self.clone();
+        if let RecordedOutcome::Response(response) = &mut record.outcome {
+            let location = response
+                .location()
+                .map(|location| (header::LOCATION, location.clone()));
+            response.headers = location.into_iter().collect();
+            response.body = None;
         }
+        record
     }
+}
 
-    /// True for an unknown outcome that does not expire. The unknown outcome of a timeout expires
-    /// with the retention.
-    pub(crate) fn needs_decision(&self) -> bool {
-        self.is_unknown && !is_timeout(self.status)
+impl RecordedResponse {
+    /// The value of the header `Location`.
+    pub(crate) fn location(&self) -> Option<&HeaderValue> {
+        let mut headers = self.headers.iter();
+        let found = headers.find(|(name, _)| name == header::LOCATION);
+        found.map(|(_, value)| value)
     }
 }
 

@@ -53,7 +53,7 @@ pub fn record(bytes: usize) -> Arc<Record> {
 /// The result of a command.
 pub type Answer<T> = Result<T, StoreError>;
 
-/// The [claim rules](claim_rules) as methods. The store keeps a claim as long as its lease.
+/// The [claim rules](claim_rules) as methods.
 #[expect(missing_docs, reason = "`claim_rules` describes them")]
 pub trait Commands: Store + Sized {
     fn claim(
@@ -61,7 +61,7 @@ pub trait Commands: Store + Sized {
         key: &StorageKey,
         claim: Claim,
     ) -> impl Future<Output = Answer<ClaimOutcome>> + Send {
-        claim_rules::claim(self, key, claim, claim.lease)
+        claim_rules::claim(self, key, claim)
     }
 
     fn renew(
@@ -69,7 +69,7 @@ pub trait Commands: Store + Sized {
         key: &StorageKey,
         claim: Claim,
     ) -> impl Future<Output = Answer<RenewOutcome>> + Send {
-        claim_rules::renew(self, key, claim, claim.lease)
+        claim_rules::renew(self, key, claim)
     }
 
     fn complete(

@@ -103,6 +103,14 @@ pub(super) fn outcome_unknown(request: &Request) {
     );
 }
 
+pub(super) fn outcome_unlisted(request: &Request) {
+    log!(
+        error,
+        request,
+        "an unknown outcome cannot be listed or decided, because the store has no journals, and after a week a retry runs the handler again: use `PostgresStore`, `SqliteStore` or `RedisStore`"
+    );
+}
+
 /// Reports a transaction that was not committed, or that could not begin.
 pub(crate) fn transaction_failed(
     key: Option<StorageKey>,

@@ -92,9 +92,7 @@ impl Engine {
             lease: TEST_LEASE,
         };
         // If another replica has the test claim now, the store accepts claims too.
-        if claim_rules::claim(self.backend.store(), &key, claim, TEST_LEASE).await?
-            == ClaimOutcome::Claimed
-        {
+        if claim_rules::claim(self.backend.store(), &key, claim).await? == ClaimOutcome::Claimed {
             claim_rules::release(self.backend.store(), &key, token).await?;
         }
         Ok(())

@@ -53,7 +53,7 @@ impl Request {
     /// list.
     async fn put_claim(&self) -> store::Result<Put> {
         let store = self.store();
-        if !(self.is_unknown_if_lost() && store.journals().is_some()) {
+        if !self.is_unknown_if_lost() {
             return store
                 .put(&self.key, Entry::Claim(self.claim()), self.claim_lifetime())
                 .await;
@@ -347,7 +347,6 @@ impl Request {
     /// True if a crash or a panic makes the outcome of the whole run unknown.
     pub(super) fn is_unknown_if_lost(&self) -> bool {
         self.policy.on_lost_run == OnLostRun::Unknown
-            && !self.is_transactional()
             && !self.has_steps()
             && self.recorded_steps() == 0
     }

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     clock::{self, Instant},
     error::{StoreError, StoreErrorKind},
-    record::Record,
+    record::{Record, RecordedOutcome},
     store::claim_rules::ClaimOutcome,
 };
 
@@ -149,32 +149,32 @@ impl Lease {
     }
 
     /// Call this instead of [`record_success`](Self::record_success) if the outcome of the handler
-    /// is unknown. Dropping the lease then stores the record, even if the transaction of the
-    /// request was not committed.
+    /// is unknown. Dropping the lease then stores this, even if the transaction of the request was
+    /// not committed.
     pub(crate) fn record_unknown(&mut self) {
-        self.is_handler_running = false;
-        let record = Record::new(self.request.fingerprint, StatusCode::CONFLICT, [], None);
-        let record = Record {
-            is_unknown: true,
-            ..record.ending_now()
-        };
-        events::outcome_unknown(&self.request);
-        self.request.policy.metrics.outcome_unknown();
-        self.last_write = Some(LastWrite::Complete(Arc::new(record)));
+        if self.request.store().journals().is_none() {
+            events::outcome_unlisted(&self.request);
+        }
+        self.last_write = Some(LastWrite::Withhold(self.unknown_outcome()));
     }
 
     /// Like [`record_unknown`](Self::record_unknown), after a timeout that may have cancelled the
     /// handler. A slow upstream service can cause any number of timeouts, so the store gets a
     /// record that expires, and not a journal. `on_lost_run = "unknown"` keeps its journal.
-    pub(crate) fn record_timeout(&mut self, status: StatusCode) {
-        self.record_unknown();
-        if let Some(LastWrite::Complete(record)) = &mut self.last_write
-            && !self.request.is_unknown_if_lost()
-        {
-            let record = Arc::make_mut(record);
-            record.status = status;
-            record.closes_journal = self.request.closes_journal();
+    pub(crate) fn record_timeout(&mut self) {
+        if self.request.is_unknown_if_lost() {
+            return self.record_unknown();
         }
+        let mut record = self.unknown_outcome();
+        Arc::make_mut(&mut record).closes_journal = self.request.closes_journal();
+        self.last_write = Some(LastWrite::Complete(record));
+    }
+
+    fn unknown_outcome(&mut self) -> Arc<Record> {
+        self.is_handler_running = false;
+        events::outcome_unknown(&self.request);
+        self.request.policy.metrics.outcome_unknown();
+        Arc::new(Record::unknown(self.request.fingerprint).ending_now())
     }
 
     /// Stores the response after a [success](Self::record_success).
@@ -194,10 +194,13 @@ impl Lease {
         // A renewal may still be in flight. It does no harm, because a renewal never replaces a
         // record.
         self.renewal = None;
-        let Some(LastWrite::Complete(record)) = &mut self.last_write else {
+        let Some(LastWrite::Complete(record) | LastWrite::Withhold(record)) = &mut self.last_write
+        else {
             return Ok(None);
         };
-        Arc::make_mut(record).body = body;
+        if let RecordedOutcome::Response(response) = &mut Arc::make_mut(record).outcome {
+            response.body = body;
+        }
         let own = Arc::clone(record);
         let has_steps = self.request.has_steps();
         match self.send_last_write().await {
@@ -205,7 +208,7 @@ impl Lease {
             Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
             Ok(_) if has_steps => Err(Rejection::InFlight),
             Ok(_) => Ok(None),
-            Err(_) if own.is_unknown => Ok(None),
+            Err(_) if own.response().is_none() => Ok(None),
             // While the journal is open, an operator may still close it and refund the payment.
             Err(_) if self.request.recorded_steps() > 0 => Err(Rejection::StoreUnavailable),
             Err(_) if !self.request.is_transactional() => Ok(None),
@@ -263,7 +266,7 @@ impl Lease {
 
     /// True if the record of another request can be replayed to the client of this one.
     fn is_answer(&self, record: &Record) -> bool {
-        record.body.is_some() && self.request.compare(&record.fingerprint).is_ok()
+        record.body().is_some() && self.request.compare(&record.fingerprint).is_ok()
     }
 
     /// Returns the record that the store has after the write, if there is one.
@@ -315,7 +318,7 @@ impl Drop for Lease {
         let last_write = match self.last_write.take() {
             // Even if the transaction was not committed, the handler may have had an effect on
             // another service.
-            Some(LastWrite::Complete(record)) if record.is_unknown => LastWrite::Complete(record),
+            Some(LastWrite::Withhold(record)) => LastWrite::Withhold(record),
             // The transaction was not committed, so the handler has changed nothing.
             Some(_) if request.is_transactional() => LastWrite::Release,
             Some(last_write) => last_write,

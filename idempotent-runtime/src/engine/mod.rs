@@ -236,6 +236,10 @@ impl Engine {
         }
     }
 
+    pub(crate) fn has_journals(&self) -> bool {
+        self.backend.store().journals().is_some()
+    }
+
     /// How many handlers run now, whether or not their clients still wait.
     pub(crate) fn in_flight(&self) -> usize {
         self.runs.len()
@@ -308,7 +312,7 @@ impl Request {
     /// Replays `record` if it has the fingerprint of this request. Otherwise the request is
     /// rejected.
     fn answer(&self, record: Arc<Record>) -> Admission {
-        if record.is_unknown {
+        if record.response().is_none() {
             return self.reject_unfinished(&record.fingerprint);
         }
         match self.compare(&record.fingerprint) {
@@ -384,12 +388,13 @@ impl Request {
         }
     }
 
-    /// How long the store keeps a claim that is not renewed. With `OnLostRun::Unknown` the claim
-    /// stays after its lease, so that a retry after a crash finds the claim and gets a 409.
+    /// How long the store keeps a claim that is not renewed.
     fn claim_lifetime(&self) -> Duration {
-        match self.policy.on_lost_run {
-            OnLostRun::Retry => self.policy.lease,
-            OnLostRun::Unknown => self.policy.lease.saturating_add(self.policy.retention),
+        match self.backend {
+            // Other requests see this claim only if the handler has committed the transaction
+            // itself. Then its outcome is unknown, and the claim keeps retries from running.
+            Backend::Transaction(_) => self.policy.retention,
+            Backend::InProcess(_) | Backend::Leased(_) => self.policy.lease,
         }
     }
 }

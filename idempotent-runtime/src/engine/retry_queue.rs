@@ -47,9 +47,11 @@ const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The last write of a request to the store.
 pub(super) enum LastWrite {
-    /// The handler has succeeded: store its response. Or its outcome is unknown: store a journal
-    /// that says so, or this record after a timeout or if the store has no journals.
+    /// Store this record: the handler has succeeded, or has timed out below the layer.
     Complete(Arc<Record>),
+    /// The outcome is unknown: store a journal that says so. A store without journals gets this
+    /// record instead.
+    Withhold(Arc<Record>),
     /// The handler has failed or has not begun: remove the claim.
     Release,
 }
@@ -59,11 +61,10 @@ impl LastWrite {
     /// write is not sent again, because the entry would have expired.
     fn lifetime(&self, request: &Request) -> Duration {
         match self {
+            Self::Release if request.policy.on_lost_run == OnLostRun::Unknown => WEEK,
             Self::Release => request.claim_lifetime(),
-            Self::Complete(record) if record.needs_decision() || record.closes_journal => {
-                request.policy.retention.max(WEEK)
-            }
-            Self::Complete(_) => request.policy.retention,
+            Self::Complete(record) if !record.closes_journal => request.policy.retention,
+            Self::Complete(_) | Self::Withhold(_) => request.policy.retention.max(WEEK),
         }
     }
 
@@ -74,10 +75,10 @@ impl LastWrite {
         request: &Request,
         age: Duration,
     ) -> Result<Option<Arc<Record>>, StoreError> {
-        let Self::Complete(record) = self else {
+        let (Self::Complete(record) | Self::Withhold(record)) = self else {
             return Box::pin(request.release()).await;
         };
-        let outcome = if record.needs_decision() && request.store().journals().is_some() {
+        let outcome = if matches!(self, Self::Withhold(_)) && request.store().journals().is_some() {
             let first = Box::pin(request.withhold()).await?;
             first.map_or(CompleteOutcome::Stored, CompleteOutcome::Completed)
         } else {
@@ -95,12 +96,13 @@ impl LastWrite {
     /// True for a response that closes a journal with steps. No client may get it before the store
     /// has accepted it.
     pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
-        matches!(self, Self::Complete(record) if !record.is_unknown) && request.recorded_steps() > 0
+        matches!(self, Self::Complete(record) if record.response().is_some())
+            && request.recorded_steps() > 0
     }
 
     pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
         let (operation, consequence) = match self {
-            Self::Complete(_) => (
+            Self::Complete(_) | Self::Withhold(_) => (
                 "complete",
                 "the record of a request is not stored yet, and is sent to the store again",
             ),
@@ -131,7 +133,7 @@ pub(super) struct RetryQueue {
     /// A record never waits behind releases, because its claim could expire meanwhile.
     record_permits: Semaphore,
     release_permits: Semaphore,
-    /// With `on_lost_run = "unknown"`, an unused claim would block its key for the whole retention.
+    /// With `on_lost_run = "unknown"`, an unused claim would block its key until an operator decides.
     /// So the releases of such claims have room beyond [`MAX_UNUSED_CLAIMS`].
     reserve: Arc<Semaphore>,
     bytes: AtomicUsize,
@@ -167,7 +169,7 @@ impl RetryQueue {
         }
         let mut bytes = WRITE_OVERHEAD;
         if let LastWrite::Complete(record) = &mut write.last_write {
-            let has_body = record.body.is_some();
+            let has_body = record.body().is_some();
             if has_body && self.bytes() + record.response_bytes() > MAX_RESPONSE_BYTES {
                 write.request.policy.metrics.unreplayable("backlog");
                 *record = Arc::new(record.without_response());
@@ -178,7 +180,9 @@ impl RetryQueue {
         if let Some(leader) = &write.leader {
             match &write.last_write {
                 last_write if last_write.needs_confirmation(&write.request) => {}
-                LastWrite::Complete(record) => leader.publish(Arc::clone(record)),
+                LastWrite::Complete(record) | LastWrite::Withhold(record) => {
+                    leader.publish(Arc::clone(record));
+                }
                 LastWrite::Release => leader.report_run(None),
             }
         }
@@ -266,7 +270,7 @@ impl PendingWrite {
         let has_late_claim = request.may_have_late_claim(self.unanswered_claims);
         if is_release && has_late_claim && request.policy.on_lost_run == OnLostRun::Unknown {
             // A claim that got no answer may reach the store after its release. With
-            // `on_lost_run = "unknown"`, such a claim would block the key for the whole retention.
+            // `on_lost_run = "unknown"`, such a claim would block the key until an operator decides.
             // So the release is repeated for one lease.
             self.leader = None;
             for _ in 0..4 {

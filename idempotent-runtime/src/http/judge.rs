@@ -8,10 +8,7 @@ use axum::{
 };
 
 use super::problem::Problem;
-use crate::{
-    record::is_timeout,
-    runtime::{Runtime, Verdict, VerdictFn},
-};
+use crate::runtime::{Runtime, Verdict, VerdictFn};
 
 /// What guards a route, with its option `verdict`.
 #[derive(Clone)]
@@ -58,6 +55,13 @@ impl Judge {
             && is_timeout(response.status)
             && response.extensions.get::<Verdict>().is_none()
     }
+}
+
+fn is_timeout(status: StatusCode) -> bool {
+    matches!(
+        status,
+        StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT
+    )
 }
 
 impl fmt::Debug for Judge {

@@ -112,10 +112,7 @@ impl Options<'_> {
                 _ => settings.on_store_failure,
             },
             on_lost_run: match kind {
-                // Other requests see the claim only if the handler has committed the transaction
-                // itself. Then its outcome is unknown.
-                HandlerKind::Transaction => OnLostRun::Unknown,
-                HandlerKind::Steps => OnLostRun::Retry,
+                HandlerKind::Transaction | HandlerKind::Steps => OnLostRun::Retry,
                 HandlerKind::Plain => self.on_lost_run,
             },
             may_have_steps: kind == HandlerKind::Steps || self.verdict.is_layer(),

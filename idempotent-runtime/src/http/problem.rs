@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     metrics::RouteMetrics,
     protocol::{ProblemDetails, RetryAdvice, UNFINISHED_HEADER},
-    record::Record,
+    record::RecordedResponse,
     runtime::Runtime,
 };
 
@@ -42,9 +42,9 @@ pub(super) enum Problem<'a> {
     Misconfigured,
     /// The engine does not let the request run.
     Rejected(Rejection),
-    /// An earlier attempt has succeeded, but the body of its response was not stored. This is its
-    /// record.
-    ResponseUnavailable(&'a Record),
+    /// An earlier attempt has succeeded, but the body of its response was not stored. This is the
+    /// rest of that response.
+    ResponseUnavailable(&'a RecordedResponse),
     /// A step of the handler has failed.
     StepFailed,
     /// A retry has diverged from the steps of an earlier attempt.

@@ -20,6 +20,7 @@ use crate::{
     idempotency_key::{self, IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     runtime::Runtime,
+    settings::OnLostRun,
     storage_key::{Part, Scope, without_names},
     transaction::TransactionStore,
 };
@@ -200,6 +201,13 @@ impl KeyedRequest {
             None => HandlerKind::Plain,
         };
         let policy = options.policy(kind, self.key_source, &self.runtime, self.metrics);
+        if options.on_lost_run == OnLostRun::Unknown && !self.runtime.engine.has_journals() {
+            tracing::error!(
+                handler = options.handler,
+                "`on_lost_run = \"unknown\"` needs a store with journals, so the request gets a 500: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`"
+            );
+            return Err(Problem::Misconfigured.response(Some(&self.runtime)));
+        }
         let scope = mem::take(&mut self.scope);
         let engine = Arc::clone(&self.runtime.engine);
         Ok(Request::new(

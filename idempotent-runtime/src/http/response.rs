@@ -14,9 +14,15 @@ use http_body_util::{BodyStream, StreamBody};
 
 use super::{
     body::{Buffer, End, has_content_type},
-    problem::Problem,
+    problem::{Problem, reject},
 };
-use crate::{clock, engine::Request, metrics::RouteMetrics, record::Record, runtime::Runtime};
+use crate::{
+    clock,
+    engine::{Rejection, Request},
+    metrics::RouteMetrics,
+    record::{Record, RecordedResponse},
+    runtime::Runtime,
+};
 
 /// The timeout for reading a response body before it is sent to the client. If the body takes
 /// longer, the response is sent, but its body is not recorded.
@@ -164,7 +170,7 @@ impl AcceptEncoding {
 
     /// A request without the header accepts no compression. The RFC allows any coding then, but
     /// such clients usually cannot decode one.
-    fn accepts(&self, record: &Record) -> bool {
+    fn accepts(&self, record: &RecordedResponse) -> bool {
         record
             .headers
             .iter()
@@ -200,6 +206,9 @@ pub(super) fn replay(
     runtime: &Runtime,
     metrics: &RouteMetrics,
 ) -> Response {
+    let Some(record) = record.response() else {
+        return reject(Rejection::OutcomeUnknown, runtime, metrics);
+    };
     let Some(body) = record.body.as_ref().filter(|_| encodings.accepts(record)) else {
         metrics.conflict("response_unavailable");
         return Problem::ResponseUnavailable(record).response(Some(runtime));

@@ -489,7 +489,7 @@ async fn finish(
         Verdict::Release => Ok(lease.release().await),
         Verdict::Withhold => {
             if is_timeout {
-                lease.record_timeout(response.status());
+                lease.record_timeout();
             } else {
                 lease.record_unknown();
             }

@@ -224,9 +224,11 @@ fn state(entry: &Entry) -> Result<Option<KeyState>, Error> {
         (Some(_), _) => Some(KeyState::Unfinished),
         (None, Entry::Claim(_)) => Some(KeyState::Running),
         (None, Entry::Journal(_)) => None,
-        (None, Entry::Record { record, .. }) => Some(KeyState::Finished {
-            status: record.status,
-            at: record.time(),
-        }),
+        (None, Entry::Record { record, .. }) => {
+            record.response().map(|response| KeyState::Finished {
+                status: response.status,
+                at: record.time(),
+            })
+        }
     })
 }

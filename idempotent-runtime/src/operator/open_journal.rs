@@ -166,9 +166,9 @@ fn time(millis: Option<UnixMillis>) -> SystemTime {
     UNIX_EPOCH + clock::from_millis(millis.unwrap_or_default().min(LATEST))
 }
 
-/// Returns the open journal in an entry. A store without journals keeps an unknown outcome as a
-/// claim or a record, which is shown as a journal too. Every store keeps a timeout below the layer
-/// as such a record. A call of that run can still reach its provider within `call_margin`.
+/// Returns the open journal in an entry. The claim of a transaction that was committed by hand,
+/// and the record of an unknown outcome, are shown as journals too. A call of such a run can still
+/// reach its provider within `call_margin`.
 pub(super) fn open_journal(
     entry: &Entry,
     call_margin: Duration,
@@ -177,7 +177,7 @@ pub(super) fn open_journal(
         Entry::Journal(entry) => return Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
         // A claim does not say when it has expired, so a margin would never end.
         Entry::Claim(claim) if claim.lease.is_zero() => (clock::unix_millis(), Duration::ZERO),
-        Entry::Record { record, .. } if record.is_unknown => {
+        Entry::Record { record, .. } if record.response().is_none() => {
             let ended = Duration::from_secs(record.completed_at_secs);
             // The time of a record is rounded down to seconds.
             (

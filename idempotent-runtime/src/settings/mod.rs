@@ -97,8 +97,8 @@ pub enum OnLostRun {
     Retry,
     /// The retry gets a 409, because the earlier attempt may have taken effect. This ends when the
     /// process of the earlier attempt has stored its response after all, or when an
-    /// [operator](crate::operator) decides. On a store without journals, it also ends with the
-    /// retention.
+    /// [operator](crate::operator) decides. This needs a store with journals: on any other, a
+    /// request gets a 500.
     Unknown,
 }
 

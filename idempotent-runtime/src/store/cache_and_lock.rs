@@ -247,47 +247,18 @@ impl<C: Cache> LockedStore<C> {
         let Some(entry) = entry else {
             return finish(guard, async move { cache.remove(&key).await }).await;
         };
-        let value = format::write(&entry, lifetime)?;
-        let change = async move {
-            if let Entry::Claim(claim) = entry
-                && claim.lease < lifetime
-            {
-                let lease = claim.lease.max(MIN_EXPIRY);
-                cache.set(&lease_key(&key), Bytes::new(), lease).await?;
-            }
-            cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await
-        };
+        let value = format::write(&entry)?;
+        let change = async move { cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await };
         finish(guard, change).await
     }
 
     async fn read(&self, key: &str) -> Result<Option<Entry>, StoreError> {
-        let get = async |key: &str| {
-            let value = self.cache.get(key);
-            counted("read", "the cache could not be read", value).await
-        };
-        let Some(value) = get(key).await? else {
+        let value = self.cache.get(key);
+        let Some(value) = counted("read", "the cache could not be read", value).await? else {
             return Ok(None);
         };
-        let mut is_kept = false;
-        let mut entry = format::read(format_args!("{key} in the cache"), &value, |kept| {
-            is_kept = !kept.is_zero();
-            LEASE_LEFT
-        })?;
-        if let Entry::Claim(claim) = &mut entry
-            && is_kept
-            && get(&lease_key(key)).await?.is_none()
-        {
-            claim.lease = Duration::ZERO;
-        }
-        Ok(Some(entry))
+        format::read(format_args!("{key} in the cache"), &value, LEASE_LEFT).map(Some)
     }
-}
-
-/// With `on_lost_run = "unknown"`, the cache keeps a claim longer than its lease. Then a second
-/// value, which expires together with the lease, shows whether the lease is still valid. This is
-/// the key of the second value.
-fn lease_key(key: &str) -> String {
-    format!("{key}:lease")
 }
 
 /// Changes the cache, and then releases the lock. Its own task holds the lock until the change is

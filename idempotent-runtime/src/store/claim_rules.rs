@@ -27,8 +27,8 @@ pub enum ClaimOutcome {
         lease_left: Option<Duration>,
     },
     /// The lease of another request with this key has expired. The outcome of that request is
-    /// unknown. This is only possible if the store keeps claims longer than their lease, as with
-    /// `on_lost_run = "unknown"`.
+    /// unknown. This is only possible if a handler has committed the transaction with its claim
+    /// by hand.
     LeaseExpired {
         /// The fingerprint of the other request.
         fingerprint: Fingerprint,
@@ -70,9 +70,6 @@ pub enum CompleteOutcome {
 /// Claims the key for a request. Also succeeds if the store already has a claim of the same
 /// request. This happens if the reply to an earlier command was lost.
 ///
-/// The store keeps the claim for `lifetime`. If `lifetime` is longer than the lease, a request that
-/// arrives after the lease gets [`ClaimOutcome::LeaseExpired`].
-///
 /// # Errors
 ///
 /// The store has failed, but it may have written the claim.
@@ -80,9 +77,8 @@ pub async fn claim(
     store: &dyn Store,
     key: &StorageKey,
     claim: Claim,
-    lifetime: Duration,
 ) -> Result<ClaimOutcome, StoreError> {
-    let put = store.put(key, Entry::Claim(claim), lifetime).await?;
+    let put = store.put(key, Entry::Claim(claim), claim.lease).await?;
     Ok(claim_outcome(put, claim.fingerprint))
 }
 
@@ -123,9 +119,8 @@ pub async fn renew(
     store: &dyn Store,
     key: &StorageKey,
     claim: Claim,
-    lifetime: Duration,
 ) -> Result<RenewOutcome, StoreError> {
-    let put = store.put(key, Entry::Claim(claim), lifetime).await?;
+    let put = store.put(key, Entry::Claim(claim), claim.lease).await?;
     Ok(renew_outcome(put))
 }
 

@@ -2,17 +2,16 @@
 //! `redis-cli GET` shows such an entry as text:
 //!
 //! ```text
-//! IDP1P <token> <scheme>:<digest> <kept>                            a claim
+//! IDP1P <token> <scheme>:<digest>                                   a claim
 //!
-//! IDP1C <token> <scheme>:<digest> 000000000000                      a record
+//! IDP1C <token> <scheme>:<digest>                                   a record
 //! {"status":201,"headers":[["location","/orders/7"]],"body":12}
 //! <the body, 12 bytes>
 //! ```
 //!
 //! The `1` in `IDP1` is the version of the format. `P` (pending) is a claim, `C` (completed) a
-//! record. The first line always has 120 bytes. All numbers in it are hexadecimal. `<scheme>` and
-//! `<digest>` are the fingerprint: the scheme says how the digest was computed. `<kept>` says for
-//! how many milliseconds the store keeps a claim after its lease has expired.
+//! record. The first line always has 107 bytes. All numbers in it are hexadecimal. `<scheme>` and
+//! `<digest>` are the fingerprint: the scheme says how the digest was computed.
 
 use std::{borrow::Cow, fmt, io::Write, sync::Arc, time::Duration};
 
@@ -21,20 +20,21 @@ use bytes::Bytes;
 use const_hex::{decode_to_array, display};
 use serde::{Deserialize, Serialize};
 
-use super::{Claim, Entry, Fingerprint, Record, StoreError, Token};
+use super::{
+    Claim, Entry, Fingerprint, Record, RecordedOutcome, RecordedResponse, StoreError, Token,
+};
 
 pub(crate) const CLAIM: &str = "IDP1P";
 pub(crate) const RECORD: &str = "IDP1C";
-pub(crate) const FIRST_LINE: usize = 120;
-/// With `on_lost_run = "unknown"`, a store keeps a claim after its lease has expired. An entry has
-/// six bytes for this time.
-const MAX_KEPT_MILLISECONDS: u64 = (1 << 48) - 1;
+pub(crate) const FIRST_LINE: usize = 107;
 
 /// The second line of a record, as JSON. Unknown fields are ignored, so that a later version can
 /// add fields.
 #[derive(Serialize, Deserialize)]
 struct Response<'a> {
-    status: u16,
+    /// `null` if the outcome is unknown.
+    #[serde(deserialize_with = "Option::deserialize")]
+    status: Option<u16>,
     #[serde(borrow)]
     headers: Vec<(&'a str, Cow<'a, str>)>,
     /// The positions of the headers whose value is not UTF-8. JSON cannot contain such a value, so
@@ -51,9 +51,6 @@ struct Response<'a> {
     /// When the request has ended, in seconds since the Unix epoch.
     #[serde(default, skip_serializing_if = "is_default")]
     seconds: u64,
-    /// True if the outcome of the request is unknown.
-    #[serde(default, skip_serializing_if = "is_default")]
-    is_unknown: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     closes_journal: bool,
 }
@@ -62,14 +59,10 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Writes a claim or a record as bytes. `lifetime` says how long the store keeps the entry. With
-/// `on_lost_run = "unknown"`, a claim is kept longer than its lease.
-pub(crate) fn write(entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreError> {
+/// Writes a claim or a record as bytes.
+pub(crate) fn write(entry: &Entry) -> Result<Bytes, StoreError> {
     match entry {
-        Entry::Claim(claim) => {
-            let kept = lifetime.saturating_sub(claim.lease);
-            Ok(first_line(CLAIM, claim.token, claim.fingerprint, kept).into())
-        }
+        Entry::Claim(claim) => Ok(first_line(CLAIM, claim.token, claim.fingerprint).into()),
         Entry::Record { token, record } => write_record(*token, record),
         Entry::Journal(_) => Err(StoreError::unsupported("this store has no journals")),
     }
@@ -77,16 +70,15 @@ pub(crate) fn write(entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreErr
 
 pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, StoreError> {
     let mut response = Response {
-        status: record.status.as_u16(),
-        headers: Vec::with_capacity(record.headers.len()),
+        status: record.response().map(|response| response.status.as_u16()),
+        headers: Vec::with_capacity(record.headers().len()),
         latin1: Vec::new(),
         sensitive: Vec::new(),
-        body: record.body.as_ref().map(Bytes::len),
+        body: record.body().map(Bytes::len),
         seconds: record.completed_at_secs,
-        is_unknown: record.is_unknown,
         closes_journal: record.closes_journal,
     };
-    for (position, (name, value)) in record.headers.iter().enumerate() {
+    for (position, (name, value)) in record.headers().iter().enumerate() {
         if value.is_sensitive() {
             response.sensitive.push(position);
         }
@@ -99,33 +91,29 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
         );
         response.headers.push((name.as_str(), text));
     }
-    let mut bytes = first_line(RECORD, token, record.fingerprint, Duration::ZERO);
+    let mut bytes = first_line(RECORD, token, record.fingerprint);
     // Most headers need less than 256 bytes, so the bytes are rarely copied.
     bytes.reserve(256 + response.body.unwrap_or_default());
     serde_json::to_writer(&mut bytes, &response).map_err(|error| {
         StoreError::unavailable("the response cannot be serialized as JSON").with_source(error)
     })?;
     bytes.push(b'\n');
-    bytes.extend_from_slice(record.body.as_deref().unwrap_or_default());
+    bytes.extend_from_slice(record.body().map_or(&[], |body| body));
     Ok(bytes.into())
 }
 
-fn first_line(kind: &str, token: Token, fingerprint: Fingerprint, kept: Duration) -> Vec<u8> {
-    let kept = u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
-    let [_, _, kept @ ..] = kept.min(MAX_KEPT_MILLISECONDS).to_be_bytes();
+fn first_line(kind: &str, token: Token, fingerprint: Fingerprint) -> Vec<u8> {
     let scheme = [fingerprint.scheme()];
-    let [token, scheme, digest, kept] =
-        [&token.as_bytes()[..], &scheme, fingerprint.digest(), &kept].map(display);
+    let [token, scheme, digest] =
+        [&token.as_bytes()[..], &scheme, fingerprint.digest()].map(display);
     let mut line = Vec::with_capacity(FIRST_LINE);
-    drop(writeln!(line, "{kind} {token} {scheme}:{digest} {kept}"));
+    drop(writeln!(line, "{kind} {token} {scheme}:{digest}"));
     line
 }
 
 /// Reads an entry from bytes. Error messages say that the value is stored at `location`.
 ///
-/// The bytes of a claim do not say how much of its lease is left. The function `lease_left` of the
-/// store computes this. Its argument is the time that the store keeps the claim after its lease,
-/// because of `on_lost_run = "unknown"`.
+/// The bytes of a claim do not say how much of its lease is left. So the store passes `lease_left`.
 ///
 /// # Errors
 ///
@@ -134,12 +122,12 @@ fn first_line(kind: &str, token: Token, fingerprint: Fingerprint, kept: Duration
 pub(crate) fn read(
     location: impl fmt::Display,
     value: &Bytes,
-    lease_left: impl FnOnce(Duration) -> Duration,
+    lease_left: Duration,
 ) -> Result<Entry, StoreError> {
     parse(value, lease_left).ok_or_else(|| unreadable(location, value))
 }
 
-fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option<Entry> {
+fn parse(value: &Bytes, lease_left: Duration) -> Option<Entry> {
     let (line, rest) = value.split_at_checked(FIRST_LINE)?;
     let mut parts = line
         .strip_suffix(b"\n")?
@@ -148,16 +136,11 @@ fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option
     let token = Token::from_bytes(decode_to_array(parts.next()?).ok()?);
     let [scheme] = decode_to_array(parts.next()?).ok()?;
     let fingerprint = Fingerprint::from_parts(scheme, decode_to_array(parts.next()?).ok()?);
-    // A `u64` has eight bytes. The first two are always zero, and are not stored.
-    let kept = decode_to_array([b"0000", parts.next()?].concat())
-        .map(u64::from_be_bytes)
-        .ok()?;
-    let kept = Duration::from_millis(kept);
     if kind == CLAIM && rest.is_empty() {
         return Some(Entry::Claim(Claim {
             token,
             fingerprint,
-            lease: lease_left(kept),
+            lease: lease_left,
         }));
     }
     if kind != RECORD {
@@ -181,13 +164,18 @@ fn parse(value: &Bytes, lease_left: impl FnOnce(Duration) -> Duration) -> Option
         header.set_sensitive(response.sensitive.contains(&position));
         headers.push((HeaderName::from_bytes(name.as_bytes()).ok()?, header));
     }
+    let outcome = match response.status {
+        Some(status) => RecordedOutcome::Response(RecordedResponse {
+            status: StatusCode::from_u16(status).ok()?,
+            headers: headers.into(),
+            body: response.body.map(|_| body),
+        }),
+        None => RecordedOutcome::Unknown,
+    };
     let record = Record {
         fingerprint,
-        status: StatusCode::from_u16(response.status).ok()?,
-        headers: headers.into(),
-        body: response.body.map(|_| body),
+        outcome,
         completed_at_secs: response.seconds,
-        is_unknown: response.is_unknown,
         closes_journal: response.closes_journal,
     };
     Some(Entry::Record {
@@ -218,7 +206,7 @@ mod tests {
 
     /// Stored values, and the entries that they contain.
     fn samples() -> [(String, Entry); 4] {
-        let first_line = |kind, kept| format!("IDP1{kind} {0} fe:{0}{0} {kept}\n", "ab".repeat(16));
+        let first_line = |kind| format!("IDP1{kind} {0} fe:{0}{0}\n", "ab".repeat(16));
         let fingerprint = Fingerprint::from_parts(0xfe, [0xab; 32]);
         let claim = Entry::Claim(Claim {
             token: TOKEN,
@@ -248,16 +236,22 @@ mod tests {
             ("authorization", b"s"),
         ];
         [
-            (first_line("P", "000000000000"), claim.clone()),
-            (first_line("P", "0000240c8400"), claim), // kept for a week after its lease
+            (first_line("P"), claim),
             (
-                first_line("C", "000000000000")
+                first_line("C") + "{\"status\":null,\"headers\":[],\"body\":null}\n",
+                Entry::Record {
+                    token: TOKEN,
+                    record: Arc::new(Record::unknown(fingerprint)),
+                },
+            ),
+            (
+                first_line("C")
                     + r#"{"status":201,"headers":[["location","/orders/1"],["etag","\"éÿ\t\""],["server","é\\"],["link","</a>"],["link",""],["authorization","s"]],"latin1":[1],"sensitive":[5],"body":8}"#
                     + "\n{\"id\":1}",
                 record(201, &headers, Some(b"{\"id\":1}")),
             ),
             (
-                first_line("C", "000000000000") + "{\"status\":204,\"headers\":[],\"body\":null}\n",
+                first_line("C") + "{\"status\":204,\"headers\":[],\"body\":null}\n",
                 record(204, &[], None),
             ),
         ]
@@ -265,24 +259,17 @@ mod tests {
 
     #[test]
     fn entries_are_read_and_written_in_format_1() {
-        for ((text, entry), kept) in samples().into_iter().zip([0, 168, 0, 0]) {
-            let lifetime = HOUR * (1 + kept);
-            assert_eq!(
-                read("here", &text.clone().into(), |kept| lifetime
-                    .saturating_sub(kept))
-                .unwrap(),
-                entry
-            );
-            assert_eq!(write(&entry, lifetime).unwrap(), text);
+        for (text, entry) in samples() {
+            assert_eq!(read("here", &text.clone().into(), HOUR).unwrap(), entry);
+            assert_eq!(write(&entry).unwrap(), text);
             if let Entry::Record { record, .. } = entry {
-                let Entry::Record { record: read, .. } =
-                    read("here", &text.into(), |_| HOUR).unwrap()
+                let Entry::Record { record: read, .. } = read("here", &text.into(), HOUR).unwrap()
                 else {
                     panic!("a claim");
                 };
                 let sensitive = |record: &Record| -> Vec<_> {
                     record
-                        .headers
+                        .headers()
                         .iter()
                         .map(|(_, value)| value.is_sensitive())
                         .collect()
@@ -297,12 +284,12 @@ mod tests {
         let [.., (text, entry)] = samples();
         let later = text.replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
         assert_ne!(later, text);
-        assert_eq!(read("here", &later.into(), |_| HOUR).unwrap(), entry);
+        assert_eq!(read("here", &later.into(), HOUR).unwrap(), entry);
     }
 
     #[track_caller]
     fn assert_unreadable(value: impl Into<Bytes>, reason: &str) {
-        let error = read("this key", &value.into(), |_| HOUR).unwrap_err();
+        let error = read("this key", &value.into(), HOUR).unwrap_err();
         assert_eq!(error.kind(), StoreErrorKind::Unreadable);
         let text = error.to_string();
         assert!(
@@ -328,6 +315,7 @@ mod tests {
         let [.., (text, _), _] = samples();
         for (from, to) in [
             ("\"status\":201", "\"status\":20"),
+            ("\"status\"", "\"x\""),
             ("\"headers\"", "\"x\""),
             ("\"latin1\":[1]", "\"latin1\":[-1]"),
             ("\"body\":8", "\"body\":9"),

@@ -653,7 +653,7 @@ impl Shard {
 
 /// The memory that a record needs, in bytes.
 fn size(record: &Record) -> usize {
-    RECORD_OVERHEAD + record.headers.len() * HEADER_OVERHEAD + record.response_bytes()
+    RECORD_OVERHEAD + record.headers().len() * HEADER_OVERHEAD + record.response_bytes()
 }
 
 fn fit_into(room: usize, record: Arc<Record>) -> Arc<Record> {

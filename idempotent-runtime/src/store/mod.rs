@@ -135,7 +135,7 @@ pub use crate::{
     clock::UnixMillis,
     error::{StoreError, StoreErrorKind},
     fingerprint::Fingerprint,
-    record::{Record, Token},
+    record::{Record, RecordedOutcome, RecordedResponse, Token},
     storage_key::{CallerId, StorageKey},
 };
 
@@ -161,8 +161,9 @@ pub trait Store: Any + Send + Sync {
     /// replace](Entry::may_replace) the stored one. The comparison and the write are one atomic
     /// step.
     ///
-    /// The entry is removed after `lifetime`. The store measures this time with its own clock. An
-    /// open journal never expires, and comes with the lifetime `Duration::MAX`.
+    /// The entry is removed after `lifetime`. The store measures this time with its own clock. The
+    /// lifetime of a claim is its lease. An open journal never expires, and comes with the lifetime
+    /// `Duration::MAX`.
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put>;
 
     /// Removes the entry under `key` if it is a claim with this token. Returns the entry that was
@@ -401,7 +402,8 @@ pub struct Claim {
     /// rejected, even while the first request still runs.
     pub fingerprint: Fingerprint,
     /// How long the claim is valid unless it is renewed. In a claim that a store returns, this is
-    /// the remaining time, or zero if the lease has expired.
+    /// the remaining time. Zero means that the claim has outlived its lease, which happens only in
+    /// a SQL store, after a handler has committed its transaction by hand.
     pub lease: Duration,
 }
 

@@ -223,8 +223,8 @@ async fn a_rejected_request_releases_its_key() {
     b.assert_fresh(201);
 }
 
-/// The claim of A arrives after its release. With `on_lost_run = "unknown"` it would stay for the
-/// whole retention.
+/// The claim of A arrives after its release. With `on_lost_run = "unknown"` it would stay until
+/// an operator decides.
 #[tokio::test(start_paused = true)]
 async fn a_claim_that_arrives_after_its_release_is_released_too() {
     let service = Service::default();

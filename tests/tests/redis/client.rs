@@ -6,7 +6,7 @@ use idempotent_runtime::{
     RedisStore,
     store::{
         Claim, Record, StorageKey, Token,
-        claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
+        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };
 use idempotent_tests::{
@@ -49,11 +49,6 @@ pub(crate) struct Client<'a> {
 impl Client<'_> {
     pub(crate) async fn claim(&self, claim: Claim) -> Answer<ClaimOutcome> {
         self.store.claim(&self.key, claim).await
-    }
-
-    /// Stores the claim for longer than its lease.
-    pub(crate) async fn claim_for(&self, claim: Claim, lifetime: Duration) -> Answer<ClaimOutcome> {
-        claim_rules::claim(self.store, &self.key, claim, lifetime).await
     }
 
     pub(crate) async fn renew(&self, claim: Claim) -> Answer<RenewOutcome> {

@@ -30,7 +30,7 @@ async fn claims_and_records_are_readable_text() {
     let (token_digits, digest) = ("ab".repeat(16), "07".repeat(32));
     assert_eq!(
         server.cli(&["GET", &name]),
-        format!("IDP1P {token_digits} 01:{digest} 000000000000\n")
+        format!("IDP1P {token_digits} 01:{digest}\n")
     );
 
     let headers = [
@@ -61,7 +61,7 @@ async fn claims_and_records_are_readable_text() {
     client.complete(token, Arc::clone(&record)).await.unwrap();
     let text = server.cli(&["GET", &name]);
     let mut lines = text.lines();
-    let first = format!("IDP1C {token_digits} 01:{digest} 000000000000");
+    let first = format!("IDP1C {token_digits} 01:{digest}");
     assert_eq!(lines.next(), Some(&*first));
     assert_eq!(
         lines.next(),
@@ -117,11 +117,7 @@ async fn records_and_claims_expire_in_time() {
         assert_eq!(found, ClaimOutcome::Claimed);
         client.release(token).await.unwrap();
     }
-    for (lease, kept) in [
-        (Duration::ZERO, Duration::ZERO),
-        (Duration::MAX, Duration::MAX),
-        (Duration::from_nanos(1), week),
-    ] {
+    for lease in [Duration::ZERO, Duration::from_nanos(1), Duration::MAX] {
         let client = Client {
             store: &store,
             key: key(5),
@@ -130,47 +126,10 @@ async fn records_and_claims_expire_in_time() {
             lease,
             ..claim(Token::unique())
         };
-        client.claim_for(claim, kept).await.unwrap();
+        client.claim(claim).await.unwrap();
         client.renew(claim).await.unwrap();
         client.release(claim.token).await.unwrap();
     }
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_claim_can_be_stored_for_longer_than_its_lease() {
-    let server = RedisServer::start();
-    let store = store(&server).await;
-    let client = Client {
-        store: &store,
-        key: key(1),
-    };
-    let (lease, kept) = (Duration::from_millis(300), Duration::from_hours(1));
-    let held = Claim {
-        lease,
-        ..claim(Token::unique())
-    };
-    client.claim_for(held, lease + kept).await.unwrap();
-    let left = async || {
-        let found = client.claim(claim(Token::unique())).await.unwrap();
-        let ClaimOutcome::InProgress { lease_left, .. } = found else {
-            panic!("{found:?}");
-        };
-        lease_left.unwrap()
-    };
-    let first = left().await;
-    assert!(
-        first <= lease && first > Duration::from_millis(100),
-        "{first:?}"
-    );
-    tokio::time::sleep(first + Duration::from_millis(5)).await;
-    let found = client.claim(claim(Token::unique())).await.unwrap();
-    let lapsed = ClaimOutcome::LeaseExpired {
-        fingerprint: fingerprint(),
-    };
-    assert_eq!(found, lapsed);
-    client.claim_for(held, lease + kept).await.unwrap();
-    assert!(left().await <= lease);
 }
 
 #[tokio::test]

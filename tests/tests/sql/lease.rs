@@ -79,7 +79,7 @@ const SLOW: &str = "
         FOR EACH ROW EXECUTE FUNCTION slow();";
 
 /// The client leaves while the server writes the claim, so the claim is stored after its release.
-/// With `on_lost_run = "unknown"` it would reject all retries until the retention is over.
+/// With `on_lost_run = "unknown"` it would reject all retries until an operator decides.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_arrives_after_its_release_is_removed() {

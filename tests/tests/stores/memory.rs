@@ -79,8 +79,19 @@ async fn a_record_that_needs_most_of_the_store_is_kept_without_its_response() {
     let store = MemoryStore::new().max_bytes(MIB);
     put_record(&store, 1, 100, HOUR).await;
     put_record(&store, 2, MIB * 3 / 4, HOUR).await;
-    assert_eq!(read(&store, 2).await.unwrap().body, None);
-    assert!(read(&store, 1).await.unwrap().body.is_some());
+    assert_eq!(
+        read(&store, 2).await.unwrap().response().unwrap().body,
+        None
+    );
+    assert!(
+        read(&store, 1)
+            .await
+            .unwrap()
+            .response()
+            .unwrap()
+            .body
+            .is_some()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,7 +119,15 @@ async fn a_full_store_that_rejects_still_stores_the_responses_of_running_request
     for n in 0..100 {
         store.put(&key(n), claim(token), HOUR).await.unwrap();
         put_record(&store, n, 4000, HOUR).await;
-        with_response += usize::from(read(&store, n).await.unwrap().body.is_some());
+        with_response += usize::from(
+            read(&store, n)
+                .await
+                .unwrap()
+                .response()
+                .unwrap()
+                .body
+                .is_some(),
+        );
     }
     assert!((10..90).contains(&with_response), "{with_response}");
     assert!(
@@ -261,7 +280,13 @@ async fn large_responses_do_not_evict_the_records_of_others() {
     assert_eq!(store.len(), 101);
     for (n, has_body) in [(0, true), (1, false), (100, true)] {
         assert_eq!(
-            read(&store, n).await.unwrap().body.is_some(),
+            read(&store, n)
+                .await
+                .unwrap()
+                .response()
+                .unwrap()
+                .body
+                .is_some(),
             has_body,
             "{n}"
         );

@@ -1,7 +1,19 @@
 //! What a store without journals cannot do, and how the library says so.
 
-use idempotent_runtime::{ErrorKind, lock::InProcessLock, store::LockedStore};
-use idempotent_tests::service::Service;
+use std::time::Duration;
+
+use axum::{Extension, Router, http::StatusCode, routing::post};
+use idempotent_runtime::{
+    ErrorKind, OnLostRun, Verdict, idempotent, lock::InProcessLock, once::OnceError,
+    operator::Decision, store::LockedStore,
+};
+use idempotent_tests::{
+    http::{Reply, Runs, keyed, send},
+    log::Log,
+    service::{Replica, Service},
+    store::HOUR,
+};
+use tokio::time::sleep;
 
 use crate::faulty_cache::MapCache;
 
@@ -24,4 +36,89 @@ async fn forget_says_that_it_needs_journals_and_keeps_the_record() {
         "{error}"
     );
     replica.send("/", "tea").await.assert_replayed(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn on_lost_run_unknown_is_a_500_with_advice() {
+    let (log, _guard) = Log::begin();
+    let service = service();
+    let reply = service.replica().send("/unknown", "tea").await;
+    reply.assert_fresh(500);
+    assert_eq!(reply.problem(), "urn:idempotency:misconfigured");
+    assert_eq!(service.runs.count(), 0);
+    let [line] = log.with("needs a store with journals").try_into().unwrap();
+    assert!(
+        line.contains("ERROR") && line.contains("remove the option"),
+        "{line}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn once_with_on_lost_run_unknown_is_an_error_with_advice() {
+    let (log, _guard) = Log::begin();
+    let (runtime, runs) = (service().replica().runtime, Runs::default());
+    let counted = runs.clone();
+    let once = runtime.once("payout", async move { Ok::<_, String>(counted.add()) });
+    let result = once.on_lost_run(OnLostRun::Unknown).await;
+    assert!(
+        matches!(result, Err(OnceError::StoreUnavailable)),
+        "{result:?}"
+    );
+    assert_eq!(runs.count(), 0);
+    assert_eq!(log.with("needs a store with journals").len(), 1);
+}
+
+#[idempotent(retention = "1h")]
+async fn withhold(Extension(runs): Extension<Runs>) -> (Verdict, (StatusCode, String)) {
+    (
+        Verdict::Withhold,
+        (StatusCode::BAD_GATEWAY, format!("run {}", runs.add())),
+    )
+}
+
+async fn pay(replica: &Replica, service: &Service) -> Reply {
+    let app = Router::new()
+        .route("/", post(withhold))
+        .layer(Extension(service.runs.clone()))
+        .layer(Extension(replica.runtime.clone()));
+    send(&app, keyed("/", "k", "")).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn withhold_logs_an_error_and_rejects_retries_for_a_week() {
+    let (log, _guard) = Log::begin();
+    let service = service();
+    pay(&service.replica(), &service).await.assert_fresh(502);
+    let [line] = log.with("cannot be listed or decided").try_into().unwrap();
+    assert!(line.contains("ERROR"), "{line}");
+    for wait in [Duration::ZERO, 167 * HOUR] {
+        sleep(wait).await;
+        let retry = pay(&service.replica(), &service).await;
+        assert_eq!(retry.problem(), "urn:idempotency:outcome-unknown");
+    }
+    assert_eq!(service.runs.count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn decide_says_that_it_needs_journals_and_does_not_free_the_key() {
+    let service = service();
+    let replica = service.replica();
+    let runtime = &replica.runtime;
+    pay(&replica, &service).await.assert_fresh(502);
+    sleep(HOUR).await;
+    let id = runtime.id_of(None, "POST /", "k").await.unwrap().unwrap();
+    let journal = runtime.journal(id).await.unwrap().unwrap();
+    for decision in [
+        Decision::NoEffect,
+        Decision::close(StatusCode::CREATED, 7.into()),
+    ] {
+        let decided = runtime.decide(id, journal.version.unwrap(), decision).await;
+        let error = decided.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Store);
+        assert!(
+            error.to_string().contains("has no journals: use"),
+            "{error}"
+        );
+    }
+    pay(&replica, &service).await.assert_fresh(409);
 }

@@ -14,7 +14,10 @@ use axum::http::{HeaderValue, StatusCode};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use idempotent_runtime::{
-    store::{Entry, Fingerprint, Put, Record, StorageKey, Store, StoreError, Token},
+    store::{
+        Entry, Fingerprint, Put, Record, RecordedOutcome, RecordedResponse, StorageKey, Store,
+        StoreError, Token,
+    },
     testing::{self, LeasedStore},
 };
 use tokio::{task, time::sleep};
@@ -38,7 +41,7 @@ enum Flaw {
     RemoveDoesNothing,
     LifetimeTooShort,
     LifetimeWithoutEnd,
-    LeaseWithoutEnd,
+    LeaseIsLost,
     ZeroLifetimeIsRejected,
     PurgeDeletesAll,
     ReadsBeforeItWrites,
@@ -51,11 +54,12 @@ enum Flaw {
     EmptyBodyIsNone,
     SchemeIsLost,
     FlagIsLost,
+    UnknownIsResponse,
     GetHidesClaim,
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 30] = [
+const FOUND: [(Flaw, &str); 31] = [
     (
         Flaw::ClaimReplacesAnyClaim,
         "another request's claim while the first request's claim",
@@ -121,8 +125,12 @@ const FOUND: [(Flaw, &str); 30] = [
         "a record with a short lifetime. Later the key is read: ",
     ),
     (
-        Flaw::LeaseWithoutEnd,
-        "a short lease and a long lifetime. Later the key is read: ",
+        Flaw::LeaseIsLost,
+        "`the first request's claim without a lease`",
+    ),
+    (
+        Flaw::UnknownIsResponse,
+        "a record with an unknown outcome came back with changes",
     ),
     (
         Flaw::ZeroLifetimeIsRejected,
@@ -301,7 +309,7 @@ impl Flawed {
         match (self.flaw, entry) {
             (Flaw::LifetimeTooShort, _) => *lifetime /= 4,
             (Flaw::LifetimeWithoutEnd, _) => *lifetime = Duration::MAX,
-            (Flaw::LeaseWithoutEnd, Entry::Claim(claim)) => claim.lease = Duration::MAX,
+            (Flaw::LeaseIsLost, Entry::Claim(claim)) => claim.lease = Duration::ZERO,
             (Flaw::ZeroLifetimeIsRejected, _) if lifetime.is_zero() => {
                 return Err(StoreError::unavailable("no lifetime"));
             }
@@ -343,23 +351,35 @@ impl Flawed {
 }
 
 fn change_record(flaw: Flaw, record: &mut Record) {
+    match (flaw, &mut record.outcome) {
+        (Flaw::FlagIsLost, _) => record.closes_journal = false,
+        (Flaw::SchemeIsLost, _) => {
+            record.fingerprint = Fingerprint::from_parts(1, *record.fingerprint.digest());
+        }
+        (Flaw::UnknownIsResponse, RecordedOutcome::Unknown) => {
+            *record = Record::new(record.fingerprint, StatusCode::CONFLICT, [], None);
+        }
+        (_, RecordedOutcome::Response(response)) => change_response(flaw, response),
+        _ => {}
+    }
+}
+
+fn change_response(flaw: Flaw, response: &mut RecordedResponse) {
     match flaw {
-        Flaw::FlagIsLost => record.closes_journal = false,
-        Flaw::StatusIsLost => record.status = StatusCode::OK,
-        Flaw::HeadersAreSorted => record.headers.sort_by_key(|(name, _)| name.to_string()),
+        Flaw::StatusIsLost => response.status = StatusCode::OK,
+        Flaw::HeadersAreSorted => response.headers.sort_by_key(|(name, _)| name.to_string()),
         Flaw::HeadersAreText => {
-            for (_, value) in &mut record.headers {
+            for (_, value) in &mut response.headers {
                 let text = String::from_utf8_lossy(value.as_bytes()).into_owned();
                 *value = HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| value.clone());
             }
         }
         Flaw::BodyIsCut => {
             let cut = |body: Bytes| body.slice(..body.len().min(65_535));
-            record.body = record.body.take().map(cut);
+            response.body = response.body.take().map(cut);
         }
-        Flaw::EmptyBodyIsNone => record.body = record.body.take().filter(|body| !body.is_empty()),
-        Flaw::SchemeIsLost => {
-            record.fingerprint = Fingerprint::from_parts(1, *record.fingerprint.digest());
+        Flaw::EmptyBodyIsNone => {
+            response.body = response.body.take().filter(|body| !body.is_empty());
         }
         _ => {}
     }

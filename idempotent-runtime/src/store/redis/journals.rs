@@ -65,7 +65,7 @@ impl RedisStore {
             };
             format!("{kind} {}", encode(token.as_bytes()))
         });
-        let value = new.map(|new| write(&key, &new, lifetime)).transpose()?;
+        let value = new.map(|new| write(&key, &new)).transpose()?;
         let values = [expected.as_bytes(), value.as_deref().unwrap_or_default()];
         let (written_at, stored): (Option<UnixMillis>, Stored) = self
             .connection

@@ -90,7 +90,7 @@ impl DistributedLock for RedisLock {
             store: self.0.clone(),
             key: format!("{}:lock:{key}", self.0.namespace.as_str()),
             token: claim.token,
-            claim: format::write(&Entry::Claim(claim), Duration::ZERO)?,
+            claim: format::write(&Entry::Claim(claim))?,
             may_be_held: false,
             is_acquired: false,
             runtime: Handle::current(),

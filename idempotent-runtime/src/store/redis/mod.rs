@@ -340,7 +340,7 @@ impl Store for RedisStore {
             });
         }
         let key = self.key(key);
-        let value = write(&key, &entry, lifetime)?;
+        let value = write(&key, &entry)?;
         let lifetime = milliseconds(lifetime);
         let stored = match &entry {
             Entry::Record { token, .. } => self.put_record(&key, *token, &value, lifetime).await,
@@ -391,10 +391,10 @@ fn check_key(namespace: &str) -> String {
     format!("{namespace}:{{0}}:check")
 }
 
-fn write(key: &str, entry: &Entry, lifetime: Duration) -> Result<Bytes, StoreError> {
+fn write(key: &str, entry: &Entry) -> Result<Bytes, StoreError> {
     let value = match entry {
         Entry::Journal(journal) => write_journal(journal),
-        entry => format::write(entry, lifetime)?,
+        entry => format::write(entry)?,
     };
     if value.len() > MAX_VALUE_BYTES {
         return Err(StoreError::full(format!(
@@ -417,12 +417,9 @@ fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreEr
         return Ok(Some(Entry::Journal(Box::new(journal))));
     }
     let expires_in = u64::try_from(time).map_or(Duration::MAX, Duration::from_millis);
-    let lease_left = |kept: Duration| match kept {
-        // Redis removes this claim at the end of its lease. So the lease is still valid, even if
-        // Redis has rounded the remaining time down to zero.
-        Duration::ZERO => expires_in.max(Duration::from_millis(1)),
-        kept => expires_in.saturating_sub(kept),
-    };
+    // Redis removes a claim at the end of its lease. So the lease is still valid, even if Redis has
+    // rounded the remaining time down to zero.
+    let lease_left = expires_in.max(Duration::from_millis(1));
     format::read(format_args!("{key} in Redis"), &value, lease_left).map(Some)
 }
 

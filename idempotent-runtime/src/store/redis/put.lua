@@ -3,8 +3,8 @@
 -- KEYS: the key. For a large record also the temporary key under which `SET` has stored it.
 -- ARGV: the entry (of a large record only the first line), and its lifetime in milliseconds.
 -- Follows `find.lua`, and returns what was stored before.
--- A claim is a line of 120 characters. It begins with its kind (5), a space and its token (32).
-local is_claim = stored and #stored == 120 and string.sub(stored, 1, 5) == 'IDP1P'
+-- A claim is a line of 107 characters. It begins with its kind (5), a space and its token (32).
+local is_claim = stored and #stored == 107 and string.sub(stored, 1, 5) == 'IDP1P'
 local is_replaced = is_claim and
   (string.sub(ARGV[1], 1, 5) == 'IDP1C' or string.sub(ARGV[1], 7, 38) == string.sub(stored, 7, 38))
 if stored and not is_replaced then

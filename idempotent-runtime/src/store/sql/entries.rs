@@ -191,7 +191,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         record: &Entry,
     ) -> Result<bool, StoreError> {
         let token = record.token();
-        let bytes = format::write(record, Duration::ZERO)?;
+        let bytes = format::write(record)?;
         let [namespace, key] = self.primary_key(key);
         let values = [
             namespace,
@@ -338,7 +338,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let location = format_args!("{key} in the table {}", self.table);
         if let Some(record) = row.record {
             let record = Bytes::from(record);
-            return match format::read(location, &record, |_| Duration::ZERO)? {
+            return match format::read(location, &record, Duration::ZERO)? {
                 entry @ Entry::Record { .. } => Ok(entry),
                 _ => Err(format::unreadable(location, &record)),
             };

@@ -1,17 +1,14 @@
 //! Checks the replies of a store to `get`, `put` and `remove`, sent one after another.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use bytes::Bytes;
-use tokio::time::sleep;
 
-use super::requests::{
-    LONG, SETTLE_DELAY, TestRequest, TestRequests, WRITTEN, compare, new_key, with_timeout,
-};
+use super::requests::{LONG, TestRequest, TestRequests, WRITTEN, compare, new_key, with_timeout};
 use crate::{
     fingerprint::Fingerprint,
-    record::{Record, Token},
+    record::{Record, RecordedOutcome, RecordedResponse, Token},
     storage_key::StorageKey,
     store::{Entry, JournalState},
     testing::LeasedStore,
@@ -28,9 +25,6 @@ pub(super) async fn check_answers(requests: &TestRequests, violations: &mut BTre
         vec![Some(first.record())],
         vec![Some(first.claim(LONG)), Some(first.record())],
     ];
-    if !requests.store.is_in_process() {
-        situations.push(vec![Some(first.claim(Duration::ZERO))]);
-    }
     if requests.has_journals() {
         situations.push(vec![Some(first.journal(JournalState::Empty))]);
         situations.push(vec![Some(first.journal(JournalState::InDoubt))]);
@@ -74,11 +68,6 @@ async fn check_in_order(
         let answer = answer.map_err(|error| format!("{situation}: {error}"))?;
         compare(&situation, &answer, &wanted)?;
         let wanted = model.read(&key).await?;
-        if wanted.ends_with("expired claim") {
-            // The tested store may round times up to milliseconds. Then its claim expires a moment
-            // later than that of the model.
-            sleep(SETTLE_DELAY).await;
-        }
         compare(
             &format!("stored after a {situation}"),
             &requests.read(&key).await?,
@@ -88,36 +77,44 @@ async fn check_in_order(
     Ok(())
 }
 
-type Change = fn(&mut Record);
+type Change<T> = fn(&mut T);
 
 /// Unusual records, which a store may change by mistake.
-const RECORDS: [(&str, Change); 12] = [
-    ("the status 599", |record| {
-        record.status = StatusCode::from_u16(599).unwrap_or_default();
-    }),
-    ("unsorted headers", |record| {
-        record.headers = headers(&[("vary", b"c"), ("age", b"a"), ("location", b"b")]);
-    }),
-    ("a repeated header", |record| {
-        record.headers = headers(&[("link", b"</2>"), ("vary", b""), ("link", b"</1>")]);
-    }),
-    ("header values that are not ASCII", |record| {
-        record.headers = headers(&[("etag", b"\"\x80\xff\t\""), ("server", "naïve".as_bytes())]);
-    }),
-    ("an empty body", |record| record.body = Some(Bytes::new())),
-    ("a body with all bytes", |record| {
-        record.body = Some((0..=255).collect());
-    }),
-    ("a body of 1 MiB", |record| {
-        record.body = Some(vec![b'x'; 1 << 20].into());
-    }),
-    ("no body", |record| record.body = None),
+const RECORDS: [(&str, Change<Record>); 4] = [
     ("a time", |record| record.completed_at_secs = 1 << 40),
-    ("an unknown outcome", |record| record.is_unknown = true),
+    ("an unknown outcome", |record| {
+        record.outcome = RecordedOutcome::Unknown;
+    }),
     ("`closes_journal`", |record| record.closes_journal = true),
     ("an unknown fingerprint scheme", |record| {
         record.fingerprint = Fingerprint::from_parts(255, [7; 32]);
     }),
+];
+
+/// Unusual responses in a record.
+const RESPONSES: [(&str, Change<RecordedResponse>); 8] = [
+    ("the status 599", |response| {
+        response.status = StatusCode::from_u16(599).unwrap_or_default();
+    }),
+    ("unsorted headers", |response| {
+        response.headers = headers(&[("vary", b"c"), ("age", b"a"), ("location", b"b")]);
+    }),
+    ("a repeated header", |response| {
+        response.headers = headers(&[("link", b"</2>"), ("vary", b""), ("link", b"</1>")]);
+    }),
+    ("header values that are not ASCII", |response| {
+        response.headers = headers(&[("etag", b"\"\x80\xff\t\""), ("server", "naïve".as_bytes())]);
+    }),
+    ("an empty body", |response| {
+        response.body = Some(Bytes::new());
+    }),
+    ("a body with all bytes", |response| {
+        response.body = Some((0..=255).collect());
+    }),
+    ("a body of 1 MiB", |response| {
+        response.body = Some(vec![b'x'; 1 << 20].into());
+    }),
+    ("no body", |response| response.body = None),
 ];
 
 fn headers(headers: &[(&'static str, &[u8])]) -> Box<[(HeaderName, HeaderValue)]> {
@@ -133,10 +130,22 @@ pub(super) async fn check_records(requests: &TestRequests, violations: &mut BTre
     for (name, change) in RECORDS {
         violations.extend(check_record(requests, name, change).await.err());
     }
+    for (name, change) in RESPONSES {
+        let change = |record: &mut Record| {
+            if let RecordedOutcome::Response(response) = &mut record.outcome {
+                change(response);
+            }
+        };
+        violations.extend(check_record(requests, name, change).await.err());
+    }
     violations.extend(check_keys(requests).await.err());
 }
 
-async fn check_record(requests: &TestRequests, name: &str, change: Change) -> Result<(), String> {
+async fn check_record(
+    requests: &TestRequests,
+    name: &str,
+    change: impl Fn(&mut Record),
+) -> Result<(), String> {
     let fingerprint = Fingerprint::from_parts(1, [7; 32]);
     let mut record = Record::new(fingerprint, StatusCode::CREATED, [], Some("a body".into()));
     change(&mut record);

@@ -122,7 +122,7 @@ enum Checkpoint {
     End,
 }
 
-fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
+fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 9] {
     let [first, retry, _] = &requests.all;
     let brief = short / 4;
     let claim = |lease| Write::Put(first.claim(lease), lease);
@@ -133,12 +133,6 @@ fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 10] {
             writes: vec![claim(short)],
             halfway: CLAIM,
             at_end: "nothing",
-        },
-        Case {
-            name: "a request puts a claim with a short lease and a long lifetime",
-            writes: vec![Write::Put(first.claim(short), LONG)],
-            halfway: CLAIM,
-            at_end: "the first request's expired claim",
         },
         Case {
             name: "a request renews its claim",

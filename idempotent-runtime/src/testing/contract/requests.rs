@@ -203,7 +203,7 @@ impl TestRequests {
         };
         let what = match entry {
             Entry::Claim(claim) if claim.fingerprint != request.fingerprint => "claim with changes",
-            Entry::Claim(claim) if claim.lease.is_zero() => "expired claim",
+            Entry::Claim(claim) if claim.lease.is_zero() => "claim without a lease",
             Entry::Claim(_) => "claim",
             Entry::Journal(journal) => match journal.state {
                 state if !is_unchanged(&request.journal_entry(state), journal) => {

@@ -18,11 +18,7 @@ pub(super) async fn check(requests: &TestRequests, violations: &mut BTreeSet<Str
         return;
     }
     let [first, _, other] = &requests.all;
-    let mut situations = requests.entries(first);
-    if !requests.store.is_in_process() {
-        situations.push(Some(first.claim(Duration::ZERO)));
-    }
-    for stored in &situations {
+    for stored in &requests.entries(first) {
         for new in requests.entries(other) {
             let key = new_key();
             violations.extend(
@@ -52,9 +48,6 @@ async fn check_swaps(
 ) -> Result<(), String> {
     let [first, retry, _] = &requests.all;
     requests.send(key, first, stored.cloned()).await?;
-    if matches!(stored, Some(Entry::Claim(claim)) if claim.lease.is_zero()) {
-        sleep(SETTLE_DELAY).await;
-    }
     let is_stored = |entry: &Entry| Some(entry.version()) == stored.map(Entry::version);
     let mut expectations: Vec<_> = [first, retry]
         .into_iter()
