@@ -4,57 +4,35 @@
 //! records are written in bulk, and have no valid content.
 
 use std::{
-    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    MemoryStore,
     operator::JournalFilter,
-    store::{Entry, Fingerprint, Record, StorageKey, Store as _, Token},
+    store::{Entry, Fingerprint, Record, Store, Token},
 };
-use sha2::{Digest as _, Sha256};
-use sqlx::PgPool;
 
 use super::{
-    postgres_server, redis_server,
-    service::{NAMESPACE, Service, sqlite_pool},
+    backend::{Backend, Location, NAMESPACE, STORES, storage_key},
+    service::Service,
     stats,
 };
 
 const JOURNALS: usize = 100;
-const FEW: i64 = 1_000;
-const MANY: i64 = 1_000_000;
+const FEW: usize = 1_000;
+const MANY: usize = 1_000_000;
 const ROUNDS: usize = 201;
 
 pub(crate) async fn report() {
-    compare("memory", [in_memory(FEW).await, in_memory(MANY).await]).await;
-
-    let directory = tempfile::tempdir().expect("a directory");
-    let few = on_sqlite(&directory.path().join("few.db"), FEW).await;
-    let many = on_sqlite(&directory.path().join("many.db"), MANY).await;
-    compare("sqlite", [few, many]).await;
-
-    let servers = [(); 2].map(|()| redis_server::Server::start());
-    let few = on_redis(&servers[0].url(), FEW).await;
-    let many = on_redis(&servers[1].url(), MANY).await;
-    compare("redis", [few, many]).await;
-    drop(servers);
-
-    let servers = [(); 2].map(|()| postgres_server::Server::start());
-    let few = on_postgres(&servers[0].url(), FEW).await;
-    let many = on_postgres(&servers[1].url(), MANY).await;
-    compare("postgres", [few, many]).await;
+    for store in STORES {
+        let (few, many) = (Backend::start(store).await, Backend::start(store).await);
+        compare(store, [fill(&few, FEW).await, fill(&many, MANY).await]).await;
+    }
 }
 
 async fn compare(store: &str, services: [Service; 2]) {
-    for service in &services {
-        for key in 0..JOURNALS {
-            assert_eq!(service.send("/failing", key).await.status(), 502);
-        }
-    }
     let mut times = [Vec::new(), Vec::new()];
     for _ in 0..ROUNDS {
         for (service, times) in services.iter().zip(&mut times) {
@@ -67,12 +45,39 @@ async fn compare(store: &str, services: [Service; 2]) {
     stats::print_comparison(&format!("{store}_list"), &["1k", "1m"], &times);
 }
 
-async fn in_memory(records: i64) -> Service {
-    let store = MemoryStore::new().max_bytes(8 << 30);
+async fn fill(backend: &Backend, records: usize) -> Service {
+    let rows = i64::try_from(records).expect("a small number");
+    match &backend.location {
+        Location::Memory => put_records(&backend.store(), records).await,
+        Location::Sqlite { pool, .. } => {
+            let fill = sqlx::query(include_str!("fill_sqlite.sql"));
+            let fill = fill.bind(NAMESPACE).bind(rows);
+            fill.execute(pool).await.expect("rows");
+        }
+        Location::Redis(server) => {
+            // A blocking connection has no response timeout, and the script takes seconds.
+            let mut client = redis::Client::open(server.url()).expect("a valid URL");
+            let mut fill = redis::cmd("EVAL");
+            fill.arg(include_str!("fill_redis.lua")).arg(0);
+            fill.arg(NAMESPACE).arg(records);
+            fill.exec(&mut client).expect("keys");
+        }
+        Location::Postgres { pool, .. } => {
+            let fill = sqlx::query(include_str!("fill_postgres.sql"));
+            let fill = fill.bind(NAMESPACE).bind(rows);
+            fill.execute(pool).await.expect("rows");
+        }
+    }
+    backend.vacuum().await;
+    let service = Service::new(backend.store());
+    service.open_journals(JOURNALS).await;
+    service
+}
+
+async fn put_records(store: &impl Store, records: usize) {
     let fingerprint = Fingerprint::from_parts(1, [7; 32]);
     let record = Arc::new(Record::new(fingerprint, StatusCode::OK, [], None));
-    for number in 0..records {
-        let key = StorageKey::from_bytes(Sha256::digest(number.to_be_bytes()).into());
+    for key in (0..records).map(storage_key) {
         let entry = Entry::Record {
             token: Token::unique(),
             record: Arc::clone(&record),
@@ -80,35 +85,4 @@ async fn in_memory(records: i64) -> Service {
         let written = store.put(&key, entry, Duration::from_hours(24)).await;
         written.expect("the store has room");
     }
-    Service::new(store)
-}
-
-async fn on_sqlite(path: &Path, records: i64) -> Service {
-    const FILL: &str = include_str!("fill_sqlite.sql");
-    let pool = sqlite_pool(path).await;
-    let service = Service::on_sqlite(pool.clone()).await;
-    let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);
-    fill.execute(&pool).await.expect("rows");
-    service
-}
-
-async fn on_redis(url: &str, records: i64) -> Service {
-    const FILL: &str = include_str!("fill_redis.lua");
-    // A blocking connection has no response timeout, and the script takes seconds.
-    let mut client = redis::Client::open(url).expect("a valid URL");
-    let mut fill = redis::cmd("EVAL");
-    fill.arg(FILL).arg(0).arg(NAMESPACE).arg(records);
-    fill.exec(&mut client).expect("keys");
-    Service::on_redis(url).await
-}
-
-async fn on_postgres(url: &str, records: i64) -> Service {
-    const FILL: &str = include_str!("fill_postgres.sql");
-    let pool = PgPool::connect(url).await.expect("the server answers");
-    let service = Service::on_postgres(pool.clone()).await;
-    let fill = sqlx::query(FILL).bind(NAMESPACE).bind(records);
-    fill.execute(&pool).await.expect("rows");
-    let vacuum = sqlx::raw_sql("VACUUM ANALYZE idempotency_records");
-    vacuum.execute(&pool).await.expect("statistics");
-    service
 }

@@ -1,4 +1,4 @@
-//! The round trips of steps, and the time to list open journals.
+//! Workflows: their round trips, the worker, and the lists of journals.
 //!
 //! `benches/README.md` describes the method and the output.
 #![expect(
@@ -10,9 +10,14 @@
 )]
 
 mod trips;
+mod due;
+mod abandoned;
+mod idle;
 mod list;
 mod admin;
 mod service;
+mod proxy;
+mod backend;
 #[path = "../common/postgres_server.rs"]
 mod postgres_server;
 #[path = "../common/redis_server.rs"]
@@ -33,6 +38,15 @@ async fn main() {
     }
     if is_selected("trips") {
         trips::report().await;
+    }
+    if is_selected("due") {
+        due::report().await;
+    }
+    if is_selected("abandoned") {
+        abandoned::report().await;
+    }
+    if is_selected("idle") {
+        idle::report().await;
     }
     if is_selected("list") {
         list::report().await;

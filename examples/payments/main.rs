@@ -1,92 +1,91 @@
-//! Payments with a provider that declines, times out and forgets keys: `cargo run -p payments`.
+//! Checkouts that finish without their customers, even after their process was killed:
+//! `cargo run -p payments`.
 //!
-//! The program makes a few payments, and serves the admin pages, where you decide the stuck ones.
-//! With `-- --reconcile`, a job decides them instead. Read the handler in `shop.rs` first, and then
-//! `server.rs` or `reconciliation.rs`.
-#![expect(
-    clippy::print_stdout,
-    clippy::print_stderr,
-    reason = "an example shows what it does"
-)]
+//! Afterwards the program serves the admin pages, where you decide a shipment in doubt. Read the
+//! workflow in `checkout.rs` first, and then `replica.rs`.
+#![expect(clippy::print_stdout, reason = "an example shows what it does")]
 
 mod server;
 mod story;
-mod reconciliation;
-mod shop;
+mod replica;
+mod checkout;
 mod mailer;
 mod stand_in;
-mod provider;
+mod services;
+mod order;
 
-use std::{sync::Arc, time::Duration};
+use std::{env, path::PathBuf, sync::Arc, time::Duration};
 
-use axum::BoxError;
-use clap::Parser;
-use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, SqliteStore, messages::Outbox};
-use sqlx::{
-    SqlitePool,
-    sqlite::{SqliteConnectOptions, SqliteJournalMode},
-};
+use clap::{Parser, Subcommand};
+use idempotent_runtime::{BoxError, Settings};
 use tracing_subscriber::{
     filter::{LevelFilter, Targets},
     prelude::*,
 };
 
-use self::{provider::Provider, shop::Shop, stand_in::SharedLedger};
-
-// These times are short, so that the example ends soon. Keep the defaults for a real provider: with
-// too short a grace period, the job can decide "no effect" before a slow charge arrives.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-const CALL_GRACE_PERIOD: Duration = Duration::from_millis(100);
+use self::{replica::Replica, stand_in::SharedLedger};
 
 #[derive(Parser)]
 struct Args {
-    /// Let the reconciliation job decide the stuck payments, and exit after about ten seconds.
+    /// Exit after the checkouts, and do not serve the admin pages.
     #[arg(long)]
-    reconcile: bool,
+    exit: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Runs the checkout of Eve. The program starts this process itself, and kills it.
+    #[command(hide = true)]
+    SecondReplica {
+        database: PathBuf,
+        services_url: String,
+    },
 }
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let args = Args::parse();
-    // With `INFO` as the default, the log also shows each failed step.
+    // With `INFO` as the default, the log also shows each failed attempt.
     let filter = Targets::new()
         .with_default(LevelFilter::ERROR)
         .with_target("idempotent_runtime::audit", LevelFilter::INFO);
     tracing_subscriber::fmt().finish().with(filter).init();
 
-    let directory = tempfile::tempdir()?;
-    let options = SqliteConnectOptions::new()
-        .filename(directory.path().join("payments.db"))
-        .create_if_missing(true)
-        .journal_mode(SqliteJournalMode::Wal);
-    let pool = SqlitePool::connect_with(options).await?;
-    sqlx::raw_sql(include_str!("schema.sql"))
-        .execute(&pool)
-        .await?;
-    SqliteStore::migrate(&pool).await?;
-    Outbox::migrate(&pool).await?;
-
+    // These times are short, so that you need not wait. Keep the defaults in a real service.
     let settings = Settings::default()
-        .call_timeout(CALL_TIMEOUT)
-        .call_grace_period(CALL_GRACE_PERIOD);
-    let runtime = IdempotencyRuntime::builder(Caller::subject())
-        .settings(settings)
-        // `steps.transaction` needs the journals in the same database as the orders.
-        .store(SqliteStore::new(pool.clone(), "payments").await?)
-        .build()?;
+        .worker_interval(Duration::from_millis(200))
+        .call_timeout(Duration::from_secs(10))
+        .call_grace_period(Duration::from_millis(100));
 
-    let ledger = SharedLedger::default();
-    let provider_url = stand_in::start(Arc::clone(&ledger)).await?;
-    let shop = Shop {
-        outbox: Outbox::new(pool.clone(), "payments").await?,
-        pool,
-        runtime,
-        provider: Provider::new(provider_url.clone())?,
-    };
-    story::make_payments(&shop, &ledger).await?;
-    if args.reconcile {
-        story::reconcile(&shop, &ledger).await
-    } else {
-        server::run(shop, &provider_url).await
+    if let Some(Command::SecondReplica {
+        database,
+        services_url,
+    }) = args.command
+    {
+        let settings = settings.lease(Duration::from_secs(2));
+        let replica = Replica::start(&database, &services_url, settings).await?;
+        return story::pay(&replica, "Eve", "first").await;
     }
+
+    let directory = tempfile::tempdir()?;
+    let database = directory.path().join("payments.db");
+    let ledger = SharedLedger::default();
+    let services_url = stand_in::start(Arc::clone(&ledger)).await?;
+    let replica = Replica::start(&database, &services_url, settings).await?;
+    let mut second_replica = tokio::process::Command::new(env::current_exe()?);
+    second_replica
+        .arg("second-replica")
+        .arg(database)
+        .arg(services_url);
+
+    story::tell(&replica, &ledger, second_replica).await?;
+    if args.exit {
+        return Ok(replica.runtime.drain(Duration::from_secs(30)).await?);
+    }
+    println!("\nThe warehouse ships to Finn, but its response is lost. He retries.");
+    story::pay(&replica, "Finn", "first").await?;
+    story::pay(&replica, "Finn", "first").await?;
+    server::run(replica).await
 }

@@ -1,21 +1,25 @@
-CREATE TABLE carts (
-    id INTEGER PRIMARY KEY,
-    customer TEXT NOT NULL,
-    total INTEGER NOT NULL
+CREATE TABLE IF NOT EXISTS products (
+    item TEXT PRIMARY KEY,
+    price INTEGER NOT NULL,
+    stock INTEGER NOT NULL
 );
 
-CREATE TABLE orders (
+CREATE TABLE IF NOT EXISTS carts (
     id INTEGER PRIMARY KEY,
     customer TEXT NOT NULL,
+    item TEXT NOT NULL,
+    quantity INTEGER NOT NULL CHECK (quantity > 0),
+    -- True while an order for this cart is pending, and after it has shipped.
+    is_taken BOOLEAN NOT NULL DEFAULT false
+);
+
+CREATE TABLE IF NOT EXISTS orders (
+    id INTEGER PRIMARY KEY,
+    cart INTEGER NOT NULL,
+    customer TEXT NOT NULL,
+    item TEXT NOT NULL,
+    quantity INTEGER NOT NULL,
     total INTEGER NOT NULL,
-    -- NULL until the order is paid. Only paid orders are shipped.
-    charge_id TEXT
-);
-
--- The reconciliation job writes a row before it closes a journal with a charge.
-CREATE TABLE planned_refunds (
-    charge_id TEXT PRIMARY KEY,
-    journal_id TEXT NOT NULL,
-    -- True once the journal is known to be closed without a paid order.
-    is_due BOOLEAN NOT NULL
+    -- 'pending', 'shipped', 'not paid' or 'refunded'
+    state TEXT NOT NULL DEFAULT 'pending'
 );

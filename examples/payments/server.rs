@@ -15,17 +15,14 @@ use idempotent_runtime::{
 };
 use tokio::{net::TcpListener, select, signal::ctrl_c};
 
-use crate::{
-    mailer::Mailer,
-    shop::{self, Shop},
-};
+use crate::{checkout, mailer::Mailer, replica::Replica};
 
-pub(crate) async fn run(shop: Shop, provider_url: &str) -> Result<(), BoxError> {
+pub(crate) async fn run(replica: Replica) -> Result<(), BoxError> {
     // Everybody on this computer may decide. A real service checks its login here.
     let authorize = async |_| Ok::<_, StatusCode>(Operator::decider("demo"));
-    let admin = Admin::new(shop.runtime.clone(), authorize).outbox(shop.outbox.clone());
-    let relay = Relay::new(&shop.outbox, Mailer);
-    let app = shop::router(shop)
+    let admin = Admin::new(replica.runtime.clone(), authorize).outbox(replica.outbox.clone());
+    let relay = Relay::new(&replica.outbox, Mailer);
+    let app = checkout::router(replica.runtime)
         .layer(map_request(identify_customer))
         .nest_service("/admin", admin.into_router())
         .layer(map_request(require_loopback_host));
@@ -34,11 +31,12 @@ pub(crate) async fn run(shop: Shop, provider_url: &str) -> Result<(), BoxError> 
     let url = format!("http://{}", listener.local_addr()?);
     println!(
         "
-The payments of Dan, Eve and Finn are stuck. To finish that of Dan:
-  1. Open it on the admin pages, and copy the provider key.
-  2. Ask the provider: curl {provider_url}/references/KEY
-  3. Store the answer as the result of the step. For the answer `null`, choose \"no effect\".
-  4. Retry: curl {url}/payments -H 'Customer: Dan' -H 'Idempotency-Key: purchase-4' --json 4
+The warehouse has no idempotency keys, so the library does not ask it again. To finish the order:
+  1. Open it on the admin pages. You can decide it ten seconds after the call.
+  2. The warehouse confirms the shipment, so enter \"Sent\", with the quotes, as the result.
+  3. The worker does the rest. Finn can fetch the response:
+     curl -i {url}/checkout -H 'Customer: Finn' -H 'Idempotency-Key: first' \\
+       -H 'Content-Type: application/json' -d '{{\"cart\":6,\"total\":500}}'
 
 Ctrl-C stops the shop. Admin pages: {url}/admin"
     );

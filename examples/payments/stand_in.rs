@@ -1,83 +1,64 @@
-//! A stand-in for the payment provider. It honours idempotency keys, forgets them, declines cards
-//! and times out.
+//! Stand-ins for the payment provider, which honours idempotency keys, and for the warehouse, which
+//! has none.
 
-use std::{
-    collections::{HashMap, HashSet},
-    future::pending,
-    io,
-    net::Ipv4Addr,
-    sync::Arc,
-};
+use std::{collections::HashMap, future::pending, io, net::Ipv4Addr, sync::Arc};
 
 use axum::{
     Json, Router,
-    extract::{Path, State},
+    extract::State,
     http::{HeaderMap, HeaderValue, StatusCode},
-    routing::{get, post, put},
+    routing::post,
 };
-use tokio::{net::TcpListener, sync::Mutex, time::Instant};
+use tokio::{net::TcpListener, sync::Mutex};
 
-use crate::provider::{Charge, ChargeRequest, KEY_LIFETIME};
+use crate::order::Order;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    Decline,
-    /// The provider neither charges nor answers.
-    LoseRequest,
-    /// The provider charges, but does not answer.
-    LoseResponse,
+    DeclineCard,
+    /// The provider charges, but the shop gets a 504.
+    LoseChargeResponse,
+    /// The provider charges, and never answers.
+    HangAfterCharge,
+    RejectShipment,
+    /// The warehouse ships, but the shop gets a 504.
+    LoseShipmentResponse,
 }
 
 #[derive(Default)]
 pub(crate) struct Ledger {
-    /// What goes wrong in the next request for a customer.
+    /// What goes wrong for a customer.
     pub(crate) faults: HashMap<String, Fault>,
     payments: Vec<Payment>,
-    refunded: HashSet<String>,
+    shipments: Vec<Order>,
 }
 
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
 struct Payment {
+    id: String,
     key: Option<HeaderValue>,
-    received_at: Instant,
-    request: ChargeRequest,
-    answer: Charge,
+    order: Order,
+    is_refunded: bool,
 }
 
 impl Ledger {
     /// The sum of the customer's charges that were not refunded.
     pub(crate) fn paid_by(&self, customer: &str) -> i64 {
-        let is_kept =
-            |charge: &Charge| matches!(charge, Charge::Paid(id) if !self.refunded.contains(id));
         self.payments
             .iter()
-            .filter(|payment| payment.request.customer == customer && is_kept(&payment.answer))
-            .map(|payment| payment.request.amount)
+            .filter(|payment| payment.order.customer == customer && !payment.is_refunded)
+            .map(|payment| payment.order.total)
             .sum()
     }
 
-    /// Returns `None` if the shop gets no answer.
-    fn charge(&mut self, key: Option<HeaderValue>, request: ChargeRequest) -> Option<Charge> {
-        let remembered = self.payments.iter().find(|payment| {
-            key.is_some() && payment.key == key && payment.received_at.elapsed() < KEY_LIFETIME
-        });
-        if let Some(payment) = remembered {
-            return Some(payment.answer.clone());
-        }
-        let fault = self.faults.remove(&request.customer);
-        let answer = match fault {
-            Some(Fault::LoseRequest) => return None,
-            Some(Fault::Decline) => Charge::Declined,
-            _ => Charge::Paid(format!("ch_{}", self.payments.len() + 1)),
-        };
-        self.payments.push(Payment {
-            key,
-            received_at: Instant::now(),
-            request,
-            answer: answer.clone(),
-        });
-        (fault != Some(Fault::LoseResponse)).then_some(answer)
+    /// The number of items that the customer has received.
+    pub(crate) fn shipped_to(&self, customer: &str) -> i64 {
+        self.shipments
+            .iter()
+            .filter(|order| order.customer == customer)
+            .map(|order| order.quantity)
+            .sum()
     }
 }
 
@@ -89,8 +70,8 @@ impl Ledger {
 pub(crate) async fn start(ledger: SharedLedger) -> io::Result<String> {
     let app = Router::new()
         .route("/charges", post(charge))
-        .route("/references/{reference}", get(find_charge))
-        .route("/refunds/{charge_id}", put(refund))
+        .route("/refunds", post(refund))
+        .route("/shipments", post(ship))
         .with_state(ledger);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let url = format!("http://{}", listener.local_addr()?);
@@ -101,27 +82,51 @@ pub(crate) async fn start(ledger: SharedLedger) -> io::Result<String> {
 async fn charge(
     State(ledger): State<SharedLedger>,
     headers: HeaderMap,
-    Json(request): Json<ChargeRequest>,
-) -> Result<Json<String>, StatusCode> {
+    Json(order): Json<Order>,
+) -> Result<(StatusCode, String), StatusCode> {
     let key = headers.get("idempotency-key").cloned();
-    let answer = ledger.lock().await.charge(key, request);
-    match answer {
-        Some(Charge::Paid(id)) => Ok(Json(id)),
-        Some(Charge::Declined) => Err(StatusCode::PAYMENT_REQUIRED),
-        None => pending().await,
+    let mut ledger = ledger.lock().await;
+    let mut payments = ledger.payments.iter();
+    if let Some(payment) = payments.find(|payment| key.is_some() && payment.key == key) {
+        return Ok((StatusCode::CREATED, payment.id.clone()));
+    }
+    let fault = ledger.faults.get(&order.customer).copied();
+    if fault == Some(Fault::DeclineCard) {
+        return Err(StatusCode::PAYMENT_REQUIRED);
+    }
+    let id = format!("ch_{}", ledger.payments.len() + 1);
+    ledger.payments.push(Payment {
+        id: id.clone(),
+        key,
+        order,
+        is_refunded: false,
+    });
+    drop(ledger);
+    match fault {
+        Some(Fault::LoseChargeResponse) => Err(StatusCode::GATEWAY_TIMEOUT),
+        Some(Fault::HangAfterCharge) => pending().await,
+        _ => Ok((StatusCode::CREATED, id)),
     }
 }
 
-async fn find_charge(
-    State(ledger): State<SharedLedger>,
-    Path(reference): Path<String>,
-) -> Json<Option<Charge>> {
-    let ledger = ledger.lock().await;
-    let mut payments = ledger.payments.iter();
-    let found = payments.find(|payment| payment.request.reference == reference);
-    Json(found.map(|payment| payment.answer.clone()))
+async fn refund(State(ledger): State<SharedLedger>, Json(charge_id): Json<String>) -> StatusCode {
+    let payments = &mut ledger.lock().await.payments;
+    let Some(payment) = payments.iter_mut().find(|payment| payment.id == charge_id) else {
+        return StatusCode::NOT_FOUND;
+    };
+    payment.is_refunded = true;
+    StatusCode::CREATED
 }
 
-async fn refund(State(ledger): State<SharedLedger>, Path(charge_id): Path<String>) {
-    ledger.lock().await.refunded.insert(charge_id);
+async fn ship(State(ledger): State<SharedLedger>, Json(order): Json<Order>) -> StatusCode {
+    let mut ledger = ledger.lock().await;
+    let fault = ledger.faults.get(&order.customer).copied();
+    if fault == Some(Fault::RejectShipment) {
+        return StatusCode::GONE;
+    }
+    ledger.shipments.push(order);
+    match fault {
+        Some(Fault::LoseShipmentResponse) => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::CREATED,
+    }
 }

@@ -1,96 +1,108 @@
-//! Six customers pay, and the provider fails in a different way for most of them.
+//! Customers pay, and something else goes wrong for each of them.
 
 use std::time::Duration;
 
 use axum::{
-    BoxError,
     body::{Body, to_bytes},
     http::Request,
 };
-use idempotent_runtime::{Subject, operator::JournalFilter};
-use serde_json::Value;
-use tokio::{time::sleep, try_join};
+use idempotent_runtime::{BoxError, Subject, operator::JournalFilter};
+use serde_json::{Value, json};
+use sqlx::{query, query_scalar};
+use tokio::{process::Command, time::sleep};
 use tower::ServiceExt as _;
 
 use crate::{
-    CALL_TIMEOUT,
-    provider::KEY_LIFETIME,
-    reconciliation,
-    shop::{self, CartId, Shop},
+    checkout,
+    replica::Replica,
     stand_in::{Fault, SharedLedger},
 };
 
 const CUSTOMERS: [(&str, Option<Fault>); 6] = [
     ("Ada", None),
-    ("Ben", Some(Fault::Decline)),
-    ("Cleo", Some(Fault::LoseResponse)),
-    ("Dan", Some(Fault::LoseResponse)),
-    ("Eve", Some(Fault::LoseRequest)),
-    ("Finn", Some(Fault::LoseResponse)),
+    ("Ben", Some(Fault::DeclineCard)),
+    ("Cleo", Some(Fault::LoseChargeResponse)),
+    ("Dan", Some(Fault::RejectShipment)),
+    ("Eve", Some(Fault::HangAfterCharge)),
+    ("Finn", Some(Fault::LoseShipmentResponse)),
 ];
+const PRICE: i64 = 250;
+const QUANTITY: i64 = 2;
+const STOCK: i64 = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Leaves the payments of Dan, Eve and Finn in doubt.
-pub(crate) async fn make_payments(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxError> {
+pub(crate) async fn tell(
+    replica: &Replica,
+    ledger: &SharedLedger,
+    mut second_replica: Command,
+) -> Result<(), BoxError> {
+    fill_carts(replica, ledger).await?;
+
+    println!("Ada pays, and retries. Then she tries to buy the same cart with a second key.");
+    for key in ["first", "first", "second"] {
+        pay(replica, "Ada", key).await?;
+    }
+
+    println!("\nBen's card is declined. Dan's order cannot be shipped, so he gets a refund.");
+    pay(replica, "Ben", "first").await?;
+    pay(replica, "Dan", "first").await?;
+
+    println!("\nThe provider charges Cleo, but its response is lost. She closes the page.");
+    pay(replica, "Cleo", "first").await?;
+    wait_for_worker(replica, "Cleo").await?;
+
+    println!("\nEve pays at a second replica. It is killed as soon as the provider has charged.");
+    let mut process = second_replica.kill_on_drop(true).spawn()?;
+    while ledger.lock().await.paid_by("Eve") == 0 {
+        if let Some(status) = process.try_wait()? {
+            return Err(format!("the second replica has ended too early: {status}").into());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    process.start_kill()?;
+    println!("  the replica has died: {}", process.wait().await?);
+    wait_for_worker(replica, "Eve").await?;
+
+    println!("\nEve comes back later, and retries.");
+    pay(replica, "Eve", "first").await?;
+    compare_books(replica, ledger).await
+}
+
+async fn fill_carts(replica: &Replica, ledger: &SharedLedger) -> Result<(), BoxError> {
+    query("INSERT INTO products VALUES ('tea', $1, $2)")
+        .bind(PRICE)
+        .bind(STOCK)
+        .execute(&replica.pool)
+        .await?;
     for (customer, fault) in CUSTOMERS {
-        sqlx::query("INSERT INTO carts (customer, total) VALUES ($1, 500)")
+        query("INSERT INTO carts (customer, item, quantity) VALUES ($1, 'tea', $2)")
             .bind(customer)
-            .execute(&shop.pool)
+            .bind(QUANTITY)
+            .execute(&replica.pool)
             .await?;
         if let Some(fault) = fault {
             ledger.lock().await.faults.insert(customer.into(), fault);
         }
     }
-
-    println!("Ada pays, and Ben's card is declined. Both send their request twice.");
-    for customer in ["Ada", "Ada", "Ben", "Ben"] {
-        pay(shop, customer).await?;
-    }
-
-    println!("\nThe provider times out four times. The shop cannot know who was charged.");
-    try_join!(
-        pay(shop, "Cleo"),
-        pay(shop, "Dan"),
-        pay(shop, "Eve"),
-        pay(shop, "Finn")
-    )?;
-
-    println!("\nCleo retries at once. The provider knows the key, and returns the first charge.");
-    pay(shop, "Cleo").await
+    Ok(())
 }
 
-pub(crate) async fn reconcile(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxError> {
-    println!("\nDan retries after the provider has forgotten the key. A call could charge twice.");
-    sleep(KEY_LIFETIME.saturating_sub(CALL_TIMEOUT)).await;
-    pay(shop, "Dan").await?;
-
-    println!("\nThe reconciliation job asks the provider. Then Dan and Eve retry.");
-    reconciliation::run(shop, Duration::from_hours(72)).await?;
-    pay(shop, "Dan").await?;
-    pay(shop, "Eve").await?;
-
-    println!("\nFinn stays away, so the job cancels his payment. His retry comes too late.");
-    reconciliation::run(shop, Duration::ZERO).await?;
-    pay(shop, "Finn").await?;
-
-    shop.runtime.drain(Duration::from_secs(30)).await?;
-    compare_books(shop, ledger).await
-}
-
-/// Sends the customer's request, always with the same key, and prints the response.
-async fn pay(shop: &Shop, customer: &str) -> Result<(), BoxError> {
-    let cart: CartId = sqlx::query_scalar("SELECT id FROM carts WHERE customer = $1")
+/// Sends the customer's request, and prints the response.
+pub(crate) async fn pay(replica: &Replica, customer: &str, key: &str) -> Result<(), BoxError> {
+    let cart: i64 = query_scalar("SELECT id FROM carts WHERE customer = $1")
         .bind(customer)
-        .fetch_one(&shop.pool)
+        .fetch_one(&replica.pool)
         .await?;
-    let request = Request::post("/payments")
-        .header("Idempotency-Key", format!("purchase-{cart}"))
+    let form = json!({ "cart": cart, "total": PRICE * QUANTITY });
+    let request = Request::post("/checkout")
+        .header("Idempotency-Key", key)
         .header("Content-Type", "application/json")
         // In a service, the authentication middleware inserts the subject.
         .extension(Subject::new(customer))
-        .body(Body::from(cart.to_string()))?;
-    let response = shop::router(shop.clone()).oneshot(request).await?;
+        .body(Body::from(form.to_string()))?;
+    let app = checkout::router(replica.runtime.clone());
+    let (parts, body) = app.oneshot(request).await?.into_parts();
 
-    let (parts, body) = response.into_parts();
     let body = to_bytes(body, usize::MAX).await?;
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
     let note = match body.get("type").and_then(Value::as_str) {
@@ -102,25 +114,38 @@ async fn pay(shop: &Shop, customer: &str) -> Result<(), BoxError> {
     Ok(())
 }
 
-async fn compare_books(shop: &Shop, ledger: &SharedLedger) -> Result<(), BoxError> {
-    println!("\nThe books of the provider and of the shop:");
-    for (customer, _) in CUSTOMERS {
-        let paid = ledger.lock().await.paid_by(customer);
-        let goods: i64 = sqlx::query_scalar(
-            "SELECT coalesce(sum(total), 0) FROM orders WHERE customer = $1 AND charge_id IS NOT NULL",
-        )
+/// Only watches, until the customer has no open journal.
+async fn wait_for_worker(replica: &Replica, customer: &str) -> Result<(), BoxError> {
+    let filter = JournalFilter::new().subject(customer);
+    while !replica.runtime.journals(&filter).await?.journals.is_empty() {
+        sleep(POLL_INTERVAL).await;
+    }
+    let state: String = query_scalar("SELECT state FROM orders WHERE customer = $1")
         .bind(customer)
-        .fetch_one(&shop.pool)
+        .fetch_one(&replica.pool)
         .await?;
+    println!("  the worker has finished the order of {customer}: {state}");
+    Ok(())
+}
+
+async fn compare_books(replica: &Replica, ledger: &SharedLedger) -> Result<(), BoxError> {
+    println!("\nThe books of the provider and of the warehouse:");
+    let mut items: i64 = query_scalar("SELECT stock FROM products")
+        .fetch_one(&replica.pool)
+        .await?;
+    let ledger = ledger.lock().await;
+    for (customer, _) in CUSTOMERS {
+        let (paid, shipped) = (ledger.paid_by(customer), ledger.shipped_to(customer));
+        let goods = shipped * PRICE;
         println!("  {customer:<5} paid {paid}, and gets goods for {goods}");
         if paid != goods {
             return Err(format!("the books differ for {customer}").into());
         }
+        items += shipped;
     }
-    let open = shop.runtime.journals(&JournalFilter::new()).await?.journals;
-    if !open.is_empty() {
-        return Err(format!("{} journals are still open", open.len()).into());
+    if items != STOCK {
+        return Err(format!("{items} of {STOCK} items are in stock or shipped").into());
     }
-    println!("The books agree, and no journal is open.");
+    println!("The books agree, and no stock stays reserved.");
     Ok(())
 }

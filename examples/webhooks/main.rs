@@ -1,5 +1,4 @@
-//! The recipes of the guide as a service: three webhooks, a nightly job, a payment
-//! in steps, and a checkout.
+//! The recipes of the guide as a service: three webhooks, a nightly job, a payment and a checkout.
 //!
 //! These commands start it on port 3000, and it prints requests to try:
 //!
@@ -43,7 +42,7 @@ curl -i localhost:3000/stripe -H "Stripe-Signature: t=$time,v1=$(sign "$STRIPE_W
 push='{"repository":{"full_name":"a/b"}}'
 curl -i localhost:3000/github -H "X-Hub-Signature-256: sha256=$(sign "$GITHUB_WEBHOOK_SECRET" "$push")" -H 'X-GitHub-Delivery: 72d3162e' -H 'X-GitHub-Hook-ID: 1' -H 'X-GitHub-Event: push' -d "$push"
 curl -i localhost:3000/payments -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d 500
-curl -i localhost:3000/checkouts -H 'Authorization: Bearer a' -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d '{"items":[]}'
+curl -i localhost:3000/checkouts -H 'Authorization: Bearer demo' -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d '{"items":[]}'
 curl localhost:3000/nightly -X POST & curl localhost:3000/nightly -X POST
 "#;
 
@@ -76,7 +75,9 @@ fn webhooks() -> Result<Router, BoxError> {
 fn app(webhooks: Router) -> Result<Router, BoxError> {
     // Everybody who can reach the port is one caller. The records are in memory: a real service
     // needs a store that survives a restart.
-    let runtime = IdempotencyRuntime::in_memory(Caller::shared());
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .workflow::<payment::Payment>(())
+        .build()?;
     let nightly = async |Extension(runtime): Extension<IdempotencyRuntime>| {
         nightly::nightly_report(&runtime)
             .await

@@ -1,10 +1,24 @@
-//! A payment in three steps. If the process dies, a retry continues where it stopped.
+//! A payment as a workflow. After an error or a crash, the library continues it where it stopped.
+//! Register it with `builder.workflow::<Payment>(())`, on a store that survives a restart.
 
 use std::{io, time::Duration};
 
 use axum::{Json, http::StatusCode};
-use idempotent_runtime::{StepError, Steps, idempotent};
+use idempotent_runtime::{BoxError, KeyLifetime, Steps, Workflow, idempotent};
 use serde::{Deserialize, Serialize};
+
+/// How long the other services remember a key. Look this up in the documentation of each.
+const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+
+#[idempotent(workflow)]
+pub(crate) async fn pay(Json(amount): Json<u64>) -> Payment {
+    Payment { amount }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Payment {
+    amount: u64,
+}
 
 /// A declined card is an answer of the provider, not an error.
 #[derive(Serialize, Deserialize)]
@@ -13,30 +27,28 @@ enum Charge {
     Declined,
 }
 
-/// Each step sends its `key` to the other service. After a timeout or a crash the step runs again,
-/// and only this key prevents a second effect.
-///
-/// # Errors
-///
-/// A step has failed. The client retries with the same idempotency key.
-#[idempotent]
-pub(crate) async fn pay(
-    mut steps: Steps,
-    Json(amount): Json<u64>,
-) -> Result<StatusCode, StepError> {
-    let charged = steps
-        .call("charge", &amount, |key| charge(key, amount))
-        .await?;
-    let Charge::Paid(id) = charged else {
-        return Ok(StatusCode::PAYMENT_REQUIRED);
-    };
-    steps
-        .call("books", &id, |key| post("accounting", key, &id))
-        .await?;
-    steps
-        .call("receipt", &id, |key| post("mail", key, &id))
-        .await?;
-    Ok(StatusCode::OK)
+impl Workflow for Payment {
+    const NAME: &str = "payment";
+    type State = ();
+    type Response = StatusCode;
+
+    /// Each step sends its `key` to the other service. After a timeout or a crash the step runs
+    /// again, and only this key prevents a second effect.
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<StatusCode, BoxError> {
+        let charged = steps
+            .call("charge", &self.amount, KEYS, |key| charge(key, self.amount))
+            .await?;
+        let Charge::Paid(id) = charged else {
+            return Ok(StatusCode::PAYMENT_REQUIRED);
+        };
+        steps
+            .call("books", &id, KEYS, |key| post("accounting", key, &id))
+            .await?;
+        steps
+            .call("receipt", &id, KEYS, |key| post("mail", key, &id))
+            .await?;
+        Ok(StatusCode::OK)
+    }
 }
 
 /// Simulates a provider that declines large amounts.

@@ -202,7 +202,7 @@ async fn a_github_form_is_rejected_with_the_setting_to_change() {
 #[tokio::test]
 async fn the_payment_the_checkout_and_the_job_run_once() {
     let app = service(TOLERANCE);
-    for again in [false, true] {
+    for (again, token) in [(false, "Bearer demo"), (true, "Bearer refreshed")] {
         let request = Request::builder()
             .uri("/payments")
             .header("idempotency-key", "order-1");
@@ -211,7 +211,7 @@ async fn the_payment_the_checkout_and_the_job_run_once() {
         let request = Request::builder()
             .uri("/checkouts")
             .header("idempotency-key", "c");
-        let request = request.header("authorization", "Bearer agent");
+        let request = request.header("authorization", token);
         let (status, headers, _) = send(&app, request, r#"{"items":[1.0]}"#).await;
         assert_eq!(
             (status, headers.contains_key("idempotent-replayed")),

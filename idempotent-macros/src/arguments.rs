@@ -78,11 +78,6 @@ impl Argument {
         types::name(&self.declared.ty).is_some_and(|name| name.to_string().ends_with("Tx"))
     }
 
-    /// True if the name of the type is `Steps`.
-    pub(crate) fn is_steps(&self) -> bool {
-        types::name(&self.declared.ty).is_some_and(|name| name == "Steps")
-    }
-
     /// True if the type has the name of an extractor that reads the body.
     pub(crate) fn may_be_body(&self) -> bool {
         let ty = &self.declared.ty;
@@ -142,7 +137,8 @@ pub(crate) fn mark_tx(
     if found.is_empty() {
         // The user may have defined an alias, such as `type PgTx = Tx<Postgres>`.
         found.extend(others.into_iter().find(|argument| argument.may_be_tx()));
-        if options.tx.is_none() {
+        // Beside `workflow`, the option itself is the mistake.
+        if options.tx.is_none() && !options.is_workflow {
             errors.push(Error::new(
                 option,
                 "`transaction` needs an argument that is the transaction: add `mut tx: Tx<Postgres>` or `mut tx: Tx<Sqlite>`. \
@@ -160,21 +156,6 @@ pub(crate) fn mark_tx(
     for argument in found {
         argument.become_tx(errors);
     }
-}
-
-/// Returns an error if a handler with the option `transaction` has an argument of a type named
-/// `Steps`.
-pub(crate) fn find_steps_in_transaction(
-    options: &AttributeOptions,
-    arguments: &[Argument],
-) -> Option<Error> {
-    options.transaction?;
-    let steps = arguments.iter().find(|argument| argument.is_steps())?;
-    Some(Error::new_spanned(
-        &steps.declared.ty,
-        "`Steps` can't be used with the option `transaction`, because no transaction may stay open during a call to another service: \
-         remove the option and any `Tx` argument, and write to the database in `steps.transaction(..)`",
-    ))
 }
 
 fn is_lowercase(name: &Ident) -> bool {

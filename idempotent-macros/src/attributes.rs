@@ -21,11 +21,11 @@ const OUTER: [&str; 8] = [
 
 /// True if the attribute is put on the generated outer function. Unknown attributes stay on the
 /// user's own function, because they may read its arguments or rewrite its body.
-pub(crate) fn is_outer(attr: &Attribute, is_transactional: bool) -> bool {
+pub(crate) fn is_outer(attr: &Attribute, is_plain_handler: bool) -> bool {
     let path = path(attr);
-    // The inner function has a `Tx`, which `debug_handler` rejects because Axum cannot extract it.
+    // `debug_handler` would reject an inner function that takes a `Tx` or returns a workflow.
     OUTER.iter().any(|name| path.is_ident(name))
-        || (is_transactional && ends_with(&path, "debug_handler"))
+        || (!is_plain_handler && ends_with(&path, "debug_handler"))
 }
 
 /// True for `#[utoipa::path(..)]`. This attribute reads the signature that the user has written,

@@ -20,7 +20,8 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
     } = handler;
     let mut checks = TokenStream::new();
     for ty in types::responses(returned, types::has_verdict) {
-        if matches!(ty, Type::Path(_) | Type::Macro(_) | Type::Tuple(_))
+        if !options.is_workflow
+            && matches!(ty, Type::Path(_) | Type::Macro(_) | Type::Tuple(_))
             && !types::contains_impl(ty)
         {
             checks.extend(check(
@@ -32,13 +33,41 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
         }
     }
     if !handler.is_generic() && !types::contains_impl(returned) {
-        let at = Span::mixed_site().located_at(returned.span());
-        checks.extend(
-            quote_spanned!(at=> __idempotent_bounds::require_into_response::<#returned>();),
-        );
+        let place = returned.span();
+        if options.is_workflow {
+            let at = Span::mixed_site().located_at(place);
+            checks
+                .extend(quote_spanned!(at=> __idempotent_bounds::require_workflow::<#returned>();));
+        } else {
+            checks.extend([
+                check(
+                    returned,
+                    "__idempotent_workflow",
+                    "require_no_workflow",
+                    place,
+                ),
+                check(
+                    returned,
+                    "__idempotent_returned",
+                    "require_into_response",
+                    place,
+                ),
+            ]);
+        }
+    }
+    let types = arguments.iter().map(|argument| &argument.declared.ty);
+    for ty in types.filter(|ty| types::may_be_steps(ty)) {
+        checks.extend(check(
+            ty,
+            "__idempotent_steps",
+            "require_no_steps",
+            ty.span(),
+        ));
     }
     if !has_errors {
-        let require = if options.transaction.is_some() {
+        let require = if options.is_workflow {
+            "require_no_tx_in_workflow"
+        } else if options.transaction.is_some() {
             "require_one_tx"
         } else {
             "require_no_tx"
@@ -58,7 +87,7 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
             }
         }
     }
-    if let Some(place) = options.transaction {
+    if let Some(place) = options.transaction.filter(|_| !options.is_workflow) {
         let at = Span::mixed_site().located_at(place);
         let runtime = options.runtime_at(at);
         checks.extend(quote_spanned!(at=> #runtime::__private::database!();));
@@ -89,7 +118,7 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
         returned,
         ..
     } = handler;
-    if !matches!(returned, Type::ImplTrait(_)) {
+    if options.is_workflow || !matches!(returned, Type::ImplTrait(_)) {
         return body;
     }
     let body = function.block(body);
@@ -130,7 +159,7 @@ fn import(runtime: &Path) -> TokenStream {
     quote! {
         use #runtime::__private::handler_bounds::{
             self as __idempotent_bounds, CheckBody as _, CheckRedirect as _, CheckResponse as _,
-            CheckTx as _,
+            CheckSteps as _, CheckTx as _, CheckWorkflow as _,
         };
     }
 }

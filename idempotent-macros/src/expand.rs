@@ -16,6 +16,8 @@
 //! }
 //! ```
 //!
+//! With the option `workflow`, `WorkflowFuture` takes the place of `HandlerFuture`.
+//!
 //! With a transaction, the last line is different. Axum extracts the arguments before the
 //! transaction begins, so the outer function takes a `PendingTx`. The inner function is called in a
 //! future that runs after the `BEGIN`.
@@ -32,7 +34,7 @@
 //! `#[allow]`, because a crate with `#![forbid(..)]` could not compile it. Most tokens have spans
 //! in the user's code, because the compiler shows errors and lints there.
 
-use proc_macro2::{Punct, Spacing, Span, TokenStream, TokenTree};
+use proc_macro2::{Ident, Punct, Spacing, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::{
     Error, FnArg, GenericParam, Result, Signature, Token, Visibility, ext::IdentExt,
@@ -115,11 +117,10 @@ fn outer_function(handler: &Handler, has_errors: bool) -> TokenStream {
         arguments,
         ..
     } = handler;
-    let is_transactional = handler.is_transactional();
     let (outer_attrs, inner_attrs): (Vec<_>, Vec<_>) = function
         .attrs
         .iter()
-        .partition(|attr| attributes::is_outer(attr, is_transactional));
+        .partition(|attr| attributes::is_outer(attr, handler.is_plain()));
     let outer_signature = outer_signature(handler);
     let inner_signature = inner_signature(handler);
 
@@ -218,7 +219,8 @@ fn outer_signature(handler: &Handler) -> TokenStream {
         let marker = format_ident!("{marker}", span = at);
         quote_spanned!(at=> , #runtime::openapi::#marker)
     });
-    let output = quote_spanned!(at=> -> #runtime::handler::HandlerFuture<#future #marker);
+    let wrapper = Ident::new(handler.future_name(), at);
+    let output = quote_spanned!(at=> -> #runtime::handler::#wrapper<#future #marker);
     quote!(#vis #fn_token #ident #generics #inputs #output #closing #bounds)
 }
 
@@ -259,8 +261,7 @@ fn inner_value(sig: &Signature) -> TokenStream {
     }
 }
 
-/// Generates the call of `HandlerFuture::new` or `HandlerFuture::transactional`, which runs the
-/// handler or replays its response.
+/// Generates the future of the outer function, which runs the handler or replays its response.
 fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     let Handler {
         options,
@@ -294,11 +295,6 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
     };
     let values = subject::expand(options, arguments);
     let (last, _) = handler.last_argument();
-    if !handler.is_transactional() {
-        return quote! {
-            #runtime::handler::HandlerFuture::new(#run_options, #last, |#last, __idempotent_is_keyed| (#values, #future))
-        };
-    }
     let run_in = format_ident!("__idempotent_run_in");
     let txs = arguments.iter().filter(|argument| argument.is_tx).map(
         |Argument { declared, name, .. }| {
@@ -306,10 +302,18 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
             quote_spanned!(at=> let (#name, #run_in) = #name.split();)
         },
     );
+    // A workflow with a `Tx` is reported as a mistake. Its code still compiles, so that the router
+    // gets no error.
+    let (constructor, parts) = if handler.is_transactional() && !options.is_workflow {
+        (quote!(transactional), quote!((#values, #run_in, #future)))
+    } else {
+        (quote!(new), quote!((#values, #future)))
+    };
+    let wrapper = format_ident!("{}", handler.future_name());
     quote! {
-        #runtime::handler::HandlerFuture::transactional(#run_options, #last, |#last, __idempotent_is_keyed| {
+        #runtime::handler::#wrapper::#constructor(#run_options, #last, |#last, __idempotent_is_keyed| {
             #(#txs)*
-            (#values, #run_in, #future)
+            #parts
         })
     }
 }
@@ -356,6 +360,7 @@ mod tests {
                 "transaction, subject = b",
                 "async fn f(b: B, mut tx: Tx<A>, _: String) -> impl C {}",
             ),
+            ("workflow", "async fn f(_: Steps, b: B) -> Result<C, D> {}"),
             (
                 "transaction",
                 "async fn f(_: Json<A>, _: AuditTx, _tx: Tx<B>) -> C {}",

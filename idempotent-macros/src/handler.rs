@@ -53,7 +53,6 @@ impl Handler {
         let mistakes = broken_rules(&function)
             .into_iter()
             .chain(borrows)
-            .chain(arguments::find_steps_in_transaction(&options, &arguments))
             .chain(types::never_replayable(&returned));
         all_of(mistakes)?;
         arguments::mark_tx(&options, &mut arguments, errors);
@@ -73,6 +72,21 @@ impl Handler {
 
     pub(crate) fn is_transactional(&self) -> bool {
         self.arguments.iter().any(|argument| argument.is_tx)
+    }
+
+    /// False if Axum could not call the function as the user wrote it, because it takes a `Tx` or
+    /// returns a workflow.
+    pub(crate) fn is_plain(&self) -> bool {
+        !self.is_transactional() && !self.options.is_workflow
+    }
+
+    /// The type that the outer function returns.
+    pub(crate) fn future_name(&self) -> &'static str {
+        if self.options.is_workflow {
+            "WorkflowFuture"
+        } else {
+            "HandlerFuture"
+        }
     }
 
     /// True if the types of the arguments are known only where the handler is used. Then some

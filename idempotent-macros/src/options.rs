@@ -12,9 +12,10 @@ use syn::{
 };
 
 /// Each option, and an example of it for the error messages.
-const OPTIONS: [(&str, &str); 16] = [
+const OPTIONS: [(&str, &str); 17] = [
     ("required", "required"),
     ("transaction", "transaction = tx"),
+    ("workflow", "workflow"),
     ("subject", "subject = user.id"),
     ("shared_scope", "shared_scope"),
     ("key", "key = event.id"),
@@ -38,7 +39,9 @@ pub(crate) struct AttributeOptions {
     pub(crate) transaction: Option<Span>,
     /// The name of the argument that is the transaction: `tx` in `transaction = tx`.
     pub(crate) tx: Option<Ident>,
-    /// True if the attribute has the option `required`.
+    /// True if the attribute has the option `workflow`.
+    pub(crate) is_workflow: bool,
+    /// True if the attribute has the option `required` or `workflow`.
     pub(crate) is_required: bool,
     /// False if the attribute has the option `openapi = false`.
     pub(crate) has_openapi: bool,
@@ -76,7 +79,8 @@ impl AttributeOptions {
             runtime: runtime.map_or_else(find_runtime, Ok)?,
             transaction: find("transaction").map(Spanned::span),
             tx: None,
-            is_required: find("required").is_some(),
+            is_workflow: find("workflow").is_some(),
+            is_required: find("required").or_else(|| find("workflow")).is_some(),
             has_openapi: true,
             expressions: Vec::new(),
             fields: Vec::new(),
@@ -153,6 +157,7 @@ impl AttributeOptions {
         let NestedMeta::Meta(meta) = item else {
             return error(item, format!("`{name}` needs a value, {}", example(&name)));
         };
+        self.reject_beside_workflow(meta)?;
         match &*name {
             "crate" => drop(value::<Path>(meta, "a path")?),
             "openapi" => self.has_openapi = value::<LitBool>(meta, "`true` or `false`")?.value,
@@ -168,6 +173,7 @@ impl AttributeOptions {
                 self.expressions
                     .extend(expression.into_iter().map(|value| (name.clone(), value)));
             }
+            "workflow" => require_no_value(meta)?,
             "transaction" if matches!(meta, Meta::Path(_)) => {}
             "transaction" => self.tx = Some(value(meta, "the name of an argument")?),
             _ => {
@@ -183,15 +189,7 @@ impl AttributeOptions {
     fn field(&self, name: &str, meta: &Meta) -> Result<TokenStream> {
         let runtime = &self.runtime;
         let value = match name {
-            "required" | "shared_scope" => {
-                return match meta {
-                    Meta::Path(_) => Ok(quote!(true)),
-                    _ => error(
-                        meta,
-                        format!("`{name}` takes no value: write only `{name}`"),
-                    ),
-                };
-            }
+            "required" | "shared_scope" => return require_no_value(meta).map(|()| quote!(true)),
             "ignore" => return json_pointers(meta),
             "on_lost_run" => {
                 let why = "a transaction needs no `on_lost_run`, because a crash rolls it back";
@@ -206,6 +204,12 @@ impl AttributeOptions {
                 if choice == "Open" {
                     let why = "a handler in a transaction can't run without the store";
                     self.reject_in_transaction(meta, why)?;
+                    if self.is_workflow {
+                        return error(
+                            meta,
+                            "a workflow can't run without its journal in the store: remove `on_store_failure`",
+                        );
+                    }
                 }
                 quote!(#runtime::OnStoreFailure::#choice)
             }
@@ -231,6 +235,21 @@ impl AttributeOptions {
         Ok(quote!(::core::option::Option::Some(#value)))
     }
 
+    fn reject_beside_workflow(&self, option: &Meta) -> Result<()> {
+        let name = path_to_string(option.path());
+        let why = match &*name {
+            _ if !self.is_workflow => return Ok(()),
+            "transaction" => {
+                "no transaction may stay open during a call to another service, so a workflow writes in `steps.transaction(..)`"
+            }
+            "verdict" => "the response of a workflow is stored whatever its status",
+            "on_lost_run" => "a workflow continues by itself after a crash",
+            "retention" => "the response of a workflow is always kept for a week",
+            _ => return Ok(()),
+        };
+        error(option, format!("{why}: remove `{name}` or `workflow`"))
+    }
+
     fn reject_in_transaction(&self, option: &Meta, why: &str) -> Result<()> {
         let name = path_to_string(option.path());
         match self.transaction {
@@ -242,6 +261,17 @@ impl AttributeOptions {
 
 fn error<T>(place: &impl Spanned, message: impl Display) -> Result<T> {
     Err(Error::new(place.span(), message))
+}
+
+fn require_no_value(option: &Meta) -> Result<()> {
+    let name = path_to_string(option.path());
+    match option {
+        Meta::Path(_) => Ok(()),
+        _ => error(
+            option,
+            format!("`{name}` takes no value: write only `{name}`"),
+        ),
+    }
 }
 
 fn option_name(item: &NestedMeta) -> Option<String> {
@@ -433,6 +463,23 @@ mod tests {
     #[test]
     fn a_shared_scope_has_no_subject() {
         assert_eq!(parse("shared_scope, subject = user.id").1, 1);
+    }
+
+    #[test]
+    fn a_workflow_rejects_only_the_options_that_it_cannot_follow() {
+        for (name, example) in OPTIONS {
+            let key = if name == "compare" { "key = id, " } else { "" };
+            let is_rejected = [
+                "workflow",
+                "transaction",
+                "verdict",
+                "on_lost_run",
+                "retention",
+            ]
+            .contains(&name);
+            let (_, errors) = parse(&format!("{example}, {key}workflow"));
+            assert_eq!(errors, usize::from(is_rejected), "{name}");
+        }
     }
 
     #[test]

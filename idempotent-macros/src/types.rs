@@ -23,6 +23,11 @@ pub(crate) fn name(ty: &Type) -> Option<&Ident> {
     }
 }
 
+/// True if the type has the name of the runtime's `Steps`. It may also be a type of the user.
+pub(crate) fn may_be_steps(ty: &Type) -> bool {
+    name(ty).is_some_and(|name| name == "Steps") && !contains_impl(ty)
+}
+
 /// True if the type contains `impl Trait`. Generated code cannot repeat such a type, because each
 /// `impl Trait` is a different type.
 pub(crate) fn contains_impl(ty: &Type) -> bool {
@@ -86,6 +91,16 @@ pub(crate) fn never_replayable(returned: &Type) -> Option<Error> {
 /// Returns an error if an argument of this type borrows from the request. The handler may run
 /// longer than the request, because it also finishes if the client disconnects.
 pub(crate) fn find_borrow(ty: &Type, generics: &Generics) -> Option<Error> {
+    if let Type::Reference(reference) = ty
+        && reference.mutability.is_some()
+        && may_be_steps(&reference.elem)
+    {
+        return Some(Error::new_spanned(
+            ty,
+            "a handler can't take `Steps`: move the steps into `Workflow::run`, \
+             and return the workflow from a handler with `#[idempotent(workflow)]`",
+        ));
+    }
     let mut search = BorrowSearch {
         generics,
         found: None,

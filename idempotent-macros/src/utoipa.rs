@@ -15,7 +15,7 @@ use syn::{
     token::Paren,
 };
 
-use crate::{arguments::Argument, function::Function, options::AttributeOptions};
+use crate::{function::Function, options::AttributeOptions};
 
 const GUARDED_METHODS: [&str; 4] = ["post", "put", "patch", "delete"];
 /// These methods are guarded only with the option `key`.
@@ -66,8 +66,7 @@ pub(crate) fn extend(
             .iter()
             .any(|parameter| matches!(parameter, Parameter::KeyHeader))
     {
-        let has_steps = Argument::all(&function.sig).iter().any(Argument::is_steps);
-        let required = if options.is_required || has_steps {
+        let required = if options.is_required {
             quote!(True)
         } else {
             quote!(False)

@@ -50,6 +50,24 @@ groups:
           summary: A request may have taken effect, and waits for a decision.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyoutcomeunknown
 
+      - alert: IdempotencyWorkflowParked
+        expr: max by (job) (idempotency_journals_parked) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: A workflow is parked or paused, and does not end without an operator.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowparked
+
+      - alert: IdempotencyWorkerLagging
+        expr: max by (job, workflow) (idempotency_worker_lag) > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: No worker has continued a workflow that has been due for five minutes.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkerlagging
+
       - alert: IdempotencyJournalStuck
         expr: max by (job) (idempotency_oldest_journal_age) > 3600
         for: 5m

@@ -109,6 +109,56 @@ tests:
         eval_time: 60m
         exp_samples: []
 
+  - name: IdempotencyWorkflowParked
+    interval: 1m
+    input_series:
+      - series: idempotency_journals_parked{job="parked", instance="a"}
+        values: 0x9 1x20 0x10
+      - series: idempotency_journals_parked{job="parked", instance="b"}
+        values: 0x9 1x20 0x10
+      - series: idempotency_journals_parked{job="none", instance="a"}
+        values: 0x40
+      - series: idempotency_journals_parked{job="short-pause", instance="a"}
+        values: 0x13 1x8 0x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowParked", alertstate="firing"})
+        eval_time: 19m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowParked", alertstate="firing"})
+        eval_time: 21m
+        exp_samples:
+          - { labels: '{job="parked"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowParked", alertstate="firing"})
+        eval_time: 35m
+        exp_samples: []
+
+  - name: IdempotencyWorkerLagging
+    interval: 1m
+    input_series:
+      - series: idempotency_worker_lag{job="no-worker", instance="a", workflow="checkout"}
+        values: 0x9 301+60x20 0x10
+      - series: idempotency_worker_lag{job="no-worker", instance="b", workflow="checkout"}
+        values: 0x9 301+60x20 0x10
+      - series: idempotency_worker_lag{job="no-worker", instance="a", workflow="payout"}
+        values: 0x40
+      - series: idempotency_worker_lag{job="below-limit", instance="a", workflow="checkout"}
+        values: 299x40
+      - series: idempotency_worker_lag{job="below-limit", instance="b", workflow="checkout"}
+        values: 299x40
+      - series: idempotency_worker_lag{job="short-peak", instance="a", workflow="checkout"}
+        values: 0x13 301x3 0x30
+    promql_expr_test:
+      - expr: count by (job, workflow) (ALERTS{alertname="IdempotencyWorkerLagging", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (job, workflow) (ALERTS{alertname="IdempotencyWorkerLagging", alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{job="no-worker", workflow="checkout"}', value: 1 }
+      - expr: count by (job, workflow) (ALERTS{alertname="IdempotencyWorkerLagging", alertstate="firing"})
+        eval_time: 35m
+        exp_samples: []
+
   - name: IdempotencyJournalStuck
     interval: 1m
     input_series:

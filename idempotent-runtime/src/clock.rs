@@ -1,9 +1,9 @@
 //! The current time, backoff and timeouts.
 
-#[cfg(any(feature = "redis", feature = "_sql"))]
-use std::hash::{BuildHasher as _, Hasher as _, RandomState};
-use std::time::Duration;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    hash::{BuildHasher as _, Hasher as _, RandomState},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use tokio::time;
 pub(crate) use tokio::time::Instant;
@@ -102,7 +102,6 @@ pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut future: F) ->
 
 /// Exponential backoff with jitter: up to `min` after the first failure, then twice as long after
 /// each further failure in a row, and at most `max`.
-#[cfg(feature = "_sql")]
 pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
     let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
     jittered(min.saturating_mul(factor).min(max))
@@ -110,7 +109,6 @@ pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
 
 /// A random time between half of `delay` and `delay`. Otherwise clients that failed at the same
 /// moment would all try again at the same moment.
-#[cfg(any(feature = "redis", feature = "_sql"))]
 pub(crate) fn jittered(delay: Duration) -> Duration {
     // Each `RandomState` has different random keys. So the hash of an empty input is a random
     // number.

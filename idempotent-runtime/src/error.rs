@@ -1,6 +1,7 @@
 //! The errors of this library and of stores.
 
 use std::{
+    any::Any,
     borrow::Cow,
     error::Error as StdError,
     fmt, io,
@@ -71,6 +72,12 @@ impl From<StoreError> for Error {
             format!("the idempotency store cannot be used: {error}"),
         )
     }
+}
+
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let message = literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    message.unwrap_or("a panic without a message")
 }
 
 /// Why a [`Store`](crate::store::Store) could not execute a command.

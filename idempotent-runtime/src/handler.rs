@@ -2,4 +2,4 @@
 //!
 //! You need them only to declare a handler in a trait, or to call one directly.
 
-pub use crate::http::{HandlerFuture, HandlerResponse, Idempotent};
+pub use crate::http::{HandlerFuture, HandlerResponse, Idempotent, WorkflowFuture};

@@ -88,10 +88,14 @@
 //!   so that the request recognizes its own entries.
 //! - **Fingerprint**: a digest of the **payload**: path, query and body. The same key with a
 //!   different payload is rejected.
-//! - **Step**: a part of a handler, such as a call to a payment provider. A retry gets its stored
-//!   result, and the step does not run again. A step without a result is **in doubt**.
-//! - **Journal**: the entry that records the steps of a request. It is open until the request has a
-//!   final response, and does not expire before.
+//! - **Workflow**: work that a handler returns, and that the library finishes, with or without the
+//!   client. Each run of a workflow is an **attempt**.
+//! - **Step**: a part of a workflow, such as a call to a payment provider. Later attempts get its
+//!   stored result, and the step does not run again. A call without a result is **in doubt**.
+//! - **Journal**: the entry that records the input and the steps of a workflow. It is open until
+//!   the workflow has a final response, and does not expire before.
+//! - **Worker**: the task in each replica that continues open journals. It does not run a
+//!   **parked** journal, which waits for an operator.
 //! - **Unknown outcome**: a request or a step may or may not have taken effect, for example after a
 //!   timeout of a payment provider. Retries are rejected until an operator decides.
 //! - **Fail open**: while the store is down, the handler runs without a claim, so a duplicate may
@@ -111,12 +115,12 @@
 //! | add the library to a service that already runs | [`guide::existing_service`] |
 //! | identify callers | [`Caller`], [`Subject`] |
 //! | read the key in a handler | [`IdempotencyContext`] |
-//! | charge a card, or call another service | [`Steps`], [`guide::steps`] |
+//! | charge a card, or do other work that must finish | [`guide::workflows`], [`Workflow`] |
 //! | handle webhooks or jobs once | [`guide::recipes`], [`IdempotencyRuntime::once`] |
 //! | protect a route without a handler of your own | [`IdempotencyLayer`], [`guide::layers`] |
 //! | show the key and the errors in an OpenAPI document | [`guide::openapi`] |
 //! | follow an API standard, such as ACP or UCP | [`Protocol`](protocol::Protocol) |
-//! | list unfinished requests, and decide them | [`guide::admin`], the module [`operator`] |
+//! | list unfinished requests, and pause, cancel or decide them | [`guide::admin`], the module [`operator`] |
 //! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
 //! | write to a database exactly once, even if the process crashes | [`guide::transactions`], `Tx` |
 //! | publish events, and handle messages once | [`guide::messages`], the module `messages` |
@@ -143,7 +147,7 @@
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators |
-//! | `testing` | the module `testing`: a crash test for handlers, the contract suite for stores, and a store that fails on demand |
+//! | `testing` | the module `testing`: a crash test for workflows, the contract suite for stores, and a store that fails on demand |
 //! | `opentelemetry` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
 //! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
 //! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
@@ -177,8 +181,8 @@ pub mod handler;
 pub mod service;
 mod http;
 pub mod openapi;
-pub mod steps;
 mod runtime;
+pub mod workflow;
 pub mod once;
 
 #[cfg(feature = "_sql")]
@@ -193,6 +197,7 @@ pub mod transaction;
 
 pub mod store;
 pub mod lock;
+mod body;
 mod spans;
 mod caller;
 mod record;
@@ -210,6 +215,10 @@ pub use idempotent_macros::{idempotent, non_idempotent};
 /// traits of this crate.
 #[doc(no_inline)]
 pub use async_trait::async_trait;
+
+/// Any error. A [`Workflow`] returns it.
+#[doc(no_inline)]
+pub use axum::BoxError;
 
 /// The Redis client of this crate. [`RedisStore::from_connection`] needs a connection of exactly
 /// this version.
@@ -238,8 +247,8 @@ pub use self::{
     idempotency_key::IdempotencyKey,
     runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
     settings::{OnLostRun, OnStoreFailure, Settings},
-    steps::{StepError, Steps},
     store::MemoryStore,
+    workflow::{KeyLifetime, StepError, Steps, Workflow},
 };
 
 /// Only for the code that the attributes generate. Every release may change these items.

@@ -77,6 +77,19 @@ pub(crate) fn describe() {
         "Open journals with a step that has no result"
     );
     describe_gauge!(
+        "idempotency.journals_parked",
+        "Workflows that are parked or paused, and wait for an operator"
+    );
+    describe_gauge!(
+        "idempotency.worker_lag",
+        Unit::Seconds,
+        "How long the oldest due journal of a workflow has waited for a worker"
+    );
+    describe_counter!(
+        "idempotency.workflow_attempts",
+        "Attempts of workflows: `outcome` says how they have ended"
+    );
+    describe_gauge!(
         "idempotency.oldest_journal_age",
         Unit::Seconds,
         "Age of the oldest open journal"
@@ -251,10 +264,27 @@ pub(crate) fn stored_bytes(bytes: usize) {
     clippy::cast_precision_loss,
     reason = "a gauge is an f64, which is exact up to 2^53"
 )]
-pub(crate) fn journals(open: usize, in_doubt: usize, oldest_age: Duration) {
+pub(crate) fn journals(open: usize, in_doubt: usize, parked: usize, oldest_age: Duration) {
     gauge!("idempotency.journals_open").set(open as f64);
     gauge!("idempotency.journals_in_doubt").set(in_doubt as f64);
+    gauge!("idempotency.journals_parked").set(parked as f64);
     gauge!("idempotency.oldest_journal_age").set(oldest_age);
+}
+
+/// Registers the counters of a workflow with the value 0, so that an alert also notices the first
+/// failure.
+pub(crate) fn begin_workflow(workflow: &'static str) {
+    for outcome in ["finished", "failed", "panicked", "interrupted"] {
+        drop(workflow_attempts(workflow, outcome));
+    }
+}
+
+pub(crate) fn workflow_attempts(workflow: &'static str, outcome: &'static str) -> Counter {
+    counter!("idempotency.workflow_attempts", "workflow" => workflow, "outcome" => outcome)
+}
+
+pub(crate) fn worker_lag(workflow: &'static str, lag: Duration) {
+    gauge!("idempotency.worker_lag", "workflow" => workflow).set(lag);
 }
 
 pub(crate) fn effective_retention(age: Duration) {

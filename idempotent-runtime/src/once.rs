@@ -9,7 +9,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     clock::FOREVER,
-    engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, admit},
+    engine::{Admission, Detached, Engine, HandlerKind, Lease, Policy, Rejection, Request, admit},
     fingerprint::{Comparison, Fingerprint},
     settings::OnLostRun,
     storage_key::{Part, Scope, StorageKey},
@@ -81,7 +81,14 @@ where
     fn into_future(self) -> Self::IntoFuture {
         let key = self.key.digest(None);
         let fingerprint = Fingerprint::of(&[], None, &[], &[], Comparison::Literal);
-        let request = Request::new(self.engine, key, self.key, fingerprint, self.policy, None);
+        let request = Request::new(
+            self.engine,
+            key,
+            self.key,
+            fingerprint,
+            self.policy,
+            HandlerKind::Plain,
+        );
         Box::pin(async move {
             if request.policy.on_lost_run == OnLostRun::Unknown && !request.engine.has_journals() {
                 tracing::error!(%key, "`OnLostRun::Unknown` needs a store with journals, so the work did not run: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`");

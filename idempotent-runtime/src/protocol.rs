@@ -2,15 +2,23 @@
 
 use std::time::Duration;
 
-use axum::http::{HeaderName, StatusCode};
-
+use axum::http::{HeaderMap, HeaderName, StatusCode};
 use serde::Serialize;
+
+use crate::settings::Settings;
 
 const DAY: Duration = Duration::from_hours(24);
 
 /// Marks a response that is not final, whatever its status. The client must keep the
 /// key.
 pub(crate) const UNFINISHED_HEADER: HeaderName = HeaderName::from_static("x-idempotent-unfinished");
+
+/// A handler may return a response of another service with the headers of this library. They say
+/// nothing about this request.
+pub(crate) fn remove_own_headers(headers: &mut HeaderMap, settings: &Settings) {
+    headers.remove(&settings.replay_header);
+    headers.remove(UNFINISHED_HEADER);
+}
 
 /// The rules of an API standard for idempotency keys. The default is the IETF draft
 /// `draft-ietf-httpapi-idempotency-key-header-07`. This example follows the [Universal Commerce
@@ -169,6 +177,9 @@ pub struct ProblemDetails {
     /// large. A retry then gets this problem instead of the first response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original_status: Option<u16>,
+    /// The [reference](crate::Steps::reference) of an unfinished workflow, such as an order number.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reference: Option<String>,
 }
 
 /// What a client should do after a rejection: the field `retry` of [`ProblemDetails`].

@@ -23,9 +23,10 @@ pub struct Record {
     pub outcome: RecordedOutcome,
     /// When the request has ended, in seconds since the Unix epoch.
     pub completed_at_secs: u64,
-    /// True if this record has closed a journal. A store must not evict it, because a new request
-    /// could then reuse the provider keys of that journal.
-    pub closes_journal: bool,
+    /// The label and the steps of the journal that this record has closed, as JSON. A store does
+    /// not interpret them. It must not evict such a record, because a new request could then reuse
+    /// the provider keys of that journal.
+    pub journal: Option<String>,
 }
 
 /// How a request has ended.
@@ -82,7 +83,7 @@ impl Record {
             fingerprint,
             outcome: RecordedOutcome::Unknown,
             completed_at_secs: 0,
-            closes_journal: false,
+            journal: None,
         }
     }
 
@@ -116,13 +117,15 @@ impl Record {
         UNIX_EPOCH + Duration::from_secs(self.completed_at_secs)
     }
 
-    /// The length of the headers and the body.
+    /// The length of the headers, the body and the closed journal.
     pub(crate) fn response_bytes(&self) -> usize {
         let headers = self
             .headers()
             .iter()
             .map(|(name, value)| name.as_str().len() + value.len());
-        headers.sum::<usize>() + self.body().map_or(0, Bytes::len)
+        headers.sum::<usize>()
+            + self.body().map_or(0, Bytes::len)
+            + self.journal.as_ref().map_or(0, String::len)
     }
 
     /// Returns a smaller record, for a response that there is no room for. It has only the status

@@ -11,6 +11,7 @@ use std::{
 
 use axum::http::{Extensions, HeaderName, response::Parts};
 use once_cell::sync::OnceCell;
+use tokio::runtime::Handle;
 
 #[cfg(feature = "_sql")]
 use crate::store::{SqlDatabase, SqlStore};
@@ -23,6 +24,7 @@ use crate::{
     protocol::Protocol,
     settings::Settings,
     store::{MemoryStore, Store},
+    workflow::{Registry, Workflow},
 };
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
@@ -47,8 +49,7 @@ static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
 /// ```
 ///
 /// The verdict of the response comes first, then the option `verdict` of the handler or the layer,
-/// then [`RuntimeBuilder::verdict`]. No verdict closes a journal with unfinished steps, or keeps a
-/// journal open after [`Steps::finish`](crate::Steps::finish).
+/// then [`RuntimeBuilder::verdict`]. The response of a [`Workflow`] is stored whatever they say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
@@ -101,6 +102,13 @@ pub(crate) struct Runtime {
     pub(crate) protocol: Protocol,
     verdict: Option<Box<VerdictFn>>,
     pub(crate) engine: Arc<Engine>,
+    pub(crate) workflows: Arc<Registry>,
+}
+
+impl Drop for Runtime {
+    fn drop(&mut self) {
+        self.workflows.stop_worker();
+    }
 }
 
 impl IdempotencyRuntime {
@@ -112,6 +120,7 @@ impl IdempotencyRuntime {
             settings: Settings::default(),
             store: None,
             transactions: Vec::new(),
+            workflows: Registry::default(),
             verdict: None,
             scope_headers: Vec::new(),
             problem_base: None,
@@ -208,6 +217,9 @@ impl IdempotencyRuntime {
     /// store has accepted their results. Call this at shutdown, after the server has stopped
     /// accepting requests.
     ///
+    /// This also stops the worker for good. Each of its attempts stores the result of its running
+    /// step, and leaves the rest to another replica or to the next start.
+    ///
     /// # Errors
     ///
     /// [`ErrorKind::StillRunning`] if this takes longer than `timeout`. The message says how many
@@ -224,6 +236,7 @@ impl IdempotencyRuntime {
     /// # }
     /// ```
     pub async fn drain(&self, timeout: Duration) -> Result<(), Error> {
+        self.inner.workflows.stop_worker();
         self.inner.engine.drain(timeout).await.map_err(|running| {
             Error::new(
                 ErrorKind::StillRunning,
@@ -296,6 +309,7 @@ pub struct RuntimeBuilder {
     settings: Settings,
     store: Option<Arc<dyn Store>>,
     transactions: Vec<Arc<dyn Store>>,
+    workflows: Registry,
     verdict: Option<Box<VerdictFn>>,
     scope_headers: Vec<String>,
     problem_base: Option<String>,
@@ -340,6 +354,16 @@ impl RuntimeBuilder {
     #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
     pub fn transactions<DB: SqlDatabase>(mut self, store: SqlStore<DB>) -> Self {
         self.transactions.push(Arc::new(store));
+        self
+    }
+
+    /// Registers a [`Workflow`], with the state that its attempts get. Every replica registers all
+    /// workflows whose journals may be open. The [store](Self::store) must have journals.
+    ///
+    /// [`build`](Self::build) starts the worker, which continues unfinished workflows until the
+    /// runtime is [drained](IdempotencyRuntime::drain) or dropped. So create your tables first.
+    pub fn workflow<W: Workflow>(mut self, state: W::State) -> Self {
+        self.workflows.add::<W>(Arc::new(state));
         self
     }
 
@@ -398,10 +422,12 @@ impl RuntimeBuilder {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Configuration`] if values are out of range. The message names all of them.
+    /// [`ErrorKind::Configuration`] if values are out of range, or if a workflow cannot run. The
+    /// message names all mistakes.
     pub fn build(self) -> Result<IdempotencyRuntime, Error> {
         let mut problems = self.settings.problems();
         problems.extend(self.caller.problems());
+        problems.extend(self.workflow_problems());
         for name in &self.scope_headers {
             if HeaderName::from_bytes(name.as_bytes()).is_err() {
                 problems.push(format!(
@@ -443,6 +469,27 @@ impl RuntimeBuilder {
         ))
     }
 
+    fn workflow_problems(&self) -> Vec<String> {
+        let mut problems = self.workflows.problems();
+        if self.workflows.is_empty() {
+            return problems;
+        }
+        if self
+            .store
+            .as_ref()
+            .is_some_and(|store| store.journals().is_none())
+        {
+            problems.push("a workflow needs a store with journals: use `PostgresStore`, `SqliteStore` or `RedisStore`".to_owned());
+        }
+        if self.settings.worker && Handle::try_current().is_err() {
+            problems.push(
+                "the worker of the workflows needs a Tokio runtime: call `build` inside of one"
+                    .to_owned(),
+            );
+        }
+        problems
+    }
+
     /// Builds the runtime without checking the values.
     fn assemble(mut self) -> IdempotencyRuntime {
         if let Some(header) = &self.protocol.replay_header {
@@ -451,12 +498,19 @@ impl RuntimeBuilder {
         let store = self.store.unwrap_or_else(|| Arc::new(MemoryStore::new()));
         if store.is_in_process() {
             warn_of_process_local();
+            if !self.workflows.is_empty() {
+                tracing::warn!(
+                    "workflows are kept in the memory of this process, so a restart loses the unfinished ones: outside of tests, use `PostgresStore`, `SqliteStore` or `RedisStore`"
+                );
+            }
         } else {
             self.settings.warn_of_short_timeout(store.timeout());
             self.settings.warn_of_short_leases(store.timeout());
         }
         metrics::describe();
         let engine = Engine::new(store, self.transactions, &self.settings);
+        let workflows = Arc::new(self.workflows);
+        workflows.start_worker(&engine);
         let scope_headers = self
             .scope_headers
             .iter()
@@ -471,6 +525,7 @@ impl RuntimeBuilder {
                 protocol: self.protocol,
                 verdict: self.verdict,
                 engine,
+                workflows,
                 settings: self.settings,
             }),
         }

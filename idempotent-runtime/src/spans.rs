@@ -28,6 +28,19 @@ impl OutcomeSpan {
         ))
     }
 
+    /// An attempt of the worker, which belongs to no request.
+    pub(crate) fn workflow(id: &StorageKey, name: &str) -> Self {
+        Self::new(info_span!(
+            parent: None,
+            "idempotency.workflow",
+            idempotency.id = %id,
+            idempotency.workflow = name,
+            idempotency.outcome = Empty,
+            idempotency.reason = Empty,
+            otel.status_code = Empty,
+        ))
+    }
+
     pub(crate) fn step(request: &Span, name: &str) -> Self {
         Self::new(info_span!(
             parent: request,

@@ -11,6 +11,7 @@ mod both;
 pub mod each_store;
 pub mod example;
 pub mod service;
+pub mod payments;
 pub mod work;
 pub mod replay;
 pub mod http;

@@ -34,6 +34,9 @@ pub struct Proxy {
     thread: Option<JoinHandle<()>>,
 }
 
+/// `sqlx` pings PostgreSQL with a single `Sync` message.
+const POOL_PING: &[u8] = b"S\0\0\0\x04";
+
 /// What happens to a connection whose reply was lost. It never carries another reply, because a
 /// network does not lose the middle of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -201,7 +204,7 @@ impl Proxy {
     }
 
     /// How often a client has sent something after a reply of the server. Commands that are sent
-    /// together count once.
+    /// together count once. The pings of a `sqlx` pool do not count.
     #[must_use]
     pub fn round_trips(&self) -> usize {
         self.round_trips.load(Relaxed)
@@ -378,7 +381,8 @@ impl Connection {
             self.stall_after(request);
             if dialogue.borrow().server_was_last {
                 dialogue.send_modify(|dialogue| dialogue.server_was_last = false);
-                self.round_trips.fetch_add(1, Relaxed);
+                self.round_trips
+                    .fetch_add(usize::from(request != POOL_PING), Relaxed);
             }
             if server.write_all(request).await.is_err() {
                 break;

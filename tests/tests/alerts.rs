@@ -5,16 +5,15 @@
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
-use idempotent_runtime::messages::{
-    Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, Outbox, Relay,
+use idempotent_runtime::{
+    BoxError, Caller, IdempotencyRuntime, MemoryStore, Settings, Steps, Workflow,
+    messages::{
+        Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, Outbox, Relay,
+    },
 };
-use idempotent_tests::{
-    example::workspace,
-    http::{InMemory, until},
-    sqlite::SqliteFile,
-};
+use idempotent_tests::{example::workspace, http::until, sqlite::SqliteFile};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::time;
 
 const RULES: &str = "prometheus/alerts.yml";
@@ -67,10 +66,29 @@ impl Event for Placed {
     const TYPE: &'static str = "placed";
 }
 
+#[derive(Serialize, Deserialize)]
+struct Checkout;
+
+impl Workflow for Checkout {
+    const NAME: &str = "checkout";
+    type State = ();
+    type Response = ();
+
+    async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> {
+        Ok(())
+    }
+}
+
 #[tokio::test]
 async fn each_metric_in_the_rules_is_exported_under_that_name() {
     let prometheus = PrometheusBuilder::new().install_recorder().unwrap();
-    let _runtime = InMemory::shared();
+    // The alert about a worker that does not run must not depend on that worker.
+    let _runtime = IdempotencyRuntime::builder(Caller::shared())
+        .settings(Settings::default().worker(false))
+        .store(MemoryStore::new())
+        .workflow::<Checkout>(())
+        .build()
+        .unwrap();
     // Waits until the journals are counted.
     time::pause();
     time::sleep(Duration::from_mins(1)).await;

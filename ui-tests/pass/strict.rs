@@ -25,7 +25,8 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::IntoResponse,
 };
-use idempotent_runtime::{Tx, idempotent, non_idempotent};
+use idempotent_runtime::{BoxError, Steps, Tx, Workflow, idempotent, non_idempotent};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sqlx::{Connection, Postgres};
 
 /// The database.
@@ -98,6 +99,37 @@ pub async fn writes(
     Json(body)
 }
 
+/// A workflow. The derives of serde do not compile in this crate.
+pub struct Checkout(Vec<u8>);
+
+impl Serialize for Checkout {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Checkout {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::deserialize(deserializer).map(Self)
+    }
+}
+
+impl Workflow for Checkout {
+    const NAME: &str = "checkout";
+    type State = ();
+    type Response = Vec<u8>;
+
+    async fn run(self, _: &(), _: &mut Steps) -> Result<Vec<u8>, BoxError> {
+        Ok(self.0)
+    }
+}
+
+/// Returns a workflow.
+#[idempotent(workflow, subject = tenant)]
+pub async fn checks_out(Path(tenant): Path<u32>, Json(body): Json<Vec<u8>>) -> Checkout {
+    Checkout(body)
+}
+
 /// Only reads.
 #[non_idempotent("it only reads")]
 pub async fn reads() -> StatusCode {
@@ -110,6 +142,6 @@ fn main() {
         .route("/a", axum::routing::post(mutable_arguments).put(mutated_in_a_closure))
         .route("/b", axum::routing::post(subject_only).put(fails::<u8>))
         .route("/c", axum::routing::post(panics).put(loops).patch(reads))
-        .route("/d/{tenant}", axum::routing::post(writes));
+        .route("/d/{tenant}", axum::routing::post(writes).put(checks_out));
     drop(router);
 }

@@ -24,7 +24,7 @@ fn assert_cases(directory: &str, least: usize) {
     ignore = "the expected messages are those of Rust 1.95"
 )]
 fn messages() {
-    assert_cases("fail", 40);
+    assert_cases("fail", 45);
     assert_cases("pass", 2);
     let cases = trybuild::TestCases::new();
     cases.compile_fail("fail/*.rs");

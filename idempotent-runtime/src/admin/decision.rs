@@ -143,5 +143,7 @@ async fn decide(
         Decision::Close { status, .. } => format!("close {id} with {status}"),
     };
     let change = runtime.decide(id, version, decision);
-    operator.perform(&action, reason, change).await
+    operator
+        .change_journal(runtime, id, &action, reason, change)
+        .await
 }

@@ -14,7 +14,7 @@ use super::{
     page::{Layout, filled},
     problem::Problem,
 };
-use crate::operator::JournalFilter;
+use crate::operator::{JournalFilter, ParkReason};
 
 const PAGE_SIZE: usize = 50;
 
@@ -22,8 +22,12 @@ const PAGE_SIZE: usize = 50;
 #[derive(Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ListQuery {
+    subject: String,
+    reference: String,
+    workflow: String,
     route: String,
     last_step: String,
+    parked: String,
     in_doubt: String,
     older_than: String,
     after: String,
@@ -36,11 +40,24 @@ impl ListQuery {
 
     fn parse(&self) -> Result<JournalFilter, Problem> {
         let mut filter = JournalFilter::new().page_size(PAGE_SIZE);
+        if let Some(subject) = filled(&self.subject) {
+            filter = filter.subject(subject);
+        }
+        if let Some(reference) = filled(&self.reference) {
+            filter = filter.reference(reference);
+        }
+        if let Some(name) = filled(&self.workflow) {
+            filter = filter.workflow(name);
+        }
         if let Some(route) = filled(&self.route) {
             filter = filter.route(route);
         }
         if let Some(name) = filled(&self.last_step) {
             filter = filter.last_step(name);
+        }
+        if let Some(parked) = filled(&self.parked) {
+            let invalid = |_| Problem::invalid("`parked` must be `true` or `false`");
+            filter = filter.parked(parked.parse().map_err(invalid)?);
         }
         if let Some(in_doubt) = filled(&self.in_doubt) {
             let invalid = |_| Problem::invalid("`in_doubt` must be `true` or `false`");
@@ -97,7 +114,7 @@ async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> 
         journals: page
             .journals
             .into_iter()
-            .map(JournalView::without_results)
+            .map(JournalView::for_list)
             .collect(),
         next: page.next.map(|cursor| cursor.to_string()),
     })

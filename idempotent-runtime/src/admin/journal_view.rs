@@ -1,10 +1,17 @@
-//! An open journal, as the pages and the API show it.
+//! Open and closed journals, as the pages and the API show them.
+
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::page::{Seconds, Timestamp};
-use crate::operator::{JournalLabel, OpenJournal, RecordedStep, StepKind};
+use crate::operator::{
+    ClosedJournal, JournalLabel, OpenJournal, ParkReason, RecordedStep, StepKind, WorkflowStatus,
+};
+
+/// A worker that runs and has free slots begins a due attempt well within this time.
+const OVERDUE_AFTER: Duration = Duration::from_mins(1);
 
 #[derive(Serialize)]
 pub(super) struct JournalView {
@@ -13,11 +20,35 @@ pub(super) struct JournalView {
     pub(super) state: RequestState,
     #[serde(flatten)]
     pub(super) label: JournalLabel,
+    pub(super) workflow: Option<WorkflowView>,
     pub(super) opened_at: Timestamp,
     pub(super) age_seconds: Seconds,
     pub(super) steps: Vec<StepView>,
     /// The decisions that are allowed now.
     pub(super) decisions: &'static [DecisionKind],
+}
+
+#[derive(Serialize)]
+pub(super) struct WorkflowView {
+    pub(super) name: String,
+    pub(super) paused: bool,
+    pub(super) cancelled: bool,
+    pub(super) parked: Option<ParkReason>,
+    pub(super) next_attempt: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) last_error: Option<String>,
+    /// The actions that would change something now.
+    pub(super) actions: Vec<WorkflowAction>,
+}
+
+#[derive(Serialize)]
+pub(super) struct ClosedJournalView {
+    #[serde(flatten)]
+    pub(super) label: JournalLabel,
+    pub(super) workflow: String,
+    pub(super) cancelled: bool,
+    pub(super) opened_at: Timestamp,
+    pub(super) steps: Vec<StepView>,
 }
 
 #[derive(Serialize)]
@@ -31,16 +62,19 @@ pub(super) struct StepView {
     pub(super) decidable_at: Option<Timestamp>,
     /// JSON needs this field, because `null` is a result too.
     pub(super) in_doubt: bool,
+    pub(super) skipped: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) result: Option<Value>,
 }
 
-#[derive(Clone, Copy, Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum RequestState {
     Running,
-    Unfinished,
-    Retryable,
+    Waiting,
+    Overdue,
+    Paused,
+    Parked,
     OutcomeUnknown,
     Finished,
     Free,
@@ -54,32 +88,75 @@ pub(super) enum DecisionKind {
     Close,
 }
 
+impl DecisionKind {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::StepResult => "step_result",
+            Self::NoEffect => "no_effect",
+            Self::Close => "close",
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum WorkflowAction {
+    Pause,
+    Resume,
+    Cancel,
+}
+
+impl WorkflowAction {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Pause => "pause",
+            Self::Resume => "resume",
+            Self::Cancel => "cancel",
+        }
+    }
+}
+
+impl RequestState {
+    fn of(journal: &OpenJournal) -> Self {
+        let store_time = journal.opened_at + journal.age;
+        let needs_decision = journal.step_in_doubt().is_some_and(|step| {
+            store_time < step.first_try || step.retry_deadline <= Some(store_time)
+        });
+        let is_overdue = |due: SystemTime| due + OVERDUE_AFTER < store_time;
+        match &journal.workflow {
+            Some(workflow) if workflow.is_paused => Self::Paused,
+            _ if journal.is_running => Self::Running,
+            Some(workflow) if workflow.parked.is_some() => Self::Parked,
+            // The next attempt will park the workflow.
+            Some(_) if needs_decision => Self::OutcomeUnknown,
+            Some(workflow) if workflow.next_attempt.is_some_and(is_overdue) => Self::Overdue,
+            Some(_) => Self::Waiting,
+            None => Self::OutcomeUnknown,
+        }
+    }
+}
+
 impl From<OpenJournal> for JournalView {
     fn from(journal: OpenJournal) -> Self {
         use DecisionKind::{Close, NoEffect, StepResult};
 
-        let store_time = journal.opened_at + journal.age;
-        let may_retry = |step: &RecordedStep| {
-            step.first_try <= store_time && Some(store_time) < step.retry_deadline
-        };
-        let state = match journal.step_in_doubt() {
-            _ if journal.is_running => RequestState::Running,
-            Some(step) if may_retry(step) => RequestState::Retryable,
-            Some(_) => RequestState::OutcomeUnknown,
-            None => RequestState::Unfinished,
-        };
-        let decisions: &[_] = match journal.step_in_doubt() {
+        let state = RequestState::of(&journal);
+        let decisions: &[_] = match journal.steps.last() {
             _ if journal.version.is_none() => &[],
             // For a whole run, `StepResult` is the same as `Close` with a 200.
             Some(step) if step.kind == StepKind::Run => &[Close, NoEffect],
-            Some(_) => &[StepResult, NoEffect],
-            None => &[Close, StepResult],
+            Some(step) if step.is_in_doubt() => &[StepResult, NoEffect],
+            Some(step) if !step.is_skipped => &[StepResult, Close],
+            _ => &[Close],
         };
         Self {
             id: journal.id.to_string(),
             version: journal.version.map(|version| version.to_string()),
             state,
             label: journal.label,
+            workflow: journal
+                .workflow
+                .map(|workflow| WorkflowView::new(workflow, state)),
             opened_at: Timestamp(journal.opened_at),
             age_seconds: journal.age.into(),
             steps: journal.steps.into_iter().map(StepView::from).collect(),
@@ -89,25 +166,75 @@ impl From<OpenJournal> for JournalView {
 }
 
 impl JournalView {
-    /// For lists, which must not spread the customer data in the results of steps.
-    pub(super) fn without_results(journal: OpenJournal) -> Self {
+    /// Lists must not spread customer data, which results and errors can contain.
+    pub(super) fn for_list(journal: OpenJournal) -> Self {
         let mut view = Self::from(journal);
         for step in &mut view.steps {
             step.result = None;
+        }
+        if let Some(workflow) = &mut view.workflow {
+            workflow.last_error = None;
         }
         view
     }
 
     pub(super) fn title(&self) -> &str {
-        let reference = self.label.reference.as_deref();
-        let reference = reference.filter(|reference| !reference.trim().is_empty());
-        reference.or_else(|| self.id.get(..12)).unwrap_or_default()
+        title(&self.label, &self.id)
+    }
+}
+
+/// The reference, or else the start of the id.
+pub(super) fn title<'a>(label: &'a JournalLabel, id: &'a str) -> &'a str {
+    let reference = label.reference.as_deref();
+    let reference = reference.filter(|reference| !reference.trim().is_empty());
+    reference.or_else(|| id.get(..12)).unwrap_or_default()
+}
+
+impl WorkflowView {
+    fn new(workflow: WorkflowStatus, state: RequestState) -> Self {
+        let is_scheduled = matches!(state, RequestState::Waiting | RequestState::Overdue);
+        let can_resume = match state {
+            RequestState::Paused | RequestState::Waiting => true,
+            RequestState::Parked => workflow.parked != Some(ParkReason::NeedsDecision),
+            _ => false,
+        };
+        let actions = [
+            (!workflow.is_paused).then_some(WorkflowAction::Pause),
+            can_resume.then_some(WorkflowAction::Resume),
+            (!workflow.is_cancelled).then_some(WorkflowAction::Cancel),
+        ];
+        Self {
+            name: workflow.name,
+            paused: workflow.is_paused,
+            cancelled: workflow.is_cancelled,
+            parked: workflow.parked,
+            next_attempt: workflow
+                .next_attempt
+                .filter(|_| is_scheduled)
+                .map(Timestamp),
+            last_error: workflow.last_error,
+            actions: actions.into_iter().flatten().collect(),
+        }
+    }
+}
+
+impl From<ClosedJournal> for ClosedJournalView {
+    fn from(journal: ClosedJournal) -> Self {
+        Self {
+            label: journal.label,
+            workflow: journal.workflow,
+            cancelled: journal.is_cancelled,
+            opened_at: Timestamp(journal.opened_at),
+            steps: journal.steps.into_iter().map(StepView::from).collect(),
+        }
     }
 }
 
 impl From<RecordedStep> for StepView {
     fn from(step: RecordedStep) -> Self {
         Self {
+            in_doubt: step.is_in_doubt(),
+            skipped: step.is_skipped,
             name: step.name,
             kind: step.kind,
             provider_key: step.provider_key,
@@ -115,7 +242,6 @@ impl From<RecordedStep> for StepView {
             last_try: Timestamp(step.last_try),
             retry_deadline: step.retry_deadline.map(Timestamp),
             decidable_at: step.decidable_at.map(Timestamp),
-            in_doubt: step.result.is_none(),
             result: step.result,
         }
     }

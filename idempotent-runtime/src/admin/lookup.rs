@@ -1,4 +1,4 @@
-//! Finds a request. A lookup is a POST, so that keys and callers stay out of access logs.
+//! Finds a request. A lookup is a POST, so that idempotency keys stay out of access logs.
 
 use askama::Template;
 use axum::{

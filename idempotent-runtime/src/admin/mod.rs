@@ -1,4 +1,4 @@
-//! Pages and a JSON API for operators: see what is stuck, and decide it.
+//! Pages and a JSON API for operators: see what is stuck, steer workflows, and decide.
 //!
 //! Mount an [`Admin`] in your service. [The guide](crate::guide::admin) describes the pages, the
 //! JSON API and their protection.
@@ -8,6 +8,7 @@ mod overview;
 mod journal_list;
 mod lookup;
 mod request;
+mod steering;
 mod decision;
 #[cfg(feature = "_sql")]
 mod outbox;
@@ -103,6 +104,7 @@ impl Admin {
             .route("/overview", get(overview::page))
             .route("/journals", get(journal_list::page))
             .route("/request", get(request::page).post(request::decide))
+            .route("/workflow", get(request::page).post(request::steer))
             .route("/lookup", get(lookup::page).post(lookup::submit))
             .route("/style.css", get(([(CONTENT_TYPE, "text/css")], STYLE)))
             .route(
@@ -112,6 +114,7 @@ impl Admin {
             .route("/api/overview", get(overview::json))
             .route("/api/journals", get(journal_list::json))
             .route("/api/request", get(request::json).post(decision::json))
+            .route("/api/workflow", post(steering::json))
             .route("/api/lookup", post(lookup::json));
         #[cfg(feature = "_sql")]
         let router = router

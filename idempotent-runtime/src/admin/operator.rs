@@ -1,7 +1,7 @@
 //! Who uses the admin router, and the audit log of their changes.
 
 use super::problem::Problem;
-use crate::error::Error;
+use crate::{error::Error, runtime::IdempotencyRuntime, storage_key::StorageKey};
 
 const AUDIT: &str = "idempotent_runtime::audit";
 const MAX_REASON_CHARS: usize = 1000;
@@ -31,7 +31,7 @@ impl Operator {
         }
     }
 
-    /// An operator who may also decide journals, and retry or discard events.
+    /// An operator who may also steer workflows, decide journals, and retry or discard events.
     pub fn decider(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -43,17 +43,36 @@ impl Operator {
         self.permission == Permission::Decide
     }
 
+    /// Performs a change of a journal. It first reads the reference for the audit log.
+    pub(super) async fn change_journal(
+        &self,
+        runtime: &IdempotencyRuntime,
+        id: StorageKey,
+        action: &str,
+        reason: &str,
+        change: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Problem> {
+        let label = match runtime.journal(id).await? {
+            Some(open) => Some(open.label),
+            None => runtime.closed_journal(id).await?.map(|closed| closed.label),
+        };
+        let reference = label.and_then(|label| label.reference);
+        self.perform(action, reference.as_deref(), reason, change)
+            .await
+    }
+
     /// Checks the permission and the reason, then runs and logs the change. Every change must go
     /// through this method.
     pub(super) async fn perform<T>(
         &self,
         action: &str,
+        reference: Option<&str>,
         reason: &str,
         change: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Problem> {
         let operator = self.name.as_str();
         if !self.may_decide() {
-            tracing::warn!(target: AUDIT, operator, action, "a change was rejected, because the operator may only read");
+            tracing::warn!(target: AUDIT, operator, action, reference, "a change was rejected, because the operator may only read");
             return Err(Problem::forbidden(
                 "you may only read: ask an operator who may decide",
             ));
@@ -64,14 +83,14 @@ impl Operator {
             )));
         }
         // Logged first, because the change can take effect even if this request is cancelled.
-        tracing::info!(target: AUDIT, operator, action, reason, "an operator requests a change");
+        tracing::info!(target: AUDIT, operator, action, reference, reason, "an operator requests a change");
         match change.await {
             Ok(result) => {
-                tracing::info!(target: AUDIT, operator, action, reason, "the change was made");
+                tracing::info!(target: AUDIT, operator, action, reference, reason, "the change was made");
                 Ok(result)
             }
             Err(error) => {
-                tracing::warn!(target: AUDIT, operator, action, reason, %error, "the change has failed");
+                tracing::warn!(target: AUDIT, operator, action, reference, reason, %error, "the change has failed");
                 Err(Problem::of_change(error))
             }
         }

@@ -141,7 +141,9 @@ impl Change {
             Action::Discard => format!("discard the events {}", json!(self.ids)),
         };
         let change = outbox(admin)?.apply(action, &self.ids);
-        let changed = operator.perform(&description, &self.reason, change).await?;
+        let changed = operator
+            .perform(&description, None, &self.reason, change)
+            .await?;
         let mut skipped = self.ids.clone();
         skipped.retain(|id| !changed.contains(id));
         Ok(ChangeReport { changed, skipped })

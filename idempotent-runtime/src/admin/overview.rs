@@ -10,7 +10,10 @@ use super::{
     page::{Layout, Seconds},
     problem::Problem,
 };
-use crate::{error::Error, operator::JournalFilter};
+use crate::{
+    error::Error,
+    operator::{JournalFilter, ParkReason},
+};
 
 const OLDEST_JOURNALS: usize = 5;
 
@@ -33,6 +36,7 @@ struct StoreSummary {
 #[derive(Serialize)]
 struct JournalSummary {
     open: usize,
+    parked: usize,
     in_doubt: usize,
     oldest_age_seconds: Seconds,
     oldest: Vec<JournalView>,
@@ -91,12 +95,10 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
     let oldest = admin.runtime.journals(&filter).await?.journals;
     Ok(JournalSummary {
         open: stats.open,
+        parked: stats.parked,
         in_doubt: stats.in_doubt,
         oldest_age_seconds: stats.oldest_age.into(),
-        oldest: oldest
-            .into_iter()
-            .map(JournalView::without_results)
-            .collect(),
+        oldest: oldest.into_iter().map(JournalView::for_list).collect(),
     })
 }
 

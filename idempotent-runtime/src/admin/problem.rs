@@ -41,8 +41,13 @@ impl Problem {
     pub(super) fn stale() -> Self {
         Self::new(
             StatusCode::CONFLICT,
-            "this request has changed since you read it, so nothing was stored now. A retry or a decision came first, possibly your own if you sent it twice. Read the request again, and ask the provider again before you decide",
+            "this request has changed since you read it, so nothing was stored now. An attempt or another change came first, possibly your own if you sent it twice. Pause a workflow to stop its attempts. Read the request again, and ask the provider again before you decide",
         )
+    }
+
+    pub(super) fn not_open() -> Self {
+        let detail = "this request has no open journal, so nothing was changed";
+        Self::new(StatusCode::CONFLICT, detail)
     }
 
     pub(super) fn of_change(error: Error) -> Self {

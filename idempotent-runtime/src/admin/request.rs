@@ -1,4 +1,4 @@
-//! One request: its state, the steps of its journal, and the forms for decisions.
+//! One request: its state, the steps of its journal, and the forms that change it.
 
 use askama::Template;
 use axum::{
@@ -12,12 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::{
     Admin,
     decision::DecisionForm,
-    journal_view::{DecisionKind, JournalView, RequestState, StepView},
+    journal_view::{
+        ClosedJournalView, DecisionKind, JournalView, RequestState, StepView, WorkflowAction,
+        WorkflowView, title,
+    },
     page::{Layout, Timestamp},
     problem::Problem,
+    steering::SteeringForm,
 };
 use crate::{
-    operator::{KeyState, StepKind},
+    operator::{JournalLabel, KeyState, ParkReason, StepKind},
     runtime::IdempotencyRuntime,
     storage_key::StorageKey,
 };
@@ -25,9 +29,9 @@ use crate::{
 #[derive(Deserialize)]
 pub(super) struct RequestQuery {
     id: String,
-    /// Set by the redirect after a decision.
-    #[serde(default)]
-    decided: bool,
+    // The redirect after a change sets one of these fields.
+    decided: Option<DecisionKind>,
+    steered: Option<WorkflowAction>,
 }
 
 #[derive(Serialize)]
@@ -35,6 +39,7 @@ pub(super) struct RequestView {
     id: String,
     state: RequestState,
     journal: Option<JournalView>,
+    closed_journal: Option<ClosedJournalView>,
     response: Option<ResponseView>,
 }
 
@@ -51,11 +56,13 @@ impl RequestView {
         id: StorageKey,
     ) -> Result<Self, Problem> {
         let journal = runtime.journal(id).await?.map(JournalView::from);
+        let mut closed_journal = None;
         let mut response = None;
         let state = match &journal {
             Some(journal) => journal.state,
             None => match runtime.find_by_id(id).await? {
                 Some(KeyState::Finished { status, at }) => {
+                    closed_journal = runtime.closed_journal(id).await?.map(Into::into);
                     response = Some(ResponseView {
                         status: status.as_u16(),
                         at: Timestamp(at),
@@ -63,7 +70,8 @@ impl RequestView {
                     RequestState::Finished
                 }
                 Some(KeyState::Running) => RequestState::Running,
-                Some(KeyState::Unfinished) => RequestState::Unfinished,
+                // The journal was opened between the two reads.
+                Some(KeyState::Unfinished) => RequestState::Waiting,
                 Some(KeyState::OutcomeUnknown) => RequestState::OutcomeUnknown,
                 None => RequestState::Free,
             },
@@ -72,6 +80,7 @@ impl RequestView {
             id: id.to_string(),
             state,
             journal,
+            closed_journal,
             response,
         })
     }
@@ -92,11 +101,39 @@ struct RequestPage<'a> {
     /// A rejected form for an earlier version. It can only be copied from, because the last step
     /// may now be another one.
     stale_draft: Option<DecisionForm>,
+    steering_draft: Option<SteeringForm>,
 }
 
 impl RequestPage<'_> {
     fn journal(&self) -> Option<&JournalView> {
         self.request.as_ref()?.journal.as_ref()
+    }
+
+    fn closed_journal(&self) -> Option<&ClosedJournalView> {
+        self.request.as_ref()?.closed_journal.as_ref()
+    }
+
+    fn workflow(&self) -> Option<&WorkflowView> {
+        self.journal()?.workflow.as_ref()
+    }
+
+    fn label(&self) -> Option<&JournalLabel> {
+        let open = self.journal().map(|journal| &journal.label);
+        open.or_else(|| Some(&self.closed_journal()?.label))
+    }
+
+    fn title(&self) -> &str {
+        self.label()
+            .map_or("Request", |label| title(label, &self.query.id))
+    }
+
+    fn steps(&self) -> Option<&[StepView]> {
+        let open = self.journal().map(|journal| &*journal.steps);
+        open.or_else(|| Some(&self.closed_journal()?.steps))
+    }
+
+    fn is_paused(&self) -> bool {
+        self.workflow().is_some_and(|workflow| workflow.paused)
     }
 
     fn last_step(&self) -> Option<&StepView> {
@@ -116,7 +153,26 @@ impl RequestPage<'_> {
         self.draft.as_ref() == Some(form)
     }
 
-    fn forms(&self) -> Vec<DecisionForm> {
+    fn is_steering_draft(&self, form: &SteeringForm) -> bool {
+        self.steering_draft.as_ref() == Some(form)
+    }
+
+    fn steering_forms(&self) -> Vec<SteeringForm> {
+        if self.request.is_none() {
+            return self.steering_draft.iter().cloned().collect();
+        }
+        let form = |&action| match &self.steering_draft {
+            Some(draft) if draft.action == action => draft.clone(),
+            _ => SteeringForm::blank(action),
+        };
+        let actions = self
+            .workflow()
+            .into_iter()
+            .flat_map(|workflow| &workflow.actions);
+        actions.map(form).collect()
+    }
+
+    fn decision_forms(&self) -> Vec<DecisionForm> {
         let Some(JournalView {
             version: Some(version),
             decisions,
@@ -138,7 +194,7 @@ pub(super) async fn page(
     layout: Layout,
     Query(query): Query<RequestQuery>,
 ) -> Response {
-    show(&admin, layout, query, None).await
+    show(&admin, layout, query, None, None).await
 }
 
 pub(super) async fn decide(
@@ -153,9 +209,28 @@ pub(super) async fn decide(
         .await
         .err();
     if layout.problem.is_none() {
-        return Ok(Redirect::to(&format!("request?id={id}&decided=true")).into_response());
+        let location = format!("request?id={id}&decided={}", form.kind.as_str());
+        return Ok(Redirect::to(&location).into_response());
     }
-    Ok(show(&admin, layout, query, Some(form)).await)
+    Ok(show(&admin, layout, query, Some(form), None).await)
+}
+
+pub(super) async fn steer(
+    State(admin): State<Admin>,
+    mut layout: Layout,
+    Query(query): Query<RequestQuery>,
+    Form(form): Form<SteeringForm>,
+) -> Result<Response, Problem> {
+    let id: StorageKey = query.id.parse()?;
+    layout.problem = form
+        .submit(&admin.runtime, &layout.operator, id)
+        .await
+        .err();
+    if layout.problem.is_none() {
+        let location = format!("request?id={id}&steered={}", form.action.as_str());
+        return Ok(Redirect::to(&location).into_response());
+    }
+    Ok(show(&admin, layout, query, None, Some(form)).await)
 }
 
 pub(super) async fn json(
@@ -172,6 +247,7 @@ async fn show(
     mut layout: Layout,
     query: RequestQuery,
     mut draft: Option<DecisionForm>,
+    steering_draft: Option<SteeringForm>,
 ) -> Response {
     let request = async { RequestView::read(&admin.runtime, query.id.parse()?).await };
     let request = layout.value_or_banner(request.await);
@@ -191,5 +267,6 @@ async fn show(
         request,
         draft,
         stale_draft,
+        steering_draft,
     })
 }

@@ -274,7 +274,7 @@ fn decide(
         response.status().as_u16(),
     ) {
         // After an operator has decided the outcome, a retry with the same key gets the result.
-        (Some("outcome-unknown" | "steps-diverged"), _) => Decision::Blocked,
+        (Some("outcome-unknown" | "steps-diverged" | "workflow-parked"), _) => Decision::Blocked,
         // An unfinished request with a different payload holds the key.
         (Some("key-reused"), _) if retry == Some("same-key") => Decision::Blocked,
         // The server asks for a new key, but the client never changes a key by itself.
@@ -289,7 +289,7 @@ fn decide(
         // For example a 403 because of too many requests, or a 413 because the server has no room
         // now.
         (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,
-        // The handler has given its own response, but its steps are not finished.
+        // The handler has given its own response, but its outcome is unknown.
         _ if response.headers().contains_key(UNFINISHED_HEADER) => Decision::Blocked,
         _ => Decision::Final,
     }

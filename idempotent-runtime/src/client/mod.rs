@@ -75,12 +75,12 @@
 //! | 409 `in-flight`, or another 4xx with `Retry-After` | retries |
 //! | another 409, while the server may still work on an earlier attempt | retries, for as long as an attempt may [take](Retry::timeout) |
 //! | 409 `response-unavailable` | returns it as final: the request has taken effect |
-//! | 409 `outcome-unknown`, `steps-diverged` | returns it as not final: the request may have taken effect. Keep it, and send it again later with the same key |
+//! | 409 `outcome-unknown`, `steps-diverged`, `workflow-parked` | returns it as not final: the request may have taken effect. Keep it, and send it again later with the same key |
 //! | 422 or 409 `key-reused` with `"retry": "same-key"` | returns it as not final: an unfinished request with a different payload holds the key |
 //! | a replay | returns it as final: the server has no other response for this key |
 //! | 500 `caller-unidentified`, `misconfigured` | returns it as not final: somebody must change the service |
 //! | 401, 407, and 301, 302, 307, 308 that the client does not follow | returns it as not final: the request needs other credentials or another URL |
-//! | another response with the header `X-Idempotent-Unfinished` | returns it as not final: the handler has not finished its steps, or its outcome is unknown |
+//! | another response with the header `X-Idempotent-Unfinished` | returns it as not final: the outcome of the handler is unknown |
 //! | all others | returns it as final |
 //!
 //! If an attempt got no response, or a 408, 502, 504, 520 or 524, the server may still work on it.

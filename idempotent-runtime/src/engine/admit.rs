@@ -14,7 +14,7 @@ use crate::{
     clock,
     error::{StoreError, StoreErrorKind},
     settings::OnStoreFailure,
-    store::claim_rules::ClaimOutcome,
+    store::{CallerId, claim_rules::ClaimOutcome},
 };
 
 /// The first backoff before a key is claimed again, if another request has it. It doubles with each
@@ -61,7 +61,7 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
                 return request.reject_unfinished(&fingerprint);
             }
             Ok(ClaimOutcome::Journal(journal)) => {
-                return request.reject_unfinished(&journal.fingerprint);
+                return request.reject_journal(&journal);
             }
             Ok(ClaimOutcome::InProgress {
                 fingerprint,
@@ -102,11 +102,37 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     }
 }
 
+/// Like [`admit`], for the worker. It never waits for another request, and needs no response.
+pub(crate) async fn try_admit(request: &Arc<Request>) -> Option<Lease> {
+    request.engine.start_background_task();
+    let Role::Leader(leader) = request.engine.flights.join(request) else {
+        return None;
+    };
+    let mut lease = Lease::new(Arc::clone(request));
+    match lease.claim().await {
+        Ok(ClaimOutcome::Claimed) => match start(request, lease, leader).await {
+            Admission::Run(lease) => Some(lease),
+            _ => None,
+        },
+        Ok(_) => None,
+        Err(error) => {
+            events::store_failed(request, "claim", &error, "the worker tries again later");
+            None
+        }
+    }
+}
+
 async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {
     let engine = &request.engine;
     if engine.retry_queue.is_full() {
         events::retry_queue_full(request);
         return Admission::Reject(Rejection::StoreUnavailable);
+    }
+    if let Some(caller) = engine.journal_limit.caller_to_count(request)
+        && let Err(rejection) = Box::pin(check_journal_limit(request, &lease, caller)).await
+    {
+        Box::pin(lease.release()).await;
+        return Admission::Reject(rejection);
     }
     let Some(run) = RunPermit::try_acquire(request) else {
         // The caller waits for its own release. Otherwise a flood would fill the retry queue, which
@@ -116,6 +142,37 @@ async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission
     };
     lease.start(leader, run);
     Admission::Run(lease)
+}
+
+/// Fails if this request is new, and its caller has too many open journals.
+async fn check_journal_limit(
+    request: &Request,
+    lease: &Lease,
+    caller: CallerId,
+) -> Result<(), Rejection> {
+    let is_retry = request
+        .workflow
+        .as_ref()
+        .is_some_and(|workflow| workflow.is_continued());
+    if is_retry || !lease.is_guarded() {
+        return Ok(());
+    }
+    match request
+        .engine
+        .journal_limit
+        .is_reached(request, caller)
+        .await
+    {
+        Ok(false) => Ok(()),
+        Ok(true) => {
+            events::too_many_journals(request);
+            Err(Rejection::TooManyJournals)
+        }
+        Err(error) => {
+            events::store_failed(request, "claim", &error, "the request gets a 503");
+            Err(Rejection::StoreUnavailable)
+        }
+    }
 }
 
 /// Decides what happens to a request if the store returned an error for its claim. Returns `None`

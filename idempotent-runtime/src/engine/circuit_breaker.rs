@@ -431,6 +431,16 @@ impl Journals for CircuitBreaker {
             .await
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        self.query_index(journals_of(&*self.store)?.list_due(workflow, after, limit))
+            .await
+    }
+
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
         self.query_index(journals_of(&*self.store)?.count(set))
             .await

@@ -5,8 +5,10 @@ use std::error::Error;
 
 use super::{Rejection, Request};
 use crate::{
-    error::StoreError, fingerprint::Fingerprint, storage_key::StorageKey,
-    store::claim_rules::CompleteOutcome,
+    error::StoreError,
+    fingerprint::Fingerprint,
+    storage_key::StorageKey,
+    store::{claim_rules::CompleteOutcome, journal::Journal},
 };
 
 macro_rules! log {
@@ -38,7 +40,9 @@ pub(super) fn completed(request: &Request, outcome: &CompleteOutcome) {
     let message = match outcome {
         CompleteOutcome::Stored => return,
         // A retry has taken over the journal, so no step has run twice.
-        CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_) if request.has_steps() => {
+        CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_)
+            if request.workflow.is_some() =>
+        {
             return;
         }
         CompleteOutcome::ReplacedOther => {
@@ -100,6 +104,27 @@ pub(super) fn outcome_unknown(request: &Request) {
         warn,
         request,
         "the outcome of a request is unknown, so its retries get a 409: read it with `IdempotencyRuntime::journal`, find out what has happened, and call `IdempotencyRuntime::decide`"
+    );
+}
+
+pub(super) fn workflow_unavailable(request: &Request, journal: &Journal) {
+    log!(
+        warn,
+        request,
+        workflow = journal
+            .content
+            .workflow
+            .as_ref()
+            .map(|workflow| &*workflow.name),
+        "a request gets a 503, because its key belongs to a workflow that this release does not run: keep the option `workflow` and the registration until all its journals have ended"
+    );
+}
+
+pub(super) fn too_many_journals(request: &Request) {
+    log!(
+        warn,
+        request,
+        "a request gets a 429, because its caller has too many unfinished requests: find out why they do not end, or raise `max_open_journals_per_caller`"
     );
 }
 

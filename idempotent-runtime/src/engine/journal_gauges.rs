@@ -23,6 +23,8 @@ pub struct JournalStats {
     pub open: usize,
     /// The open journals with a step in doubt.
     pub in_doubt: usize,
+    /// The workflows that are parked or paused.
+    pub parked: usize,
     /// The age of the oldest open journal. Zero if there is none.
     pub oldest_age: Duration,
 }
@@ -36,7 +38,9 @@ pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
             return;
         };
         match count_journals(&stores, &mut duplicates).await {
-            Ok(stats) => metrics::journals(stats.open, stats.in_doubt, stats.oldest_age),
+            Ok(stats) => {
+                metrics::journals(stats.open, stats.in_doubt, stats.parked, stats.oldest_age);
+            }
             Err(error) => {
                 tracing::warn!(%error, "open journals were not counted, so their gauges keep the old values");
             }
@@ -51,6 +55,7 @@ pub(crate) async fn count_journals(
 ) -> store::Result<JournalStats> {
     let mut open = 0;
     let mut in_doubt = 0;
+    let mut parked = 0;
     let mut oldest_age = 0;
     let mut counted = Vec::new();
     for (index, store) in stores.iter().enumerate() {
@@ -69,10 +74,12 @@ pub(crate) async fn count_journals(
         oldest_age = oldest_age.max(oldest.opened_at.map_or(0, |opened| oldest.read_at - opened));
         open += journals.count(JournalSet::Open).await?;
         in_doubt += journals.count(JournalSet::InDoubt).await?;
+        parked += journals.count(JournalSet::Parked).await?;
     }
     Ok(JournalStats {
         open,
         in_doubt,
+        parked,
         oldest_age: clock::from_millis(oldest_age),
     })
 }

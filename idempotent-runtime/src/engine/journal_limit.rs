@@ -1,8 +1,8 @@
 //! Limits the open journals of each caller.
 //!
 //! Counting in the store costs a round trip, which a caller whose requests finish should not pay.
-//! So each process keeps an estimate. It asks the store only if the estimate has reached the limit,
-//! or if the caller has left a journal open.
+//! So each process keeps an estimate. It asks the store only about a caller that has left a journal
+//! open in this process.
 
 use hashlink::LruCache;
 use parking_lot::Mutex;
@@ -17,7 +17,7 @@ pub(crate) struct JournalLimit {
     estimates: Mutex<LruCache<CallerId, Estimate>>,
 }
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Estimate {
     open: usize,
     /// True if the caller has left a journal open since the store was last asked.
@@ -33,50 +33,55 @@ impl Default for JournalLimit {
 }
 
 impl JournalLimit {
-    /// Counts a new journal. Returns false if the caller of `request` has reached the limit.
-    pub(crate) async fn try_open(&self, request: &Request) -> store::Result<bool> {
-        let Some(caller) = request.scope.caller_id() else {
-            return Ok(true);
-        };
-        let limit = request.engine.settings.max_open_journals_per_caller;
-        let estimate = self.update(caller, |estimate| estimate.open += 1);
-        if estimate.open <= limit && !estimate.is_stale {
-            return Ok(true);
+    /// Returns the caller of `request` if it may have reached the limit.
+    pub(super) fn caller_to_count(&self, request: &Request) -> Option<CallerId> {
+        if self.estimates.lock().is_empty() {
+            return None;
         }
+        let caller = request.scope.caller_id()?;
+        let estimate = *self.estimates.lock().peek(&caller)?;
+        // Other requests rarely leave a journal, so they do not pay for a newer estimate.
+        let opens_journal = request.workflow.is_some() || request.is_unknown_if_lost();
+        let limit = request.engine.settings.max_open_journals_per_caller;
+        (estimate.open >= limit || estimate.is_stale && opens_journal).then_some(caller)
+    }
+
+    /// Counts the journals in the store. `request` has claimed its key.
+    pub(super) async fn is_reached(
+        &self,
+        request: &Request,
+        caller: CallerId,
+    ) -> store::Result<bool> {
         let open = journals_of(request.store())?
             .count(JournalSet::OpenBy(caller))
-            .await?
-            + 1;
-        self.update(caller, |estimate| {
-            *estimate = Estimate {
-                open,
-                is_stale: false,
-            }
-        });
-        Ok(open <= limit)
-    }
-
-    pub(super) fn closed(&self, request: &Request) {
-        if request.has_steps()
-            && let Some(caller) = request.scope.caller_id()
-        {
-            self.update(caller, |estimate| {
-                estimate.open = estimate.open.saturating_sub(1);
-            });
-        }
-    }
-
-    pub(super) fn left_open(&self, journal: &Journal) {
-        if let Some(caller) = journal.caller {
-            self.update(caller, |estimate| estimate.is_stale = true);
-        }
-    }
-
-    fn update(&self, caller: CallerId, change: impl FnOnce(&mut Estimate)) -> Estimate {
+            .await?;
+        let own = usize::from(request.is_unknown_if_lost());
+        let open = open.saturating_sub(own);
         let mut estimates = self.estimates.lock();
-        let mut estimate = estimates.peek(&caller).copied().unwrap_or_default();
-        change(&mut estimate);
-        estimates.insert(caller, estimate);
-        estimate
+        if open == 0 {
+            estimates.remove(&caller);
+        } else {
+            estimates.insert(
+                caller,
+                Estimate {
+                    open,
+                    is_stale: false,
+                },
+            );
+        }
+        Ok(open >= request.engine.settings.max_open_journals_per_caller)
+    }
+
+    pub(crate) fn left_open(&self, journal: &Journal) {
+        let Some(caller) = journal.caller else { return };
+        let mut estimates = self.estimates.lock();
+        let open = estimates.peek(&caller).map_or(0, |estimate| estimate.open) + 1;
+        estimates.insert(
+            caller,
+            Estimate {
+                open,
+                is_stale: true,
+            },
+        );
     }
 }

@@ -143,8 +143,7 @@ impl Lease {
         headers: Box<[(HeaderName, HeaderValue)]>,
     ) {
         self.is_handler_running = false;
-        let mut record = Record::new(self.request.fingerprint, status, headers, None).ending_now();
-        record.closes_journal = self.request.closes_journal();
+        let record = Record::new(self.request.fingerprint, status, headers, None).ending_now();
         self.last_write = Some(LastWrite::Complete(Arc::new(record)));
     }
 
@@ -165,9 +164,7 @@ impl Lease {
         if self.request.is_unknown_if_lost() {
             return self.record_unknown();
         }
-        let mut record = self.unknown_outcome();
-        Arc::make_mut(&mut record).closes_journal = self.request.closes_journal();
-        self.last_write = Some(LastWrite::Complete(record));
+        self.last_write = Some(LastWrite::Complete(self.unknown_outcome()));
     }
 
     fn unknown_outcome(&mut self) -> Arc<Record> {
@@ -185,7 +182,7 @@ impl Lease {
     /// # Errors
     ///
     /// A transaction was not committed, or the answer to its commit was lost. Or the store has not
-    /// confirmed that the record has closed a journal with steps, so the response is not final yet.
+    /// confirmed that the record has closed the journal of a workflow, so the response is not final yet.
     /// Without a transaction, the record is sent again until the store accepts it.
     pub(crate) async fn complete(
         &mut self,
@@ -202,15 +199,15 @@ impl Lease {
             response.body = body;
         }
         let own = Arc::clone(record);
-        let has_steps = self.request.has_steps();
+        let is_workflow = self.request.workflow.is_some();
         match self.send_last_write().await {
             Ok(Some(stored)) if Arc::ptr_eq(&own, &stored) => Ok(None),
             Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
-            Ok(_) if has_steps => Err(Rejection::InFlight),
+            Ok(_) if is_workflow => Err(Rejection::InFlight),
             Ok(_) => Ok(None),
             Err(_) if own.response().is_none() => Ok(None),
             // While the journal is open, an operator may still close it and refund the payment.
-            Err(_) if self.request.recorded_steps() > 0 => Err(Rejection::StoreUnavailable),
+            Err(_) if is_workflow => Err(Rejection::StoreUnavailable),
             Err(_) if !self.request.is_transactional() => Ok(None),
             Err(error) => {
                 let rejection = match error.kind() {

@@ -7,7 +7,7 @@
 //!              ▼
 //!            claim ──busy──► wait ──► claim again, or reject (409)
 //!              │ ├──record──► replay
-//!              │ ├──journal──► take it over and run, or reject (409)
+//!              │ ├──journal──► a workflow takes it over and runs, or reject (409)
 //!              │ └──store is down──► run without a claim, or reject (503)
 //!              ▼
 //!             run ──success──► complete
@@ -26,8 +26,10 @@ mod run_limit;
 mod retry_queue;
 mod lease_renewal;
 mod single_flight;
-mod journal;
 mod journal_limit;
+mod claim;
+mod unknown_outcome;
+mod response;
 pub(crate) mod journal_gauges;
 mod health;
 mod purge;
@@ -37,10 +39,7 @@ mod events;
 mod detached;
 
 use std::{
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Weak, atomic::Ordering},
     time::Duration,
 };
 
@@ -52,8 +51,13 @@ use tracing::Span;
 
 pub use self::health::{Health, StoreHealth};
 pub(crate) use self::{
-    admit::admit, detached::Detached, events::transaction_failed, lease::Lease,
+    admit::{admit, try_admit},
+    claim::WorkflowJournal,
+    detached::Detached,
+    events::transaction_failed,
+    lease::Lease,
     lease_renewal::RunningClaim,
+    response::{read_body, recorded_headers},
 };
 use self::{
     backend::Backend,
@@ -72,7 +76,7 @@ use crate::{
     record::{Record, Token},
     settings::{OnLostRun, OnStoreFailure, Settings},
     storage_key::{Scope, StorageKey},
-    store::{Claim, Store, journal::Journal},
+    store::{Claim, JournalEntry, Store, journal::Journal},
     transaction::TransactionStore,
 };
 
@@ -86,8 +90,8 @@ pub(crate) struct Engine {
     /// Counts the running handlers.
     runs: TaskTracker,
     run_limit: RunLimit,
-    /// The transactions of requests without a key. They do not count towards
-    /// `max_in_flight`, but [`drain`](Self::drain) waits for them.
+    /// The transactions of requests without a key, and the tasks of the worker. They do not count
+    /// towards `max_in_flight`, but [`drain`](Self::drain) waits for them.
     pub(crate) uncounted_runs: TaskTracker,
     retry_queue: RetryQueue,
     renewal_queue: RenewalQueue,
@@ -110,14 +114,23 @@ pub(crate) struct Request {
     pub(crate) scope: Scope,
     pub(crate) fingerprint: Fingerprint,
     /// Marks the claim and the record of this request in the store.
-    token: Token,
+    pub(crate) token: Token,
     pub(crate) policy: Policy,
     backend: Backend,
-    /// The journal of this request, as the store last confirmed it.
-    journal: Mutex<Option<Box<Journal>>>,
-    has_steps: AtomicBool,
+    workflow: Option<Arc<dyn WorkflowJournal>>,
+    /// With `on_lost_run = "unknown"`, the version of the journal that is the claim.
+    whole_run_version: Mutex<Option<Token>>,
     /// Set only until the request has its response.
     span: Mutex<Span>,
+}
+
+/// How a handler has its effects.
+pub(crate) enum HandlerKind {
+    Plain,
+    /// It writes in the transaction that has its claim. So it needs the store, but no lease.
+    Transaction(Arc<dyn TransactionStore>),
+    /// It returns a workflow, whose journal decides what happens after a crash.
+    Workflow(Arc<dyn WorkflowJournal>),
 }
 
 /// The options of one handler. If its attribute does not set an option, the setting of the runtime
@@ -131,8 +144,6 @@ pub(crate) struct Policy {
     pub(crate) on_lost_run: OnLostRun,
     /// The name of the handler in log lines.
     pub(crate) handler: &'static str,
-    /// True if the handler has extracted `Steps`, or is below the layer and may still do so.
-    pub(crate) may_have_steps: bool,
     pub(crate) metrics: &'static RouteMetrics,
 }
 
@@ -147,7 +158,6 @@ impl Policy {
             on_store_failure: OnStoreFailure::Closed,
             on_lost_run: OnLostRun::Retry,
             handler: name,
-            may_have_steps: false,
             metrics: RouteMetrics::unknown(),
         }
     }
@@ -171,6 +181,12 @@ pub(crate) enum Rejection {
     InFlight,
     /// An earlier request with the same key may have taken effect, and waits for a decision.
     OutcomeUnknown,
+    /// The workflow of this key is parked or paused.
+    WorkflowParked,
+    /// The key belongs to a workflow that this release cannot run.
+    WorkflowUnavailable,
+    /// The caller has too many open journals.
+    TooManyJournals,
     StoreUnavailable,
     /// The entry that is stored under the key cannot be read, or its fingerprint was written by
     /// another version of this library and cannot be compared.
@@ -236,8 +252,13 @@ impl Engine {
         }
     }
 
+    /// The store of the runtime.
+    pub(crate) fn store(&self) -> &dyn Store {
+        self.backend.store()
+    }
+
     pub(crate) fn has_journals(&self) -> bool {
-        self.backend.store().journals().is_some()
+        self.store().journals().is_some()
     }
 
     /// How many handlers run now, whether or not their clients still wait.
@@ -273,9 +294,13 @@ impl Request {
         scope: Scope,
         fingerprint: Fingerprint,
         policy: Policy,
-        transaction: Option<Arc<dyn TransactionStore>>,
+        kind: HandlerKind,
     ) -> Arc<Self> {
-        let backend = transaction.map_or_else(|| engine.backend.clone(), Backend::Transaction);
+        let (backend, workflow) = match kind {
+            HandlerKind::Plain => (engine.backend.clone(), None),
+            HandlerKind::Transaction(transaction) => (Backend::Transaction(transaction), None),
+            HandlerKind::Workflow(workflow) => (engine.backend.clone(), Some(workflow)),
+        };
         Arc::new(Self {
             engine,
             key,
@@ -284,8 +309,8 @@ impl Request {
             policy,
             backend,
             scope,
-            journal: Mutex::default(),
-            has_steps: AtomicBool::new(false),
+            workflow,
+            whole_run_version: Mutex::default(),
             span: Mutex::new(Span::none()),
         })
     }
@@ -343,7 +368,7 @@ impl Request {
 
     /// Like [`compare`](Self::compare), for a running request, which may have opened a journal.
     fn compare_running(&self, running: &Fingerprint) -> Result<(), Rejection> {
-        if self.policy.may_have_steps || self.is_unknown_if_lost() {
+        if self.workflow.is_some() || self.is_unknown_if_lost() {
             self.compare_unfinished(running)
         } else {
             self.compare(running)
@@ -358,6 +383,34 @@ impl Request {
         }
         events::outcome_unknown(self);
         Admission::Reject(Rejection::OutcomeUnknown)
+    }
+
+    /// Rejects this request, because its key has a journal that it must not take over.
+    fn reject_journal(&self, stored: &JournalEntry) -> Admission {
+        let Ok(journal) = Journal::read(stored) else {
+            return Admission::Reject(Rejection::RecordUnreadable);
+        };
+        if journal.is_whole_run() {
+            return self.reject_unfinished(&journal.fingerprint);
+        }
+        if journal.is_open()
+            && let Err(rejection) = self.compare_unfinished(&journal.fingerprint)
+        {
+            return Admission::Reject(rejection);
+        }
+        let rejection = match &self.workflow {
+            Some(workflow) => workflow.rejection(&journal),
+            None => Rejection::WorkflowUnavailable,
+        };
+        if rejection == Rejection::WorkflowUnavailable {
+            events::workflow_unavailable(self, &journal);
+        }
+        Admission::Reject(rejection)
+    }
+
+    /// The reference of the workflow of this request, for its problems.
+    pub(crate) fn reference(&self) -> Option<String> {
+        self.workflow.as_ref()?.reference()
     }
 
     /// The total number of claims and renewals without an answer, from all requests. Such a claim
@@ -376,7 +429,7 @@ impl Request {
         self.unanswered_claims() != earlier
     }
 
-    pub(crate) fn is_transactional(&self) -> bool {
+    fn is_transactional(&self) -> bool {
         matches!(self.backend, Backend::Transaction(_))
     }
 

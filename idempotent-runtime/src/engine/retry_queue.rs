@@ -63,8 +63,8 @@ impl LastWrite {
         match self {
             Self::Release if request.policy.on_lost_run == OnLostRun::Unknown => WEEK,
             Self::Release => request.claim_lifetime(),
-            Self::Complete(record) if !record.closes_journal => request.policy.retention,
-            Self::Complete(_) | Self::Withhold(_) => request.policy.retention.max(WEEK),
+            Self::Complete(_) => request.policy.retention,
+            Self::Withhold(_) => request.policy.retention.max(WEEK),
         }
     }
 
@@ -93,11 +93,10 @@ impl LastWrite {
         })
     }
 
-    /// True for a response that closes a journal with steps. No client may get it before the store
+    /// True for the response of a workflow. No client may get it before the store
     /// has accepted it.
     pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
-        matches!(self, Self::Complete(record) if record.response().is_some())
-            && request.recorded_steps() > 0
+        matches!(self, Self::Complete(_)) && request.workflow.is_some()
     }
 
     pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {

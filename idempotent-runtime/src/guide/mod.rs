@@ -10,7 +10,7 @@
 //! | [`transactions`] | How does a handler write exactly once? |
 //! | [`sea_orm`] | How do I write with SeaORM in that transaction? Where does it go in a Loco application? |
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
-//! | [`steps`] | How do I charge a card, refund it, and find unfinished payments? |
+//! | [`workflows`] | How does a payment finish after an error or a crash, even without the client? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
 //! | [`admin`] | How does the on-call engineer see and decide stuck payments and events? |
 //! | [`diesel`] | How do Diesel queries join the transaction of a handler? |
@@ -55,7 +55,7 @@ pub mod existing_service {}
 /// [recipes]: recipes
 /// [stores]: stores
 /// [transactions]: transactions
-/// [steps]: steps
+/// [workflows]: workflows
 #[doc = include_str!("settings.md")]
 pub mod settings {}
 
@@ -66,7 +66,7 @@ pub mod settings {}
 /// [guarantees]: guarantees
 /// [testing]: testing
 /// [transactions]: transactions
-/// [steps]: steps
+/// [workflows]: workflows
 #[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
 pub mod stores {}
 
@@ -76,7 +76,7 @@ pub mod stores {}
 ///
 /// [options]: settings#layer-options
 /// [decide]: recipes#unknown-outcomes
-/// [steps]: steps
+/// [workflows]: workflows
 // The example needs `tower-http`, so the package `idempotent-tests` runs it.
 #[cfg_attr(not(doctest), doc = include_str!("layers.md"))]
 pub mod layers {}
@@ -85,7 +85,7 @@ pub mod layers {}
 ///
 /// [metrics]: metrics
 /// [settings]: settings
-/// [steps]: steps
+/// [workflows]: workflows
 #[doc = include_str!("guarantees.md")]
 pub mod guarantees {}
 
@@ -95,30 +95,30 @@ pub mod guarantees {}
 ///
 /// [guarantees]: guarantees
 /// [limits]: limits
-/// [steps]: steps
+/// [workflows]: workflows
 #[cfg_attr(any(not(doctest), feature = "sqlite"), doc = include_str!("transactions.md"))]
 pub mod transactions {}
 
 /// SeaORM 2 in the transaction of a handler, a step or a consumer, and the set-up for Loco.
 ///
 /// [messages]: messages
-/// [steps]: steps
+/// [workflows]: workflows
 /// [stores]: stores
 /// [transactions]: transactions
 // The example needs the macros of SeaORM, so the package `idempotent-tests` compiles it.
 #[cfg_attr(not(doctest), doc = include_str!("sea_orm.md"))]
 pub mod sea_orm {}
 
-/// Webhooks, nightly jobs, payments in steps, and unknown outcomes.
+/// Webhooks, nightly jobs, a payment, and unknown outcomes.
 ///
 /// [Stripe]: #a-stripe-webhook
 /// [GitHub]: #a-github-webhook
 /// [Standard Webhooks]: #standard-webhooks
 /// [nightly]: #a-nightly-job-on-several-replicas
-/// [payment]: #a-payment-in-three-steps
+/// [payment]: #a-payment-as-a-workflow
 /// [acp]: #a-checkout-of-the-agentic-commerce-protocol
 /// [messages]: messages
-/// [steps]: steps
+/// [workflows]: workflows
 #[doc = include_str!("recipes.md")]
 ///
 /// ## A Stripe webhook
@@ -141,7 +141,7 @@ pub mod sea_orm {}
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/nightly.rs")]
 /// ```
-/// ## A payment in three steps
+/// ## A payment as a workflow
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/payment.rs")]
 /// ```
@@ -151,17 +151,20 @@ pub mod sea_orm {}
 /// ```
 pub mod recipes {}
 
-/// Handlers that call other services: charges, refunds, and unfinished payments.
+/// Work that the library finishes, with or without the client: charges, shipments and refunds.
 ///
-/// Reference: [`Steps`](crate::Steps), the module [`operator`](crate::operator).
+/// Reference: [`Workflow`](crate::Workflow), [`Steps`](crate::Steps), the module
+/// [`operator`](crate::operator).
 ///
 /// [admin]: admin
 /// [callers]: settings#callers
+/// [errors]: errors
 /// [messages]: messages
-/// [metrics]: metrics#alerts
-/// [transactions]: transactions
-#[cfg_attr(any(not(doctest), all(feature = "client", feature = "sqlite", feature = "testing")), doc = include_str!("steps.md"))]
-pub mod steps {}
+/// [recipes]: recipes#webhooks
+/// [runbook]: runbook
+/// [stores]: stores
+#[cfg_attr(any(not(doctest), all(feature = "sqlite", feature = "testing")), doc = include_str!("workflows.md"))]
+pub mod workflows {}
 
 /// Events that are published after their commit, and messages that take effect once.
 ///
@@ -181,7 +184,8 @@ pub mod messages {}
 )]
 ///
 /// [messages]: messages
-/// [steps]: steps
+/// [runbook]: runbook#idempotencyworkerlagging
+/// [workflows]: workflows
 #[cfg_attr(any(not(doctest), feature = "admin"), doc = include_str!("admin.md"))]
 pub mod admin {}
 
@@ -207,7 +211,7 @@ pub mod client {}
 /// What a client gets when its request is rejected.
 ///
 /// [settings]: settings#protocols
-/// [steps]: steps
+/// [workflows]: workflows
 #[doc = include_str!("errors.md")]
 pub mod errors {}
 
@@ -223,15 +227,15 @@ pub mod openapi {}
 ///
 /// [runbook]: runbook
 /// [decide]: recipes#unknown-outcomes
-/// [steps]: steps
+/// [workflows]: workflows
 #[doc = include_str!("metrics.md")]
 pub mod metrics {}
 
-/// The spans of requests, steps and messages, and the set-up for OpenTelemetry.
+/// The spans of requests, workflows and messages, and the set-up for OpenTelemetry.
 ///
 /// [errors]: errors
 /// [messages]: messages
-/// [steps]: steps
+/// [workflows]: workflows
 // The example needs the SDK of OpenTelemetry, so the package `idempotent-tests` runs it.
 #[cfg_attr(not(doctest), doc = include_str!("traces.md"))]
 pub mod traces {}
@@ -243,7 +247,8 @@ pub mod traces {}
 /// [messages]: messages
 /// [metrics]: metrics
 /// [rules]: #the-rules
-/// [steps]: steps
+/// [steer]: admin#steer-a-workflow
+/// [workflows]: workflows
 /// [stores]: stores
 /// [traces]: traces
 /// [transactions]: transactions
@@ -262,13 +267,13 @@ pub mod runbook {}
     doc = "Reference: the module [`testing`](crate::testing)."
 )]
 ///
-/// [steps]: steps
+/// [workflows]: workflows
 #[cfg_attr(any(not(doctest), feature = "testing"), doc = include_str!("testing.md"))]
 pub mod testing {}
 
 /// What you must take care of yourself.
 ///
-/// [steps]: steps
+/// [workflows]: workflows
 #[doc = include_str!("limits.md")]
 pub mod limits {}
 

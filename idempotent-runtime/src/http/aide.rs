@@ -13,10 +13,7 @@ use aide::{
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use super::{HandlerResponse, IdempotencyContext, Idempotent};
-use crate::{
-    openapi::{ArgumentKey, OptionalKey, RequiredKey, Undocumented, document},
-    steps::{StepError, Steps},
-};
+use crate::openapi::{ArgumentKey, OptionalKey, RequiredKey, Undocumented, document};
 
 type Responses = Vec<(Option<u16>, Response)>;
 
@@ -95,26 +92,10 @@ impl<L: OperationInput, const K: bool> OperationInput for Idempotent<L, K> {
     }
 }
 
-impl OperationInput for Steps {
-    // In `operation_input`, the header does not exist yet.
-    fn inferred_early_responses(_: &mut GenContext, operation: &mut Operation) -> Responses {
-        if let Some(header) = key_header(operation)
-            && header.description.as_deref() == Some(document::HEADER_DESCRIPTION)
-        {
-            header.required = true;
-        }
-        Vec::new()
-    }
-}
-
 impl OperationInput for IdempotencyContext {}
 
 #[cfg(feature = "_sql")]
 impl<T: super::IsTx> OperationInput for super::PendingTx<T> {}
-
-impl OperationOutput for StepError {
-    type Inner = Self;
-}
 
 fn key_header(operation: &mut Operation) -> Option<&mut ParameterData> {
     operation

@@ -14,18 +14,14 @@ use axum::{
     http::{Extensions, request::Parts},
 };
 
-use crate::{
-    engine::{Request, RunningClaim},
-    idempotency_key::IdempotencyKey,
-    steps::Attempt,
-};
+use crate::{engine::RunningClaim, idempotency_key::IdempotencyKey};
 
 /// The idempotency key of the request, as an extractor for handlers.
 ///
 /// Make the context an argument of the handler. If the handler extracts the context from a
 /// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
 /// a request without a key or a handler without `#[idempotent]`. To get a key for a call to another
-/// service, use [`Steps`](crate::Steps).
+/// service, use a [`Workflow`](crate::Workflow).
 ///
 /// ```
 /// use idempotent_runtime::{IdempotencyContext, idempotent};
@@ -44,17 +40,9 @@ pub struct IdempotencyContext(Arc<RunContext>);
 #[derive(Clone)]
 pub(super) struct BelowLayer;
 
-tokio::task_local! {
-    /// True while the last argument of a request without a key is extracted, which may be `Steps`.
-    /// A mark in the extensions would cost each such request an allocation.
-    pub(super) static IS_KEY_ABSENT: bool;
-}
-
 /// The data that all clones of a context share.
 #[derive(Default)]
 struct RunContext {
-    /// Set when `Steps` is extracted.
-    attempt: OnceLock<Arc<Attempt>>,
     /// Set when the handler begins, which is after all extractors. `None` if the request has no
     /// key.
     run: OnceLock<Option<KeyedRun>>,
@@ -66,7 +54,6 @@ struct RunContext {
 /// The key and the claim of a running request.
 pub(super) struct KeyedRun {
     pub(super) key: IdempotencyKey,
-    pub(super) request: Arc<Request>,
     pub(super) is_guarded: bool,
     pub(super) claim: Option<Arc<RunningClaim>>,
 }
@@ -96,15 +83,6 @@ impl IdempotencyContext {
         claim.is_some_and(|claim| claim.is_lost())
     }
 
-    pub(super) fn attempt(&self) -> &OnceLock<Arc<Attempt>> {
-        &self.0.attempt
-    }
-
-    /// True if the request has extracted `Steps`.
-    pub(super) fn has_extracted_steps(&self) -> bool {
-        self.0.attempt.get().is_some()
-    }
-
     pub(super) fn mark_guarded_twice(&self) {
         self.0.is_guarded_twice.store(true, Ordering::Relaxed);
     }
@@ -113,7 +91,7 @@ impl IdempotencyContext {
         self.0.is_guarded_twice.load(Ordering::Relaxed)
     }
 
-    pub(super) fn keyed_run(&self) -> Option<&KeyedRun> {
+    fn keyed_run(&self) -> Option<&KeyedRun> {
         self.0.run.get()?.as_ref()
     }
 
@@ -137,9 +115,6 @@ impl IdempotencyContext {
 
     /// Called when the handler begins. `run` is `None` if the request has no key.
     pub(super) fn begin(&self, run: Option<KeyedRun>) {
-        if let (Some(attempt), Some(run)) = (self.0.attempt.get(), &run) {
-            attempt.begin(Arc::clone(&run.request));
-        }
         // This cannot fail, because a request runs only once.
         drop(self.0.run.set(run));
     }

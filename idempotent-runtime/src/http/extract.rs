@@ -18,13 +18,13 @@ use http_body_util::{BodyExt, Full};
 
 use super::{
     IdempotencyContext,
-    body::{BodySender, Buffer, End, Limits, has_content_type, is_over_limit},
-    context::{BelowLayer, IS_KEY_ABSENT},
+    context::BelowLayer,
     problem::{Problem, no_runtime, reject_grpc, warn_of_missing_runtime},
     request::KeyedRequest,
     upload::{UploadTimeout, is_stalled},
 };
 use crate::{
+    body::{BodySender, Buffer, End, Limits, has_content_type, is_over_limit},
     idempotency_key::KeySource,
     runtime::{self, IdempotencyRuntime},
 };
@@ -165,9 +165,9 @@ async fn extract<S, M, L, const K: bool>(
 where
     L: FromRequest<S, M>,
 {
-    let is_key_absent = matches!(key, Key::Absent { .. });
-    let extraction = IS_KEY_ABSENT.scope(is_key_absent, L::from_request(request, state));
-    let inner = extraction.await.map_err(IntoResponse::into_response)?;
+    let inner = L::from_request(request, state)
+        .await
+        .map_err(IntoResponse::into_response)?;
     Ok(Idempotent { inner, key })
 }
 

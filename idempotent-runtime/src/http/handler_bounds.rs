@@ -35,7 +35,11 @@ use serde_json::Value;
 use super::judge::Judge;
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
-use crate::{caller::Subject, runtime::Verdict};
+use crate::{
+    caller::Subject,
+    runtime::Verdict,
+    workflow::{IntoWorkflow, Steps},
+};
 
 /// Lets the compiler check the type `T` without a value of this type: see the [module](self).
 #[derive(Debug)]
@@ -204,6 +208,45 @@ pub trait OnlyTransaction {}
 impl OnlyTransaction for () {}
 pub fn require_one_tx<T: OnlyTransaction>(_: Probe<T>) {}
 
+/// The compiler shows this error message for a `Tx` with the option `workflow`. Only `()`
+/// implements this trait: it means that the check has found no mistake.
+#[diagnostic::on_unimplemented(
+    message = "a handler with the option `workflow` can't take a `Tx`",
+    label = "this handler only reads and validates",
+    note = "remove this argument, and write to the database in `steps.transaction(..)` of the workflow"
+)]
+pub trait FitsWorkflow {}
+#[diagnostic::do_not_recommend]
+impl FitsWorkflow for () {}
+pub fn require_no_tx_in_workflow<T: FitsWorkflow>(_: Probe<T>) {}
+
+/// Finds out whether an argument is a [`Steps`].
+pub trait CheckSteps {
+    /// `Steps` if the argument has this type, otherwise `()`.
+    type Rejected;
+    fn __idempotent_steps(&self) -> Probe<Self::Rejected> {
+        Probe::NEW
+    }
+}
+impl CheckSteps for &Probe<Steps> {
+    type Rejected = Steps;
+}
+impl<T> CheckSteps for Probe<T> {
+    type Rejected = ();
+}
+
+/// The compiler shows this error message for an argument of the type [`Steps`]. Only `()`
+/// implements this trait: it means that the check has found no mistake.
+#[diagnostic::on_unimplemented(
+    message = "a handler can't take `Steps`",
+    label = "`Steps` is not an extractor",
+    note = "move the steps into `Workflow::run`, and return the workflow from a handler with `#[idempotent(workflow)]`"
+)]
+pub trait RunsNoSteps {}
+#[diagnostic::do_not_recommend]
+impl RunsNoSteps for () {}
+pub fn require_no_steps<T: RunsNoSteps>(_: Probe<T>) {}
+
 /// Finds out whether an argument before the `Tx` reads the body. This is a mistake, because only
 /// the last argument can read the body.
 pub trait CheckBody {
@@ -234,8 +277,46 @@ pub trait ReadsNoBody {}
 impl ReadsNoBody for () {}
 pub fn require_no_body<T: ReadsNoBody>(_: Probe<T>) {}
 
+/// Finds out whether a handler without the option `workflow` returns a workflow.
+pub trait CheckWorkflow {
+    /// The workflow, or `()` if there is none.
+    type Rejected;
+    /// The type that must be a response. For a workflow it is `()`, so that there is only one
+    /// error.
+    type Returned;
+    fn __idempotent_workflow(&self) -> Probe<Self::Rejected> {
+        Probe::NEW
+    }
+    fn __idempotent_returned(&self) -> Probe<Self::Returned> {
+        Probe::NEW
+    }
+}
+impl<T: IntoWorkflow> CheckWorkflow for &Probe<T> {
+    type Rejected = T::Workflow;
+    type Returned = ();
+}
+impl<T> CheckWorkflow for Probe<T> {
+    type Rejected = ();
+    type Returned = T;
+}
+
+/// The compiler shows this error message for a workflow without the option `workflow`. Only `()`
+/// implements this trait: it means that the check has found no mistake.
+#[diagnostic::on_unimplemented(
+    message = "the workflow `{Self}` needs `#[idempotent(workflow)]`",
+    label = "nothing would run this workflow",
+    note = "add the option `workflow` to the attribute"
+)]
+pub trait ReturnsNoWorkflow {}
+#[diagnostic::do_not_recommend]
+impl ReturnsNoWorkflow for () {}
+pub fn require_no_workflow<T: ReturnsNoWorkflow>(_: Probe<T>) {}
+
 /// Rejects a return type that is not a response.
-pub fn require_into_response<T: IntoResponse>() {}
+pub fn require_into_response<T: IntoResponse>(_: Probe<T>) {}
+
+/// Rejects a return type that is not a workflow.
+pub fn require_workflow<T: IntoWorkflow>() {}
 
 /// Rejects a handler whose future cannot move between threads.
 pub fn require_send<F: Future + Send>(future: F) -> F {

@@ -7,7 +7,6 @@ use axum::{
     response::{IntoResponseParts, ResponseParts},
 };
 
-use super::problem::Problem;
 use crate::runtime::{Runtime, Verdict, VerdictFn};
 
 /// What guards a route, with its option `verdict`.
@@ -20,12 +19,8 @@ pub enum Judge {
 }
 
 impl Judge {
-    /// Decides whether a response is stored. The journal of the request can overrule this.
+    /// Decides whether a response is stored.
     pub(super) fn verdict(&self, runtime: &Runtime, response: &Parts) -> Verdict {
-        if response.extensions.get::<Problem<'static>>().is_some() {
-            // The response of a `StepError` is never stored.
-            return Verdict::Release;
-        }
         if let Some(verdict) = response.extensions.get::<Verdict>() {
             return *verdict;
         }
@@ -45,7 +40,7 @@ impl Judge {
     }
 
     /// True if a timeout below the layer may have cancelled the handler.
-    pub(super) fn may_be_cancelled(&self, status: StatusCode) -> bool {
+    fn may_be_cancelled(&self, status: StatusCode) -> bool {
         self.is_layer() && is_timeout(status)
     }
 

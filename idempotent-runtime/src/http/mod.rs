@@ -11,14 +11,13 @@ mod layer;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod transaction;
+mod workflow;
 mod run;
-mod steps;
 mod extract;
 mod request;
 mod target;
 mod upload;
-mod response;
-mod body;
+mod replay;
 mod context;
 #[cfg(feature = "testing")]
 mod observer;
@@ -40,4 +39,5 @@ pub use self::{
     layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
     options::Options,
     run::{FromArguments, HandlerFuture, HandlerResponse, RunIn},
+    workflow::WorkflowFuture,
 };

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use super::judge::Judge;
 use crate::{
-    engine::Policy,
+    engine::{HandlerKind, Policy},
     idempotency_key::KeySource,
     metrics::RouteMetrics,
     protocol::Protocol,
     runtime::Runtime,
     settings::{MAX_RETENTION, OnLostRun, OnStoreFailure},
+    store::journal::WEEK,
 };
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
@@ -82,7 +83,7 @@ impl Options<'_> {
     /// 4. the settings of the runtime.
     pub(super) fn policy(
         &self,
-        kind: HandlerKind,
+        kind: &HandlerKind,
         key_source: KeySource,
         runtime: &Runtime,
         metrics: &'static RouteMetrics,
@@ -94,40 +95,33 @@ impl Options<'_> {
         let needs_protection =
             self.required || is_argument || protocol.requires_key || protocol.needs_store;
         Policy {
-            retention: match self.retention {
-                Some(retention) => retention,
+            retention: match (kind, self.retention) {
+                // The provider keys of its steps must not come back within their week.
+                (HandlerKind::Workflow(_), _) => WEEK,
+                (_, Some(retention)) => retention,
                 // The sender of a webhook retries for days.
-                None if is_argument => MAX_RETENTION,
-                None => settings.retention,
+                _ if is_argument => MAX_RETENTION,
+                _ => settings.retention,
             },
             lease: match kind {
-                HandlerKind::Transaction => Duration::ZERO,
+                HandlerKind::Transaction(_) => Duration::ZERO,
                 _ => self.lease.unwrap_or(settings.lease),
             },
             wait: self.wait.unwrap_or(settings.wait),
             on_store_failure: match (kind, self.on_store_failure) {
-                (HandlerKind::Transaction | HandlerKind::Steps, _) => OnStoreFailure::Closed,
+                (HandlerKind::Transaction(_) | HandlerKind::Workflow(_), _) => {
+                    OnStoreFailure::Closed
+                }
                 (_, Some(option)) => option,
                 _ if needs_protection => OnStoreFailure::Closed,
                 _ => settings.on_store_failure,
             },
             on_lost_run: match kind {
-                HandlerKind::Transaction | HandlerKind::Steps => OnLostRun::Retry,
                 HandlerKind::Plain => self.on_lost_run,
+                _ => OnLostRun::Retry,
             },
-            may_have_steps: kind == HandlerKind::Steps || self.verdict.is_layer(),
             handler: self.handler,
             metrics,
         }
     }
-}
-
-/// How a handler has its effects.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum HandlerKind {
-    Plain,
-    /// It writes in the transaction that has its claim. So it needs the store, but no lease.
-    Transaction,
-    /// Its steps need the store, and their journal decides what happens after a crash.
-    Steps,
 }

@@ -45,12 +45,12 @@ pub(super) enum Problem<'a> {
     /// An earlier attempt has succeeded, but the body of its response was not stored. This is the
     /// rest of that response.
     ResponseUnavailable(&'a RecordedResponse),
-    /// A step of the handler has failed.
-    StepFailed,
-    /// A retry has diverged from the steps of an earlier attempt.
+    /// An attempt of a workflow has failed.
+    WorkflowFailed,
+    /// An attempt has diverged from the steps of an earlier one.
     StepsDiverged,
-    /// The caller has too many open journals.
-    TooManyUnfinished,
+    /// The input of a workflow does not fit into its journal.
+    InputTooLarge,
     /// The body has more than this many bytes.
     BodyTooLarge(usize),
     /// A layer around the handler, such as `RequestBodyLimitLayer`, does not accept a body of this
@@ -153,23 +153,23 @@ impl Problem<'_> {
                 title: "Service misconfigured",
                 detail: "The service is misconfigured, and its log says why. When this is fixed, retry with the same key. If the request has no key, first find out whether it has taken effect.".to_owned(),
             },
-            Self::StepFailed => Description {
+            Self::WorkflowFailed => Description {
                 status: StatusCode::BAD_GATEWAY,
-                name: "step-failed",
-                title: "Step failed",
-                detail: "A part of this request has failed, and other parts may have taken effect. Send it again with the same key.".to_owned(),
+                name: "workflow-failed",
+                title: "Workflow failed",
+                detail: "This request has not finished, and the service may continue it. Do not use a new key: send it again with the same key to get the result.".to_owned(),
             },
             Self::StepsDiverged => Description {
                 status: StatusCode::CONFLICT,
                 name: "steps-diverged",
                 title: "Steps diverged",
-                detail: "An earlier attempt has taken effect in part, and cannot be continued now, because its data has changed. Do not use a new key: retry later with the same key, or contact the service.".to_owned(),
+                detail: "This request has taken effect in part, and the service may continue it later. Do not use a new key: retry later with the same key to get the result, or contact the service.".to_owned(),
             },
-            Self::TooManyUnfinished => Description {
-                status: StatusCode::TOO_MANY_REQUESTS,
-                name: "too-many-unfinished",
-                title: "Too many unfinished requests",
-                detail: "You have too many unfinished requests, so this one was not processed. Retry the others until they finish, and then send this one again.".to_owned(),
+            Self::InputTooLarge => Description {
+                status: StatusCode::PAYLOAD_TOO_LARGE,
+                name: BLANK,
+                title: "Content Too Large",
+                detail: "This request has more data than the operation can store. It was not processed.".to_owned(),
             },
             Self::ResponseUnavailable(_) => Description {
                 status: StatusCode::CONFLICT,
@@ -184,6 +184,15 @@ impl Problem<'_> {
     /// The name of the key header and the prefix of the problem types are settings of `runtime`.
     /// Without a runtime, the defaults are used.
     pub(super) fn response(&self, runtime: Option<&Runtime>) -> Response {
+        self.response_with(runtime, None)
+    }
+
+    /// Like [`response`](Self::response), with the reference of a workflow.
+    pub(super) fn response_with(
+        &self,
+        runtime: Option<&Runtime>,
+        reference: Option<String>,
+    ) -> Response {
         let (base, header) = runtime.map_or(("urn:idempotency:", "idempotency-key"), |runtime| {
             (&*runtime.problem_base, runtime.settings.header.as_str())
         });
@@ -220,6 +229,7 @@ impl Problem<'_> {
                 _ => Some(RetryAdvice::SameKey),
             },
             original_status: record.map(|record| record.status.as_u16()),
+            reference,
         };
         let (body, content_type) = match runtime.and_then(|runtime| runtime.protocol.error_body) {
             Some(write) => (write(&document).into(), "application/json"),
@@ -232,34 +242,26 @@ impl Problem<'_> {
         *response.status_mut() = status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
-        if matches!(name, "in-flight" | "store-unavailable" | "overloaded") {
+        if matches!(
+            name,
+            "in-flight" | "store-unavailable" | "workflow-unavailable" | "overloaded"
+        ) {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
         // A protocol can replace the body, so the field `retry` is not enough.
-        if let Self::Rejected(Rejection::OutcomeUnknown | Rejection::KeyInUse) = self {
+        if let Self::Rejected(
+            Rejection::OutcomeUnknown
+            | Rejection::KeyInUse
+            | Rejection::WorkflowParked
+            | Rejection::WorkflowUnavailable,
+        ) = self
+        {
             headers.insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
         }
         if let Some(location) = record.and_then(|record| record.location()) {
             headers.insert(header::LOCATION, location.clone());
         }
         response
-    }
-}
-
-impl Problem<'static> {
-    /// A response that comes back through the handler. The problem stays in its extensions, so that
-    /// the response is never stored, and can be written again with the settings of the runtime.
-    pub(super) fn response_of_handler(self, runtime: Option<&Runtime>) -> Response {
-        let mut response = self.response(runtime);
-        response.extensions_mut().insert(self);
-        response
-    }
-
-    /// True if the response still has the status and the headers of this problem. False if the
-    /// handler has made its own response from a `StepError`. The body is not compared.
-    pub(super) fn is_unchanged(self, response: &Response) -> bool {
-        let own = self.response(None);
-        own.status() == response.status() && own.headers() == response.headers()
     }
 }
 
@@ -282,6 +284,24 @@ fn describe_rejection(rejection: Rejection) -> Description {
             name: "outcome-unknown",
             title: "Outcome unknown",
             detail: "This request may have taken effect, and the service has to find out first. Do not use a new key: retry later with the same key.".to_owned(),
+        },
+        Rejection::WorkflowParked => Description {
+            status: StatusCode::CONFLICT,
+            name: "workflow-parked",
+            title: "Workflow parked",
+            detail: "This request waits for an operator of the service, and may continue. Do not use a new key: retry later with the same key to get the result.".to_owned(),
+        },
+        Rejection::WorkflowUnavailable => Description {
+            status: StatusCode::SERVICE_UNAVAILABLE,
+            name: "workflow-unavailable",
+            title: "Workflow unavailable",
+            detail: "This server cannot continue the request, but another one may. Do not use a new key: retry with the same key to get the result.".to_owned(),
+        },
+        Rejection::TooManyJournals => Description {
+            status: StatusCode::TOO_MANY_REQUESTS,
+            name: "too-many-unfinished",
+            title: "Too many unfinished requests",
+            detail: "You have too many unfinished requests, so this one was not processed. Send it again when the others have finished.".to_owned(),
         },
         Rejection::StoreUnavailable | Rejection::RecordUnreadable => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
@@ -310,14 +330,19 @@ pub(super) fn rejection_name(rejection: Rejection) -> &'static str {
 }
 
 /// The response to a request that the engine has rejected.
-pub(super) fn reject(rejection: Rejection, runtime: &Runtime, metrics: &RouteMetrics) -> Response {
+pub(super) fn reject(
+    rejection: Rejection,
+    runtime: &Runtime,
+    metrics: &RouteMetrics,
+    reference: Option<String>,
+) -> Response {
     match rejection {
         Rejection::KeyReused | Rejection::KeyInUse => metrics.conflict("body_mismatch"),
         Rejection::InFlight => metrics.conflict("in_flight"),
         Rejection::OutcomeUnknown => metrics.conflict("outcome_unknown"),
         _ => {}
     }
-    Problem::Rejected(rejection).response(Some(runtime))
+    Problem::Rejected(rejection).response_with(Some(runtime), reference)
 }
 
 /// Returns a 500 for a request that has a key or needs a transaction, because no runtime is

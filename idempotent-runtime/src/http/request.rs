@@ -10,19 +10,18 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    IdempotencyContext, Options, body::has_content_type, options::HandlerKind, problem::Problem,
-    response::AcceptEncoding, target::Target,
+    IdempotencyContext, Options, problem::Problem, replay::AcceptEncoding, target::Target,
 };
 use crate::{
+    body::has_content_type,
     caller::{Identity, Subject},
-    engine::Request,
+    engine::{HandlerKind, Request},
     fingerprint::{Comparison, Fingerprint},
     idempotency_key::{self, IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     runtime::Runtime,
     settings::OnLostRun,
     storage_key::{Part, Scope, without_names},
-    transaction::TransactionStore,
 };
 
 /// A request with an idempotency key, before its handler is called.
@@ -174,7 +173,7 @@ impl KeyedRequest {
         &mut self,
         options: &Options<'_>,
         subject: Option<&Subject>,
-        transaction: Option<Arc<dyn TransactionStore>>,
+        kind: HandlerKind,
     ) -> Result<Arc<Request>, Response> {
         self.set_caller(options, subject)?;
         let key = self.scope.digest(options.name);
@@ -195,12 +194,7 @@ impl KeyedRequest {
         };
         let fingerprint =
             Fingerprint::of(&self.target, multipart, &body, options.ignore, comparison);
-        let kind = match transaction {
-            Some(_) => HandlerKind::Transaction,
-            None if self.context.has_extracted_steps() => HandlerKind::Steps,
-            None => HandlerKind::Plain,
-        };
-        let policy = options.policy(kind, self.key_source, &self.runtime, self.metrics);
+        let policy = options.policy(&kind, self.key_source, &self.runtime, self.metrics);
         if options.on_lost_run == OnLostRun::Unknown && !self.runtime.engine.has_journals() {
             tracing::error!(
                 handler = options.handler,
@@ -210,14 +204,7 @@ impl KeyedRequest {
         }
         let scope = mem::take(&mut self.scope);
         let engine = Arc::clone(&self.runtime.engine);
-        Ok(Request::new(
-            engine,
-            key,
-            scope,
-            fingerprint,
-            policy,
-            transaction,
-        ))
+        Ok(Request::new(engine, key, scope, fingerprint, policy, kind))
     }
 
     /// The header with the key, if the protocol promises it in each response.

@@ -20,25 +20,26 @@ use pin_project_lite::pin_project;
 use tracing::{Instrument as _, Span};
 
 use super::{
-    IdempotencyContext, Idempotent, Judge, Options,
+    Idempotent, Judge, Options,
     context::KeyedRun,
     extract::Key,
     problem::{Problem, reject, rejection_name},
+    replay::replay,
     request::KeyedRequest,
-    response::{read_body, recorded_headers, replay},
-    steps,
 };
 use crate::{
     caller::Subject,
-    engine::{self, Admission, Detached, Lease, Rejection, admit},
+    engine::{
+        self, Admission, Detached, HandlerKind, Lease, Rejection, admit, read_body,
+        recorded_headers,
+    },
     error::StoreErrorKind,
     idempotency_key::{IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     openapi::OptionalKey,
-    protocol::UNFINISHED_HEADER,
+    protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::{self, Runtime, Verdict},
     spans::OutcomeSpan,
-    steps::Ending,
     transaction::TransactionStore,
 };
 
@@ -72,6 +73,15 @@ impl<F, D> fmt::Debug for HandlerFuture<F, D> {
 pub struct HandlerResponse<T, D = OptionalKey> {
     response: Response,
     marker: PhantomData<fn() -> (T, D)>,
+}
+
+impl<T, D> HandlerResponse<T, D> {
+    pub(super) fn new(response: Response) -> Self {
+        Self {
+            response,
+            marker: PhantomData,
+        }
+    }
 }
 
 impl<T, D> IntoResponse for HandlerResponse<T, D> {
@@ -222,63 +232,74 @@ impl Start {
         values: FromArguments,
         RunIn(transaction): RunIn,
     ) -> Result<Option<Self>, Response> {
-        let is_required = |runtime: Option<&Runtime>| {
-            options.required || runtime.is_some_and(|runtime| runtime.protocol.requires_key)
-        };
-        let key = match key {
-            Key::UsedByLayer(runtime) => {
-                log_guarded_twice(options);
-                let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
-                return Err(Problem::Misconfigured.response(runtime));
-            }
-            Key::Present(mut keyed) if keyed.key_source == KeySource::Argument => {
-                if let Some(key) = values.key {
-                    keyed.set_key(&key, values.compared)?;
-                    Key::Present(keyed)
-                } else if is_required(Some(&keyed.runtime)) || keyed.context.has_extracted_steps() {
-                    return Err(Problem::ArgumentKeyMissing.response(Some(&keyed.runtime)));
-                } else {
-                    Key::NotNeeded(Some(keyed.context))
-                }
-            }
-            key => key,
-        };
-        if let Key::NotNeeded(Some(context))
-        | Key::Absent {
-            context: Some(context),
-            ..
-        } = &key
-        {
-            context.begin(None);
-        }
-        if let Key::Absent { runtime, context } = &key {
-            let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
-            if is_required(runtime)
-                || context
-                    .as_ref()
-                    .is_some_and(IdempotencyContext::has_extracted_steps)
-            {
-                return Err(Problem::KeyMissing.response(runtime));
-            }
-        }
-        let Key::Present(mut keyed) = key else {
+        let FromArguments {
+            subject,
+            key: argument,
+            compared,
+        } = values;
+        let Some(mut keyed) = key.resolve(options, argument, compared)? else {
             return Ok(transaction.map(|transaction| Self::Transaction {
                 transaction,
                 handler_name: options.handler,
                 judge: options.verdict.clone(),
             }));
         };
-        let transaction = transaction.map(|transaction| transaction.store);
-        let request = keyed.identify(options, values.subject.as_ref(), transaction)?;
-        if keyed.context.has_extracted_steps() {
-            steps::check_setup(&request)
-                .map_err(|problem| problem.response(Some(&keyed.runtime)))?;
-        }
+        let kind = transaction.map_or(HandlerKind::Plain, |transaction| {
+            HandlerKind::Transaction(transaction.store)
+        });
+        let request = keyed.identify(options, subject.as_ref(), kind)?;
         Ok(Some(Self::Keyed {
             request,
             keyed,
             judge: options.verdict.clone(),
         }))
+    }
+}
+
+impl Key {
+    /// Applies the options `key`, `compare` and `required`. Returns `None` if the handler runs
+    /// without a key, and an error response if it must not run.
+    pub(super) fn resolve(
+        self,
+        options: &Options<'_>,
+        argument: Option<String>,
+        compared: Vec<u8>,
+    ) -> Result<Option<Box<KeyedRequest>>, Response> {
+        let is_required = |runtime: Option<&Runtime>| {
+            options.required || runtime.is_some_and(|runtime| runtime.protocol.requires_key)
+        };
+        let context = match self {
+            Self::UsedByLayer(runtime) => {
+                log_guarded_twice(options);
+                let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
+                return Err(Problem::Misconfigured.response(runtime));
+            }
+            Self::Present(keyed) if keyed.key_source == KeySource::Header => {
+                return Ok(Some(keyed));
+            }
+            Self::Present(mut keyed) => {
+                if let Some(key) = argument {
+                    keyed.set_key(&key, compared)?;
+                    return Ok(Some(keyed));
+                }
+                if is_required(Some(&keyed.runtime)) {
+                    return Err(Problem::ArgumentKeyMissing.response(Some(&keyed.runtime)));
+                }
+                Some(keyed.context)
+            }
+            Self::Absent { runtime, context } => {
+                let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
+                if is_required(runtime) {
+                    return Err(Problem::KeyMissing.response(runtime));
+                }
+                context
+            }
+            Self::NotNeeded(context) => context,
+        };
+        if let Some(context) = context {
+            context.begin(None);
+        }
+        Ok(None)
     }
 }
 
@@ -302,10 +323,7 @@ where
     type Output = HandlerResponse<F::Output, D>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        self.poll_response(cx).map(|response| HandlerResponse {
-            response,
-            marker: PhantomData,
-        })
+        self.poll_response(cx).map(HandlerResponse::new)
     }
 }
 
@@ -335,7 +353,14 @@ where
                     request,
                     keyed,
                     judge,
-                } => Box::pin(run_with_key(request, keyed, judge, handler)),
+                } => Box::pin(run_with_key(
+                    request,
+                    keyed,
+                    async |request, lease, keyed| {
+                        let response = handler.await.into_response();
+                        finish(&request, lease, keyed, judge, response).await
+                    },
+                )),
                 Start::Transaction {
                     transaction,
                     handler_name,
@@ -348,15 +373,15 @@ where
     }
 }
 
-/// The lifecycle of a request with a key: admit it, run its handler, and store the outcome.
-async fn run_with_key<F>(
+/// The lifecycle of a request with a key. If the request is admitted, `run` runs its handler and
+/// stores the outcome.
+pub(super) async fn run_with_key<R>(
     request: Arc<engine::Request>,
     keyed: Box<KeyedRequest>,
-    judge: Judge,
-    handler: F,
+    run: impl FnOnce(Arc<engine::Request>, Lease, Box<KeyedRequest>) -> R + Send + 'static,
 ) -> Response
 where
-    F: Future<Output: IntoResponse> + Send + 'static,
+    R: Future<Output = Response> + Send,
 {
     let returned_key = keyed.returned_key(&request);
     let span = OutcomeSpan::request(&request.key, request.policy.handler, keyed.metrics.route());
@@ -379,7 +404,12 @@ where
         }
         Admission::Reject(rejection) => {
             span.record_rejection(rejection_name(rejection));
-            reject(rejection, &keyed.runtime, keyed.metrics)
+            reject(
+                rejection,
+                &keyed.runtime,
+                keyed.metrics,
+                request.reference(),
+            )
         }
         Admission::Run(lease) => {
             span.record(if lease.is_guarded() {
@@ -391,14 +421,12 @@ where
             let key = IdempotencyKey::from_ascii(request.scope.key());
             keyed.context.begin(key.map(|key| KeyedRun {
                 key,
-                request: Arc::clone(&request),
                 is_guarded: lease.is_guarded(),
                 claim: lease.running_claim(),
             }));
             let run = async move {
                 let _guards = (attached, span);
-                let response = handler.await.into_response();
-                finish(&request, lease, keyed, judge, response).await
+                run(request, lease, keyed).await
             };
             // From here on, the request finishes even if its client disconnects.
             Detached::new(run).instrument(handler_span).await
@@ -431,32 +459,15 @@ async fn finish(
 ) -> Response {
     let runtime = &*keyed.runtime;
     let metrics = keyed.metrics;
-    // The handler may return a response of another service with the headers of this library. They
-    // say nothing about this request, so they are removed.
-    response
-        .headers_mut()
-        .remove(&runtime.settings.replay_header);
-    response.headers_mut().remove(UNFINISHED_HEADER);
-    let attempt = keyed.context.attempt().get();
-    let ending = attempt.map(|attempt| attempt.end());
+    remove_own_headers(response.headers_mut(), &runtime.settings);
     let (mut parts, body) = response.into_parts();
     let verdict = match catch_unwind(AssertUnwindSafe(|| judge.verdict(runtime, &parts))) {
         _ if keyed.context.is_guarded_twice() => Verdict::Release,
-        // A handler that was cancelled between two steps looks like one that has run all its steps.
-        // So the journal stays open, and a retry continues it.
-        Ok(_)
-            if judge.may_be_cancelled(parts.status)
-                && (request.has_steps() || request.recorded_steps() > 0) =>
-        {
-            Verdict::Release
-        }
-        Ok(verdict) => steps::final_verdict(request, ending, parts.status, verdict),
+        Ok(verdict) => verdict,
         Err(panic) => {
             // The user's function `verdict` has panicked. The handler may have done its work, and
-            // without a journal a retry would repeat it.
-            if ending.is_none() && request.recorded_steps() == 0 {
-                lease.record_success(parts.status, recorded_headers(&parts.headers));
-            }
+            // a retry would repeat it.
+            lease.record_success(parts.status, recorded_headers(&parts.headers));
             resume_unwind(panic)
         }
     };
@@ -464,30 +475,12 @@ async fn finish(
     // Another handler may pass this response on, and the verdict says nothing about its effects.
     parts.extensions.remove::<Verdict>();
     let mut response = Response::from_parts(parts, body);
-    let problem = response.extensions().get::<Problem<'static>>().copied();
-    if let Some(problem) = problem.filter(|problem| problem.is_unchanged(&response)) {
-        // The handler has returned a `StepError`, which does not know the settings of the
-        // runtime. So its response is written again with these settings.
-        response = problem.response(Some(runtime));
-    }
-    if let (Some(attempt), Some(Ending::Complete), Verdict::Release) = (attempt, ending, verdict)
-        && !judge.may_be_cancelled(response.status())
-    {
-        attempt.report_left_open(request);
-    }
-    let is_unfinished = match verdict {
-        Verdict::Store => false,
-        Verdict::Withhold => true,
-        Verdict::Release => ending == Some(Ending::Incomplete) || request.recorded_steps() > 0,
-    };
-    if is_unfinished {
-        response
-            .headers_mut()
-            .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
-    }
     let completed = match verdict {
         Verdict::Release => Ok(lease.release().await),
         Verdict::Withhold => {
+            response
+                .headers_mut()
+                .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
             if is_timeout {
                 lease.record_timeout();
             } else {
@@ -504,7 +497,7 @@ async fn finish(
     match completed {
         Ok(None) => response,
         Ok(Some(record)) => replay(&record, &keyed.accept_encoding, runtime, metrics),
-        Err(rejection) => reject(rejection, runtime, metrics),
+        Err(rejection) => reject(rejection, runtime, metrics, None),
     }
 }
 
@@ -525,6 +518,7 @@ where
             Rejection::StoreUnavailable,
             &runtime,
             RouteMetrics::unknown(),
+            None,
         );
     }
     let run = async move {
@@ -540,7 +534,7 @@ where
                 _ => Rejection::TransactionFailed,
             };
             engine::transaction_failed(None, name, &error, rejection);
-            return reject(rejection, &runtime, RouteMetrics::unknown());
+            return reject(rejection, &runtime, RouteMetrics::unknown(), None);
         }
         without_release(Response::from_parts(parts, body))
     };
@@ -549,7 +543,7 @@ where
 
 /// Another handler may pass this response on. That this handler had no effect must not free the key
 /// of the other one.
-fn without_release(mut response: Response) -> Response {
+pub(super) fn without_release(mut response: Response) -> Response {
     if response.extensions().get() == Some(&Verdict::Release) {
         response.extensions_mut().remove::<Verdict>();
     }

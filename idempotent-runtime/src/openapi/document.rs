@@ -13,7 +13,7 @@ pub const HEADER: &str = "Idempotency-Key";
 /// The name of the problem's schema among the components.
 pub const PROBLEM: &str = "IdempotencyProblem";
 
-pub(crate) const HEADER_DESCRIPTION: &str = "A unique value for this request, such as a random UUID: \
+const HEADER_DESCRIPTION: &str = "A unique value for this request, such as a random UUID: \
     1 to 255 characters of printable ASCII, in double quotes if it has spaces or commas. \
     A retry with the same key and payload gets the stored response.";
 
@@ -70,6 +70,10 @@ pub fn problem<T: DeserializeOwned>() -> T {
             "original_status": {
                 "type": "integer",
                 "description": "The status of the first response, if it cannot be replayed.",
+            },
+            "reference": {
+                "type": "string",
+                "description": "What the service calls an unfinished request, such as an order number.",
             },
         },
     }))

@@ -8,11 +8,11 @@
 #[doc(hidden)]
 pub mod document;
 
-/// The key is in a header, which is optional unless the handler has `Steps`. This is the default.
+/// The key is in a header, which is optional. This is the default.
 #[derive(Debug)]
 pub enum OptionalKey {}
 
-/// The handler has the option `required`.
+/// The handler has the option `required` or `workflow`.
 #[derive(Debug)]
 pub enum RequiredKey {}
 

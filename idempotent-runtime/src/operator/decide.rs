@@ -1,6 +1,6 @@
 //! The decisions of an operator.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::http::{HeaderValue, StatusCode, header};
 use serde_json::Value;
@@ -28,7 +28,10 @@ use crate::{
 #[non_exhaustive]
 pub enum Decision {
     /// The last step had this result. Write the JSON of the value that the step would have
-    /// returned. A retry continues after this step. This also corrects a wrong result.
+    /// returned, without the `Option` of `skip_after`. The workflow continues after this step.
+    ///
+    /// If the JSON has the wrong type, each attempt fails at this step, and no further step runs.
+    /// Decide again to correct the result.
     ///
     /// If the step is the [whole run](super::StepKind::Run), this is the same as `Close` with
     /// a 200. For `once`, the value is the result of the work.
@@ -37,14 +40,16 @@ pub enum Decision {
         /// The result of the step.
         result: Value,
     },
-    /// The step in doubt had no effect, and is removed from the journal. A retry runs it again,
-    /// with a new provider key. If no effect is left in the journal, the idempotency key is free
-    /// for any request.
+    /// The step in doubt had no effect, and is removed from the journal. The workflow runs it
+    /// again with a new provider key, or skips it. After a whole run, the idempotency key is free.
+    ///
+    /// **If this is wrong, the effect happens twice.** The search of a provider can lag.
     NoEffect,
     /// Ends the request. Retries get this response for a week (or the longer retention of `once`),
     /// and no further step runs. This is rejected while a call is in doubt.
     ///
-    /// **Close first, then refund.** In the other order, a retry can ship on the refunded charge.
+    /// **This refunds and releases nothing.** For a workflow it is the last resort: try
+    /// [`cancel`](IdempotencyRuntime::cancel) first. If you refund by hand, do so after the close.
     #[non_exhaustive]
     Close {
         /// The status of the response.
@@ -71,11 +76,11 @@ impl Decision {
 impl IdempotencyRuntime {
     /// Decides the journal with this id, if it still has this
     /// [version](super::OpenJournal::version). Of two decisions about the same version, exactly one
-    /// succeeds. Every decision is logged.
+    /// succeeds. Every decision is logged. A workflow then continues by itself, unless it is paused.
     ///
     /// # Errors
     ///
-    /// - [`Conflict`](ErrorKind::Conflict): a retry or another decision came first.
+    /// - [`Conflict`](ErrorKind::Conflict): an attempt or another decision came first.
     /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the decision does not fit the journal.
     /// - [`Store`](ErrorKind::Store): the store cannot be used, or has no journals. The decision
     ///   may still have been stored, which [`find_by_id`](Self::find_by_id) shows.
@@ -91,6 +96,7 @@ impl IdempotencyRuntime {
             Decision::NoEffect => "no effect".to_owned(),
             Decision::Close { status, .. } => format!("close with {status}"),
         };
+        let mut reference = None;
         let decided = async {
             let mut entries = self.entries(id).await?.into_iter();
             let (store, entry) = entries
@@ -100,12 +106,13 @@ impl IdempotencyRuntime {
                 .filter(Journal::is_quiet)
                 .ok_or_else(|| conflict(id))?;
             let step = journal.content.steps.last().map(|step| step.name.clone());
+            reference.clone_from(&journal.content.label.reference);
             apply(store, id, entry.version(), journal, decision).await?;
-            tracing::info!(key = %id, %version, step, decision = summary, "an operator has decided a journal");
+            tracing::info!(key = %id, %version, reference, step, decision = summary, "an operator has decided a journal");
             Ok(())
         };
         decided.await.inspect_err(|error| {
-            tracing::warn!(key = %id, %version, decision = summary, %error, "a decision about a journal has failed");
+            tracing::warn!(key = %id, %version, reference, decision = summary, %error, "a decision about a journal has failed");
         })
     }
 }
@@ -117,34 +124,33 @@ async fn apply(
     mut journal: Journal,
     decision: Decision,
 ) -> Result<(), Error> {
+    let invalid = |message| Err(Error::new(ErrorKind::InvalidArgument, message));
     match decision {
         Decision::Close { status, json } => {
             return close(store, id, expected, journal, status, &json).await;
         }
-        Decision::StepResult { result } if journal.is_whole_run_in_doubt() => {
+        Decision::StepResult { result } if journal.is_whole_run() => {
             return close(store, id, expected, journal, StatusCode::OK, &result).await;
         }
+        Decision::NoEffect if journal.is_whole_run() => {
+            let deleted = journals_of(store)?.swap(&id, expected, None, Duration::ZERO);
+            return require_written(id, &deleted.await?);
+        }
         Decision::StepResult { result } => {
-            if let Some(step) = journal.content.steps.last_mut() {
-                step.result = Some(result.to_string());
+            if !journal.decide_result(result.to_string()) {
+                return invalid(format!(
+                    "the journal {id} has no step: cancel the workflow, or close the journal"
+                ));
             }
         }
         Decision::NoEffect => {
-            if journal
-                .content
-                .steps
-                .pop_if(|step| step.result.is_none())
-                .is_none()
-            {
-                let message = format!(
-                    "no step of {id} is in doubt: correct the last result, or close the journal"
-                );
-                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            if !journal.decide_no_effect() {
+                return invalid(format!(
+                    "no step of {id} is in doubt: correct the last result, or cancel the workflow"
+                ));
             }
-            journal.randomize_salt();
         }
     }
-    journal.content.owner = None;
     require_written(id, &journal.replace(store, &id, expected).await?)
 }
 
@@ -152,13 +158,12 @@ async fn close(
     store: &dyn Store,
     id: StorageKey,
     expected: EntryVersion,
-    mut journal: Journal,
+    journal: Journal,
     status: StatusCode,
     body: &Value,
 ) -> Result<(), Error> {
-    // The response is the result of the whole run, so this step is no longer in doubt.
-    journal.remove_whole_run();
-    if let Some(step) = journal.step_in_doubt() {
+    // The response is the result of a whole run, so that step is no longer in doubt.
+    if let Some(step) = journal.step_in_doubt().filter(|_| !journal.is_whole_run()) {
         let message = format!(
             "the journal {id} cannot be closed, because its step `{}` is in doubt: ask the provider, and decide this step first",
             step.name
@@ -180,7 +185,7 @@ async fn close(
         Some(body.to_string().into()),
     )
     .ending_now();
-    record.closes_journal = true;
+    record.journal = Some(journal.to_closed());
     let token = Token::unique();
     let new = Entry::Record {
         token,

@@ -10,15 +10,17 @@ use std::{
 use super::open_journal::OpenJournal;
 use crate::{
     engine::journal_gauges::{JournalStats, count_journals},
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, StoreErrorKind},
     runtime::IdempotencyRuntime,
     store::{
         Journals, ListPosition,
-        journal::{Journal, report_unlisted},
+        journal::{Journal, JournalLabel, StoredWorkflow, report_unlisted},
     },
 };
 
 const DEFAULT_PAGE_SIZE: usize = 100;
+/// Enough for a default page, and for the journal which shows that there is another one.
+const BATCH_SIZE: usize = DEFAULT_PAGE_SIZE + 1;
 const MAX_PAGE_SIZE: usize = 1000;
 
 /// Selects a page of open journals. A journal must match all conditions that are set.
@@ -27,6 +29,10 @@ const MAX_PAGE_SIZE: usize = 1000;
 pub struct JournalFilter {
     older_than: Duration,
     route: Option<String>,
+    subject: Option<String>,
+    reference: Option<String>,
+    workflow: Option<String>,
+    parked: Option<bool>,
     last_step: Option<String>,
     in_doubt: Option<bool>,
     after: Option<JournalCursor>,
@@ -49,6 +55,30 @@ impl JournalFilter {
     /// `POST /orders/{id}`.
     pub fn route(mut self, route: impl Into<String>) -> Self {
         self.route = Some(route.into());
+        self
+    }
+
+    /// Selects only the journals of the caller with this [`Subject`](crate::Subject).
+    pub fn subject(mut self, subject: impl fmt::Display) -> Self {
+        self.subject = Some(JournalLabel::text(&subject.to_string()));
+        self
+    }
+
+    /// Selects only journals with this [reference](crate::Steps::reference).
+    pub fn reference(mut self, reference: impl fmt::Display) -> Self {
+        self.reference = Some(JournalLabel::text(&reference.to_string()));
+        self
+    }
+
+    /// Selects only the journals of the workflow with this [name](crate::Workflow::NAME).
+    pub fn workflow(mut self, name: impl Into<String>) -> Self {
+        self.workflow = Some(name.into());
+        self
+    }
+
+    /// Selects only workflows that are parked or paused, or only the other journals.
+    pub fn parked(mut self, parked: bool) -> Self {
+        self.parked = Some(parked);
         self
     }
 
@@ -77,17 +107,28 @@ impl JournalFilter {
     }
 
     fn matches(&self, journal: &Journal) -> bool {
-        let last_step = journal.content.steps.last().map(|step| &step.name);
-        self.route
-            .as_ref()
-            .is_none_or(|route| *route == journal.content.label.route)
-            && self
-                .last_step
-                .as_ref()
-                .is_none_or(|name| Some(name) == last_step)
-            && self
-                .in_doubt
-                .is_none_or(|wanted| wanted == journal.step_in_doubt().is_some())
+        let content = &journal.content;
+        let workflow = content.workflow.as_ref();
+        let texts = [
+            (&self.route, Some(&content.label.route)),
+            (&self.subject, content.label.subject.as_ref()),
+            (&self.reference, content.label.reference.as_ref()),
+            (&self.workflow, workflow.map(|workflow| &workflow.name)),
+            (&self.last_step, content.steps.last().map(|step| &step.name)),
+        ];
+        let flags = [
+            (self.in_doubt, journal.step_in_doubt().is_some()),
+            (
+                self.parked,
+                workflow.is_some_and(StoredWorkflow::waits_for_operator),
+            ),
+        ];
+        texts
+            .iter()
+            .all(|(wanted, text)| wanted.is_none() || wanted.as_ref() == *text)
+            && flags
+                .iter()
+                .all(|(wanted, flag)| wanted.is_none_or(|wanted| wanted == *flag))
     }
 
     /// Returns the first `limit` matching journals of one store.
@@ -96,11 +137,18 @@ impl JournalFilter {
         store: &dyn Journals,
         limit: usize,
     ) -> Result<Vec<(ListPosition, OpenJournal)>, Error> {
-        let batch_size = limit.max(DEFAULT_PAGE_SIZE);
+        let mut batch_size = BATCH_SIZE;
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
         let mut found = Vec::new();
         loop {
-            let batch = store.list(after, batch_size).await?;
+            let batch = match store.list(after, batch_size).await {
+                // A few journals with large results can make a batch too slow.
+                Err(error) if error.kind() == StoreErrorKind::Busy && batch_size > 1 => {
+                    batch_size /= 10;
+                    continue;
+                }
+                batch => batch?,
+            };
             for (id, entry) in &batch {
                 after = entry.position(*id).unwrap_or(after);
                 match Journal::read(entry) {
@@ -140,7 +188,7 @@ pub struct JournalCursor(ListPosition);
 
 impl fmt::Display for JournalCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.0.opened_at, self.0.key)
+        write!(f, "{}-{}", self.0.time, self.0.key)
     }
 }
 
@@ -148,9 +196,9 @@ impl FromStr for JournalCursor {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let position = text.split_once('-').and_then(|(opened_at, key)| {
+        let position = text.split_once('-').and_then(|(time, key)| {
             Some(ListPosition {
-                opened_at: opened_at.parse().ok()?,
+                time: time.parse().ok()?,
                 key: key.parse().ok()?,
             })
         });

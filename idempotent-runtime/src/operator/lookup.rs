@@ -12,7 +12,11 @@ use crate::{
     once,
     runtime::IdempotencyRuntime,
     storage_key::{Part, Scope, StorageKey, without_names},
-    store::{Entry, Swap, journal::Journal, journals_of},
+    store::{
+        Entry, Swap,
+        journal::{ClosedContent, Journal},
+        journals_of,
+    },
 };
 
 /// What the store knows about a request.
@@ -30,7 +34,8 @@ pub enum KeyState {
         /// When the request has ended.
         at: SystemTime,
     },
-    /// The request has an open [journal](IdempotencyRuntime::journal), and a retry continues it.
+    /// The request has an open [journal](IdempotencyRuntime::journal), and its workflow has not
+    /// ended.
     Unfinished,
     /// The request may have taken effect. A retry gets a 409 until an operator
     /// [decides](IdempotencyRuntime::decide).
@@ -120,7 +125,15 @@ impl IdempotencyRuntime {
                 continue;
             };
             if let (KeyState::Finished { .. }, Entry::Record { record, .. }) = (state, &entry) {
-                let swap = if record.closes_journal {
+                let closed = record
+                    .journal
+                    .as_deref()
+                    .map(ClosedContent::read)
+                    .transpose()?;
+                let swap = if closed
+                    .as_ref()
+                    .is_some_and(|closed| closed.workflow.is_some())
+                {
                     // With the old provider keys, the next request would ship on the old charge.
                     let mut empty = Journal::new(record.fingerprint);
                     empty.randomize_salt();
@@ -135,7 +148,8 @@ impl IdempotencyRuntime {
                 if swap != (Swap::Rejected { stored: None }) {
                     require_written(id, &swap)?;
                 }
-                tracing::info!(key = %id, "an operator has removed a record, so its request can run again");
+                let reference = closed.and_then(|closed| closed.label.reference);
+                tracing::info!(key = %id, reference, "an operator has removed a record, so its request can run again");
             }
             return Ok(Some(state));
         }

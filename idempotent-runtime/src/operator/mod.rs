@@ -1,9 +1,12 @@
-//! For operators and reconciliation jobs: see unfinished requests, and decide them.
+//! For operators: see unfinished requests, steer workflows, and decide unknown outcomes.
 //!
-//! * [`IdempotencyRuntime::journals`] lists open journals.
-//! * [`IdempotencyRuntime::journal_stats`] counts them.
-//! * [`IdempotencyRuntime::journal`] reads one journal.
-//! * [`IdempotencyRuntime::decide`] applies a [`Decision`] to it.
+//! * [`IdempotencyRuntime::journals`] lists open journals, and
+//!   [`journal_stats`](IdempotencyRuntime::journal_stats) counts them.
+//! * [`IdempotencyRuntime::journal`] reads an open journal, and
+//!   [`closed_journal`](IdempotencyRuntime::closed_journal) the steps of a finished workflow.
+//! * [`IdempotencyRuntime::pause`], [`resume`](IdempotencyRuntime::resume) and
+//!   [`cancel`](IdempotencyRuntime::cancel) steer a workflow.
+//! * [`IdempotencyRuntime::decide`] applies a [`Decision`] to a journal.
 //! * [`IdempotencyRuntime::find`] and [`find_by_id`](IdempotencyRuntime::find_by_id) return the
 //!   state of a key.
 //! * [`IdempotencyRuntime::forget`] and [`forget_by_id`](IdempotencyRuntime::forget_by_id) let a
@@ -11,46 +14,42 @@
 //!
 //! The id of a request is its [`StorageKey`]. Log lines show it in the field `key`.
 //!
-//! **Read the journal first, then ask the provider, then decide.** A decision needs the version
-//! that you have read, so it fails if a retry has called the provider in the meantime.
-//! ```
-//! use idempotent_runtime::{
-//!     IdempotencyRuntime,
-//!     operator::{Decision, OpenJournal},
-//! };
+//! Workflows end by themselves, so a service needs no job that calls these functions. This stops
+//! the unfinished checkouts of a customer. Each of them then refunds what it has charged:
 //!
-//! # use axum::BoxError;
-//! # async fn find_charge(_: &str) -> std::io::Result<Option<serde_json::Value>> { Ok(None) }
-//! async fn decide(runtime: &IdempotencyRuntime, journal: &OpenJournal) -> Result<(), BoxError> {
-//!     let charge = journal.step_in_doubt().filter(|step| step.name == "charge");
-//!     let key = charge.and_then(|step| step.provider_key.as_deref());
-//!     let (Some(version), Some(key)) = (journal.version, key) else {
-//!         return Ok(()); // No charge is in doubt, or it may still be in flight.
-//!     };
-//!     let decision = match find_charge(key).await? {
-//!         Some(charge) => Decision::step_result(charge),
-//!         None => Decision::NoEffect,
-//!     };
-//!     Ok(runtime.decide(journal.id, version, decision).await?)
+//! ```
+//! use idempotent_runtime::{Error, IdempotencyRuntime, operator::JournalFilter};
+//!
+//! async fn cancel_checkouts(runtime: &IdempotencyRuntime, customer: &str) -> Result<(), Error> {
+//!     let filter = JournalFilter::new().workflow("checkout").subject(customer);
+//!     for journal in runtime.journals(&filter).await?.journals {
+//!         runtime.cancel(journal.id).await?;
+//!     }
+//!     Ok(())
 //! }
 //! ```
 //!
-//! The [guide](crate::guide::steps#unfinished-payments) has a complete job.
+//! **For a decision, read the journal first, then ask the provider, then decide.** A decision needs
+//! the version that you have read, so it fails if an attempt has called the provider in the
+//! meantime. Pause the workflow to keep attempts away.
 
 mod decide;
+mod steer;
 mod list;
 mod lookup;
+mod closed_journal;
 mod open_journal;
 
 pub use self::{
+    closed_journal::ClosedJournal,
     decide::Decision,
     list::{JournalCursor, JournalFilter, JournalPage},
     lookup::KeyState,
-    open_journal::{JournalVersion, OpenJournal, RecordedStep},
+    open_journal::{JournalVersion, OpenJournal, RecordedStep, WorkflowStatus},
 };
 pub use crate::{
     engine::{Health, StoreHealth, journal_gauges::JournalStats},
-    store::journal::{JournalLabel, StepKind},
+    store::journal::{JournalLabel, ParkReason, StepKind},
 };
 use crate::{
     error::{Error, ErrorKind},

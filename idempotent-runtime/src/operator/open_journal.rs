@@ -6,7 +6,6 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::{
@@ -17,7 +16,7 @@ use crate::{
     storage_key::StorageKey,
     store::{
         Entry, Journals,
-        journal::{Journal, JournalLabel, Step, StepKind},
+        journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
     },
 };
 
@@ -34,37 +33,62 @@ pub struct OpenJournal {
     pub version: Option<JournalVersion>,
     /// The route, the subject and the reference.
     pub label: JournalLabel,
+    /// `None` for an unknown outcome of a request without a workflow.
+    pub workflow: Option<WorkflowStatus>,
     /// When the first effect began.
     pub opened_at: SystemTime,
     /// The time since `opened_at`.
     pub age: Duration,
     /// True while a request holds the lease. After a crash, this lasts until the lease expires.
     pub is_running: bool,
-    /// The steps in their order. There is at least one.
+    /// The steps in their order. A workflow has none if its first call had no effect.
     pub steps: Vec<RecordedStep>,
 }
 
-/// One step of an [`OpenJournal`].
+/// Whether and when an unfinished workflow continues. Its input is never shown.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WorkflowStatus {
+    /// The [name](crate::Workflow::NAME) of the workflow.
+    pub name: String,
+    /// True after [`pause`](IdempotencyRuntime::pause), until
+    /// [`resume`](IdempotencyRuntime::resume).
+    pub is_paused: bool,
+    /// True after [`cancel`](IdempotencyRuntime::cancel).
+    pub is_cancelled: bool,
+    /// Why the workflow waits for an operator, if it is parked.
+    pub parked: Option<ParkReason>,
+    /// Why the last failed attempt has ended, in at most 1,000 characters. It contains the errors
+    /// of the application and of its providers.
+    pub last_error: Option<String>,
+    /// When a worker may continue. A time in the past means that none has done so yet. `None` while
+    /// the workflow is running, paused or parked.
+    pub next_attempt: Option<SystemTime>,
+}
+
+/// One step of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordedStep {
-    /// The name that the handler has given the step.
+    /// The name that the workflow has given the step.
     pub name: String,
     /// Which method of `Steps` has recorded the step.
     pub kind: StepKind,
-    /// The idempotency key that the provider got. Only a call has one.
+    /// The idempotency key that the provider got. Only a call that was not skipped has one.
     pub provider_key: Option<String>,
     /// When the step was first stored. A call is stored before it begins.
     pub first_try: SystemTime,
     /// When the last try of a call began. For other steps, when the step was stored.
     pub last_try: SystemTime,
-    /// Until this time, a retry repeats a call in doubt. After it, only a decision helps. `None` if
+    /// Until this time, a call in doubt is sent again. After it, only a decision helps. `None` if
     /// the step is not in doubt.
     pub retry_deadline: Option<SystemTime>,
     /// Until this time the last try can still reach the provider, so no decision is accepted.
     /// `None` if the step is not in doubt.
     pub decidable_at: Option<SystemTime>,
-    /// The result. `None` means that the step is in doubt.
+    /// True if [`skip_after`](crate::workflow::Call::skip_after) has skipped the call.
+    pub is_skipped: bool,
+    /// The result. `None` if the step is in doubt or was skipped.
     pub result: Option<Value>,
 }
 
@@ -91,77 +115,90 @@ impl FromStr for JournalVersion {
 }
 
 impl OpenJournal {
-    /// Returns the last step if it has no result.
+    /// Returns the last step if it is in doubt.
     #[must_use]
     pub fn step_in_doubt(&self) -> Option<&RecordedStep> {
-        self.steps.last().filter(|step| step.result.is_none())
-    }
-
-    /// Returns the result of the last step with this name, or `None` if there is no such step.
-    ///
-    /// # Errors
-    ///
-    /// [`InvalidArgument`](ErrorKind::InvalidArgument): the step is in doubt, or its result is not
-    /// a `T`.
-    pub fn result<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
-        let Some(step) = self.steps.iter().rfind(|step| step.name == name) else {
-            return Ok(None);
-        };
-        let problem = match step.result.as_ref().map(T::deserialize) {
-            Some(Ok(result)) => return Ok(Some(result)),
-            Some(Err(error)) => format!("has a result of another type: {error}"),
-            None => "is in doubt: decide it first".to_owned(),
-        };
-        let message = format!("the step `{name}` of {} {problem}", self.id);
-        Err(Error::new(ErrorKind::InvalidArgument, message))
+        self.steps.last().filter(|step| step.is_in_doubt())
     }
 
     pub(super) fn new(namespace: &str, id: StorageKey, journal: &Journal) -> Self {
-        let recorded = |(position, step): (usize, &Step)| RecordedStep {
-            name: step.name.clone(),
-            kind: step.kind,
-            provider_key: (step.kind == StepKind::Call)
-                .then(|| journal.provider_key(namespace, &id, position, step)),
-            first_try: time(step.first_try),
-            last_try: time(step.last_try),
-            retry_deadline: step
-                .result
-                .is_none()
-                .then(|| time(Some(step.retry_deadline()))),
-            decidable_at: step.result.is_none().then(|| {
-                time(
-                    step.last_try
-                        .map(|last| last.saturating_add(step.margin_ms)),
-                )
-            }),
-            // JSON that is nested too deeply for `Value` is shown as a string.
-            result: step
-                .result
-                .as_deref()
-                .map(|json| json.parse().unwrap_or_else(|_| json.into())),
-        };
+        let content = &journal.content;
+        let is_running = journal.lease_left().is_some();
         Self {
             id,
             version: journal
                 .is_quiet()
                 .then_some(JournalVersion(journal.version)),
-            label: journal.content.label.clone(),
+            label: content.label.clone(),
+            workflow: content.workflow.as_ref().map(|workflow| WorkflowStatus {
+                name: workflow.name.clone(),
+                is_paused: workflow.is_paused,
+                is_cancelled: workflow.is_cancelled,
+                parked: workflow.parked,
+                last_error: workflow.last_error.clone(),
+                next_attempt: journal
+                    .due_at()
+                    .filter(|_| !is_running)
+                    .map(|due| time(Some(due))),
+            }),
             opened_at: time(journal.opened_at),
             age: journal.age(),
-            is_running: journal.lease_left().is_some(),
-            steps: journal
-                .content
-                .steps
-                .iter()
-                .enumerate()
-                .map(recorded)
-                .collect(),
+            is_running,
+            steps: recorded_steps(
+                namespace,
+                id,
+                journal.opened_at.unwrap_or_default(),
+                &content.steps,
+            ),
         }
     }
 }
 
-fn time(millis: Option<UnixMillis>) -> SystemTime {
-    /// The end of the year 9999, for a `key_lifetime` that stands for "for ever".
+impl RecordedStep {
+    /// Returns `true` if the step may or may not have taken effect.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        self.result.is_none() && !self.is_skipped
+    }
+}
+
+pub(super) fn recorded_steps(
+    namespace: &str,
+    id: StorageKey,
+    opened_at: UnixMillis,
+    steps: &[Step],
+) -> Vec<RecordedStep> {
+    let recorded = |(position, step): (usize, &Step)| {
+        let is_skipped = step.state == StepState::Skipped;
+        let decidable_at = step
+            .last_try
+            .map(|last| last.saturating_add(step.margin_ms));
+        RecordedStep {
+            name: step.name.clone(),
+            kind: step.kind,
+            provider_key: (step.kind == StepKind::Call && !is_skipped)
+                .then(|| step.provider_key(namespace, &id, opened_at, position)),
+            first_try: time(step.first_try),
+            last_try: time(step.last_try),
+            retry_deadline: step
+                .is_in_doubt()
+                .then(|| time(Some(step.retry_deadline()))),
+            decidable_at: step.is_in_doubt().then(|| time(decidable_at)),
+            is_skipped,
+            result: match &step.state {
+                // JSON that is nested too deeply for `Value` is shown as a string.
+                StepState::Result(json) => {
+                    Some(json.parse().unwrap_or_else(|_| json.as_str().into()))
+                }
+                StepState::InDoubt | StepState::Skipped => None,
+            },
+        }
+    };
+    steps.iter().enumerate().map(recorded).collect()
+}
+
+pub(super) fn time(millis: Option<UnixMillis>) -> SystemTime {
+    /// The end of the year 9999, for a key lifetime that stands for "for ever".
     const LATEST: UnixMillis = 253_402_300_799_000;
     UNIX_EPOCH + clock::from_millis(millis.unwrap_or_default().min(LATEST))
 }

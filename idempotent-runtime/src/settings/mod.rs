@@ -89,7 +89,7 @@ pub enum OnStoreFailure {
 ///
 /// Set this option on a handler: `#[idempotent(on_lost_run = "unknown")]`. A panic then counts as a
 /// lost run too. A [`MemoryStore`](crate::MemoryStore) does not survive a crash, so there it only
-/// covers panics. It has no effect on a handler with [`Steps`](crate::Steps).
+/// covers panics. A [`Workflow`](crate::Workflow) continues after a crash instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnLostRun {
@@ -130,6 +130,13 @@ settings! {
     /// | `call_timeout` | 30 s | 1 ms to 1 h |
     /// | `call_grace_period` | 60 s | 1 ms to 24 h |
     /// | `max_open_journals_per_caller` | 10,000 | 1 or more |
+    /// | `max_journal_steps` | 64 | 1 to 10,000 |
+    /// | `max_journal_bytes` | 128 KiB | 1 KiB to 16 MiB |
+    /// | `progress_timeout` | 60 s | 1 ms to 24 h |
+    /// | `max_workflow_backoff` | 5 min | 1 ms to 24 h |
+    /// | `worker` | `true` | `true`, `false` |
+    /// | `worker_concurrency` | 8 | 1 to 10,000 |
+    /// | `worker_interval` | 5 s | 1 ms to 1 h |
     /// | `on_store_failure` | `open` | `open`, `closed` |
     /// | `header` | `Idempotency-Key` | a header name |
     /// | `replay_header` | `X-Idempotent-Replay` | a header name |
@@ -164,6 +171,13 @@ settings! {
         call_timeout: Duration = 30 * SECOND, Duration::from_millis(1)..=HOUR;
         call_grace_period: Duration = 60 * SECOND, Duration::from_millis(1)..=24 * HOUR;
         max_open_journals_per_caller: usize = 10_000, 1..=usize::MAX;
+        max_journal_steps: usize = 64, 1..=10_000;
+        max_journal_bytes: usize = 128 * 1024, 1024..=16 * MIB;
+        progress_timeout: Duration = 60 * SECOND, Duration::from_millis(1)..=24 * HOUR;
+        max_workflow_backoff: Duration = Duration::from_mins(5), Duration::from_millis(1)..=24 * HOUR;
+        worker: bool = true;
+        worker_concurrency: usize = 8, 1..=10_000;
+        worker_interval: Duration = 5 * SECOND, Duration::from_millis(1)..=HOUR;
         on_store_failure: OnStoreFailure = OnStoreFailure::Open;
         header: HeaderName = HeaderName::from_static("idempotency-key");
         replay_header: HeaderName = HeaderName::from_static("x-idempotent-replay");
@@ -263,7 +277,7 @@ impl Settings {
         self
     }
 
-    /// How long one attempt of [`Steps::call`](crate::Steps::call) may take. After this time the
+    /// How long one try of [`Steps::call`](crate::Steps::call) may take. After this time the
     /// call is cancelled, and its step is in doubt. Default 30 s, from 1 ms to 1 h.
     #[must_use]
     pub fn call_timeout(mut self, call_timeout: Duration) -> Self {
@@ -280,9 +294,10 @@ impl Settings {
         self
     }
 
-    /// How many open journals one caller may have. Then the first step of a new request fails
-    /// with a 429. Retries are never stopped, and a shared scope has no limit. The limit is
-    /// approximate: concurrent requests can exceed it. Callers that are identified by `Basic`
+    /// How many open journals one caller may have: unfinished workflows and unknown outcomes. Then
+    /// its new requests get a 429. Retries of an open journal are never stopped, and a shared scope
+    /// has no limit. The limit is approximate: running requests can exceed it, and a replica checks
+    /// it only for a caller that has left a journal open there. Callers identified by `Basic`
     /// credentials share 65,536 counters, because the store must not get a full digest of a
     /// password. Default 10,000, because the sender of a webhook is a single caller.
     #[must_use]
@@ -291,9 +306,69 @@ impl Settings {
         self
     }
 
+    /// How many steps a workflow may have. A workflow that needs more is parked before its next
+    /// step. Default 64, from 1 to 10,000. Each write of a step sends the whole journal, so the
+    /// cost of a workflow grows with the square of its steps.
+    #[must_use]
+    pub fn max_journal_steps(mut self, max_journal_steps: usize) -> Self {
+        self.max_journal_steps = max_journal_steps;
+        self
+    }
+
+    /// How large a journal may be. A larger one is parked before its next step, so no result is
+    /// lost. An input may use a quarter of this, and a request with a larger one gets a 413.
+    /// Default 128 KiB, from 1 KiB to 16 MiB.
+    #[must_use]
+    pub fn max_journal_bytes(mut self, max_journal_bytes: usize) -> Self {
+        self.max_journal_bytes = max_journal_bytes;
+        self
+    }
+
+    /// An attempt of a workflow is cancelled, and tried again later, if it ends no step for
+    /// `call_timeout` plus this time. Default 60 s, from 1 ms to 24 h.
+    #[must_use]
+    pub fn progress_timeout(mut self, progress_timeout: Duration) -> Self {
+        self.progress_timeout = progress_timeout;
+        self
+    }
+
+    /// The longest time between a failed attempt of a workflow and the next one of the worker. The
+    /// backoff starts at one second and doubles, and jitter takes up to half of it. Default 5 min,
+    /// from 1 ms to 24 h.
+    #[must_use]
+    pub fn max_workflow_backoff(mut self, max_workflow_backoff: Duration) -> Self {
+        self.max_workflow_backoff = max_workflow_backoff;
+        self
+    }
+
+    /// Whether this replica continues unfinished workflows without their clients. Default `true`.
+    /// At least one replica must do so. A runtime without workflows has no worker.
+    #[must_use]
+    pub fn worker(mut self, worker: bool) -> Self {
+        self.worker = worker;
+        self
+    }
+
+    /// How many attempts the worker of this replica runs at the same time. Default 8, from 1 to
+    /// 10,000. Their transaction steps use at most half of the connections of the pool.
+    #[must_use]
+    pub fn worker_concurrency(mut self, worker_concurrency: usize) -> Self {
+        self.worker_concurrency = worker_concurrency;
+        self
+    }
+
+    /// How long the worker waits before it looks for due journals again. Default 5 s, from 1 ms to
+    /// 1 h. For each registered workflow, this takes one query in a database, or 64 commands in
+    /// Redis.
+    #[must_use]
+    pub fn worker_interval(mut self, worker_interval: Duration) -> Self {
+        self.worker_interval = worker_interval;
+        self
+    }
+
     /// What happens to a request if the store fails before the handler has run. Default
-    /// [`OnStoreFailure::Open`]. Handlers with the option `required` or `key`, and protocols
-    /// that require a key, ignore this setting, and their requests get a 503.
+    /// [`OnStoreFailure::Open`]. Handlers with the option `required`, `key` or `workflow`, and
+    /// protocols that require a key, ignore this setting, and their requests get a 503.
     #[must_use]
     pub fn on_store_failure(mut self, on_store_failure: OnStoreFailure) -> Self {
         self.on_store_failure = on_store_failure;

@@ -108,7 +108,7 @@ pub trait Cache: Send + Sync + 'static {
 /// While only the lock is down, requests with new keys are treated as in any outage. Requests
 /// that have finished before this outage are still replayed.
 ///
-/// This store has no journals, so handlers with [`Steps`](crate::Steps) get a 500.
+/// This store has no journals, so it cannot run a [`Workflow`](crate::Workflow).
 ///
 /// The metric `idempotency.degraded` counts failures of the cache as `read` and `write`, and
 /// failures of the lock as `lock`.

@@ -52,7 +52,7 @@ struct Response<'a> {
     #[serde(default, skip_serializing_if = "is_default")]
     seconds: u64,
     #[serde(default, skip_serializing_if = "is_default")]
-    closes_journal: bool,
+    journal: Option<Cow<'a, str>>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -76,7 +76,7 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
         sensitive: Vec::new(),
         body: record.body().map(Bytes::len),
         seconds: record.completed_at_secs,
-        closes_journal: record.closes_journal,
+        journal: record.journal.as_deref().map(Cow::Borrowed),
     };
     for (position, (name, value)) in record.headers().iter().enumerate() {
         if value.is_sensitive() {
@@ -176,7 +176,7 @@ fn parse(value: &Bytes, lease_left: Duration) -> Option<Entry> {
         fingerprint,
         outcome,
         completed_at_secs: response.seconds,
-        closes_journal: response.closes_journal,
+        journal: response.journal.map(Cow::into_owned),
     };
     Some(Entry::Record {
         token,

@@ -1,4 +1,5 @@
-//! What a journal contains: its owner, its label and its steps. Stores keep this as JSON.
+//! The format of a journal: its owner, its label, its workflow and its steps. Stores keep this as
+//! JSON. The module `workflow` has the rules for steps and attempts.
 //!
 //! All times come from the clock of the store. A writer leaves a time out to say "now", and the
 //! reader fills in the time of that write. So the clock costs no round trip.
@@ -6,11 +7,10 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use super::{
     Entry, EntryVersion, Store, Swap,
-    journal_entry::{JournalEntry, JournalState},
+    journal_entry::{JournalEntry, JournalState, Schedule},
     journals_of,
 };
 use crate::{
@@ -25,19 +25,24 @@ const FORMAT_VERSION: u32 = 1;
 /// Provider keys change every week. The record that closes a journal lasts as long, so a new
 /// request with the same idempotency key always gets new provider keys.
 pub(crate) const WEEK: Duration = Duration::from_hours(7 * 24);
+/// A compare-and-set is repeated if another write came first, up to this many times.
+pub(crate) const MAX_CONFLICTS: usize = 8;
+/// A caller may choose its subject or its reference, and must not be able to fill the list.
+const MAX_LABEL_CHARS: usize = 256;
 
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Journal {
     pub(crate) version: Token,
     pub(crate) fingerprint: Fingerprint,
     pub(crate) caller: Option<CallerId>,
+    /// `None` until the journal is stored.
     pub(crate) opened_at: Option<UnixMillis>,
     pub(crate) read_at: UnixMillis,
-    written_at: UnixMillis,
+    pub(crate) written_at: UnixMillis,
     pub(crate) content: Content,
 }
 
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Content {
     format: u32,
     pub(crate) owner: Option<Owner>,
@@ -47,10 +52,12 @@ pub(crate) struct Content {
     pub(crate) label: JournalLabel,
     /// The `retention` of the request, for a record that an operator writes.
     pub(crate) retention_ms: i64,
+    /// `None` in the journal of an unknown outcome, and in an empty journal.
+    pub(crate) workflow: Option<StoredWorkflow>,
     pub(crate) steps: Vec<Step>,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Owner {
     token: u128,
     /// Counts from the last write.
@@ -70,7 +77,8 @@ impl Owner {
     }
 }
 
-/// Tells an operator which request a journal belongs to.
+/// Tells an operator which request a journal belongs to. A subject or a reference of more than 256
+/// characters is cut off, and ends with `…`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct JournalLabel {
@@ -84,6 +92,64 @@ pub struct JournalLabel {
     pub reference: Option<String>,
 }
 
+impl JournalLabel {
+    /// Returns a subject or a reference as a label keeps it.
+    pub(crate) fn text(text: &str) -> String {
+        shorten(text, MAX_LABEL_CHARS)
+    }
+}
+
+/// Returns at most `max_chars` characters. The last one is `…` if the text was longer.
+pub(crate) fn shorten(text: &str, max_chars: usize) -> String {
+    if text.chars().nth(max_chars).is_none() {
+        return text.to_owned();
+    }
+    text.chars().take(max_chars - 1).chain(['…']).collect()
+}
+
+/// A workflow, and how its attempts have ended.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct StoredWorkflow {
+    pub(crate) name: String,
+    /// JSON in a string, so that no input can make the journal unreadable.
+    pub(crate) input: String,
+    /// The takeovers since the last stored result or error.
+    pub(crate) takeovers: u32,
+    /// The failed attempts since the last stored result.
+    pub(crate) failures: u32,
+    /// Counts from the last write, while the journal has no owner.
+    pub(crate) backoff_ms: i64,
+    pub(crate) last_error: Option<String>,
+    pub(crate) parked: Option<ParkReason>,
+    pub(crate) is_paused: bool,
+    pub(crate) is_cancelled: bool,
+}
+
+impl StoredWorkflow {
+    /// True if neither the worker nor a retry may continue the workflow.
+    pub(crate) fn waits_for_operator(&self) -> bool {
+        self.is_paused || self.parked.is_some()
+    }
+}
+
+/// Why a workflow does not continue by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ParkReason {
+    /// A call may have taken effect, and must not be sent again: its provider has no keys or may
+    /// have forgotten the key, or the workflow is cancelled. Ask the provider, and
+    /// [decide](crate::IdempotencyRuntime::decide).
+    NeedsDecision,
+    /// Five takeovers in a row have crashed or panicked. Fix the cause, and
+    /// [resume](crate::IdempotencyRuntime::resume).
+    Crashes,
+    /// The journal has reached [`max_journal_steps`](crate::Settings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::Settings::max_journal_bytes). Raise the limit, and
+    /// [resume](crate::IdempotencyRuntime::resume).
+    JournalFull,
+}
+
 /// The kinds of steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -95,14 +161,15 @@ pub enum StepKind {
     Transaction,
     /// A value that was read: [`Steps::value`](crate::Steps::value).
     Value,
-    /// The whole run of a handler without steps, or of `once`. Its name is `run`.
+    /// The whole run of a handler without a workflow, or of `once`. Its name is `run`.
     Run,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub(crate) kind: StepKind,
     pub(crate) name: String,
+    /// Only a call has an input.
     pub(crate) input_digest: String,
     /// The salt that the journal had at the first try.
     pub(crate) salt: Option<u128>,
@@ -112,8 +179,16 @@ pub(crate) struct Step {
     pub(crate) key_lifetime_ms: i64,
     /// How long a try can still take effect after it began.
     pub(crate) margin_ms: i64,
-    /// JSON in a string. So `null` is a result, and no result can make the journal unreadable.
-    pub(crate) result: Option<String>,
+    pub(crate) state: StepState,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum StepState {
+    InDoubt,
+    Skipped,
+    /// JSON in a string, so that no result can make the journal unreadable.
+    Result(String),
 }
 
 impl Step {
@@ -127,7 +202,7 @@ impl Step {
             last_try: None,
             key_lifetime_ms: 0,
             margin_ms: 0,
-            result: None,
+            state: StepState::InDoubt,
         }
     }
 
@@ -138,23 +213,24 @@ impl Step {
         }
     }
 
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        self.kind == other.kind
-            && self.name == other.name
-            && self.input_digest == other.input_digest
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.state == StepState::InDoubt
     }
+}
 
-    /// A try that begins later may reach the provider after it has forgotten the key.
-    pub(crate) fn retry_deadline(&self) -> UnixMillis {
-        let window = self.key_lifetime_ms.saturating_sub(self.margin_ms).max(0);
-        self.first_try.unwrap_or_default().saturating_add(window)
-    }
+/// What the record that closes a journal keeps of it. The input and the last error are not kept.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ClosedContent {
+    pub(crate) label: JournalLabel,
+    pub(crate) workflow: Option<String>,
+    pub(crate) is_cancelled: bool,
+    pub(crate) opened_at: UnixMillis,
+    pub(crate) steps: Vec<Step>,
+}
 
-    /// A first try in the future means that the clock was set back, so the age of the key is
-    /// unknown.
-    pub(crate) fn may_retry_at(&self, now: UnixMillis) -> bool {
-        self.first_try
-            .is_some_and(|first| (first..self.retry_deadline()).contains(&now))
+impl ClosedContent {
+    pub(crate) fn read(json: &str) -> Result<Self, StoreError> {
+        serde_json::from_str(json).map_err(|_| unreadable())
     }
 }
 
@@ -177,11 +253,7 @@ impl Journal {
 
     pub(crate) fn read(entry: &JournalEntry) -> Result<Self, StoreError> {
         let content = serde_json::from_slice::<Content>(&entry.content).ok();
-        let Some(content) = content.filter(|content| content.format == FORMAT_VERSION) else {
-            return Err(StoreError::unreadable(
-                "a journal cannot be read, because it is damaged or another version of this library wrote it",
-            ));
-        };
+        let content = content.filter(|content| content.format == FORMAT_VERSION);
         let mut journal = Self {
             version: entry.version,
             fingerprint: entry.fingerprint,
@@ -189,11 +261,22 @@ impl Journal {
             opened_at: entry.opened_at,
             read_at: 0,
             written_at: 0,
-            content,
+            content: content.ok_or_else(unreadable)?,
         };
         journal.stamp(entry.written_at);
         journal.read_at = entry.read_at;
         Ok(journal)
+    }
+
+    /// Returns the journal in `stored`, if it is one and has this owner.
+    pub(crate) fn owned_by(
+        token: Token,
+        stored: Option<&Entry>,
+    ) -> Result<Option<Self>, StoreError> {
+        let Some(Entry::Journal(stored)) = stored else {
+            return Ok(None);
+        };
+        Ok(Some(Self::read(stored)?).filter(|journal| journal.is_owned_by(token)))
     }
 
     /// Fills in the times that the write at `now` has left out.
@@ -208,17 +291,48 @@ impl Journal {
     }
 
     pub(crate) fn to_entry(&self) -> Entry {
-        Entry::Journal(Box::new(JournalEntry {
+        Entry::Journal(self.to_stored())
+    }
+
+    pub(crate) fn to_stored(&self) -> Box<JournalEntry> {
+        Box::new(JournalEntry {
             version: self.version,
             fingerprint: self.fingerprint,
             state: self.state(),
             caller: self.caller,
-            // Serializing strings and integers cannot fail.
-            content: serde_json::to_vec(&self.content).unwrap_or_default().into(),
+            schedule: self.content.workflow.as_ref().map(|workflow| Schedule {
+                workflow: workflow.name.clone(),
+                due_in: self.due_in(),
+            }),
+            content: self.to_json().into(),
             opened_at: self.opened_at,
             written_at: self.written_at,
             read_at: self.read_at,
-        }))
+        })
+    }
+
+    pub(crate) fn to_json(&self) -> Vec<u8> {
+        // Serializing strings and integers cannot fail.
+        serde_json::to_vec(&self.content).unwrap_or_default()
+    }
+
+    /// Returns the JSON of [`ClosedContent`].
+    pub(crate) fn to_closed(&self) -> String {
+        let workflow = self.content.workflow.as_ref();
+        let closed = ClosedContent {
+            label: self.content.label.clone(),
+            workflow: workflow.map(|workflow| workflow.name.clone()),
+            is_cancelled: workflow.is_some_and(|workflow| workflow.is_cancelled),
+            opened_at: self.opened_at.unwrap_or_else(clock::unix_millis),
+            steps: self.content.steps.clone(),
+        };
+        serde_json::to_string(&closed).unwrap_or_default()
+    }
+
+    pub(crate) fn entry_version(&self) -> EntryVersion {
+        EntryVersion::Journal {
+            version: self.version,
+        }
     }
 
     /// Writes this journal with a new version, if the stored entry is the `expected` one.
@@ -229,8 +343,7 @@ impl Journal {
         expected: EntryVersion,
     ) -> Result<Swap, StoreError> {
         self.version = Token::unique();
-        let swap = journals_of(store)?.swap(key, expected, Some(self.to_entry()), self.lifetime());
-        match swap.await? {
+        match self.swap(store, key, expected).await? {
             Swap::Written { at } => self.stamp(at),
             // The command was sent twice, because the first reply was lost.
             Swap::Rejected {
@@ -243,15 +356,38 @@ impl Journal {
         })
     }
 
+    /// Writes this journal and keeps its version.
+    pub(crate) async fn swap(
+        &self,
+        store: &dyn Store,
+        key: &StorageKey,
+        expected: EntryVersion,
+    ) -> Result<Swap, StoreError> {
+        let new = Some(self.to_entry());
+        journals_of(store)?
+            .swap(key, expected, new, self.lifetime())
+            .await
+    }
+
     fn state(&self) -> JournalState {
-        let steps = &self.content.steps;
         if self.step_in_doubt().is_some() {
             JournalState::InDoubt
-        } else if steps.iter().all(|step| step.kind == StepKind::Value) {
-            JournalState::Empty
-        } else {
+        } else if self.content.workflow.is_some() {
             JournalState::Open
+        } else {
+            JournalState::Empty
         }
+    }
+
+    /// The time from the last write until the worker continues: the lease of the owner, or else the
+    /// backoff.
+    pub(crate) fn due_in(&self) -> Option<Duration> {
+        let workflow = self.content.workflow.as_ref()?;
+        let millis = self
+            .content
+            .owner
+            .map_or(workflow.backoff_ms, |owner| owner.lease_ms);
+        (!workflow.waits_for_operator()).then(|| clock::from_millis(millis))
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -267,20 +403,13 @@ impl Journal {
     }
 
     pub(crate) fn step_in_doubt(&self) -> Option<&Step> {
-        self.content
-            .steps
-            .last()
-            .filter(|step| step.result.is_none())
+        self.content.steps.last().filter(|step| step.is_in_doubt())
     }
 
-    pub(crate) fn is_whole_run_in_doubt(&self) -> bool {
+    /// True for the journal of an unknown outcome, whose only step is the whole run.
+    pub(crate) fn is_whole_run(&self) -> bool {
         self.step_in_doubt()
             .is_some_and(|step| step.kind == StepKind::Run)
-    }
-
-    /// Removes the step that stands for the whole run, if there is one.
-    pub(crate) fn remove_whole_run(&mut self) {
-        self.content.steps.pop_if(|step| step.kind == StepKind::Run);
     }
 
     /// If the clock was set back behind the first try of a step in doubt, makes sure that its key
@@ -291,19 +420,13 @@ impl Journal {
         let Some(step) = self.content.steps.last_mut() else {
             return false;
         };
-        if step.result.is_some() || step.first_try <= now {
+        if !step.is_in_doubt() || step.first_try <= now {
             return false;
         }
         step.key_lifetime_ms = 0;
         step.first_try = None;
         step.last_try = None;
         true
-    }
-
-    /// True if a step is in doubt and must not run again.
-    pub(crate) fn needs_decision(&self) -> bool {
-        self.step_in_doubt()
-            .is_some_and(|step| !step.may_retry_at(self.read_at))
     }
 
     pub(crate) fn is_owned_by(&self, token: Token) -> bool {
@@ -316,46 +439,16 @@ impl Journal {
         let left = self.content.owner?.lease_ms - (self.read_at - self.written_at).abs();
         (left > 0).then(|| clock::from_millis(left))
     }
+}
 
-    /// True if no request is running and no call can still reach its provider.
-    pub(crate) fn is_quiet(&self) -> bool {
-        let is_recent = |step: &Step| {
-            step.last_try
-                .is_none_or(|last| self.read_at - last < step.margin_ms)
-        };
-        self.lease_left().is_none() && !self.step_in_doubt().is_some_and(is_recent)
-    }
+fn unreadable() -> StoreError {
+    StoreError::unreadable(
+        "a journal cannot be read, because it is damaged or another version of this library wrote it",
+    )
+}
 
-    /// Makes the provider keys of new steps differ from all earlier ones.
-    pub(crate) fn randomize_salt(&mut self) {
-        self.content.salt = Some(u128::from_be_bytes(*Token::unique().as_bytes()));
-    }
-
-    /// Returns the key of the call at `position`, as a UUID of version 8 (RFC 9562, section 5.8).
-    /// The key does not depend on the fingerprint, so a changed payload cannot cause a second
-    /// charge after the store has lost the journal.
-    pub(crate) fn provider_key(
-        &self,
-        namespace: &str,
-        key: &StorageKey,
-        position: usize,
-        step: &Step,
-    ) -> String {
-        let salt = match step.salt {
-            Some(random) => format!("random {random}"),
-            None => format!(
-                "week {}",
-                self.opened_at.unwrap_or(self.written_at) / clock::to_millis(WEEK)
-            ),
-        };
-        let name = &step.name;
-        let digest = Sha256::digest(format!(
-            "idempotent step 1\n{namespace}\n{key}\n{salt}\n{position}\n{name}"
-        ));
-        let uuid =
-            uuid::Builder::from_custom_bytes(digest.first_chunk().copied().unwrap_or_default());
-        uuid.into_uuid().to_string()
-    }
+pub(crate) fn too_many_conflicts() -> StoreError {
+    StoreError::busy("other writes kept changing the journal")
 }
 
 /// One unreadable journal must not hide all others, so a list reports it and goes on.

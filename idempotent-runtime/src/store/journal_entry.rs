@@ -1,15 +1,18 @@
 //! A journal as a store sees it: bytes, a version, and the values of the index.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::{
-    clock::UnixMillis,
+    clock::{self, UnixMillis},
     fingerprint::Fingerprint,
     record::Token,
     storage_key::{CallerId, StorageKey},
 };
 
-/// The stored form of a journal, which records the [steps](crate::Steps) of a request.
+/// The stored form of a journal, which records the steps of a [workflow](crate::Workflow) or an
+/// unknown outcome.
 ///
 /// A store returns all fields as they were written, except the three times. It sets these from its
 /// own clock. The struct is exhaustive, because a store must keep every field.
@@ -23,7 +26,9 @@ pub struct JournalEntry {
     pub state: JournalState,
     /// The caller whose limit this journal counts towards. `None` in a shared scope.
     pub caller: Option<CallerId>,
-    /// The owner, the label and the steps. A store does not interpret these bytes.
+    /// When the worker continues this journal. `None` if the journal has no workflow.
+    pub schedule: Option<Schedule>,
+    /// The owner, the label, the input and the steps. A store does not interpret these bytes.
     pub content: Bytes,
     /// When the journal was opened. A store replaces `None` with the time of the write.
     pub opened_at: Option<UnixMillis>,
@@ -44,23 +49,43 @@ impl JournalEntry {
     /// Returns the position of this journal in the list, or `None` if the journal is not open.
     #[must_use]
     pub fn position(&self, key: StorageKey) -> Option<ListPosition> {
-        let opened_at = self.opened_at?;
-        self.state
-            .is_open()
-            .then_some(ListPosition { opened_at, key })
+        let time = self.opened_at?;
+        self.state.is_open().then_some(ListPosition { time, key })
+    }
+
+    /// Returns the name of the workflow, and the position of this journal in the list of its due
+    /// times. Returns `None` if the journal has no due time.
+    #[must_use]
+    pub fn due_position(&self, key: StorageKey) -> Option<(&str, ListPosition)> {
+        let Schedule { workflow, due_in } = self.schedule.as_ref()?;
+        let time = self.written_at.saturating_add(clock::to_millis((*due_in)?));
+        Some((workflow, ListPosition { time, key }))
     }
 }
 
-/// Whether a journal has recorded an effect.
+/// When the worker continues a journal.
+///
+/// The struct is exhaustive, because a store must keep every field.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Schedule {
+    /// The [name](crate::Workflow::NAME) of the workflow.
+    pub workflow: String,
+    /// The time from the write of the journal to its due time, in whole milliseconds. `None` if the
+    /// journal is parked or paused.
+    pub due_in: Option<Duration>,
+}
+
+/// Whether a journal is open.
 ///
 /// The enum is exhaustive, because a store must keep every state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum JournalState {
-    /// No step has taken effect. The journal is not listed, and expires like a record.
+    /// The journal only keeps the salt of provider keys, after an operator has forgotten a
+    /// workflow. It is not listed, and expires like a record.
     Empty,
-    /// The journal is open, and all its steps have a result.
+    /// The journal is open, and no step is in doubt.
     Open,
-    /// The journal is open, and a step has no result.
+    /// The journal is open, and a step is in doubt.
     InDoubt,
 }
 
@@ -89,11 +114,11 @@ impl JournalState {
     }
 }
 
-/// The position of an open journal in the list. Journals are sorted by time, and then by key.
+/// The position of an open journal in a list. Journals are sorted by time, and then by key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListPosition {
-    /// When the journal was opened.
-    pub opened_at: UnixMillis,
+    /// When the journal was opened, or in the list of due times, when it is due.
+    pub time: UnixMillis,
     /// The key of the journal.
     pub key: StorageKey,
 }
@@ -101,7 +126,7 @@ pub struct ListPosition {
 impl ListPosition {
     /// The position before all journals.
     pub const START: Self = Self {
-        opened_at: 0,
+        time: 0,
         key: StorageKey::from_bytes([0; 32]),
     };
 }
@@ -115,6 +140,8 @@ pub enum JournalSet {
     Open,
     /// The journals in the state [`JournalState::InDoubt`].
     InDoubt,
+    /// The journals whose [`Schedule`] has no due time.
+    Parked,
     /// All open journals of this caller.
     OpenBy(CallerId),
 }
@@ -126,6 +153,7 @@ impl JournalSet {
         match self {
             Self::Open => journal.state.is_open(),
             Self::InDoubt => journal.state == JournalState::InDoubt,
+            Self::Parked => matches!(journal.schedule, Some(Schedule { due_in: None, .. })),
             Self::OpenBy(caller) => journal.state.is_open() && journal.caller == Some(caller),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{
     any::Any,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     ops::Bound,
     sync::{
@@ -52,7 +52,7 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 /// running handler.
 ///
 /// Journals, and the records that close them, are never evicted either. Once they use half of
-/// [`max_bytes`](Self::max_bytes), the first [step](crate::Steps) of a new request fails.
+/// [`max_bytes`](Self::max_bytes), the first [step](crate::Steps) of a new workflow fails.
 ///
 /// ```
 /// use idempotent_runtime::{MemoryStore, store::WhenFull};
@@ -365,11 +365,11 @@ impl MemoryStore {
         let bytes = match &mut entry {
             Entry::Claim(_) => 0,
             Entry::Journal(journal) => {
-                shard.open_journals.extend(journal.position(key));
+                shard.list(key, journal);
                 RECORD_OVERHEAD + journal.content.len()
             }
             Entry::Record { record, .. } => {
-                // A quarter of the store is kept for the records of requests without steps.
+                // A quarter of the store is kept for the records of requests without a workflow.
                 let room = (self.max_bytes / 4 * 3).saturating_sub(self.pinned_bytes.load(Relaxed));
                 *record = fit_into(room, Arc::clone(record));
                 size(record)
@@ -396,10 +396,8 @@ impl MemoryStore {
             self.uncount_record(&mut shard.large, key, &stored);
         } else if let Some(pinned) = shard.pinned.remove(key) {
             self.uncount_pinned(&pinned);
-            if let Entry::Journal(journal) = pinned.entry
-                && let Some(position) = journal.position(*key)
-            {
-                shard.open_journals.remove(&position);
+            if let Entry::Journal(journal) = pinned.entry {
+                shard.unlist(*key, &journal);
             }
         }
     }
@@ -552,7 +550,7 @@ impl Journals for MemoryStore {
             journal.stamp(at);
         }
         self.delete(&mut shard, key);
-        if matches!(&new, Entry::Record { record, .. } if record.closes_journal) {
+        if matches!(&new, Entry::Record { record, .. } if record.journal.is_some()) {
             self.pin(&mut shard, *key, new, lifetime);
         } else {
             self.insert(&mut shard, *key, new, now, lifetime);
@@ -586,6 +584,25 @@ impl Journals for MemoryStore {
         Ok(journals)
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        let now = self.time();
+        let mut due = Vec::new();
+        for shard in &*self.shards {
+            if let Some(due_times) = shard.lock().due_times.get(workflow) {
+                let later = due_times.range((Bound::Excluded(after), Bound::Unbounded));
+                due.extend(later.take_while(|due| due.time <= now).take(limit));
+            }
+        }
+        due.sort_unstable();
+        due.truncate(limit);
+        Ok(due)
+    }
+
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let shards = self.shards.iter().map(Mutex::lock);
         Ok(shards.map(|shard| shard.count_journals(set)).sum())
@@ -611,6 +628,8 @@ struct Shard {
     /// Journals, and the records that have closed them. They are never evicted.
     pinned: HashMap<StorageKey, PinnedEntry>,
     open_journals: BTreeSet<ListPosition>,
+    /// The due times of each workflow.
+    due_times: BTreeMap<String, BTreeSet<ListPosition>>,
 }
 
 struct PinnedEntry {
@@ -641,6 +660,27 @@ impl StoredRecord {
 }
 
 impl Shard {
+    fn list(&mut self, key: StorageKey, journal: &JournalEntry) {
+        self.open_journals.extend(journal.position(key));
+        if let Some((workflow, due)) = journal.due_position(key) {
+            self.due_times
+                .entry(workflow.to_owned())
+                .or_default()
+                .insert(due);
+        }
+    }
+
+    fn unlist(&mut self, key: StorageKey, journal: &JournalEntry) {
+        if let Some(position) = journal.position(key) {
+            self.open_journals.remove(&position);
+        }
+        if let Some((workflow, due)) = journal.due_position(key)
+            && let Some(due_times) = self.due_times.get_mut(workflow)
+        {
+            due_times.remove(&due);
+        }
+    }
+
     fn count_journals(&self, set: JournalSet) -> usize {
         let open = self
             .open_journals

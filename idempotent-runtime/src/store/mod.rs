@@ -14,8 +14,8 @@
 //! The functions of the module [`claim_rules`] use `put` and `remove` for the transitions in the
 //! diagram: claim, renew, complete and release.
 //!
-//! A store may also keep [`Journals`]. Steps, unknown outcomes and the decisions of operators need
-//! them.
+//! A store may also keep [`Journals`]. Workflows, unknown outcomes and the decisions of operators
+//! need them.
 //!
 //! # Your cache and your lock
 //!
@@ -128,7 +128,7 @@ pub use self::sql::SqliteStore;
 pub use self::sql::{SqlDatabase, SqlStore, Table};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
-    journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition},
+    journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition, Schedule},
     memory::{MemoryStore, WhenFull},
 };
 pub use crate::{
@@ -252,6 +252,17 @@ pub trait Journals: Send + Sync {
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>>;
 
+    /// Returns the first `limit` journals of this workflow whose due time has come, and which come
+    /// `after` a position, in the order of their [due positions](JournalEntry::due_position).
+    /// Returns fewer only at the end of the list. The cost must not depend on the number of other
+    /// journals.
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<ListPosition>>;
+
     /// Counts journals.
     async fn count(&self, set: JournalSet) -> Result<usize>;
 
@@ -320,7 +331,7 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 pub enum Entry {
     /// A request with this key is running.
     Claim(Claim),
-    /// A request with this key has begun steps, or its outcome is unknown.
+    /// A request with this key has begun a workflow, or its outcome is unknown.
     Journal(Box<JournalEntry>),
     /// A request with this key has succeeded.
     Record {

@@ -1,65 +1,86 @@
-//! Crashes a handler at each point of its steps, and retries the request.
+//! Crashes a workflow at each point of its steps, and finishes it.
 
 use std::{
-    any::Any,
+    fmt,
     panic::{AssertUnwindSafe, resume_unwind},
     sync::Arc,
+    time::Duration,
 };
 
-use axum::{Router, extract::Request, response::Response};
+use axum::{body::Body, response::Response};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
-use tower_service::Service as _;
 
-use crate::steps::{Observer, StepErrorKind, StepEvent};
+use crate::{
+    engine::{Admission, Engine, HandlerKind, Policy, Request, WorkflowJournal as _, admit},
+    error::panic_message,
+    fingerprint::Fingerprint,
+    record::{Record, Token},
+    settings::Settings,
+    storage_key::{Part, Scope, StorageKey},
+    store::{Entry, Store, journal::Journal},
+    workflow::{
+        Attempt, Failure, FailureKind, OpenError, Point, Registry, StepErrorKind, Workflow,
+        continue_journal,
+    },
+};
 
-/// Checks that a handler with [`Steps`](crate::Steps) survives a crash at any point. It needs no
-/// server.
+/// A workflow may fail this many times, for example because a fake provider is told to.
+const MAX_ATTEMPTS: usize = 10;
+const FINGERPRINT: Fingerprint = Fingerprint::from_parts(0, [0; 32]);
+
+/// Checks that a [`Workflow`] survives a crash at any point. It needs no server and no router.
 ///
 /// A step can be interrupted before its effect, after its effect, and after its result is stored.
 /// For each such point, this function:
 ///
-/// 1. calls `set_up` for a new router with an empty store, and for whatever `check` needs, such as
-///    a fake provider;
-/// 2. sends the `request`, and stops the handler at that point, so that none of its error handling
-///    runs;
-/// 3. sends the `request` again;
-/// 4. calls `check` with the response to this retry. Assert there that each effect has happened
-///    once.
+/// 1. calls `set_up` for a store, a new state with fake providers, and the input of the workflow;
+/// 2. runs the workflow, and stops it at that point, so that none of its error handling runs;
+/// 3. finishes the workflow by a retry of the client;
+/// 4. calls `check` with the state and the final response. Assert there that each effect has
+///    happened once.
 ///
-/// The last round has no crash. Returns the number of crashes.
+/// Then it does the same again, but the worker alone finishes the workflow. If the crash came
+/// before the first stored step, there is nothing to finish, and `check` gets `None`. Assert then
+/// that nothing has happened.
+///
+/// If a crash leaves a call in doubt that must not be sent again, this function decides it as a
+/// well-informed operator would. The last round has no crash. Returns the number of points.
+///
+/// The store is a [`MemoryStore`](crate::MemoryStore), or for transaction steps a store in a new
+/// database, such as an SQLite file.
 ///
 /// ```
-/// use std::{collections::HashSet, convert::Infallible, sync::{Arc, Mutex}};
-/// use axum::{Extension, Router, body::Body, extract::{Request, State}, routing::post};
-/// use idempotent_runtime::{Caller, IdempotencyRuntime, StepError, Steps, idempotent, testing};
+/// use std::{collections::HashSet, convert::Infallible, sync::Mutex, time::Duration};
+/// use idempotent_runtime::{BoxError, KeyLifetime, MemoryStore, Steps, Workflow, testing};
 ///
 /// /// A fake provider, which charges once for each key.
-/// type Charges = Arc<Mutex<HashSet<String>>>;
+/// type Charges = Mutex<HashSet<String>>;
 ///
-/// #[idempotent]
-/// async fn pay(State(charges): State<Charges>, mut steps: Steps) -> Result<(), StepError> {
-///     let charge = async |key| {
-///         charges.lock().unwrap().insert(key);
-///         Ok::<_, Infallible>(())
-///     };
-///     steps.call("charge", &(), charge).await
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Payment { cents: u64 }
+///
+/// impl Workflow for Payment {
+///     const NAME: &str = "payment";
+///     type State = Charges;
+///     type Response = ();
+///
+///     async fn run(self, charges: &Charges, steps: &mut Steps) -> Result<(), BoxError> {
+///         let charge = async |key| {
+///             charges.lock().unwrap().insert(key);
+///             Ok::<_, Infallible>(())
+///         };
+///         let keys = KeyLifetime::AtLeast(Duration::from_hours(24));
+///         Ok(steps.call("charge", &self.cents, keys, charge).await?)
+///     }
 /// }
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {
-/// let set_up = async || {
-///     let charges = Charges::default();
-///     let runtime = IdempotencyRuntime::in_memory(Caller::shared());
-///     let app = Router::new().route("/pay", post(pay)).layer(Extension(runtime));
-///     (app.with_state(charges.clone()), charges)
-/// };
-/// let request = || {
-///     Request::post("/pay").header("Idempotency-Key", "k").body(Body::empty()).unwrap()
-/// };
-/// testing::crash_test(set_up, request, async |charges, response| {
-///     assert_eq!(response.status(), 200);
-///     assert_eq!(charges.lock().unwrap().len(), 1);
+/// let set_up = async || (MemoryStore::new(), Charges::default(), Payment { cents: 500 });
+/// testing::crash_test(set_up, async |charges, response| {
+///     let charges = charges.lock().unwrap().len();
+///     assert_eq!(charges, if response.is_some() { 1 } else { 0 });
 /// })
 /// .await;
 /// # }
@@ -67,130 +88,256 @@ use crate::steps::{Observer, StepErrorKind, StepEvent};
 ///
 /// # Panics
 ///
-/// If `check` panics, if a retry diverges from the first attempt, if the response after the last
-/// step is not final, or if the request reaches no step. The message names each point of a crash,
-/// and what went wrong after it.
-pub async fn crash_test<S>(
-    mut set_up: impl AsyncFnMut() -> (Router, S),
-    mut request: impl FnMut() -> Request,
-    mut check: impl AsyncFnMut(S, Response),
+/// If `check` panics, if an attempt diverges or panics, if the workflow has not ended after ten
+/// attempts, or if it has no step with an effect. The message names each point of a crash, and what
+/// went wrong after it.
+pub async fn crash_test<W: Workflow, S: Store>(
+    mut set_up: impl AsyncFnMut() -> (S, W::State, W),
+    mut check: impl AsyncFnMut(&W::State, Option<Response>),
 ) -> usize {
     let mut failures = Vec::new();
-    let mut crashes = 0;
-    loop {
-        let (app, state) = set_up().await;
-        let round = Arc::new(Mutex::new(Round {
-            points_to_pass: Some(crashes),
-            ..Round::default()
-        }));
-        let first = send(&app, request(), &round).await;
-        round.lock().points_to_pass = None;
-        let crash = round.lock().crash.take();
-        if crash.is_none() {
-            let status = first.unwrap_or_else(|panic| resume_unwind(panic)).status();
-            assert!(
-                crashes > 0,
-                "the request got a {status} and ran no step with an effect: check that it has a key, and that its handler has `#[idempotent]` and `Steps`"
+    let mut points = 0;
+    'points: loop {
+        for finisher in [Finisher::Retry, Finisher::Worker] {
+            let (store, state, workflow) = set_up().await;
+            let state = Arc::new(state);
+            let round = Round::new(store, &state, workflow, points);
+            let checked = match round.run(finisher).await {
+                Ok(response) => {
+                    let check = AssertUnwindSafe(async { check(&state, response).await });
+                    check
+                        .catch_unwind()
+                        .await
+                        .map_err(|panic| panic_message(&*panic).to_owned())
+                }
+                Err(problem) => Err(problem),
+            };
+            let Some(point) = round.crash.lock().point.take() else {
+                failures.extend(
+                    checked
+                        .err()
+                        .map(|problem| format!("- no crash: {problem}")),
+                );
+                break 'points;
+            };
+            failures.extend(
+                checked
+                    .err()
+                    .map(|problem| format!("- a crash {point}, then {finisher}: {problem}")),
             );
         }
-
-        let checked = match send(&app, request(), &round).await {
-            Ok(response) => {
-                AssertUnwindSafe(async { check(state, response).await })
-                    .catch_unwind()
-                    .await
-            }
-            Err(panic) => Err(panic),
-        };
-        let situation = crash.as_deref().unwrap_or("no crash");
-        let mut problems = round.lock().problems.clone();
-        problems.dedup();
-        problems.extend(checked.err().map(|panic| panic_message(&*panic)));
-        failures.extend(
-            problems
-                .iter()
-                .map(|problem| format!("- {situation}, then a retry: {problem}")),
-        );
-        if crash.is_none() {
-            break;
-        }
-        crashes += 1;
+        points += 1;
     }
     assert!(
         failures.is_empty(),
-        "the handler does not survive every crash:\n{}",
+        "the workflow does not survive every crash:\n{}",
         failures.join("\n")
     );
-    crashes
+    assert!(points > 0, "the workflow has run no step with an effect");
+    points
 }
 
-/// One request and its retry.
-#[derive(Default)]
-struct Round {
-    /// How many points the handler passes before it crashes. `None` for the retry.
-    points_to_pass: Option<usize>,
-    /// Where the handler has crashed, in words.
-    crash: Option<String>,
-    problems: Vec<String>,
+/// Who continues after the crash.
+#[derive(Clone, Copy)]
+enum Finisher {
+    Retry,
+    Worker,
 }
 
-impl Round {
-    fn observe(&mut self, step: &str, event: StepEvent<'_>) {
-        use StepErrorKind::{Diverged, InvalidResult, Misuse};
-        match event {
-            StepEvent::BeforeEffect => self.pass(format!("a crash before the step `{step}` ran")),
-            StepEvent::AfterEffect => self.pass(format!(
-                "a crash after the step `{step}` ran, but before its result was stored"
-            )),
-            StepEvent::ResultStored => self.pass(format!(
-                "a crash after the result of the step `{step}` was stored"
-            )),
-            StepEvent::NotReached => self.problems.push(format!(
-                "the retry has diverged: it returned before it reached the step `{step}`"
-            )),
-            StepEvent::Error(error)
-                if matches!(error.kind(), Diverged | InvalidResult | Misuse) =>
-            {
-                self.problems.push(error.to_string());
-            }
-            StepEvent::LeftOpen => self.problems.push(format!(
-                "the response after the step `{step}` is not final, so the journal stays open: call `steps.finish()` before the handler returns it"
-            )),
-            StepEvent::Error(_) => {}
-        }
+impl fmt::Display for Finisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Retry => "a retry",
+            Self::Worker => "the worker",
+        })
     }
+}
 
-    fn pass(&mut self, point: String) {
+/// Interrupts the workflow once.
+struct Crash {
+    /// `None` after the crash.
+    points_to_pass: Option<usize>,
+    /// Where the workflow has crashed, in words.
+    point: Option<String>,
+    /// The result that the crash has kept from being stored.
+    lost_result: Option<String>,
+}
+
+impl Crash {
+    fn observe(&mut self, step: &str, point: Point<'_>) {
         let Some(points) = self.points_to_pass else {
             return;
         };
         self.points_to_pass = points.checked_sub(1);
-        if points == 0 {
-            self.crash = Some(point);
-            // Unwinding leaves the journal as a crash does, but ends the lease at once. Unlike
-            // `panic!`, this prints nothing.
-            resume_unwind(Box::new("a simulated crash"));
+        if points > 0 {
+            return;
         }
+        self.point = Some(match point {
+            Point::BeforeJournal => format!("before the first step `{step}` was stored"),
+            Point::BeforeEffect => format!("before the step `{step}` ran"),
+            Point::AfterEffect(result) => {
+                self.lost_result = Some(result.to_owned());
+                format!("after the step `{step}` ran, but before its result was stored")
+            }
+            Point::ResultStored => format!("after the result of the step `{step}` was stored"),
+        });
+        // Unwinding leaves the journal as a crash does, but ends the lease at once. Unlike
+        // `panic!`, this prints nothing.
+        resume_unwind(Box::new("a simulated crash"));
     }
 }
 
-async fn send(
-    app: &Router,
-    mut request: Request,
-    round: &Arc<Mutex<Round>>,
-) -> Result<Response, Box<dyn Any + Send>> {
-    let round = Arc::clone(round);
-    let observer: Observer = Arc::new(move |step, event| round.lock().observe(step, event));
-    request.extensions_mut().insert(observer);
-    // A router is always ready.
-    let Ok(response) = AssertUnwindSafe(app.clone().call(request))
-        .catch_unwind()
-        .await?;
-    Ok(response)
+/// One request, one crash, and the attempts after it.
+struct Round<W> {
+    engine: Arc<Engine>,
+    registry: Arc<Registry>,
+    key: StorageKey,
+    workflow: W,
+    crash: Arc<Mutex<Crash>>,
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let literal = panic.downcast_ref::<&str>().copied();
-    let message = literal.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    message.unwrap_or("a panic without a message").to_owned()
+impl<W: Workflow> Round<W> {
+    fn new(store: impl Store, state: &Arc<W::State>, workflow: W, points_to_pass: usize) -> Self {
+        let crash = Arc::new(Mutex::new(Crash {
+            points_to_pass: Some(points_to_pass),
+            point: None,
+            lost_result: None,
+        }));
+        let observed = Arc::clone(&crash);
+        let mut registry = Registry::default();
+        registry.add::<W>(Arc::clone(state));
+        registry.observer = Some(Box::new(move |step, point| {
+            observed.lock().observe(step, point);
+        }));
+        let mut scope = Scope::new();
+        scope.push_key(Part::Key, Token::unique().as_bytes());
+        Self {
+            engine: Engine::new(Arc::new(store), Vec::new(), &Settings::default()),
+            registry: Arc::new(registry),
+            key: scope.digest(None),
+            workflow,
+            crash,
+        }
+    }
+
+    /// Returns the final response, or `None` if the worker has nothing to finish.
+    async fn run(&self, finisher: Finisher) -> Result<Option<Response>, String> {
+        let mut last_error = String::new();
+        for _ in 0..MAX_ATTEMPTS {
+            let is_after_crash = self.crash.lock().point.is_some();
+            let failure = match finisher {
+                Finisher::Worker if is_after_crash => {
+                    let attempt = continue_journal(
+                        &self.engine,
+                        &self.registry,
+                        W::NAME,
+                        self.key,
+                        FINGERPRINT,
+                    );
+                    attempt.await.and_then(Result::err)
+                }
+                _ => self.send_request().await?,
+            };
+            let has_crashed = self.crash.lock().point.is_some();
+            let is_crash = has_crashed && !is_after_crash;
+            if let Some(Failure { kind, message }) = failure.filter(|_| !is_crash) {
+                if !is_temporary(kind) {
+                    return Err(message);
+                }
+                last_error = message;
+            }
+            // A slow store gets the last write of the attempt in the background.
+            self.engine
+                .drain(Duration::from_mins(1))
+                .await
+                .map_err(|_| "the store does not answer")?;
+            let stored = self.engine.store().get(&self.key).await;
+            match stored.map_err(|error| error.to_string())? {
+                Some(Entry::Record { record, .. }) => return response_of(&record).map(Some),
+                Some(Entry::Journal(stored)) => {
+                    let journal = Journal::read(&stored).map_err(|error| error.to_string())?;
+                    if journal.needs_decision() && !is_crash {
+                        return Err(format!("the workflow waits for a decision: {last_error}"));
+                    }
+                    self.decide_if_needed(journal).await?;
+                }
+                _ if has_crashed && matches!(finisher, Finisher::Worker) => return Ok(None),
+                _ => {}
+            }
+        }
+        Err(format!(
+            "the workflow has not ended after {MAX_ATTEMPTS} attempts: {last_error}"
+        ))
+    }
+
+    /// Runs an attempt as a handler with the option `workflow` does.
+    async fn send_request(&self) -> Result<Option<Failure>, String> {
+        let attempt = Attempt::for_request(&self.registry);
+        let policy = Policy::new(&self.engine.settings, W::NAME, Duration::ZERO);
+        let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
+        let request = Request::new(
+            Arc::clone(&self.engine),
+            self.key,
+            Scope::new(),
+            FINGERPRINT,
+            policy,
+            kind,
+        );
+        let lease = match admit(&request).await {
+            Admission::Run(lease) => lease,
+            Admission::Replay(_) => return Ok(None),
+            Admission::Reject(rejection) => {
+                return Err(format!("the request was rejected: {rejection:?}"));
+            }
+        };
+        if !attempt.is_continued() {
+            attempt
+                .open(&request, &self.workflow)
+                .map_err(|error| match error {
+                    OpenError::TooLarge => "the input is too large".to_owned(),
+                    OpenError::Invalid(reason) => {
+                        format!("the input does not round-trip through JSON: {reason}")
+                    }
+                })?;
+        }
+        Ok(attempt.run(&request, lease).await.err())
+    }
+
+    async fn decide_if_needed(&self, mut journal: Journal) -> Result<(), String> {
+        if !journal.needs_decision() {
+            return Ok(());
+        }
+        let lost_result = self.crash.lock().lost_result.take();
+        match lost_result {
+            Some(result) => journal.decide_result(result),
+            None => journal.decide_no_effect(),
+        };
+        let expected = journal.entry_version();
+        let written = journal
+            .replace(self.engine.store(), &self.key, expected)
+            .await;
+        written.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+/// True if another attempt of the same code can succeed.
+fn is_temporary(kind: FailureKind) -> bool {
+    matches!(
+        kind,
+        FailureKind::Workflow | FailureKind::Step(StepErrorKind::Failed | StepErrorKind::Timeout)
+    )
+}
+
+fn response_of(record: &Record) -> Result<Response, String> {
+    let (Some(recorded), Some(body)) = (record.response(), record.body()) else {
+        return Err(
+            "the response cannot be stored, because it is too large or a stream".to_owned(),
+        );
+    };
+    let mut response = Response::new(Body::from(body.clone()));
+    *response.status_mut() = recorded.status;
+    response
+        .headers_mut()
+        .extend(recorded.headers.iter().cloned());
+    Ok(response)
 }

@@ -337,6 +337,22 @@ impl<S: Store + ?Sized> Journals for FaultyStore<S> {
         self.send(Operation::Read, list).await
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        let store = Arc::clone(&self.store);
+        let workflow = workflow.to_owned();
+        let list = async move {
+            journals_of(&*store)?
+                .list_due(&workflow, after, limit)
+                .await
+        };
+        self.send(Operation::Read, list).await
+    }
+
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let store = Arc::clone(&self.store);
         let count = async move { journals_of(&*store)?.count(set).await };

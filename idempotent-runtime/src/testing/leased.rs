@@ -173,6 +173,24 @@ impl Journals for LeasedStore {
         Ok(journals)
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        let mut due = Vec::new();
+        for (key, journal) in self.all_journals() {
+            let position = journal.due_position(key).filter(|&(name, position)| {
+                name == workflow && position > after && position.time <= journal.read_at
+            });
+            due.extend(position.map(|(_, position)| position));
+        }
+        due.sort_unstable();
+        due.truncate(limit);
+        Ok(due)
+    }
+
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let journals = self.all_journals();
         Ok(journals

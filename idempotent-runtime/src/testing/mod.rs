@@ -2,7 +2,7 @@
 //! (feature `testing`).
 //!
 //! * [`assert_idempotent`] sends duplicates of a request, and explains what is wrong with a route.
-//! * [`crash_test`] crashes a handler at each point of its steps, and retries the request.
+//! * [`crash_test`] crashes a workflow at each point of its steps, and finishes it.
 //! * [`contract`] checks that a store follows the rules of the `Store` trait.
 //! * [`FaultyStore`] injects faults into a store.
 //! * [`LeasedStore`] behaves like a store on a server: several replicas can share it.

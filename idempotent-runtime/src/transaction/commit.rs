@@ -319,6 +319,15 @@ impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
         within(TIMEOUT, self.store.list(after, limit)).await
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        within(TIMEOUT, self.store.list_due(workflow, after, limit)).await
+    }
+
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
         within(TIMEOUT, self.store.count(set)).await
     }

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
@@ -109,6 +110,40 @@ impl Process {
             .kill()
             .await
             .expect("a child process can be killed");
+    }
+
+    /// Suspends the process, and returns when all its threads have stopped. Its connections stay
+    /// open.
+    ///
+    /// # Panics
+    ///
+    /// The process has ended.
+    pub fn freeze(&self) {
+        kill_process(self.pid(), Signal::STOP).expect("a child process takes signals");
+        waitpid(Some(self.pid()), WaitOptions::UNTRACED).expect("a child process");
+    }
+
+    /// Resumes a frozen process.
+    ///
+    /// # Panics
+    ///
+    /// The process has ended.
+    pub fn thaw(&self) {
+        kill_process(self.pid(), Signal::CONT).expect("a child process takes signals");
+    }
+
+    fn pid(&self) -> Pid {
+        let id = self.child.id().and_then(|id| id.try_into().ok());
+        id.and_then(Pid::from_raw).expect("the process is running")
+    }
+
+    /// Whether the process has ended.
+    ///
+    /// # Panics
+    ///
+    /// The system does not know the process.
+    pub fn has_ended(&mut self) -> bool {
+        self.child.try_wait().expect("a child process").is_some()
     }
 
     /// Returns when the process has killed itself.

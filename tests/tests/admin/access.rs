@@ -11,11 +11,12 @@ use tokio::time::timeout;
 
 use crate::site::{FORM, JSON, SCRIPT, Site, assert_escaped, assert_shows};
 
-const ROUTES: [&str; 13] = [
+const ROUTES: [&str; 15] = [
     "",
     "overview",
     "journals",
     "request",
+    "workflow",
     "lookup",
     "outbox",
     "style.css",
@@ -23,6 +24,7 @@ const ROUTES: [&str; 13] = [
     "api/overview",
     "api/journals",
     "api/request",
+    "api/workflow",
     "api/lookup",
     "api/outbox",
 ];
@@ -59,7 +61,7 @@ async fn no_response_can_be_framed_or_cached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_cannot_decide() {
+async fn a_reader_cannot_decide_or_steer() {
     let site = Site::new();
     let stuck = site.fail_payment("ada").await;
     let page = site
@@ -69,9 +71,11 @@ async fn a_reader_cannot_decide() {
     assert!(!page.text().contains("<form"));
 
     let json = stuck.json(&json!("no_effect")).to_string();
+    let pause = json!({ "id": stuck.id, "action": "pause", "reason": "ticket 17" });
     for (path, content_type, body) in [
         (&*stuck.page(), FORM, stuck.form("1")),
         ("api/request", JSON, json),
+        ("api/workflow", JSON, pause.to_string()),
     ] {
         assert_shows(
             &site.post_as("reader", path, content_type, &body).await,
@@ -100,7 +104,14 @@ async fn another_site_can_link_but_not_post_or_read() {
         ("origin", "null"),
         ("user-agent", "a browser that names no origin"),
     ] {
-        for path in [&stuck.page(), "outbox", "api/request", "api/outbox"] {
+        for path in [
+            &stuck.page(),
+            "workflow",
+            "outbox",
+            "api/request",
+            "api/workflow",
+            "api/outbox",
+        ] {
             assert_eq!(post(path, source).await, 403, "{path} {source:?}");
         }
     }
@@ -127,7 +138,7 @@ async fn another_site_can_link_but_not_post_or_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn scripts_in_subjects_references_results_and_forms_are_escaped() {
+async fn scripts_in_subjects_references_results_errors_and_forms_are_escaped() {
     let site = Site::new();
     let stuck = site.fail_payment(SCRIPT).await;
     for path in [
@@ -135,11 +146,27 @@ async fn scripts_in_subjects_references_results_and_forms_are_escaped() {
         "journals",
         &stuck.page(),
         "journals?route=%22%3E%3Cscript%3Ealert(1)",
+        "journals?subject=%22%3E%3Cscript%3Ealert(1)",
+        "journals?reference=%22%3E%3Cscript%3Ealert(1)",
     ] {
         assert_escaped(&site.get(path).await);
     }
     assert_escaped(&site.submit(&stuck.page(), &stuck.form(SCRIPT)).await);
     assert_escaped(&site.submit("lookup", &format!("id={SCRIPT}")).await);
+    let (path, form) = (
+        format!("workflow?id={}", stuck.id),
+        format!("action=pause&reason={SCRIPT}"),
+    );
+    assert_escaped(&site.submit(&path, &form).await);
+    assert_shows(
+        &site.get(&stuck.page()).await,
+        200,
+        &["no answer for &#34;"],
+    );
+
+    site.submit(&stuck.page(), &stuck.form("\"ch_1\"")).await;
+    assert_eq!(site.pay(SCRIPT).await.status, 200);
+    assert_escaped(&site.get(&stuck.page()).await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,10 @@
-//! An operator decides a payment in a real browser, with the keyboard only.
+//! An operator pauses, decides and resumes a payment in a real browser, with the keyboard only.
 
 use std::{future::pending, time::Duration};
 
-use axum::{Extension, Router, extract::State, routing::post};
+use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Settings, SqliteStore, StepError, Steps,
+    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, SqliteStore, Steps, Workflow,
     admin::{Admin, Operator},
     idempotent,
 };
@@ -15,28 +15,41 @@ use idempotent_tests::{
 };
 use reqwest::Client;
 use rustix::process::{Signal, getpid, kill_process};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sqlx::SqlitePool;
 use tokio::net::TcpListener;
 
 use crate::webdriver::{Browser, ENTER, TAB};
 
-/// The table `charges` stands for a provider that charges for every call.
-#[idempotent]
-async fn pay(State(pool): State<SqlitePool>, mut steps: Steps) -> Result<String, StepError> {
-    steps.reference("order 17");
-    let charge = async |key: String| {
-        sqlx::query("INSERT INTO charges VALUES ($1)")
-            .bind(key)
-            .execute(&pool)
-            .await?;
-        kill_process(getpid(), Signal::KILL).unwrap();
-        pending::<sqlx::Result<String>>().await
-    };
-    steps
-        .call("charge", &(), charge)
-        .key_lifetime(Duration::ZERO)
-        .await
+#[derive(Serialize, Deserialize)]
+struct Payment;
+
+#[idempotent(workflow)]
+async fn pay() -> Payment {
+    Payment
+}
+
+impl Workflow for Payment {
+    const NAME: &str = "payment";
+    type State = SqlitePool;
+    type Response = String;
+
+    /// The table `charges` stands for a provider that charges for every call.
+    async fn run(self, pool: &SqlitePool, steps: &mut Steps) -> Result<String, BoxError> {
+        steps.reference("order 17");
+        let charge = async |key: String| {
+            sqlx::query("INSERT INTO charges VALUES ($1)")
+                .bind(key)
+                .execute(pool)
+                .await?;
+            kill_process(getpid(), Signal::KILL).unwrap();
+            pending::<sqlx::Result<String>>().await
+        };
+        Ok(steps
+            .call("charge", &(), KeyLifetime::NoKeys, charge)
+            .await?)
+    }
 }
 
 #[tokio::test]
@@ -44,6 +57,7 @@ async fn pay(State(pool): State<SqlitePool>, mut steps: Steps) -> Result<String,
 async fn service() {
     let pool = SqlitePool::connect(&arguments::<String>()).await.unwrap();
     let settings = Settings::default()
+        .worker_interval(Duration::from_millis(100))
         .lease(Duration::from_secs(5))
         .call_timeout(Duration::from_secs(5))
         .call_grace_period(Duration::from_millis(1));
@@ -51,6 +65,7 @@ async fn service() {
     let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(settings)
         .store(store)
+        .workflow::<Payment>(pool)
         .build()
         .unwrap();
     let admin = Admin::new(runtime.clone(), async |_| {
@@ -59,8 +74,7 @@ async fn service() {
     let app = Router::new()
         .route("/pay", post(pay))
         .nest_service("/{region}/admin", admin.into_router())
-        .layer(Extension(runtime))
-        .with_state(pool);
+        .layer(Extension(runtime));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     is_listening(listener.local_addr().unwrap());
     axum::serve(listener, app).await.unwrap();
@@ -91,23 +105,41 @@ async fn a_killed_payment_is_decided_and_finishes_with_one_charge() {
     let service = Process::start("browser::service", &file.url()).await;
     let admin = format!("{}/eu/admin", service.url());
     let browser = Browser::start().await;
-    let has_version = async || {
+    let first_journal = async || {
         let list = client.get(format!("{admin}/api/journals")).send().await;
         let list: Value = list.unwrap().json().await.unwrap();
-        list["journals"][0]["version"].is_string()
+        list["journals"][0].clone()
     };
     assert_eq!(purchase(&service).await.unwrap().status(), 409);
-    eventually("the journal can be decided", has_version).await;
+    eventually("the journal is parked and can be decided", async || {
+        let journal = first_journal().await;
+        journal["state"] == "parked" && journal["version"].is_string()
+    })
+    .await;
+    let steer = async |action: &str, outcome: &str| {
+        let summary = format!("//summary[strong='{action}']");
+        browser.press(&summary, ENTER).await;
+        let reason = format!("{summary}/..//input[@name='reason']");
+        browser
+            .press(&reason, &format!("ticket 17{TAB} {TAB}{ENTER}"))
+            .await;
+        browser
+            .find(&format!("//*[@role='status' and contains(., '{outcome}')]"))
+            .await;
+    };
 
     browser.open(&admin).await;
-    browser.press("//a[contains(., 'In doubt')]", ENTER).await;
+    browser
+        .press("//a[contains(., 'Parked or paused')]", ENTER)
+        .await;
     browser.find("//h1[.='Open journals']").await;
     browser
         .press(
-            "//tr[contains(., 'Outcome unknown')]//a[.='order 17']",
+            "//tr[contains(., 'Needs a decision')]//a[.='order 17']",
             ENTER,
         )
         .await;
+    steer("Pause", "was paused").await;
     let provider_key = browser.text("//ol//code").await;
     browser
         .find("//ol//button[.='Copy' and not(@hidden)]")
@@ -129,14 +161,19 @@ async fn a_killed_payment_is_decided_and_finishes_with_one_charge() {
         .press("//textarea", &format!("\"{TAB}{TAB} {TAB}{ENTER}"))
         .await;
     browser
-        .find("//*[@role='status' and contains(., 'was stored')]")
+        .find("//*[@role='status' and contains(., 'still paused')]")
         .await;
+    steer("Resume", "was resumed").await;
     let console = browser.console().await;
     assert!(
         !console.contains("Content Security Policy") && !console.contains("Uncaught"),
         "{console}"
     );
 
+    eventually("the worker has finished the payment", async || {
+        first_journal().await.is_null()
+    })
+    .await;
     let response = purchase(&service).await.unwrap();
     assert_eq!(response.text().await.unwrap(), "ch_1");
     let charges: Vec<String> = sqlx::query_scalar("SELECT key FROM charges")

@@ -6,13 +6,10 @@ use axum::http::request::Parts;
 use idempotent_runtime::{
     Settings,
     admin::{Admin, Operator},
-    lock::InProcessLock,
-    store::{LockedStore, RedisCache},
     testing::Fault,
 };
 use idempotent_tests::{
     http::{keyed, send},
-    redis::RedisServer,
     service::{Run, Service},
     wait::eventually,
 };
@@ -27,7 +24,7 @@ pub(crate) async fn a_retry_continues_with_the_decided_result(site: Site) {
     assert_eq!(overview["store"]["up"], true);
     assert_eq!(overview["journals"]["in_doubt"], 1);
     let journal = &json_of(&site.get("api/journals").await)["journals"][0];
-    assert_eq!(journal["state"], "retryable");
+    assert_eq!(journal["state"], "waiting");
     let listed = overview["journals"]["oldest"][0]["steps"]
         .as_array()
         .unwrap();
@@ -76,17 +73,30 @@ pub(crate) async fn the_next_page_keeps_the_filter(site: Site) {
         assert_eq!(page.status, 200);
         page.text().matches("request?id=").count()
     };
-    let first = "journals?route=POST+/pay&in_doubt=true&last_step=";
+    let first = "journals?route=POST+/pay&in_doubt=true&last_step=&workflow=payment&parked=false";
     let second = next_page(&site.get(first).await).unwrap();
     assert_eq!((rows(first).await, rows(&second).await), (50, 2));
     let page = site.get(&second).await;
     assert_shows(
         &page,
         200,
-        &[r#"value="POST /pay""#, r#"value="true" selected"#],
+        &[
+            r#"value="POST /pay""#,
+            r#"value="payment""#,
+            r#"value="true" selected"#,
+            r#"value="false" selected"#,
+        ],
     );
     assert_eq!(next_page(&page), None);
+    for filter in ["subject=7", "reference=order+of+7"] {
+        let path = format!("journals?{filter}");
+        assert_eq!(rows(&path).await, 1, "{filter}");
+        assert_shows(&site.get(&path).await, 200, &[">order of 7</a>"]);
+    }
     for filter in [
+        "subject=7&reference=order+of+8",
+        "workflow=other",
+        "parked=true",
         "route=other",
         "last_step=other",
         "in_doubt=false",
@@ -121,7 +131,7 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
             .status,
         204
     );
-    assert_eq!(offered().await, json!(["close", "step_result"]));
+    assert_eq!(offered().await, json!(["step_result", "close"]));
     let stuck = site.stuck("ada").await;
     assert_eq!(
         site.post("api/request", stuck.json(&close)).await.status,
@@ -136,17 +146,13 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
     }
 }
 
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
-    let server = RedisServer::start();
-    let cache = RedisCache::connect(&server.url(), "tests").await.unwrap();
-    let store = LockedStore::new(cache).lock(InProcessLock::new());
+#[tokio::test(start_paused = true)]
+async fn a_lost_run_without_a_workflow_can_be_closed_but_not_steered() {
     let moment = Duration::from_millis(100);
     let settings = Settings::default()
         .call_timeout(moment)
         .call_grace_period(moment);
-    let replica = Service::on([store])
+    let replica = Service::default()
         .replica_with(settings)
         .next_run(Run::new().panics());
     let app = replica.app.clone();
@@ -157,7 +163,6 @@ async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
         runtime: replica.runtime,
         store: replica.link,
     };
-    assert_shows(&site.get("overview").await, 200, &["No open journals"]);
 
     let lookup = json!({ "route": "POST /unknown", "key": "k" });
     let find = async || json_of(&site.post("api/lookup", lookup.clone()).await);
@@ -167,10 +172,14 @@ async fn a_lost_run_can_be_closed_in_a_store_without_journals() {
     })
     .await;
     let stuck = Stuck::of(&find().await["journal"]);
+    let page = site.get(&stuck.page()).await;
+    assert_shows(&page, 200, &["The request took effect"]);
+    assert!(!page.text().contains("Steer the workflow"));
+    let pause = json!({ "id": stuck.id, "action": "pause", "reason": "ticket 17" });
     assert_shows(
-        &site.get(&stuck.page()).await,
-        200,
-        &["The request took effect"],
+        &site.post("api/workflow", pause).await,
+        422,
+        &["no workflow"],
     );
     let form = stuck.form("17").replace("step_result", "close&status=201");
     assert_eq!(site.submit(&stuck.page(), &form).await.status, 303);

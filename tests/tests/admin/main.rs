@@ -11,9 +11,11 @@ mod browser;
 mod webdriver;
 mod access;
 mod journals;
+mod workflows;
 mod outbox;
 mod shop;
 mod site;
+mod payment;
 
 use idempotent_tests::{each_store, stores};
 
@@ -22,5 +24,8 @@ stores! {
         journals::a_retry_continues_with_the_decided_result,
         journals::of_two_operators_at_once_exactly_one_decides,
         journals::the_next_page_keeps_the_filter,
+        workflows::a_decision_during_a_pause_takes_effect_after_the_resume,
+        workflows::the_page_after_close_has_all_that_a_refund_needs,
+        workflows::a_cancelled_payment_keeps_its_steps_after_its_end,
     }
 }

@@ -48,6 +48,8 @@ async fn failed_events_are_listed_with_their_escaped_error_and_without_their_pay
         [&counts["backlog"], &counts["stuck"], &counts["dead"]],
         [2, 1, 1]
     );
+    let tile = ["Dead letters <strong>1</strong><small>Only in the outbox"];
+    assert_shows(&shop.site.get("overview").await, 200, &tile);
     assert!((1..600_000).contains(&shop.outbox.stats().await.unwrap().lag.as_millis()));
     for state in ["dead", "stuck"] {
         let events = &json_of(&shop.site.get(&format!("api/outbox?state={state}")).await)["events"];

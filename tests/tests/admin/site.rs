@@ -1,4 +1,4 @@
-//! A service with the admin router at `/admin`, whose payment provider never answers.
+//! A service with the admin router at `/admin`.
 
 use std::time::Duration;
 
@@ -10,9 +10,8 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, StepError, Steps, Subject,
+    Caller, IdempotencyRuntime, Subject,
     admin::{Admin, Operator},
-    idempotent,
     store::Store,
     testing::FaultyStore,
 };
@@ -23,18 +22,11 @@ use idempotent_tests::{
 };
 use serde_json::{Value, json};
 
+use crate::payment::{Payment, pay};
+
 pub(crate) const FORM: &str = "application/x-www-form-urlencoded";
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const SCRIPT: &str = "\"></textarea><script>alert(1)</script>";
-
-#[idempotent]
-async fn pay(mut steps: Steps, reference: String) -> Result<String, StepError> {
-    steps.reference(reference.clone());
-    steps
-        .call("reserve", &(), async |_| Ok::<_, String>(reference))
-        .await?;
-    steps.call("charge", &(), async |_| Err("no answer")).await
-}
 
 async fn authorize(request: Parts) -> Result<Operator, StatusCode> {
     let name = request
@@ -84,8 +76,30 @@ impl Stuck {
     }
 }
 
+/// A site without a worker, where only retries continue a payment.
 impl From<Service> for Site {
-    fn from(service: Service) -> Self {
+    fn from(mut service: Service) -> Self {
+        service.settings = service.settings.worker(false);
+        Self::on(service)
+    }
+}
+
+impl Site {
+    pub(crate) fn new() -> Self {
+        Service::default().into()
+    }
+
+    pub(crate) fn with_worker() -> Self {
+        let mut service = Service::default();
+        let moment = Duration::from_secs(1);
+        service.settings = service
+            .settings
+            .worker_interval(moment)
+            .max_workflow_backoff(moment);
+        Self::on(service)
+    }
+
+    fn on(service: Service) -> Self {
         let store = FaultyStore::from(service.next_store());
         let settings = service
             .settings
@@ -94,6 +108,7 @@ impl From<Service> for Site {
         let runtime = IdempotencyRuntime::builder(Caller::subject())
             .settings(settings)
             .store(store.clone())
+            .workflow::<Payment>(())
             .build()
             .unwrap();
         Self {
@@ -101,12 +116,6 @@ impl From<Service> for Site {
             runtime,
             store,
         }
-    }
-}
-
-impl Site {
-    pub(crate) fn new() -> Self {
-        Service::default().into()
     }
 
     pub(crate) async fn send(&self, request: Request) -> Reply {
@@ -117,7 +126,6 @@ impl Site {
         send(&app, request).await
     }
 
-    /// The customer is also the reference.
     pub(crate) async fn pay(&self, customer: &str) -> Reply {
         let mut request = keyed("/pay", "purchase", customer.to_owned());
         request.extensions_mut().insert(Subject::new(customer));
@@ -138,6 +146,29 @@ impl Site {
     pub(crate) async fn look_up(&self, customer: &str) -> Value {
         let lookup = json!({ "caller": customer, "route": "POST /pay", "key": "purchase" });
         json_of(&self.post("api/lookup", lookup).await)
+    }
+
+    pub(crate) async fn id(&self, customer: &str) -> String {
+        let found = self.look_up(customer).await;
+        found["id"].as_str().unwrap().to_owned()
+    }
+
+    pub(crate) async fn wait_for_state(&self, customer: &str, state: &str) {
+        let is_reached = async || self.look_up(customer).await["state"] == state;
+        eventually(&format!("{customer} is {state}"), is_reached).await;
+    }
+
+    pub(crate) async fn steer(&self, customer: &str, action: &str) -> Reply {
+        let id = self.id(customer).await;
+        let body = json!({ "id": id, "action": action, "reason": "ticket 17" });
+        self.post("api/workflow", body).await
+    }
+
+    /// The page that a browser shows after this redirect.
+    pub(crate) async fn follow(&self, redirect: Reply) -> Reply {
+        assert_eq!(redirect.status, 303, "{}", redirect.text());
+        self.get(redirect.headers["location"].to_str().unwrap())
+            .await
     }
 
     pub(crate) async fn request(

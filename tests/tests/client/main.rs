@@ -17,6 +17,7 @@ mod backoff;
 mod log;
 mod handler;
 mod intent;
+mod workflow;
 
 use std::time::Duration;
 

@@ -138,6 +138,7 @@ async fn an_unfinished_request_is_neither_retried_nor_final() {
         (409, "outcome-unknown", Some("never"), false),
         (409, "outcome-unknown", None, false),
         (409, "steps-diverged", Some("same-key"), false),
+        (409, "workflow-parked", Some("same-key"), false),
         (422, "key-reused", Some("same-key"), false),
         (409, "key-reused", Some("same-key"), false),
         (422, "key-reused", Some("never"), true),
@@ -172,12 +173,13 @@ async fn a_response_that_is_marked_as_unfinished_is_not_final() {
 async fn an_unfinished_request_is_retried_after_a_temporary_failure() {
     let server = Server::new([
         with(503, "x-idempotent-unfinished: true"),
-        problem(502, "urn:idempotency:step-failed"),
+        problem(502, "urn:idempotency:workflow-failed"),
+        problem(503, "urn:idempotency:workflow-unavailable"),
         status(201),
     ])
     .await;
     let response = client(quick()).post(server.url()).send().await.unwrap();
-    assert_eq!(response.attempts(), 3);
+    assert_eq!(response.attempts(), 4);
     assert!(response.is_final());
 }
 

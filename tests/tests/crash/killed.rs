@@ -34,7 +34,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[expect(clippy::print_stdout, reason = "the seed repeats a failure")]
-fn seeded_random() -> Random {
+pub(crate) fn seeded_random() -> Random {
     let seed = number("CRASH_SEED").unwrap_or_else(|| RandomState::new().hash_one(()));
     println!("CRASH_SEED={seed}");
     Random::new(seed)
@@ -118,14 +118,14 @@ async fn kill_during_payments(storage: Storage) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_payment_in_steps_on_postgres_is_charged_once_and_finished_or_listed() {
+async fn a_payment_on_postgres_is_charged_once_and_finished_by_a_retry_or_the_worker() {
     let database = PostgresDatabase::new().await;
     kill_during_payments(Storage::postgres(database.url(), database.pool(10)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_payment_in_steps_on_redis_is_charged_once_and_finished_or_listed() {
+async fn a_payment_on_redis_is_charged_once_and_finished_by_a_retry_or_the_worker() {
     kill_during_payments(Storage::Redis(RedisServer::start())).await;
 }
 

@@ -6,6 +6,7 @@
     reason = "a test fails by panicking"
 )]
 
+mod checkout;
 mod killed;
 mod server;
 mod payment;

@@ -1,4 +1,4 @@
-//! The example `payments`: a provider declines, times out and forgets keys.
+//! The example `payments`: checkouts finish without their customers, even after a crash.
 
 use std::process::Stdio;
 
@@ -9,8 +9,8 @@ use tokio::{
 };
 
 #[test]
-fn every_charge_ends_in_a_paid_order_or_a_refund() {
-    let output = run("payments", &["--reconcile"]);
+fn every_charge_ends_in_a_shipment_or_a_refund_even_after_a_kill() {
+    let output = run("payments", &["--exit"]);
     let printed = String::from_utf8(output.stdout).unwrap();
     let errors = String::from_utf8(output.stderr).unwrap();
     assert!(
@@ -19,25 +19,27 @@ fn every_charge_ends_in_a_paid_order_or_a_refund() {
     );
     for part in [
         "Ada   201 Created (replay)",
-        "Ben   402 Payment Required (replay)",
-        "Cleo  502 Bad Gateway (urn:idempotency:step-failed)",
+        "Ada   410 Gone",
+        "Ada   paid 500, and gets goods for 500",
+        "Ben   402 Payment Required",
+        "Ben   paid 0, and gets goods for 0",
+        "Dan   424 Failed Dependency",
+        "Dan   paid 0, and gets goods for 0",
+        "Cleo  502 Bad Gateway (urn:idempotency:workflow-failed)",
+        "the worker has finished the order of Cleo: shipped",
         "Cleo  paid 500, and gets goods for 500",
-        "Dan   409 Conflict (urn:idempotency:outcome-unknown)",
-        "of Dan: the provider's answer was Paid",
-        "Dan   paid 500, and gets goods for 500",
-        "of Eve: the provider has no charge",
+        "the replica has died: signal: 9",
+        "the worker has finished the order of Eve: shipped",
+        "Eve   201 Created (replay)",
         "Eve   paid 500, and gets goods for 500",
-        "of Finn: the provider's answer was Paid",
-        "Finn  410 Gone (replay)",
-        "Finn  paid 0, and gets goods for 0",
-        "The books agree, and no journal is open.",
+        "The books agree, and no stock stays reserved.",
     ] {
         assert!(printed.contains(part), "no {part:?} in {printed}");
     }
 }
 
 #[tokio::test]
-async fn the_admin_pages_show_the_stuck_payments_only_on_loopback() {
+async fn the_admin_pages_show_the_shipment_in_doubt_only_on_loopback() {
     let directory = tempfile::tempdir().unwrap();
     let mut shop = Command::new(binary("payments"))
         .env("TMPDIR", directory.path())
@@ -56,9 +58,7 @@ async fn the_admin_pages_show_the_stuck_payments_only_on_loopback() {
 
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let page = client.get(&url).send().await.unwrap().text().await.unwrap();
-    for customer in ["Dan", "Eve", "Finn"] {
-        assert!(page.contains(&format!(">{customer}<")), "{page}");
-    }
+    assert!(page.contains(">Finn<"), "{page}");
     let rebound = client.get(&url).header("host", "localhost.evil.example");
     assert_eq!(rebound.send().await.unwrap().status(), 421);
 }

@@ -65,7 +65,7 @@ impl Connection {
         process.interruption_point("before a command").await;
 
         let fault = world
-            .percent(self.fault_percent)
+            .fault(self.fault_percent)
             .then(|| world.choose(self.faults));
         if fault == Some(Fault::LostCommand) {
             process.log(format_args!("{name}: the command is lost"));
@@ -77,11 +77,11 @@ impl Connection {
         }
         let sender = Arc::clone(process);
         let execute = async move {
-            sender.world.watch_record(&id).await;
+            sender.world.watch_entry(&id).await;
             let reply = command.await.unwrap();
             let late = if is_late { "late " } else { "" };
             sender.log(format_args!("{late}{name}: {}", describe_reply(&reply)));
-            sender.world.watch_record(&id).await;
+            sender.world.watch_entry(&id).await;
             reply
         };
         if is_late {
@@ -136,7 +136,6 @@ fn describe(entry: Option<&Entry>) -> &'static str {
     }
 }
 
-/// Reads change nothing, so only writes have faults.
 #[async_trait]
 impl Store for Connection {
     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
@@ -194,12 +193,33 @@ impl Journals for Connection {
         self.process.world.store.list(after, limit).await
     }
 
+    /// Sometimes returns an old list, as if the worker had stood still since it read that list.
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<ListPosition>> {
+        let Self { process, .. } = self;
+        let world = &process.world;
+        process.run(self.latency()).await;
+        let mut list = world.store.list_due(workflow, after, limit).await?;
+        let mut old_list = world.old_list.lock();
+        if !list.is_empty() {
+            old_list.clone_from(&list);
+        } else if old_list.first().is_some_and(|old| *old > after) && world.fault(15) {
+            process.log("worker has an old list");
+            list.clone_from(&old_list);
+        }
+        Ok(list)
+    }
+
     async fn count(&self, set: JournalSet) -> Result<usize> {
         self.process.world.store.count(set).await
     }
 
-    fn namespace(&self) -> &'static str {
-        ""
+    fn namespace(&self) -> &str {
+        self.process.world.store.namespace()
     }
 
     fn sql_store(&self) -> Option<&dyn Any> {

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
+use idempotent_runtime::operator::ParkReason;
 use tokio::{
     runtime::Builder,
     task::JoinSet,
@@ -14,6 +15,7 @@ use tokio::{
 };
 
 use crate::{
+    call::CALL_GRACE_PERIOD,
     ledger::WEEK,
     operator::Operator,
     provider::DAY,
@@ -21,10 +23,10 @@ use crate::{
     world::World,
 };
 
-const EVENTS: usize = 24;
+const EVENTS: usize = 20;
 const REPLICAS: usize = 3;
-/// The operator needs four turns to close a journal in doubt, and more after faults.
-const MAX_OPERATOR_TURNS: usize = 100;
+/// After the faults, a journal must end within this many turns. A turn is a minute or a day.
+const MAX_FINAL_TURNS: usize = 16;
 
 /// Returns the log of the history. Panics with this log if a promise is broken.
 pub(crate) fn run(seed: u64) -> String {
@@ -51,19 +53,26 @@ struct History {
     /// Includes the dead replicas.
     replicas: Vec<Replica>,
     operator: Operator,
-    requests: JoinSet<()>,
+    customer_retries: bool,
+    /// Requests and drains.
+    tasks: JoinSet<()>,
 }
 
 impl History {
     fn new(world: &Arc<World>) -> Self {
         let service = Service::random(world);
         world.log.write(format_args!("{service:?}"));
+        let customer_retries = world.percent(70);
+        if !customer_retries {
+            world.log.write("the customer never retries");
+        }
         Self {
             world: Arc::clone(world),
             service,
             replicas: Vec::new(),
             operator: Operator::new(world),
-            requests: JoinSet::new(),
+            customer_retries,
+            tasks: JoinSet::new(),
         }
     }
 
@@ -72,46 +81,64 @@ impl History {
         for _ in 0..EVENTS {
             self.check().await?;
             match self.world.below(100) {
-                0..32 => self.request().await,
-                32..62 => self.pass_time().await,
-                62..82 => self.operator.work().await,
-                82..87 => self.operator.forget().await,
-                87..92 => self.change_cart(),
+                0..26 if self.customer_retries => self.request().await,
+                0..26 => drop(self.choose_replica()),
+                26..56 => self.pass_time().await,
+                56..70 => self.operator.work().await,
+                70..76 => self.operator.forget().await,
+                76..79 => self.operator.pause().await,
+                79..84 => self.operator.resume().await,
+                84..87 => self.operator.cancel().await,
+                87..90 => self.drain().await,
+                90..94 => self.change_cart(),
                 _ => self.thaw().await,
             }
         }
         self.check().await?;
-        self.thaw().await;
-        self.reconcile().await
+        self.finish_without_customer().await
     }
 
     async fn check(&mut self) -> Result<(), &'static str> {
-        while let Some(request) = self.requests.try_join_next() {
-            request.map_err(|_| "see the panic of a request above")?;
+        while let Some(task) = self.tasks.try_join_next() {
+            task.map_err(|_| "see the panic of a task above")?;
         }
-        let needs_listing = self.world.providers().ledger.balance() > 0;
-        let is_listed = needs_listing && self.operator.listed_journal().await.is_some();
-        self.world.providers().ledger.check(is_listed)
+        let journal = self.operator.listed_journal().await;
+        if let Some(journal) = &journal {
+            self.operator.check_parking(journal)?;
+        }
+        self.world.providers().ledger.check(journal.is_some())?;
+        self.world.log.check()
     }
 
-    fn live_replicas(&self) -> impl Iterator<Item = &Replica> {
+    fn serving_replicas(&self) -> impl Iterator<Item = &Replica> {
         self.replicas
             .iter()
-            .filter(|replica| !replica.process.is_dead())
+            .filter(|replica| !replica.process.is_dead() && !replica.process.is_draining())
+    }
+
+    /// Sometimes starts a new replica.
+    fn choose_replica(&mut self) -> Replica {
+        let position = self.world.below(REPLICAS);
+        let chosen = self.serving_replicas().nth(position).cloned();
+        chosen.unwrap_or_else(|| self.start_replica())
+    }
+
+    fn start_replica(&mut self) -> Replica {
+        let replica = Replica::start(&self.world, self.service, self.replicas.len() + 1);
+        self.replicas.push(replica.clone());
+        self.tasks.spawn(replica.clone().drain_at_shutdown());
+        replica
     }
 
     async fn request(&mut self) {
-        let chosen = self
-            .live_replicas()
-            .nth(self.world.below(REPLICAS))
-            .cloned();
-        let replica = chosen.unwrap_or_else(|| {
-            let replica = Replica::start(&self.world, self.service, self.replicas.len() + 1);
-            self.replicas.push(replica.clone());
-            replica
-        });
+        let replica = self.choose_replica();
         let quantity = if self.world.percent(15) { 3 } else { 1 };
-        self.requests.spawn(replica.request(quantity));
+        self.tasks.spawn(replica.request(quantity));
+        self.let_replicas_work().await;
+    }
+
+    async fn drain(&mut self) {
+        self.choose_replica().process.shutdown.notify_one();
         self.let_replicas_work().await;
     }
 
@@ -154,21 +181,43 @@ impl History {
         sleep(Duration::from_millis(millis)).await;
     }
 
-    /// Without any further request, the operator can return all money for which nothing was
-    /// shipped.
-    async fn reconcile(&mut self) -> Result<(), &'static str> {
-        for replica in self.live_replicas() {
-            replica.process.crash("at the end");
-        }
-        for _ in 0..MAX_OPERATOR_TURNS {
-            advance(WEEK).await;
-            self.let_replicas_work().await;
-            self.check().await?;
-            if self.operator.listed_journal().await.is_none() {
-                return Ok(());
+    /// Once the faults have ended, the worker brings the journal to a response. No request helps,
+    /// and the operator only resumes, and decides calls that are parked.
+    async fn finish_without_customer(&mut self) -> Result<(), &'static str> {
+        self.world.end_faults();
+        if self.world.percent(50) {
+            for replica in self.serving_replicas() {
+                replica.process.crash("at the end");
             }
-            self.operator.work().await;
         }
-        Err("the operator cannot close the journal")
+        self.thaw().await;
+        if !self.serving_replicas().any(|replica| replica.has_worker) {
+            self.start_replica();
+        }
+        let mut has_crashed = false;
+        for turn in 1..=MAX_FINAL_TURNS {
+            // A provider that repeats a 500 must forget its key.
+            advance(if turn % 4 == 0 {
+                DAY
+            } else {
+                CALL_GRACE_PERIOD
+            })
+            .await;
+            sleep(Duration::from_millis(50)).await;
+            self.check().await?;
+            let Some(journal) = self.operator.listed_journal().await else {
+                // The check has found that nobody is owed money or goods.
+                return Ok(());
+            };
+            if self.operator.unblock(&journal).await == Some(ParkReason::Crashes) {
+                if has_crashed {
+                    return Err("a journal is parked again, although nothing has crashed");
+                }
+                has_crashed = true;
+            }
+            // A workflow that has read the cart outside a step needs its old cart.
+            self.change_cart();
+        }
+        Err("the worker does not finish the journal")
     }
 }

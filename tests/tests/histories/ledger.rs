@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use serde::Deserialize;
 use tokio::time::Instant;
 
 pub(crate) const WEEK: Duration = Duration::from_hours(7 * 24);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub(crate) enum Action {
     Order,
     Charge,
@@ -15,6 +16,18 @@ pub(crate) enum Action {
     Instalment,
     Ship,
     Refund,
+}
+
+impl Action {
+    /// Returns the action of the step with this name.
+    pub(crate) fn named(name: &str) -> Self {
+        serde_json::from_value(name.into()).unwrap()
+    }
+
+    /// A refund must never be skipped.
+    pub(crate) fn may_be_skipped(self) -> bool {
+        matches!(self, Self::Charge | Self::ChargeElsewhere | Self::Ship)
+    }
 }
 
 /// All that happens under the key until its record expires or is forgotten.

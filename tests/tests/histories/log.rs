@@ -1,6 +1,9 @@
 //! What has happened in a history, in words.
 
-use std::fmt::{Display, Write as _};
+use std::{
+    fmt::{Display, Write as _},
+    sync::OnceLock,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -8,6 +11,7 @@ use tokio::time::Instant;
 pub(crate) struct Log {
     began: Instant,
     text: Mutex<String>,
+    violation: OnceLock<&'static str>,
 }
 
 impl Log {
@@ -15,6 +19,7 @@ impl Log {
         Self {
             began: Instant::now(),
             text: Mutex::default(),
+            violation: OnceLock::new(),
         }
     }
 
@@ -31,6 +36,19 @@ impl Log {
             time.subsec_millis(),
         )
         .unwrap();
+    }
+
+    /// Notes a broken promise. A panic would not do, because the library catches those of a
+    /// workflow.
+    pub(crate) fn report(&self, violation: &'static str) {
+        if self.violation.set(violation).is_ok() {
+            self.write(format_args!("VIOLATION: {violation}"));
+        }
+    }
+
+    /// Returns the first violation as an error.
+    pub(crate) fn check(&self) -> Result<(), &'static str> {
+        self.violation.get().copied().map_or(Ok(()), Err)
     }
 
     pub(crate) fn text(&self) -> String {

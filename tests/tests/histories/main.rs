@@ -1,8 +1,11 @@
-//! Random histories of one idempotency key whose handler pays in steps.
+//! Random histories of one idempotency key whose workflow pays in steps.
 //!
-//! Replicas crash and freeze, the store and the providers fail, weeks pass, a client changes its
-//! request, and an operator decides. The ledger checks the promises: a purchase has at most one
-//! charge, nothing is shipped unpaid, and every charge is finished or listed.
+//! Replicas crash, freeze and drain, the store and the providers fail, and weeks pass. A customer
+//! changes the request, or never retries. An operator decides, pauses, resumes and cancels.
+//!
+//! The promises: a purchase has at most one charge, nothing is shipped unpaid, and every charge is
+//! finished or listed. Only a request begins a purchase. Once the faults have ended, the worker
+//! finishes every stored input, and the books balance.
 //!
 //! `HISTORY_SEED=n` runs and prints one history. `HISTORIES=1000000` runs more of them.
 
@@ -16,10 +19,12 @@
 mod history;
 mod operator;
 mod replica;
-mod handler;
+mod workflow;
+mod call;
 mod connection;
 mod process;
 mod world;
+mod input;
 mod provider;
 mod ledger;
 mod log;
@@ -49,7 +54,30 @@ const SITUATIONS: &[&str] = &[
     "fails with Misuse",
     "fails with StoreUnavailable",
     "fails with Timeout",
-    "cancels",
+    "fails with OutcomeUnknown",
+    "fails with ShuttingDown",
+    "drops the step",
+    "panics",
+    "answers the error with Ok",
+    "the customer never retries",
+    "worker has an old list",
+    "worker returns 201",
+    "worker returns 402",
+    "worker returns 424",
+    "skips Charge: it is too late",
+    "skips Ship: it is too late",
+    "skips Charge: the workflow is cancelled",
+    "skips Ship: the workflow is cancelled",
+    "crashes after its drain",
+    "crashes during its drain",
+    "pauses: Ok",
+    "resumes: Ok",
+    "cancels: Ok",
+    "finds the journal parked: NeedsDecision",
+    "finds the journal parked: Crashes",
+    "workflow-failed",
+    "workflow-parked",
+    "steps-diverged",
     "connection refused",
     "declined",
     "repeats its answer",
@@ -83,7 +111,7 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "shows the chosen history")]
-fn no_history_charges_twice_ships_unpaid_or_loses_a_charge() {
+fn every_history_ends_by_itself_with_one_charge_and_balanced_books() {
     if let Some(seed) = number("HISTORY_SEED") {
         println!("{}", history::run(seed));
         return;

@@ -1,11 +1,15 @@
 //! An operator who reads a journal, asks the provider, and decides later by what was true then.
+//! The operator also pauses, resumes and cancels, without a look at the journal.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyRuntime,
-    operator::{Decision, JournalFilter, JournalVersion, KeyState, OpenJournal},
+    Caller, Error, ErrorKind, IdempotencyRuntime,
+    operator::{Decision, JournalFilter, JournalVersion, KeyState, OpenJournal, ParkReason},
     store::StorageKey,
 };
 use serde_json::Value;
@@ -15,6 +19,7 @@ use crate::{
     connection::{Connection, Fault},
     ledger::Action,
     process::Process,
+    provider::{DAY, Keys},
     world::World,
 };
 
@@ -61,17 +66,54 @@ impl Operator {
         }
     }
 
+    /// Does only what a workflow cannot do by itself. Returns the reason if it was parked.
+    pub(crate) async fn unblock(&self, journal: &OpenJournal) -> Option<ParkReason> {
+        let status = journal.workflow.as_ref().unwrap();
+        if let Some(reason) = status.parked {
+            self.process
+                .log(format_args!("finds the journal parked: {reason:?}"));
+        }
+        if status.parked == Some(ParkReason::NeedsDecision) {
+            if let Some(finding) = self.investigate().await {
+                self.decide(finding).await;
+            }
+        } else if status.is_paused || status.parked.is_some() {
+            self.resume().await;
+        }
+        status.parked
+    }
+
+    /// A call may need a decision only if it cannot be sent again.
+    pub(crate) fn check_parking(&self, journal: &OpenJournal) -> Result<(), &'static str> {
+        let status = journal.workflow.as_ref().unwrap();
+        if status.parked != Some(ParkReason::NeedsDecision) {
+            return Ok(());
+        }
+        let step = journal.step_in_doubt();
+        let step = step.ok_or("a journal needs a decision, but no call is in doubt")?;
+        let action = Action::named(&step.name);
+        let key_age = (journal.opened_at + journal.age).duration_since(step.first_try);
+        let may_be_sent = self.process.world.providers().keys(action) != Keys::Ignored
+            && key_age.unwrap() + Duration::from_mins(2) < DAY
+            && !(status.is_cancelled && action.may_be_skipped());
+        if may_be_sent {
+            return Err("a call needs a decision, although the provider remembers its key");
+        }
+        Ok(())
+    }
+
     async fn investigate(&self) -> Option<Finding> {
         let journal = self.listed_journal().await?;
         let version = journal.version?;
         let world = &self.process.world;
         let providers = world.providers();
         // Sometimes the operator overlooks a call in doubt. The library must reject that decision.
-        let step = journal.step_in_doubt().filter(|_| world.percent(90));
+        let step = journal.step_in_doubt().filter(|_| !world.fault(10));
         let decision = match step.map(|step| &step.provider_key) {
             Some(Some(key)) if providers.had_effect(key) => Decision::step_result(true.into()),
             Some(_) => Decision::NoEffect,
-            None => Decision::close(StatusCode::GONE, Value::Null),
+            None if world.fault(50) => Decision::close(StatusCode::GONE, Value::Null),
+            None => return None,
         };
         self.process
             .log(format_args!("reads the journal and plans {decision:?}"));
@@ -128,6 +170,48 @@ impl Operator {
             let ledger = &mut self.process.world.providers().ledger;
             ledger.book(purchase, Action::Refund, balance, Instant::now());
         }
+    }
+
+    pub(crate) async fn pause(&self) {
+        let world = &self.process.world;
+        let Some(id) = world.id.get() else { return };
+        if self.log_result("pauses", self.runtime.pause(*id).await) {
+            let mut inputs = world.inputs();
+            inputs
+                .open()
+                .unwrap()
+                .paused_at
+                .get_or_insert_with(Instant::now);
+        }
+    }
+
+    pub(crate) async fn resume(&self) {
+        let world = &self.process.world;
+        let Some(id) = world.id.get() else { return };
+        if let Some(input) = world.inputs().open() {
+            input.paused_at = None;
+        }
+        self.log_result("resumes", self.runtime.resume(*id).await);
+    }
+
+    pub(crate) async fn cancel(&self) {
+        let world = &self.process.world;
+        let Some(id) = world.id.get() else { return };
+        if let Some(input) = world.inputs().open() {
+            input.may_be_cancelled = true;
+        }
+        if self.log_result("cancels", self.runtime.cancel(*id).await)
+            && let Some(input) = world.inputs().open()
+        {
+            input.cancelled_at.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Returns true for `Ok`.
+    fn log_result(&self, verb: &str, result: Result<(), Error>) -> bool {
+        let result = result.map_err(|error| error.kind());
+        self.process.log(format_args!("{verb}: {result:?}"));
+        result.is_ok()
     }
 
     /// Does not look first whether the request has finished.

@@ -1,16 +1,40 @@
 //! A simulated process, which can crash or freeze.
 
 use std::{
-    fmt::Display,
+    fmt::{self, Display},
     future::poll_fn,
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Poll, Waker},
 };
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::world::World;
+
+tokio::task_local! {
+    static ACTOR: Actor;
+}
+
+/// Who runs an attempt of a workflow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Actor {
+    Request,
+    Worker,
+}
+
+impl Display for Actor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Request => "request",
+            Self::Worker => "worker",
+        })
+    }
+}
 
 enum State {
     Running,
@@ -24,6 +48,9 @@ pub(crate) struct Process {
     /// The chance of a crash or a freeze at each interruption point, in percent.
     interruptions: u64,
     state: Mutex<State>,
+    /// Stands for `SIGTERM`.
+    pub(crate) shutdown: Notify,
+    is_draining: AtomicBool,
 }
 
 impl Process {
@@ -33,6 +60,8 @@ impl Process {
             name,
             interruptions,
             state: Mutex::new(State::Running),
+            shutdown: Notify::new(),
+            is_draining: AtomicBool::new(false),
         })
     }
 
@@ -58,9 +87,18 @@ impl Process {
         .await
     }
 
+    /// Like [`run`](Self::run), for a request.
+    pub(crate) async fn serve<F: Future>(&self, request: F) -> F::Output {
+        self.run(ACTOR.scope(Actor::Request, request)).await
+    }
+
+    pub(crate) fn actor() -> Actor {
+        ACTOR.try_with(|actor| *actor).unwrap_or(Actor::Worker)
+    }
+
     /// May crash or freeze here.
     pub(crate) async fn interruption_point(&self, place: &str) {
-        if self.is_running() && self.world.percent(self.interruptions) {
+        if self.is_running() && self.world.fault(self.interruptions) {
             if self.world.percent(40) {
                 self.crash(place);
             } else {
@@ -83,6 +121,15 @@ impl Process {
             wakers.drain(..).for_each(Waker::wake);
             *state = State::Running;
         }
+    }
+
+    pub(crate) fn begin_drain(&self) {
+        self.log("begins to drain");
+        self.is_draining.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Relaxed)
     }
 
     pub(crate) fn is_running(&self) -> bool {

@@ -1,4 +1,4 @@
-//! The services that a handler calls: the payment providers and the warehouse.
+//! The services that a workflow calls: the payment providers and the warehouse.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -50,6 +50,8 @@ pub(crate) struct Providers {
     keys_with_effect: Vec<String>,
     /// The keys of steps that an operator has decided to have had no effect.
     pub(crate) retired_keys: Vec<String>,
+    /// The chance of a 500, in percent.
+    pub(crate) error_percent: u64,
     late_calls: Vec<Call>,
     random: Random,
     log: Arc<Log>,
@@ -74,6 +76,7 @@ impl Providers {
             seen_keys: Vec::new(),
             keys_with_effect: Vec::new(),
             retired_keys: Vec::new(),
+            error_percent: 7,
             late_calls: Vec::new(),
             random,
             log,
@@ -118,10 +121,10 @@ impl Providers {
 
     pub(crate) fn receive(&mut self, call: &Call) -> Answer {
         // A new step with an old key would expect the provider to remember it for another day.
-        assert!(
-            !self.retired_keys.contains(&call.key),
-            "a provider key is used again after the decision \"no effect\""
-        );
+        if self.retired_keys.contains(&call.key) {
+            self.log
+                .report("a provider key is used again after the decision \"no effect\"");
+        }
         let keys = self.keys(call.action);
         let known = self.answers.get(&call.key).copied();
         let known = known.filter(|(first, _)| match keys {
@@ -139,7 +142,7 @@ impl Providers {
             call.action,
             Action::Charge | Action::ChargeElsewhere | Action::Ship
         );
-        let answer = if self.random.percent(7) {
+        let answer = if self.random.percent(self.error_percent) {
             self.report(call, "answers 500 to");
             Answer::Error
         } else if may_decline && self.random.percent(20) {

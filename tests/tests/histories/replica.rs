@@ -1,17 +1,20 @@
 //! One replica of the service, with its own runtime.
 
-use std::{sync::Arc, time::Duration};
-
-use axum::{Extension, Router, extract::State, response::Response, routing::post};
-use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, OnLostRun, Settings, Steps, idempotent,
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
+
+use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
+use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, idempotent};
 use idempotent_tests::http::{keyed, send};
 
 use crate::{
+    call::CALL_GRACE_PERIOD,
     connection::{Connection, Fault},
-    handler::{CALL_GRACE_PERIOD, Handler},
     process::Process,
+    provider::DAY,
+    workflow::{Payment, Program},
     world::World,
 };
 
@@ -22,33 +25,25 @@ const FAULTS: &[Fault] = &[
     Fault::LateReply,
 ];
 
-#[derive(Debug, Clone, Copy)]
-enum Protection {
-    Attribute,
-    Layer,
-    LayerWithUnknownOutcomes,
-}
-
 /// What all replicas of a history have in common.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Service {
-    handler: Handler,
-    protection: Protection,
+    program: Program,
+    skip_after: Option<Duration>,
     lease: Duration,
     wait: Duration,
+    worker_interval: Duration,
 }
 
 impl Service {
     pub(crate) fn random(world: &World) -> Self {
+        let limits = [Duration::from_secs(20), Duration::from_mins(10), 2 * DAY];
         Self {
-            handler: world.choose(&Handler::ALL),
-            protection: match world.below(5) {
-                0 | 1 => Protection::Attribute,
-                2 | 3 => Protection::Layer,
-                _ => Protection::LayerWithUnknownOutcomes,
-            },
+            program: world.choose(&Program::ALL),
+            skip_after: world.percent(75).then(|| world.choose(&limits)),
             lease: Duration::from_secs(world.choose(&[5, 30])),
             wait: Duration::from_secs(world.choose(&[0, 0, 5])),
+            worker_interval: Duration::from_millis(world.choose(&[100, 5000, 60_000])),
         }
     }
 }
@@ -56,39 +51,47 @@ impl Service {
 #[derive(Clone)]
 pub(crate) struct Replica {
     pub(crate) process: Arc<Process>,
+    pub(crate) has_worker: bool,
+    runtime: IdempotencyRuntime,
     app: Router,
 }
 
 impl Replica {
     pub(crate) fn start(world: &Arc<World>, service: Service, number: usize) -> Self {
         let process = Process::new(world, format!("replica {number}"), world.choose(&[0, 2, 6]));
+        let has_worker = !world.fault(25);
+        process.log(format_args!("starts, worker: {has_worker}"));
         let settings = Settings::default()
             .lease(service.lease)
             .wait(service.wait)
             // Shorter than the delays of the connection, so that some commands time out.
             .store_timeout(Duration::from_millis(100))
-            .call_grace_period(CALL_GRACE_PERIOD);
+            .call_grace_period(CALL_GRACE_PERIOD)
+            .worker(has_worker)
+            .worker_interval(service.worker_interval)
+            // No seed controls the jitter of a longer backoff.
+            .max_workflow_backoff(Duration::from_millis(1));
         let runtime = IdempotencyRuntime::builder(Caller::shared())
             .settings(settings)
-            .store(Connection::new(&process, FAULTS));
+            .store(Connection::new(&process, FAULTS))
+            .workflow::<Payment>(Arc::clone(&process));
         let runtime = runtime.build().unwrap();
-        let route = match service.protection {
-            Protection::Attribute => post(pay_with_attribute).route_layer(Extension(runtime)),
-            Protection::Layer => post(pay).route_layer(IdempotencyLayer::new(runtime)),
-            Protection::LayerWithUnknownOutcomes => post(pay)
-                .route_layer(IdempotencyLayer::new(runtime).on_lost_run(OnLostRun::Unknown)),
-        };
         let app = Router::new()
-            .route("/pay", route)
-            .with_state((service.handler, Arc::clone(&process)));
-        Self { process, app }
+            .route("/pay", post(pay).route_layer(Extension(runtime.clone())))
+            .with_state((service, Arc::clone(&process)));
+        Self {
+            process,
+            has_worker,
+            runtime,
+            app,
+        }
     }
 
     pub(crate) async fn request(self, quantity: i64) {
-        let Self { process, app } = self;
+        let Self { process, app, .. } = self;
         process.log(format_args!("gets a request with quantity {quantity}"));
         let request = keyed("/pay", "k", quantity.to_string());
-        let reply = process.run(send(&app, request)).await;
+        let reply = process.serve(send(&app, request)).await;
         let verb = if reply.is_replay() {
             "replays"
         } else {
@@ -96,15 +99,38 @@ impl Replica {
         };
         process.log(format_args!("{verb} {} {}", reply.status, reply.problem()));
     }
+
+    /// Waits for the signal, and then shuts down as in a deploy.
+    pub(crate) async fn drain_at_shutdown(self) {
+        let Self { process, .. } = &self;
+        process.shutdown.notified().await;
+        let timeout = Duration::from_millis(process.world.choose(&[10, 60_000]));
+        let drain = async {
+            process.begin_drain();
+            self.runtime.drain(timeout).await
+        };
+        let place = match process.run(drain).await {
+            Ok(()) => "after its drain",
+            Err(_) => "during its drain",
+        };
+        process.crash(place);
+    }
 }
 
-type Shop = State<(Handler, Arc<Process>)>;
-
-async fn pay(State((handler, process)): Shop, steps: Steps, body: String) -> Response {
-    handler.run(process, steps, body.parse().unwrap()).await
-}
-
-#[idempotent]
-async fn pay_with_attribute(shop: Shop, steps: Steps, body: String) -> Response {
-    pay(shop, steps, body).await
+#[idempotent(workflow)]
+async fn pay(
+    State((service, process)): State<(Service, Arc<Process>)>,
+    body: String,
+) -> Result<Payment, StatusCode> {
+    let world = &process.world;
+    if world.fault(3) {
+        return Err(StatusCode::FORBIDDEN);
+    }
+    Ok(Payment {
+        id: world.inputs().new_id(),
+        program: service.program,
+        quantity: body.parse().unwrap(),
+        price: world.cart.load(Relaxed),
+        skip_after: service.skip_after,
+    })
 }

@@ -9,14 +9,14 @@ use std::{
 };
 
 use idempotent_runtime::{
-    store::{Entry, StorageKey, Store as _},
+    store::{Entry, JournalState, ListPosition, StorageKey, Store as _},
     testing::LeasedStore,
 };
 use idempotent_tests::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, advance};
 
-use crate::{ledger::WEEK, log::Log, provider::Providers};
+use crate::{input::Inputs, ledger::WEEK, log::Log, provider::Providers};
 
 pub(crate) struct World {
     pub(crate) log: Arc<Log>,
@@ -27,7 +27,13 @@ pub(crate) struct World {
     pub(crate) cart: AtomicI64,
     /// True while the operator removes the record.
     pub(crate) is_forgetting: AtomicBool,
+    /// The last list of due journals that was not empty.
+    pub(crate) old_list: Mutex<Vec<ListPosition>>,
+    /// The chance that the workflow panics before a call, in percent.
+    pub(crate) panic_percent: u64,
+    has_faults: AtomicBool,
     has_record: AtomicBool,
+    inputs: Mutex<Inputs>,
     providers: Mutex<Providers>,
     random: Mutex<Random>,
 }
@@ -45,7 +51,11 @@ impl World {
             id: OnceLock::new(),
             cart: AtomicI64::new(5),
             is_forgetting: AtomicBool::new(false),
+            old_list: Mutex::default(),
+            panic_percent: if random.percent(10) { 90 } else { 1 },
+            has_faults: AtomicBool::new(true),
             has_record: AtomicBool::new(false),
+            inputs: Mutex::default(),
             random: Mutex::new(random),
         })
     }
@@ -56,10 +66,32 @@ impl World {
         providers
     }
 
-    /// Begins the next purchase if the record is gone. Call this before and after each write.
-    pub(crate) async fn watch_record(&self, id: &StorageKey) {
+    pub(crate) fn inputs(&self) -> MutexGuard<'_, Inputs> {
+        self.inputs.lock()
+    }
+
+    pub(crate) async fn is_in_doubt(&self) -> bool {
+        let entry = self.store.get(self.id.get().unwrap()).await.unwrap();
+        matches!(entry, Some(Entry::Journal(journal)) if journal.state == JournalState::InDoubt)
+    }
+
+    /// Call this before and after each write.
+    pub(crate) async fn watch_entry(&self, id: &StorageKey) {
         let entry = self.store.get(id).await.unwrap();
         let has_record = matches!(entry, Some(Entry::Record { .. }));
+        self.watch_record(has_record);
+        let journal = match &entry {
+            Some(Entry::Record { .. }) => return self.inputs().close(),
+            Some(Entry::Journal(journal)) if journal.state.is_open() => Some(&**journal),
+            _ => None,
+        };
+        if let Err(violation) = self.inputs().watch(journal) {
+            self.log.report(violation);
+        }
+    }
+
+    /// Begins the next purchase if the record is gone.
+    fn watch_record(&self, has_record: bool) {
         if !self.has_record.swap(has_record, Relaxed) || has_record {
             return;
         }
@@ -73,6 +105,17 @@ impl World {
         } else {
             self.log.write("the record is gone too early");
         }
+    }
+
+    pub(crate) fn end_faults(&self) {
+        self.log.write("the faults end");
+        self.has_faults.store(false, Relaxed);
+        self.providers().error_percent = 0;
+    }
+
+    /// True in this percentage of calls, until the faults end.
+    pub(crate) fn fault(&self, percent: u64) -> bool {
+        self.has_faults.load(Relaxed) && self.percent(percent)
     }
 
     pub(crate) fn below(&self, count: usize) -> usize {

@@ -28,4 +28,5 @@ mod disconnect;
 mod outcome;
 mod replay;
 mod response_bodies;
+mod workflow_keys;
 mod metrics;

@@ -3,11 +3,11 @@
 use axum::{
     Router,
     http::{HeaderMap, StatusCode},
-    response::{IntoResponse, Response},
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, OnStoreFailure, Settings, Steps, idempotent,
+    BoxError, Caller, IdempotencyRuntime, KeyLifetime, OnStoreFailure, Settings, Steps, Workflow,
+    idempotent,
     operator::KeyState,
     protocol::Protocol,
     testing::{Fault, FaultyStore, LeasedStore, Operation},
@@ -16,6 +16,7 @@ use idempotent_tests::{
     http::{Reply, keyed, post, send, until},
     log::Log,
 };
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -43,14 +44,30 @@ async fn named() {}
 #[idempotent(key = headers.get("x-event"), subject = "sender")]
 async fn event(headers: HeaderMap) {}
 
-/// A body of `402` asks for a status of the handler's own.
-#[idempotent]
-async fn declined(mut steps: Steps, body: String) -> Result<(), Response> {
-    let charged = steps.call("charge", &(), async |_| Err("declined")).await;
-    charged.map_err(|error| match &*body {
-        "402" => (StatusCode::PAYMENT_REQUIRED, error).into_response(),
-        _ => error.into_response(),
-    })
+#[idempotent(workflow)]
+async fn charge(card: String) -> Charge {
+    Charge { card }
+}
+
+/// The provider answers only for the card `declined`.
+#[derive(Serialize, Deserialize)]
+struct Charge {
+    card: String,
+}
+
+impl Workflow for Charge {
+    const NAME: &str = "charge";
+    type State = ();
+    type Response = (StatusCode, &'static str);
+
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<Self::Response, BoxError> {
+        let answer = (self.card == "declined").then_some(()).ok_or("no answer");
+        steps
+            .call("charge", &(), KeyLifetime::NoKeys, async |_| answer)
+            .no_effect_if(|_| true)
+            .await?;
+        Ok((StatusCode::PAYMENT_REQUIRED, "{}"))
+    }
 }
 
 struct Api {
@@ -61,11 +78,12 @@ struct Api {
 
 fn api(protocol: Protocol) -> Api {
     let store = FaultyStore::new(LeasedStore::new());
-    let settings = Settings::default().wait(Duration::ZERO);
+    let settings = Settings::default().wait(Duration::ZERO).worker(false);
     let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
     let runtime = builder
         .settings(settings)
         .protocol(protocol)
+        .workflow::<Charge>(())
         .build()
         .unwrap();
     let app = Router::new()
@@ -74,7 +92,7 @@ fn api(protocol: Protocol) -> Api {
         .route("/open", on_post(open))
         .route("/named", on_post(named))
         .route("/event", on_post(event))
-        .route("/declined", on_post(declined))
+        .route("/charge", on_post(charge))
         .layer(axum::Extension(runtime.clone()));
     Api {
         app,
@@ -205,11 +223,11 @@ async fn all_errors_are_written_as_the_protocol_promises() {
         (400, "idempotency_key_required".to_owned())
     );
     assert_eq!(
-        code(keyed("/declined", "a", "")).await,
-        (502, "idempotency_step_failed".to_owned())
+        code(keyed("/charge", "a", "")).await,
+        (502, "idempotency_workflow_failed".to_owned())
     );
     assert_eq!(
-        code(keyed("/declined", "b", "402")).await,
+        code(keyed("/charge", "b", "declined")).await,
         (402, String::new())
     );
     assert_eq!(send(&api.app, keyed("/named", "k", "")).await.status, 500);

@@ -1,11 +1,22 @@
 //! The promises for every library. The parent module has the handlers.
 
-use axum::{Router, routing::post};
+use axum::{Json, Router, routing::post};
+use idempotent_runtime::{BoxError, Steps, Workflow};
 use idempotent_tests::http::{InMemory, keyed, send};
 use serde_json::Value;
 
-use super::document;
+use super::{Order, document};
 use crate::document::{OWN, PROBLEMS, key_header, problems, validate};
+
+impl Workflow for Order {
+    const NAME: &str = "order";
+    type State = ();
+    type Response = Json<Self>;
+
+    async fn run(self, (): &(), _: &mut Steps) -> Result<Json<Self>, BoxError> {
+        Ok(Json(self))
+    }
+}
 
 pub(super) fn operation(path: &str) -> Value {
     document()["paths"][path]["post"].take()
@@ -37,24 +48,27 @@ fn a_handler_keeps_its_own_documentation() {
 }
 
 #[test]
-fn required_and_steps_make_the_header_required() {
-    for operation in ["/required", "/steps", "/steps-last"].map(operation) {
+fn required_and_workflow_make_the_header_required() {
+    for operation in ["/required", "/workflow", "/workflow-without-arguments"].map(operation) {
         assert_eq!(key_header(&operation).unwrap()["required"], true);
+        assert_eq!(problems(&operation), PROBLEMS);
     }
 }
 
 #[test]
 fn a_key_from_the_arguments_has_no_header() {
-    let operation = operation("/webhook");
-    assert_eq!(key_header(&operation), None);
-    assert_eq!(problems(&operation), PROBLEMS);
+    for operation in ["/webhook", "/workflow-webhook"].map(operation) {
+        assert_eq!(key_header(&operation), None);
+        assert_eq!(problems(&operation), PROBLEMS);
+    }
 }
 
 #[test]
 fn it_can_be_turned_off() {
-    let operation = operation("/off");
-    assert_eq!(key_header(&operation), None);
-    assert_eq!(problems(&operation), [""; 0]);
+    for operation in ["/off", "/workflow-off"].map(operation) {
+        assert_eq!(key_header(&operation), None);
+        assert_eq!(problems(&operation), [""; 0]);
+    }
 }
 
 #[test]

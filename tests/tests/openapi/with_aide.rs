@@ -19,7 +19,7 @@ use axum::{
     response::IntoResponse,
 };
 use idempotent_runtime::{
-    IdempotencyContext, StepError, Steps, Tx, Verdict,
+    BoxError, IdempotencyContext, Steps, Tx, Verdict, Workflow,
     handler::{HandlerFuture, Idempotent},
     idempotent,
     openapi::RequiredKey,
@@ -92,7 +92,7 @@ async fn plain(_: Query<Page>, _: IdempotencyContext, order: Json<Order>) -> Jso
 }
 
 #[idempotent(required, openapi = false)]
-async fn off(_: Query<Page>, _: Steps, order: Json<Order>) -> Json<Order> {
+async fn off(_: Query<Page>, order: Json<Order>) -> Json<Order> {
     order
 }
 
@@ -112,22 +112,52 @@ impl Api for Order {
     }
 }
 
-#[idempotent]
-async fn steps(_: Steps, order: Json<Order>) -> Result<Json<Order>, StepError> {
-    Ok(order)
+#[idempotent(required, key = order.id)]
+async fn webhook(order: Json<Order>) {}
+
+#[derive(Deserialize, Serialize)]
+struct Browse;
+
+impl Workflow for Browse {
+    const NAME: &str = "browse";
+    type State = ();
+    type Response = Json<Page>;
+
+    async fn run(self, (): &(), _: &mut Steps) -> Result<Json<Page>, BoxError> {
+        Ok(Json(Page { page: 1 }))
+    }
 }
 
-#[idempotent]
-async fn steps_last(_: Steps) {}
+#[idempotent(workflow)]
+async fn workflow(Json(order): Json<Order>) -> Order {
+    order
+}
 
-#[idempotent(required, key = order.id)]
-async fn webhook(_: Steps, order: Json<Order>) {}
+#[idempotent(workflow)]
+async fn without_arguments() -> Browse {
+    Browse
+}
+
+#[idempotent(workflow)]
+async fn fallible(_: Json<Order>) -> Result<Browse, SoldOut> {
+    Err(SoldOut)
+}
+
+#[idempotent(workflow, key = order.id)]
+async fn workflow_webhook(Json(order): Json<Order>) -> Order {
+    order
+}
+
+#[idempotent(workflow, openapi = false)]
+async fn workflow_off() -> Browse {
+    Browse
+}
 
 #[idempotent(required)]
 async fn own(_: OwnHeader, _: String) {}
 
-#[idempotent]
-async fn own_types(_: Steps, _: OwnHeader) -> Result<(), SoldOut> {
+#[idempotent(required)]
+async fn own_types(_: OwnHeader) -> Result<(), SoldOut> {
     Err(SoldOut)
 }
 
@@ -148,8 +178,11 @@ fn inferred() -> ApiRouter {
         .api_route("/off", post(off))
         .api_route("/empty", post(empty))
         .api_route("/required", post(Order::required))
-        .api_route("/steps", post(steps))
-        .api_route("/steps-last", post(steps_last))
+        .api_route("/workflow", post(workflow))
+        .api_route("/workflow-without-arguments", post(without_arguments))
+        .api_route("/workflow-fallible", post(fallible))
+        .api_route("/workflow-webhook", post(workflow_webhook))
+        .api_route("/workflow-off", post(workflow_off))
         .api_route("/webhook", post(webhook))
         .api_route("/own-types", post(own_types))
         .api_route("/opaque", post(opaque))
@@ -172,6 +205,22 @@ fn transactions_and_opaque_responses_are_described() {
         operation("/plain")["responses"]
     );
     assert_eq!(problems(&operation("/tx-last")), PROBLEMS);
+}
+
+#[test]
+fn the_response_of_a_workflow_and_the_error_of_its_handler_are_described() {
+    for path in [
+        "/workflow-without-arguments",
+        "/workflow-fallible",
+        "/workflow-off",
+    ] {
+        let content = &operation(path)["responses"]["200"]["content"];
+        let schema = &content["application/json"]["schema"];
+        assert_eq!(schema["$ref"], "#/components/schemas/Page", "{path}");
+    }
+    let fallible = operation("/workflow-fallible");
+    assert_eq!(fallible["responses"]["409"]["description"], OWN);
+    assert_eq!(problems(&fallible), ["400", "422", "503"]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use axum::{
     Json,
     extract::{Path, Query},
 };
-use idempotent_runtime::{Steps, Tx, idempotent};
+use idempotent_runtime::{Tx, idempotent};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -51,7 +51,7 @@ async fn plain(_page: Query<Page>, order: Json<Order>) -> Json<Order> {
 
 #[idempotent(required, openapi = false)]
 #[utoipa::path(post, path = "/off", params(Page), responses((status = 200, description = OWN, body = Order)))]
-async fn off(_page: Query<Page>, _steps: Steps, order: Json<Order>) -> Json<Order> {
+async fn off(_page: Query<Page>, order: Json<Order>) -> Json<Order> {
     order
 }
 
@@ -63,17 +63,33 @@ async fn empty() {}
 #[cfg_attr(test, utoipa::path(params(), responses(), path = "/required", post))]
 async fn required(_tx: Tx<sqlx::Sqlite>) {}
 
-#[idempotent]
-#[utoipa::path(post, path = "/steps")]
-async fn steps(_steps: Steps, #[cfg(test)] _order: Json<Order>) {}
+#[idempotent(workflow)]
+#[utoipa::path(post, path = "/workflow")]
+async fn workflow(#[cfg(test)] order: Json<Order>) -> Order {
+    order.0
+}
 
-#[idempotent]
-#[utoipa::path(post, path = "/steps-last")]
-async fn steps_last(_steps: Steps) {}
+#[idempotent(workflow)]
+#[utoipa::path(post, path = "/workflow-without-arguments")]
+async fn without_arguments() -> Order {
+    Order { id: 1 }
+}
+
+#[idempotent(workflow, key = order.id)]
+#[utoipa::path(post, path = "/workflow-webhook")]
+async fn workflow_webhook(order: Json<Order>) -> Order {
+    order.0
+}
+
+#[idempotent(workflow, openapi = false)]
+#[utoipa::path(post, path = "/workflow-off", responses((status = 200, description = OWN)))]
+async fn workflow_off() -> Order {
+    Order { id: 1 }
+}
 
 #[idempotent(required, key = order.id)]
 #[utoipa::path(post, path = "/webhook")]
-async fn webhook(_steps: Steps, order: Json<Order>) {}
+async fn webhook(order: Json<Order>) {}
 
 #[idempotent(required)]
 #[utoipa::path(
@@ -84,14 +100,14 @@ async fn webhook(_steps: Steps, order: Json<Order>) {}
 )]
 async fn own() {}
 
-#[idempotent]
+#[idempotent(required)]
 #[utoipa::path(
     post,
     path = "/own-types",
     params(Page, OwnHeaders),
     responses(OwnErrors)
 )]
-async fn own_types(_page: Query<Page>, _steps: Steps) {}
+async fn own_types(_page: Query<Page>) {}
 
 #[idempotent]
 #[utoipa::path(
@@ -123,7 +139,18 @@ async fn callback(query: Query<Page>) {}
 fn document() -> Value {
     #[derive(OpenApi)]
     #[openapi(paths(
-        plain, off, empty, required, steps, steps_last, webhook, own, own_types, similar
+        plain,
+        off,
+        empty,
+        required,
+        workflow,
+        without_arguments,
+        workflow_webhook,
+        workflow_off,
+        webhook,
+        own,
+        own_types,
+        similar
     ))]
     struct Api;
     serde_json::to_value(Api::openapi()).unwrap()

@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::{
     client::{Client, NAMESPACE, stored},
+    journals::the_worker_finishes_payments,
     lock::locks_and_caches_work,
 };
 
@@ -210,4 +211,16 @@ async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
     timeout(Duration::from_secs(30), requests).await.unwrap();
     assert_eq!(replica.guarded(), [true; 20]);
     old.thaw();
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_worker_finishes_abandoned_payments_on_all_nodes() {
+    let cluster = RedisCluster::start();
+    the_worker_finishes_payments(&store(&cluster).await, async || {
+        for node in cluster.nodes() {
+            assert!(node.cli(&["KEYS", "*"]).contains("journals"));
+        }
+    })
+    .await;
 }

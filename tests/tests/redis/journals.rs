@@ -2,89 +2,46 @@
 
 use std::{sync::Arc, time::Duration};
 
-use axum::{Extension, Router, extract::Path, http::HeaderMap, routing::post};
+use axum::{BoxError, Extension, Router, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, RedisStore, Settings, StepError, Steps, Subject, idempotent,
-    operator::JournalFilter,
-    store::{JournalSet, Journals as _, StorageKey},
+    Caller, IdempotencyRuntime, KeyLifetime, RedisStore, Steps, Workflow, idempotent,
+    store::{JournalSet, Journals as _, ListPosition, StorageKey},
 };
 use idempotent_tests::{
-    http::{Reply, Runs, keyed, send},
+    http::{Runs, keyed, send},
     log::Log,
+    payments::{Payments, WORKFLOW, settings},
     redis::RedisServer,
+    wait::eventually,
 };
+use serde::{Deserialize, Serialize};
 
-use super::client::{keys, proxied, store, store_at, stored};
+use super::client::{keys, store, stored};
 
-const PROVIDER_DOWN: &str = "x-provider-down";
-
-#[idempotent(subject = "alice")]
-async fn pay(
-    Path(calls): Path<usize>,
-    headers: HeaderMap,
-    Extension(runs): Extension<Runs>,
-    mut steps: Steps,
-) -> Result<(), StepError> {
-    for number in 0..calls {
-        let charge = |_| async {
-            let run = runs.add();
-            if headers.contains_key(PROVIDER_DOWN) {
-                Err("no answer")
-            } else {
-                Ok(run)
-            }
-        };
-        steps.call(&format!("charge-{number}"), &(), charge).await?;
-    }
-    Ok(())
+/// The name of the index that lists this journal.
+fn index(id: StorageKey) -> String {
+    stored(&id).replace(&id.to_string(), "journals")
 }
 
-pub(crate) struct Payments {
-    runtime: IdempotencyRuntime,
-    app: Router,
-    calls: Runs,
-}
-
-impl Payments {
-    pub(crate) fn on(store: RedisStore) -> Self {
-        // A busy machine is no outage.
-        let settings = Settings::default().store_timeout(Duration::from_secs(2));
-        let builder = IdempotencyRuntime::builder(Caller::shared());
-        let runtime = builder.settings(settings).store(store).build().unwrap();
-        let calls = Runs::default();
-        let app = Router::new()
-            .route("/{calls}", post(pay))
-            .layer(Extension(calls.clone()))
-            .layer(Extension(runtime.clone()));
-        Self {
-            runtime,
-            app,
-            calls,
-        }
+/// Leaves payments open, and checks that the worker of another replica finishes each of them once.
+/// In a cluster, they are on several nodes.
+pub(crate) async fn the_worker_finishes_payments(
+    store: &RedisStore,
+    meanwhile: impl AsyncFnOnce(),
+) {
+    let first = Payments::on(store.clone());
+    let mut ids = Vec::new();
+    for key in 0..20 {
+        ids.push(first.leave_open(&format!("abandoned-{key}")).await);
     }
-
-    pub(crate) async fn pay(&self, key: &str) -> Reply {
-        send(&self.app, keyed("/1", key, "")).await
+    meanwhile().await;
+    let second = Payments::with_worker(store.clone());
+    for id in ids {
+        second.wait_until_finished(id).await;
     }
-
-    /// Sends a payment whose call fails, and returns the id of its journal.
-    pub(crate) async fn leave_open(&self, key: &str) -> StorageKey {
-        let mut request = keyed("/1", key, "");
-        request.headers_mut().insert(PROVIDER_DOWN, 1.into());
-        assert_eq!(send(&self.app, request).await.status, 502);
-        self.runtime.drain(Duration::from_secs(10)).await.unwrap();
-        let alice = Subject::new("alice");
-        self.runtime
-            .id_of(Some(&alice), "POST /{calls}", key)
-            .await
-            .unwrap()
-            .unwrap()
-    }
-
-    pub(crate) async fn listed(&self) -> Vec<StorageKey> {
-        let page = self.runtime.journals(&JournalFilter::new()).await.unwrap();
-        page.journals.iter().map(|journal| journal.id).collect()
-    }
+    second.drain().await;
+    assert_eq!((second.calls(), second.listed().await), (20, vec![]));
+    first.pay("abandoned-0").await.assert_replayed(200);
 }
 
 #[tokio::test]
@@ -93,10 +50,9 @@ async fn an_open_journal_never_expires_and_its_record_lasts_a_week() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
     let id = payments.leave_open("k").await;
-    let index = stored(&id).replace(&id.to_string(), "journals");
     let mut open = keys(&server);
     open.sort();
-    assert_eq!(open, [(stored(&id), -1), (index, -1)]);
+    assert_eq!(open, [(stored(&id), -1), (index(id), -1)]);
 
     payments.pay("k").await.assert_fresh(200);
     let [(key, millis)] = keys(&server).try_into().expect("the index is gone");
@@ -114,46 +70,103 @@ async fn a_full_server_rejects_a_new_payment_and_lets_an_open_one_finish() {
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
 
     assert_eq!(payments.pay("new").await.status, 503);
-    assert_eq!(
-        (payments.calls.count(), payments.listed().await),
-        (1, vec![id])
-    );
+    assert_eq!((payments.calls(), payments.listed().await), (1, vec![id]));
     payments.pay("open").await.assert_fresh(200);
     assert_eq!(payments.listed().await, []);
     let other_replica = Payments::on(store(&server).await);
     other_replica.pay("open").await.assert_replayed(200);
 }
 
-#[idempotent]
-async fn fill_and_pay(
-    Extension(server): Extension<Arc<RedisServer>>,
-    Extension(runs): Extension<Runs>,
-    mut steps: Steps,
-) -> Result<(), StepError> {
+#[derive(Serialize, Deserialize)]
+struct Charge;
+
+impl Workflow for Charge {
+    const NAME: &str = "charge";
+    type State = Runs;
+    type Response = ();
+
+    async fn run(self, calls: &Runs, steps: &mut Steps) -> Result<(), BoxError> {
+        let charge = |_| async { Ok::<_, &str>(calls.add()) };
+        steps
+            .call("charge", &(), KeyLifetime::NoKeys, charge)
+            .await?;
+        Ok(())
+    }
+}
+
+#[idempotent(workflow)]
+async fn fill_and_pay(Extension(server): Extension<Arc<RedisServer>>) -> Charge {
     server.cli(&["CONFIG", "SET", "maxmemory", "1"]);
-    steps
-        .call("charge", &(), |_| async { Ok::<_, &str>(runs.add()) })
-        .await?;
-    Ok(())
+    Charge
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_fills_up_after_the_claim_rejects_the_first_call() {
     let server = Arc::new(RedisServer::start());
-    let payments = Payments::on(store(&server).await);
+    let calls = Runs::default();
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .settings(settings())
+        .store(store(&server).await)
+        .workflow::<Charge>(calls.clone())
+        .build()
+        .unwrap();
     let app = Router::new()
         .route("/", post(fill_and_pay))
         .layer(Extension(Arc::clone(&server)))
-        .layer(Extension(payments.calls.clone()))
-        .layer(Extension(payments.runtime.clone()));
+        .layer(Extension(runtime.clone()));
     assert_eq!(send(&app, keyed("/", "k", "")).await.status, 503);
-    payments
-        .runtime
-        .drain(Duration::from_secs(10))
-        .await
-        .unwrap();
-    assert_eq!((payments.calls.count(), keys(&server)), (0, vec![]));
+    runtime.drain(Duration::from_secs(10)).await.unwrap();
+    assert_eq!((calls.count(), keys(&server)), (0, vec![]));
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_worker_finishes_open_payments_on_a_full_server() {
+    let server = RedisServer::start();
+    let fill = async || drop(server.cli(&["CONFIG", "SET", "maxmemory", "1"]));
+    the_worker_finishes_payments(&store(&server).await, fill).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_due_journal_that_is_deleted_by_hand_leaves_the_due_index_and_does_not_run() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let first = Payments::on(store.clone());
+    let deleted = first.leave_open("deleted").await;
+    let kept = first.leave_open("kept").await;
+    let due = async || {
+        store
+            .list_due(WORKFLOW, ListPosition::START, 10)
+            .await
+            .unwrap()
+    };
+    eventually("both are due", async || due().await.len() == 2).await;
+    let members = || server.cli(&["ZRANGE", &index(deleted), "[due", "(due!", "BYLEX"]);
+    server.cli(&["DEL", &stored(&deleted)]);
+    assert!(members().contains(&deleted.to_string()));
+
+    let second = Payments::with_worker(store.clone());
+    second.wait_until_finished(kept).await;
+    second.drain().await;
+    assert_eq!((members(), due().await), (String::new(), vec![]));
+    assert_eq!(second.calls(), 1);
+    assert_eq!(server.cli(&["EXISTS", &stored(&deleted)]), "0");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let payments = Payments::on(store.clone());
+    let id = payments.leave_open("k").await;
+    payments.runtime.pause(id).await.unwrap();
+    assert_eq!(store.count(JournalSet::Parked).await.unwrap(), 1);
+    server.cli(&["DEL", &stored(&id)]);
+    assert_eq!(payments.listed().await, []);
+    assert_eq!(keys(&server), []);
 }
 
 #[tokio::test]
@@ -165,6 +178,7 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
     let payments = Payments::on(store.clone());
     let deleted = payments.leave_open("deleted").await;
     let kept = payments.leave_open("kept").await;
+    payments.runtime.resume(deleted).await.unwrap();
     server.cli(&["DEL", &stored(&deleted)]);
 
     assert_eq!(payments.listed().await, [kept]);
@@ -172,6 +186,13 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
         assert_eq!(store.count(set).await.unwrap(), 1, "{set:?}");
     }
     assert_eq!(payments.pay("kept").await.status, 200);
+    assert_eq!(
+        store
+            .list_due(WORKFLOW, ListPosition::START, 10)
+            .await
+            .unwrap(),
+        []
+    );
     assert_eq!(keys(&server).len(), 1, "no index is left");
     assert_eq!(payments.listed().await, []);
     let [line] = log.with("evicted or deleted").try_into().unwrap();
@@ -202,31 +223,9 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals() {
         assert!(log.with("left out of the list")[0].contains(&damaged.to_string()));
         assert_eq!(server.cli(&["GET", &key]), value);
     }
-    assert_eq!(payments.calls.count(), 2);
+    assert_eq!(payments.calls(), 2);
 
     server.cli(&["SET", &key, &journal]);
     assert!(payments.listed().await.contains(&damaged));
     payments.pay("damaged").await.assert_fresh(200);
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn each_call_adds_two_round_trips_and_a_replay_needs_one() {
-    let server = RedisServer::start();
-    let (proxy, url) = proxied(&server);
-    let payments = Payments::on(store_at(&url).await);
-    let round_trips = async |calls, key: &str| {
-        let before = proxy.round_trips();
-        let reply = send(&payments.app, keyed(&format!("/{calls}"), key, "")).await;
-        assert_eq!(reply.status, 200);
-        proxy.round_trips() - before
-    };
-    // These requests load the scripts.
-    round_trips(0, "no-call").await;
-    round_trips(1, "one-call").await;
-    for calls in 0..4 {
-        let key = calls.to_string();
-        assert_eq!(round_trips(calls, &key).await, 2 + 2 * calls);
-        assert_eq!(round_trips(calls, &key).await, 1);
-    }
 }

@@ -2,13 +2,14 @@
 
 use idempotent_runtime::store::{Store as _, StoreErrorKind, Token};
 use idempotent_tests::{
+    payments::Payments,
     redis::RedisServer,
     store::{claim, key, record},
 };
 
 use super::{
     client::{Client, store_at, stored},
-    journals::Payments,
+    journals::the_worker_finishes_payments,
 };
 
 /// The store needs these permissions.
@@ -29,6 +30,7 @@ async fn works_with(rules: &str) {
     payments.pay("open").await.assert_fresh(200);
 
     let store = store_at(&url).await;
+    the_worker_finishes_payments(&store, async || ()).await;
     let client = Client {
         store: &store,
         key: key(1),

@@ -7,10 +7,13 @@ use idempotent_runtime::store::{
     claim_rules::{ClaimOutcome, CompleteOutcome},
 };
 use idempotent_tests::{
+    payments::{Payments, settings},
     redis::RedisServer,
     service::{Run, Service},
     store::{claim, key, record},
+    wait::eventually,
 };
+use tokio::time::sleep;
 
 use super::client::{Client, proxied, store, store_at};
 
@@ -100,4 +103,31 @@ async fn duplicates_on_two_replicas_need_few_round_trips() {
     }
     let needed = one.0.round_trips() + two.0.round_trips() - before;
     assert!(needed <= 10, "{needed} round trips");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn each_call_adds_two_round_trips_and_the_input_none() {
+    let server = RedisServer::start();
+    let (proxy, url) = proxied(&server);
+    let store = store_at(&url).await;
+    Payments::on(store)
+        .assert_round_trips(|| proxy.round_trips())
+        .await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
+    let server = RedisServer::start();
+    let (proxy, url) = proxied(&server);
+    let store = store_at(&url).await;
+    let before = proxy.round_trips();
+    let _without_workflows = Service::on([store.clone()]).replica_with(settings());
+    let _without_worker = Payments::on(store.clone());
+    sleep(Duration::from_millis(500)).await;
+    assert_eq!(proxy.round_trips(), before);
+
+    let _with_worker = Payments::with_worker(store);
+    eventually("the worker asks", async || proxy.round_trips() > before + 3).await;
 }

@@ -8,7 +8,7 @@ use idempotent_runtime::{
     testing,
 };
 use idempotent_tests::{
-    redis::RedisSentinel,
+    redis::{RedisSentinel, RedisServer},
     store::{claim, key},
     wait::eventually,
 };
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use super::{
     client::{Client, NAMESPACE},
+    journals::the_worker_finishes_payments,
     lock::locks_and_caches_work,
 };
 
@@ -142,4 +143,24 @@ async fn stores_and_locks_keep_their_rules_after_a_failover() {
     sentinel.kill_master();
     store.probe().await.unwrap();
     locks_and_caches_work(&store).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_worker_finishes_abandoned_payments_after_a_failover() {
+    let sentinel = RedisSentinel::start();
+    let store = store(&sentinel).await;
+    let size = |server: &RedisServer| server.cli(&["DBSIZE"]);
+    the_worker_finishes_payments(&store, async || {
+        // Replication is asynchronous, and the store must lose no confirmed write.
+        eventually("the replica has all journals", async || {
+            sentinel
+                .servers()
+                .iter()
+                .all(|server| size(server) == size(sentinel.master()))
+        })
+        .await;
+        sentinel.fail_over();
+    })
+    .await;
 }

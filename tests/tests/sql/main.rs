@@ -5,6 +5,7 @@
 mod startup;
 mod stored;
 mod journals;
+mod round_trips;
 mod contract;
 mod lease;
 mod clock;

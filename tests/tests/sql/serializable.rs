@@ -3,18 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{
-    Extension, Router,
+    BoxError, Extension, Router,
     body::Body,
     extract::{Request, State},
     routing::post,
 };
 use futures_util::future::join_all;
-use idempotent_runtime::{Caller, IdempotencyRuntime, StepError, Steps, Tx, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, Steps, Tx, Workflow, idempotent};
 use idempotent_tests::{
     http::{Outcome, keyed, send},
     log::Log,
     postgres::PostgresDatabase,
 };
+use serde::{Deserialize, Serialize};
 use sqlx::{Executor as _, PgPool, Postgres};
 use tokio::{sync::Barrier, time::timeout};
 
@@ -27,27 +28,40 @@ async fn overlap(State(barrier): State<Arc<Barrier>>, _tx: Tx<Postgres>) {
         .unwrap();
 }
 
-#[idempotent]
-async fn overlap_in_step(
-    State(barrier): State<Arc<Barrier>>,
-    mut steps: Steps,
-) -> Result<(), StepError> {
-    let work = async |_: &mut Tx<Postgres>| {
-        timeout(Duration::from_mins(1), barrier.wait())
-            .await
-            .map(drop)
-    };
-    steps.transaction("wait", &(), work).await
+#[derive(Serialize, Deserialize)]
+struct Overlap;
+
+impl Workflow for Overlap {
+    const NAME: &str = "overlap";
+    type State = Arc<Barrier>;
+    type Response = ();
+
+    async fn run(self, barrier: &Arc<Barrier>, steps: &mut Steps) -> Result<(), BoxError> {
+        let work = async |_: &mut Tx<Postgres>| {
+            timeout(Duration::from_mins(1), barrier.wait())
+                .await
+                .map(drop)
+        };
+        Ok(steps.transaction("wait", work).await?)
+    }
+}
+
+#[idempotent(workflow)]
+async fn overlap_in_step() -> Overlap {
+    Overlap
 }
 
 /// Each handler waits until this number of handlers is running.
 async fn app(pool: &PgPool, handlers: usize) -> Router {
     let store = stores::postgres(pool.clone()).await;
-    let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
+    let barrier = Arc::new(Barrier::new(handlers));
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(store)
+        .workflow::<Overlap>(Arc::clone(&barrier));
     Router::new()
         .route("/", post(overlap))
         .route("/step", post(overlap_in_step))
-        .with_state(Arc::new(Barrier::new(handlers)))
+        .with_state(barrier)
         .layer(Extension(runtime.build().unwrap()))
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    MemoryStore,
+    KeyLifetime, MemoryStore,
     client::{ClientExt as _, Intent, ResponseExt as _, Retry},
     operator::Decision,
     protocol::Protocol,
@@ -12,8 +12,9 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::{
+    payment::{charge_then_error, pay_for_cart},
     provider::Plan,
-    shop::{Replica, Shop, cancel, charge_then_404, pay_for_cart},
+    shop::{Replica, Shop, close},
 };
 
 /// The last status, and whether the client may delete its intent.
@@ -61,8 +62,8 @@ async fn the_client_retries_a_failed_step() {
 #[tokio::test]
 async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
     let shop = Shop::on(MemoryStore::new()).with_short_margin();
-    let replica = shop.replica_with(|mut attempt| async move {
-        attempt.call("charge").key_lifetime(Duration::ZERO).await?;
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);
@@ -75,18 +76,18 @@ async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
 #[tokio::test]
 async fn the_client_keeps_its_intent_after_every_response_that_is_not_final() {
     let shop = Shop::on(MemoryStore::new());
-    let replica = shop.replica_with(charge_then_404);
-    assert_eq!(pay(&replica, 5).await, End::NotFinal(404));
+    let replica = shop.replica_with(charge_then_error);
+    assert_eq!(pay(&replica, 5).await, End::NotFinal(502));
     assert_eq!(pay(&replica, 9).await, End::NotFinal(422));
     assert_eq!(
         pay(&shop.replica_with(pay_for_cart), 5).await,
         End::NotFinal(409)
     );
     assert_eq!(
-        pay(&shop.replica_with(|_| async { Ok(200) }), 5).await,
-        End::NotFinal(200)
+        pay(&shop.replica_with(async |_| Ok(200)), 5).await,
+        End::NotFinal(409)
     );
-    replica.decide(cancel()).await;
+    replica.decide(close()).await;
     assert_eq!(pay(&replica, 5).await, End::Final(410));
 }
 
@@ -94,8 +95,8 @@ async fn the_client_keeps_its_intent_after_every_response_that_is_not_final() {
 async fn the_client_keeps_its_intent_with_the_error_bodies_of_a_protocol() {
     let shop =
         Shop::on(MemoryStore::new()).with_builder(|builder| builder.protocol(Protocol::acp()));
-    let replica = shop.replica_with(|mut attempt| async move {
-        attempt.call("charge").key_lifetime(Duration::ZERO).await?;
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);

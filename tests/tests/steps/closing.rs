@@ -1,18 +1,20 @@
-//! Which responses close a journal, and how long they are replayed.
+//! `Ok` closes a journal with its response. Until then the client gets a problem.
 
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{io, time::Duration};
 
-use axum::{http::StatusCode, middleware::map_response, response::Response, routing::post};
+use axum::{http::StatusCode, routing::post};
 use idempotent_runtime::{
-    IdempotencyLayer, Verdict,
+    Verdict, idempotent,
     testing::{Fault, Operation},
 };
+use idempotent_tests::http::{keyed, send};
+use serde_json::Value;
 use tokio::time::advance;
-use tower_http::{catch_panic::CatchPanicLayer, timeout::TimeoutLayer};
 
 use crate::{
+    payment::{Payment, charge_and_ship, charge_then_error, checkout_cart},
     provider::Plan,
-    shop::{Shop, cancel, charge_then_404, unguarded},
+    shop::{Shop, close},
 };
 
 pub(crate) async fn a_closed_journal_is_replayed_for_a_week_and_then_gets_new_keys(shop: Shop) {
@@ -47,57 +49,189 @@ pub(crate) async fn a_declined_card_closes_the_journal(shop: Shop) {
     assert_eq!(replica.journals().await, []);
 }
 
-pub(crate) async fn no_response_is_final_after_an_error(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+pub(crate) async fn any_status_closes_the_journal_whatever_the_verdict_of_the_runtime(shop: Shop) {
+    for verdict in [Verdict::Release, Verdict::Withhold] {
+        let shop = shop.clone().with_builder(move |builder| {
+            builder.verdict(match verdict {
+                Verdict::Release => |_: &_| Verdict::Release,
+                _ => |_: &_| Verdict::Withhold,
+            })
+        });
+        let replica = shop.replica_with(async |mut attempt| {
+            attempt.call("charge").await?;
+            Ok(attempt.amount.try_into()?)
+        });
+        for status in [200, 303, 404, 408, 409, 429, 500, 503, 504] {
+            let key = format!("{verdict:?}-{status}");
+            assert_eq!(replica.pay_with(&key, status).await, status.to_string());
+            assert_eq!(
+                replica.pay_with(&key, status).await,
+                format!("{status} replay")
+            );
+        }
+        assert_eq!(replica.journals().await, []);
+    }
+}
+
+pub(crate) async fn a_response_without_any_step_is_final(shop: Shop) {
+    assert_eq!(shop.replica_with(async |_| Ok(404)).pay().await, "404");
+    assert_eq!(shop.replica().pay().await, "404 replay");
+    assert_eq!(shop.provider.effects(), "");
+}
+
+pub(crate) async fn no_response_is_sent_or_stored_after_a_swallowed_error(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await.unwrap_err();
-        attempt.steps.finish();
-        Ok(attempt.amount.try_into().unwrap())
+        Ok(attempt.amount.try_into()?)
     });
     for status in [200, 402] {
         let key = status.to_string();
         shop.provider.next("charge", Plan::LoseReply);
-        assert_eq!(
-            replica.pay_with(&key, status).await,
-            format!("{status} unfinished")
-        );
+        assert_eq!(replica.pay_with(&key, status).await, "502 workflow-failed");
         assert_eq!(shop.replica().pay_with(&key, status).await, "201");
+    }
+    assert_eq!(
+        shop.provider.effects(),
+        "charge 200, ship 200, charge 402, ship 402"
+    );
+}
+
+/// After a 402 the customer would take a new key, and pay twice.
+pub(crate) async fn no_response_is_sent_or_stored_before_all_recorded_steps_are_met(shop: Shop) {
+    shop.replica().fail_at("ship", Plan::ServerError).await;
+    let returns_at_once = shop.replica_with(async |_| Ok(402));
+    let omits_shipment = shop.replica_with(async |mut attempt| {
+        attempt.call("charge").await?;
+        Ok(200)
+    });
+    let swallows_divergence = shop.replica_with(async |mut attempt| {
+        attempt.call("charge-elsewhere").await.unwrap_err();
+        Ok(402)
+    });
+    for replica in [returns_at_once, omits_shipment, swallows_divergence] {
+        assert_eq!(replica.pay().await, "409 steps-diverged");
+        assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
+    }
+    assert_eq!(shop.replica().pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn an_error_or_a_panic_between_two_steps_keeps_the_journal_open(shop: Shop) {
+    let panics = shop.replica_with(async |mut attempt| {
+        attempt.call("charge").await?;
+        panic!("the test has planned this panic")
+    });
+    for (replica, error) in [
+        (
+            shop.replica_with(charge_then_error),
+            "the invoice cannot be rendered",
+        ),
+        (panics, "the test has planned this panic"),
+    ] {
+        assert_eq!(replica.pay().await, "502 workflow-failed");
+        assert_eq!(replica.steps().await, "charge: 5");
+        let last_error = replica.workflow().await.last_error.unwrap();
+        assert!(last_error.contains(error), "{last_error}");
+    }
+    assert_eq!(shop.replica().pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn a_problem_has_the_reference_and_not_the_error(shop: Shop) {
+    let fails = shop.replica_with(async |attempt| {
+        attempt.steps.reference("order 7");
+        charge_then_error(attempt).await
+    });
+    // This release sets no reference, so it comes from the journal.
+    let diverges = shop.replica_with(async |_| Ok(402));
+    for (replica, status) in [(fails, 502), (diverges, 409)] {
+        let reply = send(&replica.app, keyed("/pay", "k", "5")).await;
+        reply.assert_fresh(status);
+        assert!(reply.headers.contains_key("x-idempotent-unfinished"));
+        let problem: Value = serde_json::from_slice(&reply.body).unwrap();
+        assert_eq!(problem["reference"], "order 7", "{problem}");
+        let detail = problem["detail"].as_str().unwrap();
+        assert!(
+            detail.contains("may continue") && detail.contains("same key"),
+            "{detail}"
+        );
+        assert!(!reply.text().contains("invoice"), "{problem}");
     }
 }
 
-pub(crate) async fn no_response_is_final_before_all_recorded_steps_are_met(shop: Shop) {
-    shop.replica().fail_at("ship", Plan::ServerError).await;
-    let returns_at_once = shop.replica_with(|_| async { Ok(200) });
-    assert_eq!(returns_at_once.pay().await, "200 unfinished");
-    let skips_shipment = shop.replica_with(|mut attempt| async move {
-        attempt.call("charge").await?;
-        attempt.steps.finish();
-        Ok(402)
+pub(crate) async fn an_error_before_the_first_stored_step_frees_the_key(shop: Shop) {
+    let fails = shop.replica_with(async |_| Err("no database".into()));
+    let panics = shop.replica_with(async |_| panic!("the test has planned this panic"));
+    let fails_in_a_value = shop.replica_with(async |attempt| {
+        let read = async || Err::<u16, _>(io::Error::other("no database"));
+        Ok(attempt.steps.value("cart", read).await?)
     });
-    assert_eq!(skips_shipment.pay().await, "402 unfinished");
-    assert_eq!(shop.replica().pay().await, "201");
-    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+    let fails_after_a_value = shop.replica_with(async |mut attempt| {
+        attempt.read_cart().await?;
+        Err("no database".into())
+    });
+    for (key, replica) in [
+        ("a", fails),
+        ("b", panics),
+        ("c", fails_in_a_value),
+        ("d", fails_after_a_value),
+    ] {
+        assert_eq!(
+            replica.pay_with(key, 5).await,
+            "502 workflow-failed",
+            "{key}"
+        );
+        assert_eq!(replica.journals().await, [], "{key}");
+        assert_eq!(shop.replica().pay_with(key, 9).await, "201", "{key}");
+    }
+    assert_eq!(shop.provider.effects(), ["charge 9, ship 9"; 4].join(", "));
 }
 
-pub(crate) async fn a_404_after_a_charge_is_not_final(shop: Shop) {
-    assert_eq!(
-        shop.replica_with(charge_then_404).pay().await,
-        "404 unfinished"
-    );
-    assert_eq!(shop.replica().pay().await, "201");
-    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
-}
+pub(crate) async fn the_error_of_the_handler_is_never_stored(shop: Shop) {
+    #[idempotent(workflow)]
+    async fn accepts_nothing() -> Result<Payment, (Verdict, StatusCode)> {
+        Err((Verdict::Store, StatusCode::OK))
+    }
 
-pub(crate) async fn a_rejection_before_the_first_step_frees_the_key(shop: Shop) {
-    assert_eq!(shop.replica_with(|_| async { Ok(404) }).pay().await, "404");
-    assert_eq!(shop.replica().pay_with("k", 9).await, "201");
-}
-
-pub(crate) async fn the_verdict_can_store_any_response_except_after_an_error(shop: Shop) {
     let shop = shop.with_builder(|builder| builder.verdict(|_| Verdict::Store));
-    let replica = shop.replica_with(charge_then_404);
-    replica.fail_at("charge", Plan::LoseReply).await;
+    let replica = shop.clone().with_route(post(accepts_nothing)).replica();
+    assert_eq!(replica.pay().await, "200");
+    let replica = shop.clone().with_route(post(checkout_cart)).replica();
+    *shop.cart.lock() = 0;
     assert_eq!(replica.pay().await, "404");
-    assert_eq!(replica.pay().await, "404 replay");
+    *shop.cart.lock() = 7;
+    assert_eq!(replica.pay_with("k", 9).await, "201");
+    assert_eq!(shop.provider.effects(), "charge 7, ship 7");
+}
+
+pub(crate) async fn a_closed_journal_keeps_its_label_and_its_steps(shop: Shop) {
+    let replica = shop.replica_with(async |attempt| {
+        attempt.steps.reference("order 7");
+        charge_and_ship(attempt).await
+    });
+    replica.fail_at("ship", Plan::LoseReply).await;
+    let open = replica.journal().await;
+    assert_eq!(replica.runtime.closed_journal(open.id).await.unwrap(), None);
+    assert_eq!(replica.pay().await, "201");
+    let closed = shop
+        .replica()
+        .runtime
+        .closed_journal(open.id)
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (closed.label, closed.opened_at),
+        (open.label, open.opened_at)
+    );
+    assert_eq!(
+        (&*closed.workflow, closed.status),
+        ("payment", StatusCode::CREATED)
+    );
+    let [charge, shipment] = closed.steps.try_into().unwrap();
+    assert_eq!(charge, open.steps[0]);
+    assert_eq!(shipment.result.unwrap(), 5);
+    assert_eq!(shipment.provider_key, shop.provider.keys("ship").pop());
 }
 
 pub(crate) async fn a_final_response_that_could_not_be_stored_is_stored_later(shop: Shop) {
@@ -109,7 +243,7 @@ pub(crate) async fn a_final_response_that_could_not_be_stored_is_stored_later(sh
     assert_eq!(shop.replica().pay().await, "201 replay");
 }
 
-pub(crate) async fn no_success_is_sent_while_an_operator_can_still_cancel(shop: Shop) {
+pub(crate) async fn no_success_is_sent_while_an_operator_can_still_close_the_journal(shop: Shop) {
     let replica = shop.replica();
     replica.link.always(Operation::Complete, Fault::Fail);
     shop.provider.next("ship", Plan::WaitAtGate);
@@ -119,75 +253,10 @@ pub(crate) async fn no_success_is_sent_while_an_operator_can_still_cancel(shop: 
     assert_eq!(duplicate, "409 in-flight");
 
     replica.link.down(Fault::Fail);
-    shop.replica().decide(cancel()).await;
+    shop.replica().decide(close()).await;
     assert_eq!(replica.pay().await, "409 in-flight");
     replica.link.heal();
     replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
     assert_eq!(replica.pay().await, "410 replay");
     assert_eq!(shop.replica().pay().await, "410 replay");
-}
-
-pub(crate) async fn a_panic_that_is_caught_below_the_layer_is_not_final(shop: Shop) {
-    let route = post(unguarded)
-        .layer::<_, Infallible>(CatchPanicLayer::new())
-        .layer(IdempotencyLayer::default().verdict(|_| Verdict::Store));
-    let shop = shop.with_route(route);
-    let replica = shop.replica_with(|mut attempt| async move {
-        attempt.call("charge").await?;
-        panic!("the test has planned this panic")
-    });
-    assert_eq!(replica.pay().await, "500 unfinished");
-    assert_eq!(replica.steps().await, "charge: 5");
-    assert_eq!(shop.replica().pay().await, "201");
-    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
-}
-
-pub(crate) async fn a_timeout_between_two_steps_is_never_final(shop: Shop) {
-    let layer = IdempotencyLayer::default;
-    for (key, layer) in [
-        ("default", layer()),
-        ("store", layer().verdict(|_| Verdict::Store)),
-        (
-            "withhold",
-            layer().verdict(|response| match response.status {
-                StatusCode::REQUEST_TIMEOUT => Verdict::Withhold,
-                _ => Verdict::Store,
-            }),
-        ),
-    ] {
-        let timeout =
-            TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, Duration::from_secs(5));
-        let route = post(unguarded).layer::<_, Infallible>(timeout).layer(layer);
-        let shop = shop.clone().with_route(route);
-        let hangs = shop.replica_with(|mut attempt| async move {
-            attempt.call("charge").await?;
-            pending().await
-        });
-        let hangs_after_finish = shop.replica_with(|mut attempt| async move {
-            attempt.call("charge").await?;
-            attempt.steps.finish();
-            pending().await
-        });
-        for replica in [hangs, hangs_after_finish] {
-            assert_eq!(replica.pay_with(key, 5).await, "408 unfinished");
-            assert_eq!(replica.steps().await, "charge: 5");
-        }
-        assert_eq!(shop.replica().pay_with(key, 5).await, "201");
-    }
-    assert_eq!(shop.provider.effects(), ["charge 5, ship 5"; 3].join(", "));
-}
-
-pub(crate) async fn the_verdict_of_a_response_closes_only_a_complete_journal(shop: Shop) {
-    let store = map_response(async |response: Response| (Verdict::Store, response.status()));
-    let route = post(unguarded)
-        .layer::<_, Infallible>(store)
-        .layer(IdempotencyLayer::default());
-    let shop = shop.with_route(route);
-    let replica = shop.replica_with(charge_then_404);
-    shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(replica.pay().await, "502 unfinished");
-    let returns_at_once = shop.replica_with(|_| async { Ok(200) });
-    assert_eq!(returns_at_once.pay().await, "200 unfinished");
-    assert_eq!(replica.pay().await, "404");
-    assert_eq!(replica.pay().await, "404 replay");
 }

@@ -1,151 +1,180 @@
-//! `testing::crash_test` passes a correct handler, and explains what is wrong with other handlers.
+//! `testing::crash_test` passes a correct workflow, and explains what is wrong with others.
 
 use std::{mem, panic::AssertUnwindSafe};
 
-use axum::{extract::Request, routing::post};
 use futures_util::FutureExt as _;
-use idempotent_runtime::{IdempotencyLayer, MemoryStore, testing::crash_test};
-use idempotent_tests::http::keyed;
+use idempotent_runtime::{KeyLifetime, MemoryStore, testing::crash_test};
 use sqlx::Sqlite;
 
 use crate::{
     database::Database,
-    shop::{
-        Attempt, Outcome, Replica, Shop, charge_and_ship, charge_then_404, pay_for_cart, unguarded,
-    },
+    payment::{Payment, Release, Script, charge_and_ship, charge_then_error, pay_for_cart},
+    provider::{KEYS, Provider},
+    shop::Shop,
+    typical_workflow::{Checkout, Services},
 };
 
-fn request() -> Request {
-    keyed("/pay", "k", "5")
+/// Returns the number of crash points, or the message of the failure.
+async fn run(script: impl Script) -> Result<usize, String> {
+    run_release(&|shop| Release::new(shop, script.clone())).await
 }
 
-/// Returns the number of crashes, or the message of the failure.
-async fn run(replica: fn(&Shop) -> Replica) -> Result<usize, String> {
+async fn run_release(release: &dyn Fn(&Shop) -> Release) -> Result<usize, String> {
     let set_up = async || {
         let shop = Shop::on(MemoryStore::new());
-        (replica(&shop).app, shop)
+        (MemoryStore::new(), release(&shop), Payment { amount: 5 })
     };
-    let test = crash_test(set_up, request, async |shop: Shop, response| {
-        assert_eq!(response.status(), 201);
-        assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+    let test = crash_test(set_up, async |release: &Release, response| {
+        let effects = release.shop.provider.effects();
+        match response {
+            Some(response) => {
+                assert_eq!(response.status(), 201);
+                assert_eq!(effects, "charge 5, ship 5");
+            }
+            None => assert_eq!(effects, "", "an effect without a journal"),
+        }
     });
     let result = AssertUnwindSafe(test).catch_unwind().await;
     result.map_err(|panic| *panic.downcast().unwrap())
 }
 
 #[tokio::test]
-async fn a_correct_handler_survives_three_crashes_for_each_call() {
-    assert_eq!(run(Shop::replica).await, Ok(6));
-    assert_eq!(run(|shop| shop.replica_with(pay_for_cart)).await, Ok(6));
-    let below_layer = |shop: &Shop| {
-        shop.clone()
-            .with_route(post(unguarded).layer(IdempotencyLayer::default()))
-            .replica()
-    };
-    assert_eq!(run(below_layer).await, Ok(6));
+async fn a_correct_workflow_survives_a_crash_before_its_journal_and_three_in_each_call() {
+    assert_eq!(run(charge_and_ship).await, Ok(7));
+    assert_eq!(run(pay_for_cart).await, Ok(7));
 }
 
 #[tokio::test]
-async fn a_handler_that_forgets_the_provider_key_fails() {
-    async fn handler(mut attempt: Attempt) -> Outcome {
+async fn a_call_without_its_provider_key_fails_after_a_retry_and_after_the_worker() {
+    let message = run(async |mut attempt| {
         let provider = &attempt.shop.provider;
         let charge = |_key| provider.send("charge", provider.unused_key(), 5);
-        attempt.steps.call("charge", &5, charge).await?;
+        attempt.steps.call("charge", &5, KEYS, charge).await?;
         attempt.call("ship").await?;
         Ok(201)
+    });
+    let message = message.await.unwrap_err();
+    let point = "after the step `charge` ran, but before its result was stored";
+    assert_eq!(message.matches("\n- ").count(), 2, "{message}");
+    for finisher in ["a retry", "the worker"] {
+        assert!(
+            message.contains(&format!("{point}, then {finisher}")),
+            "{message}"
+        );
     }
-
-    let message = run(|shop| shop.replica_with(handler)).await.unwrap_err();
-    assert_eq!(message.matches("then a retry").count(), 1, "{message}");
-    assert!(
-        message.contains("after the step `charge` ran, but before its result was stored"),
-        "{message}"
-    );
     assert!(message.contains("charge 5, charge 5, ship 5"), "{message}");
 }
 
 #[tokio::test]
-async fn a_retry_with_a_different_input_is_reported() {
-    async fn handler(mut attempt: Attempt) -> Outcome {
-        attempt.amount = mem::take(&mut attempt.shop.cart.lock());
-        charge_and_ship(attempt).await
-    }
-
-    let message = run(|shop| shop.replica_with(handler)).await.unwrap_err();
-    assert!(
-        message.contains("`charge` did not run, because this retry has diverged"),
-        "{message}"
-    );
-    assert!(message.contains("`steps.value`"), "{message}");
+async fn an_effect_before_the_first_stored_step_is_reported() {
+    let message = run(async |mut attempt| {
+        attempt
+            .shop
+            .provider
+            .send("charge", "order-1".into(), 5)
+            .await?;
+        attempt.call("ship").await?;
+        Ok(201)
+    });
+    let message = message.await.unwrap_err();
+    assert_eq!(message.matches("\n- ").count(), 1, "{message}");
+    assert!(message.contains("an effect without a journal"), "{message}");
 }
 
 #[tokio::test]
-async fn a_retry_that_returns_early_is_reported_even_if_the_check_passes() {
-    async fn handler(attempt: Attempt) -> Outcome {
+async fn a_retry_with_a_different_input_is_reported() {
+    let message = run(async |mut attempt| {
+        attempt.amount = mem::take(&mut attempt.shop.cart.lock());
+        charge_and_ship(attempt).await
+    });
+    let message = message.await.unwrap_err();
+    assert!(
+        message.contains("`charge` did not run, because"),
+        "{message}"
+    );
+    assert!(
+        message.contains("diverged") && message.contains("`steps.value`"),
+        "{message}"
+    );
+}
+
+#[tokio::test]
+async fn a_retry_that_returns_early_is_reported() {
+    let message = run(async |attempt| {
         if attempt.shop.provider.effects().contains("ship") {
             return Ok(201);
         }
         charge_and_ship(attempt).await
-    }
-
-    let message = run(|shop| shop.replica_with(handler)).await.unwrap_err();
+    });
+    let message = message.await.unwrap_err();
     assert!(
-        message.contains("returned before it reached the step `charge`"),
+        message.contains("before the recorded step `charge`"),
         "{message}"
     );
 }
 
 #[tokio::test]
-async fn a_forgotten_finish_is_reported_even_if_the_check_passes() {
-    async fn finishes(mut attempt: Attempt) -> Outcome {
-        attempt.call("charge").await?;
-        attempt.steps.finish();
-        Ok(404)
-    }
+async fn a_workflow_that_never_finishes_is_reported_with_its_error() {
+    let message = run(charge_then_error).await.unwrap_err();
+    assert!(
+        message.contains("the invoice cannot be rendered"),
+        "{message}"
+    );
+}
 
-    let run = async |replica: fn(&Shop) -> Replica| {
-        let set_up = async || (replica(&Shop::on(MemoryStore::new())).app, ());
-        let test = crash_test(set_up, request, async |(), response| {
-            assert_eq!(response.status(), 404);
-        });
-        AssertUnwindSafe(test).catch_unwind().await
+#[tokio::test]
+async fn a_call_without_keys_is_decided_and_never_sent_twice() {
+    let points = run(async |mut attempt| {
+        let provider = &attempt.shop.provider;
+        let charge = |_key| provider.send("charge", provider.unused_key(), 5);
+        attempt
+            .steps
+            .call("charge", &5, KeyLifetime::NoKeys, charge)
+            .await?;
+        attempt.call("ship").await?;
+        Ok(201)
+    });
+    assert_eq!(points.await, Ok(7));
+}
+
+#[tokio::test]
+async fn a_workflow_that_reaches_no_step_fails() {
+    let set_up = async || {
+        let release = Release::new(&Shop::on(MemoryStore::new()), async |_| Ok(404));
+        (MemoryStore::new(), release, Payment { amount: 5 })
     };
-    assert_eq!(run(|shop| shop.replica_with(finishes)).await.unwrap(), 3);
-    let forgotten = run(|shop| shop.replica_with(charge_then_404)).await;
-    let message = forgotten.unwrap_err().downcast::<String>().unwrap();
-    assert!(message.contains("`charge` is not final"), "{message}");
-    assert!(message.contains("`steps.finish()`"), "{message}");
+    let test = AssertUnwindSafe(crash_test(set_up, async |_, _| {}));
+    let message: Box<&str> = test.catch_unwind().await.unwrap_err().downcast().unwrap();
+    assert!(message.contains("no step"), "{message}");
 }
 
 #[tokio::test]
-async fn a_request_that_reaches_no_step_fails() {
-    let message = run(|shop| shop.replica_with(|_| async { Ok(404) }))
-        .await
-        .unwrap_err();
-    assert!(
-        message.contains("404 Not Found and ran no step"),
-        "{message}"
-    );
-}
-
-#[tokio::test]
-async fn a_handler_with_transactions_survives_every_crash() {
+async fn a_workflow_with_transactions_survives_every_crash() {
+    let mut databases = Vec::new();
     let set_up = async || {
         let database = Database::<Sqlite>::new().await;
-        let shop = database.shop();
-        let route = crate::typical_handler::route(shop.provider.clone());
-        (
-            shop.clone().with_route(route).replica().app,
-            (shop, database),
-        )
+        let store = database.store.clone();
+        let services = Services {
+            provider: Provider::default(),
+            pool: database.pool.clone(),
+        };
+        databases.push(database);
+        (store, services, Checkout { cart: 5 })
     };
-    let crashes = crash_test(set_up, request, async |(shop, database), response| {
+    let mut without_journal = 0;
+    let crashes = crash_test(set_up, async |services: &Services, response| {
+        let events = sqlx::query_scalar("SELECT name FROM events ORDER BY name");
+        let events: Vec<String> = events.fetch_all(&services.pool).await.unwrap();
+        let happened = (events.join(", "), services.provider.effects());
+        let Some(response) = response else {
+            without_journal += 1;
+            return assert_eq!(happened, Default::default());
+        };
         assert_eq!(response.status(), 201);
-        assert_eq!(
-            database.events().await,
-            "ordered cart 5, paid order 1 with ch_5"
-        );
-        assert_eq!(shop.provider.effects(), "charge 5");
+        assert_eq!(happened.0, "ordered cart 5, paid order 1 with ch_5");
+        assert_eq!(happened.1, "charge 5");
     });
     assert_eq!(crashes.await, 9);
+    // The crashes before the first transaction, and before its commit.
+    assert_eq!(without_journal, 2);
 }

@@ -13,8 +13,9 @@ use serde_json::json;
 use tokio::time::{advance, sleep};
 
 use crate::{
+    payment::{charge_and_ship, charge_then_error},
     provider::{DAY, Plan},
-    shop::{Shop, cancel, charge_and_ship, charge_then_404},
+    shop::{Shop, close},
 };
 
 pub(crate) async fn a_crashed_payment_is_listed_and_decided_without_a_retry(shop: Shop) {
@@ -41,7 +42,7 @@ pub(crate) async fn a_crashed_payment_is_listed_and_decided_without_a_retry(shop
     assert_eq!(shop.provider.keys("charge").len(), 1);
 }
 
-pub(crate) async fn after_the_decision_no_effect_any_payload_runs_with_a_new_key(shop: Shop) {
+pub(crate) async fn after_the_decision_no_effect_the_same_payload_runs_with_a_new_key(shop: Shop) {
     shop.clone()
         .with_short_margin()
         .replica()
@@ -49,9 +50,10 @@ pub(crate) async fn after_the_decision_no_effect_any_payload_runs_with_a_new_key
         .await;
     let replica = shop.replica();
     replica.decide(Decision::NoEffect).await;
-    assert_eq!(replica.journals().await, []);
-    assert_eq!(replica.state().await, None);
-    assert_eq!(replica.pay_with("k", 9).await, "201");
+    assert_eq!(replica.steps().await, "");
+    assert_eq!(replica.state().await, Some(KeyState::Unfinished));
+    assert_eq!(replica.pay_with("k", 9).await, "422 key-reused");
+    assert_eq!(replica.pay().await, "201");
     let keys = shop.provider.keys("charge");
     assert_ne!(keys[0], keys[1]);
 }
@@ -77,17 +79,6 @@ pub(crate) async fn the_decision_no_effect_keeps_earlier_steps_and_their_keys(sh
     );
 }
 
-pub(crate) async fn a_journal_that_a_decision_leaves_empty_expires_after_a_week(shop: Shop) {
-    let replica = shop.with_short_margin().replica();
-    replica.fail_at("charge", Plan::ServerError).await;
-    let id = replica.journal().await.id;
-    replica.decide(Decision::NoEffect).await;
-    advance(6 * DAY).await;
-    assert!(replica.link.get(&id).await.unwrap().is_some());
-    advance(DAY).await;
-    assert_eq!(replica.link.get(&id).await.unwrap(), None);
-}
-
 pub(crate) async fn of_two_opposite_decisions_exactly_one_counts(shop: Shop) {
     let shop = shop.with_short_margin();
     let (one, two) = (shop.replica(), shop.replica());
@@ -104,7 +95,7 @@ pub(crate) async fn of_two_opposite_decisions_exactly_one_counts(shop: Shop) {
         two.try_decide(&journal, Decision::NoEffect),
     ) {
         (Ok(()), Err(ErrorKind::Conflict)) => assert_eq!(one.steps().await, "charge: 5"),
-        (Err(ErrorKind::Conflict), Ok(())) => assert_eq!(one.journals().await, []),
+        (Err(ErrorKind::Conflict), Ok(())) => assert_eq!(one.steps().await, ""),
         results => panic!("{results:?}"),
     }
 }
@@ -158,8 +149,9 @@ pub(crate) async fn a_journal_cannot_be_decided_while_its_last_try_can_still_arr
 }
 
 pub(crate) async fn a_journal_cannot_be_decided_while_a_retry_is_running(shop: Shop) {
-    shop.replica_with(charge_then_404).pay().await;
-    let replica = shop.replica_with(|attempt| async move {
+    let shop = shop.with_settings(|settings| settings.progress_timeout(DAY));
+    shop.replica_with(charge_then_error).pay().await;
+    let replica = shop.replica_with(async |attempt| {
         attempt.shop.provider.gate.pass().await;
         charge_and_ship(attempt).await
     });
@@ -170,7 +162,7 @@ pub(crate) async fn a_journal_cannot_be_decided_while_a_retry_is_running(shop: S
     assert_eq!((journal.version, journal.is_running), (None, true));
     assert_eq!(replica.state().await, Some(KeyState::Running));
     assert_eq!(
-        replica.try_decide(&stale, cancel()).await,
+        replica.try_decide(&stale, close()).await,
         Err(ErrorKind::Conflict)
     );
     shop.provider.gate.open();
@@ -183,19 +175,19 @@ pub(crate) async fn a_journal_can_only_be_closed_without_a_step_in_doubt(shop: S
     advance(DAY).await;
     let journal = replica.journal().await;
     assert_eq!(
-        replica.try_decide(&journal, cancel()).await,
+        replica.try_decide(&journal, close()).await,
         Err(ErrorKind::InvalidArgument)
     );
     replica.decide(Decision::NoEffect).await;
-    replica.decide(cancel()).await;
+    replica.decide(close()).await;
     advance(6 * DAY).await;
     assert_eq!(replica.pay().await, "410 replay");
 }
 
 pub(crate) async fn no_retry_ships_after_an_operator_has_closed_the_journal(shop: Shop) {
-    shop.replica_with(charge_then_404).pay().await;
+    shop.replica_with(charge_then_error).pay().await;
     let replica = shop.replica();
-    replica.decide(cancel()).await;
+    replica.decide(close()).await;
     let reply = send(&replica.app, keyed("/pay", "k", "5")).await;
     reply.assert_replayed(410);
     assert_eq!(reply.text(), r#""cancelled""#);
@@ -210,6 +202,6 @@ pub(crate) async fn a_decision_whose_reply_was_lost_has_succeeded(shop: Shop) {
     replica.link.next(Operation::Journal, Fault::LoseReply);
     replica.decide(Decision::step_result(json!(5))).await;
     replica.link.next(Operation::Complete, Fault::LoseReply);
-    replica.decide(cancel()).await;
+    replica.decide(close()).await;
     assert_eq!(replica.pay().await, "410 replay");
 }

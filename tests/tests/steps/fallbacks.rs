@@ -1,16 +1,18 @@
-//! A handler falls back or refunds only after a stored result, never after an error.
+//! A workflow falls back or refunds only after a stored result, never after an error.
 
 use std::{io, time::Duration};
 
-use idempotent_runtime::steps::StepErrorKind;
+use idempotent_runtime::workflow::StepErrorKind;
+use idempotent_tests::log::Log;
 use tokio::time::timeout;
 
 use crate::{
+    payment::{Attempt, Outcome, charge_and_ship},
     provider::{Plan, is_refused},
-    shop::{Attempt, Outcome, Shop, charge_and_ship},
+    shop::Shop,
 };
 
-async fn with_fallback(mut attempt: Attempt) -> Outcome {
+async fn with_fallback(mut attempt: Attempt<'_>) -> Outcome {
     let charge = attempt.call("charge").no_effect_if(is_refused);
     if charge.or_result(None).await?.is_none() {
         attempt.call("charge-elsewhere").await?;
@@ -36,14 +38,13 @@ pub(crate) async fn no_fallback_follows_a_try_in_doubt(shop: Shop) {
 }
 
 pub(crate) async fn a_retry_does_not_ship_on_a_refunded_charge(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;
         let shipment = attempt.call("ship").no_effect_if(is_refused);
         if shipment.or_result(None).await?.is_some() {
             return Ok(201);
         }
         attempt.call("refund").await?;
-        attempt.steps.finish();
         Ok(409)
     });
     shop.provider.next("ship", Plan::RefuseConnection);
@@ -54,7 +55,7 @@ pub(crate) async fn a_retry_does_not_ship_on_a_refunded_charge(shop: Shop) {
 }
 
 pub(crate) async fn no_other_step_starts_after_an_error(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;
         if attempt.call("ship").no_effect_if(is_refused).await.is_err() {
             attempt.call("refund").await?;
@@ -62,15 +63,20 @@ pub(crate) async fn no_other_step_starts_after_an_error(shop: Shop) {
         Ok(201)
     });
     for plan in [Plan::RefuseConnection, Plan::LoseReply] {
-        shop.provider.next("ship", plan);
-        assert_eq!(replica.pay().await, "500 misconfigured");
+        let (log, _guard) = Log::begin();
+        replica.fail_at("ship", plan).await;
+        let [error] = log.with("ERROR").try_into().unwrap();
+        assert!(
+            error.contains("`refund` did not run") && error.contains("`or_result`"),
+            "{error}"
+        );
     }
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
 }
 
 pub(crate) async fn no_other_step_starts_after_a_step_was_dropped(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         if timeout(Duration::from_secs(1), attempt.call("charge"))
             .await
             .is_err()
@@ -86,8 +92,8 @@ pub(crate) async fn no_other_step_starts_after_a_step_was_dropped(shop: Shop) {
     assert_eq!(shop.provider.effects(), "charge 5");
 }
 
-pub(crate) async fn a_handler_may_repeat_a_failed_step(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+pub(crate) async fn a_workflow_may_repeat_a_failed_step(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.read_cart().await?;
         for _ in 0..2 {
             let error = attempt
@@ -107,4 +113,14 @@ pub(crate) async fn a_handler_may_repeat_a_failed_step(shop: Shop) {
     shop.provider.next("charge", Plan::LoseReply);
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn no_response_is_final_after_a_step_was_dropped(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
+        let charge = timeout(Duration::from_secs(1), attempt.call("charge")).await;
+        Ok(if charge.is_ok() { 201 } else { 402 })
+    });
+    replica.fail_at("charge", Plan::WaitAtGate).await;
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5");
 }

@@ -2,12 +2,17 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::operator::KeyState;
+use idempotent_runtime::{
+    KeyLifetime,
+    operator::{Decision, KeyState, ParkReason},
+};
+use serde_json::json;
 use tokio::time::advance;
 
 use crate::{
-    provider::{DAY, Plan},
-    shop::{Shop, charge_and_ship, pay_for_cart},
+    payment::{charge_and_ship, pay_for_cart},
+    provider::{DAY, Plan, is_refused},
+    shop::Shop,
 };
 
 pub(crate) async fn the_key_lifetime_counts_from_the_first_try_less_the_margin(shop: Shop) {
@@ -19,12 +24,16 @@ pub(crate) async fn the_key_lifetime_counts_from_the_first_try_less_the_margin(s
     advance(Duration::from_secs(20)).await;
     assert_eq!(replica.pay().await, "409 outcome-unknown");
     assert_eq!(replica.state().await, Some(KeyState::OutcomeUnknown));
+    assert_eq!(
+        replica.workflow().await.parked,
+        Some(ParkReason::NeedsDecision)
+    );
     assert_eq!(replica.pay_with("k", 9).await, "422 key-reused");
     assert_eq!(shop.provider.keys("charge").len(), 2);
 }
 
 pub(crate) async fn a_step_that_is_in_doubt_from_day_six_never_runs_twice(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("reserve").await?;
         pay_for_cart(attempt).await
     });
@@ -49,8 +58,7 @@ pub(crate) async fn a_crashed_charge_is_not_repeated_after_25_hours(shop: Shop) 
 
 pub(crate) async fn a_call_that_panics_runs_again_with_the_same_key(shop: Shop) {
     let replica = shop.replica();
-    shop.provider.next("charge", Plan::Panic);
-    assert!(tokio::spawn(replica.pay()).await.unwrap_err().is_panic());
+    replica.fail_at("charge", Plan::Panic).await;
     assert_eq!(replica.steps().await, "charge: in doubt");
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
@@ -59,7 +67,8 @@ pub(crate) async fn a_call_that_panics_runs_again_with_the_same_key(shop: Shop) 
 pub(crate) async fn the_key_lifetime_can_end_while_a_retry_is_running(shop: Shop) {
     shop.replica().fail_at("charge", Plan::LoseReply).await;
     advance(Duration::from_hours(23)).await;
-    let replica = shop.replica_with(|attempt| async move {
+    let shop = shop.with_settings(|settings| settings.progress_timeout(DAY));
+    let replica = shop.replica_with(async |attempt| {
         advance(Duration::from_hours(2)).await;
         charge_and_ship(attempt).await
     });
@@ -68,13 +77,12 @@ pub(crate) async fn the_key_lifetime_can_end_while_a_retry_is_running(shop: Shop
 }
 
 pub(crate) async fn a_call_to_a_service_without_keys_is_never_repeated(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt
-            .call("charge")
-            .key_lifetime(Duration::ZERO)
+            .call_with("charge", KeyLifetime::NoKeys)
             .await
             .unwrap_err();
-        attempt.call("charge").key_lifetime(Duration::ZERO).await?;
+        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);
@@ -85,8 +93,10 @@ pub(crate) async fn a_call_to_a_service_without_keys_is_never_repeated(shop: Sho
 
 pub(crate) async fn a_long_key_lifetime_allows_a_retry_in_another_week(shop: Shop) {
     shop.provider.never_forget_keys();
-    let replica = shop.replica_with(|mut attempt| async move {
-        attempt.call("charge").key_lifetime(Duration::MAX).await?;
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt
+            .call_with("charge", KeyLifetime::AtLeast(Duration::MAX))
+            .await?;
         Ok(201)
     });
     replica.fail_at("charge", Plan::LoseReply).await;
@@ -114,4 +124,61 @@ pub(crate) async fn a_server_error_starts_the_key_lifetime(shop: Shop) {
     advance(Duration::from_hours(13)).await;
     assert_eq!(replica.pay().await, "409 outcome-unknown");
     assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_crashed_call_without_keys_waits_for_a_decision(shop: Shop) {
+    let shop = shop.with_short_margin();
+    let replica = || {
+        shop.replica_with(async |mut attempt| {
+            attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+            attempt.call("ship").await?;
+            Ok(201)
+        })
+    };
+    replica().crash_during_charge().await;
+    let replica = replica();
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(
+        replica.workflow().await.parked,
+        Some(ParkReason::NeedsDecision)
+    );
+    replica.decide(Decision::step_result(json!(5))).await;
+    assert_eq!(replica.workflow().await.parked, None);
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn a_call_without_keys_runs_again_if_it_had_no_effect(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
+        let charge = attempt.call_with("charge", KeyLifetime::NoKeys);
+        charge.no_effect_if(is_refused).await?;
+        Ok(201)
+    });
+    replica.fail_at("charge", Plan::RefuseConnection).await;
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt(shop: Shop) {
+    shop.replica().fail_at("charge", Plan::LoseReply).await;
+    advance(Duration::from_hours(25)).await;
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt
+            .call_with("charge", KeyLifetime::AtLeast(7 * DAY))
+            .await?;
+        Ok(201)
+    });
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+pub(crate) async fn a_release_can_say_that_a_call_in_doubt_has_no_keys(shop: Shop) {
+    shop.replica().fail_at("charge", Plan::LoseReply).await;
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+        Ok(201)
+    });
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(shop.provider.keys("charge").len(), 1);
 }

@@ -1,15 +1,20 @@
-//! The limit of open journals for each caller, and a full memory store.
+//! The limits of one journal, of the open journals of a caller, and of the memory store.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
-use axum::routing::post;
-use idempotent_runtime::{Caller, MemoryStore, idempotent, operator::KeyState};
+use axum::{Extension, http::StatusCode, routing::post};
+use idempotent_runtime::{
+    Caller, MemoryStore, idempotent,
+    operator::{KeyState, ParkReason},
+};
+use idempotent_tests::log::Log;
 use tokio::time::{advance, sleep};
 
 use crate::{
-    provider::{DAY, Plan},
-    shop::{Shop, charge_then_404, from_user},
-    whole_runs::withholding,
+    payment::{Attempt, Outcome, charge_then_error, pay_for_cart},
+    provider::{DAY, KEYS, Plan, Provider},
+    shop::{Shop, from_user},
+    whole_runs::{timeout_is_unknown, withholding},
 };
 
 fn with_limit_of_two(shop: Shop) -> Shop {
@@ -22,7 +27,7 @@ pub(crate) async fn the_limit_stops_only_new_journals_of_the_same_caller(shop: S
     let pay = |user, key| replica.send(from_user(user, key));
     for key in ["a", "b"] {
         shop.provider.next("charge", Plan::ServerError);
-        assert_eq!(pay("ann", key).await, "502 step-failed");
+        assert_eq!(pay("ann", key).await, "502 workflow-failed");
     }
     assert_eq!(pay("ann", "c").await, "429 too-many-unfinished");
     assert_eq!(shop.provider.keys("charge").len(), 2);
@@ -34,20 +39,156 @@ pub(crate) async fn the_limit_stops_only_new_journals_of_the_same_caller(shop: S
 }
 
 pub(crate) async fn the_limit_does_not_apply_to_a_shared_scope(shop: Shop) {
-    let replica = with_limit_of_two(shop).replica_with(charge_then_404);
+    let replica = with_limit_of_two(shop).replica_with(charge_then_error);
     for key in ["a", "b", "c", "d"] {
-        assert_eq!(replica.pay_with(key, 5).await, "404 unfinished");
+        assert_eq!(replica.pay_with(key, 5).await, "502 workflow-failed");
     }
 }
 
-pub(crate) async fn the_limit_does_not_stop_the_writing_of_an_unknown_outcome(shop: Shop) {
+pub(crate) async fn unknown_outcomes_count_towards_the_limit(shop: Shop) {
     let shop = with_limit_of_two(shop).with_caller(Caller::subject());
     let replica = shop.clone().with_route(post(withholding)).replica();
-    for key in ["a", "b", "c", "d"] {
+    for key in ["a", "b"] {
         shop.provider.next("charge", Plan::LoseReply);
         assert_eq!(replica.send(from_user("ann", key)).await, "504 unfinished");
     }
+    assert_eq!(
+        replica.send(from_user("ann", "c")).await,
+        "429 too-many-unfinished"
+    );
+    assert_eq!(
+        replica.send(from_user("ann", "a")).await,
+        "409 outcome-unknown"
+    );
+    assert_eq!(shop.provider.keys("charge").len(), 2);
+    assert_eq!(replica.send(from_user("bob", "c")).await, "201");
+}
+
+pub(crate) async fn the_limit_does_not_stop_the_writing_of_an_unknown_outcome(shop: Shop) {
+    #[idempotent(verdict = timeout_is_unknown)]
+    async fn pay(provider: Extension<Provider>) -> StatusCode {
+        provider.gate.pass().await;
+        StatusCode::GATEWAY_TIMEOUT
+    }
+
+    let shop = with_limit_of_two(shop).with_caller(Caller::subject());
+    let replica = shop.clone().with_route(post(pay)).replica();
+    let runs = ["a", "b", "c", "d"].map(|key| tokio::spawn(replica.send(from_user("ann", key))));
+    shop.provider.gate.wait_for_arrivals(4).await;
+    shop.provider.gate.open();
+    for run in runs {
+        assert_eq!(run.await.unwrap(), "504 unfinished");
+    }
     assert_eq!(replica.journals().await.len(), 4);
+}
+
+async fn in_300_instalments(mut attempt: Attempt<'_>) -> Outcome {
+    for _ in 0..300 {
+        attempt.call("instalment").await?;
+    }
+    Ok(201)
+}
+
+pub(crate) async fn a_long_loop_is_parked_until_the_limit_of_steps_is_raised(shop: Shop) {
+    let replica = shop.replica_with(in_300_instalments);
+    let calls = || shop.provider.keys("instalment").len();
+    assert_eq!(replica.pay().await, "409 workflow-parked");
+    let journal = replica.journal().await;
+    assert_eq!((journal.steps.len(), calls()), (64, 64));
+    assert_eq!(journal.step_in_doubt(), None);
+    let workflow = journal.workflow.unwrap();
+    assert_eq!(workflow.parked, Some(ParkReason::JournalFull));
+    let error = workflow.last_error.unwrap();
+    assert!(error.contains("`max_journal_steps`"), "{error}");
+
+    replica.runtime.resume(journal.id).await.unwrap();
+    assert_eq!(replica.pay().await, "409 workflow-parked");
+    let raised = shop
+        .clone()
+        .with_settings(|settings| settings.max_journal_steps(300));
+    let raised = raised.replica_with(in_300_instalments);
+    assert_eq!(raised.pay().await, "409 workflow-parked");
+    assert_eq!(calls(), 64);
+    raised.runtime.resume(journal.id).await.unwrap();
+    assert_eq!(raised.pay().await, "201");
+    assert_eq!(calls(), 300);
+}
+
+async fn with_large_receipt(mut attempt: Attempt<'_>) -> Outcome {
+    let provider = &attempt.shop.provider;
+    let charge = |key| async move {
+        provider.send("charge", key, 5).await?;
+        io::Result::Ok("x".repeat(10_000))
+    };
+    attempt.steps.call("charge", &5, KEYS, charge).await?;
+    attempt.call("ship").await?;
+    Ok(201)
+}
+
+pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(shop: Shop) {
+    let small = shop
+        .clone()
+        .with_settings(|settings| settings.max_journal_bytes(8192));
+    let small = small.replica_with(with_large_receipt);
+    assert_eq!(small.pay().await, "409 workflow-parked");
+    let journal = small.journal().await;
+    let [charge] = journal.steps.try_into().unwrap();
+    assert_eq!(charge.result.unwrap(), "x".repeat(10_000));
+    let workflow = journal.workflow.unwrap();
+    assert_eq!(workflow.parked, Some(ParkReason::JournalFull));
+    let error = workflow.last_error.unwrap();
+    assert!(error.contains("`max_journal_bytes`"), "{error}");
+    assert_eq!(shop.provider.effects(), "charge 5");
+
+    let raised = shop.replica_with(with_large_receipt);
+    raised.runtime.resume(journal.id).await.unwrap();
+    assert_eq!(raised.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn a_journal_that_is_full_before_its_first_effect_frees_the_key(shop: Shop) {
+    let small = shop
+        .clone()
+        .with_settings(|settings| settings.max_journal_steps(1));
+    let (log, _guard) = Log::begin();
+    assert_eq!(
+        small.replica_with(pay_for_cart).pay().await,
+        "500 misconfigured"
+    );
+    assert_eq!(log.with("raise `max_journal_steps`").len(), 1);
+    assert_eq!(shop.replica().pay_with("k", 9).await, "201");
+    assert_eq!(shop.provider.effects(), "charge 9, ship 9");
+}
+
+pub(crate) async fn a_lower_limit_does_not_stop_the_steps_that_are_recorded(shop: Shop) {
+    shop.replica().fail_at("ship", Plan::LoseReply).await;
+    let shop = shop.with_settings(|settings| settings.max_journal_steps(1));
+    assert_eq!(shop.replica().pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+}
+
+pub(crate) async fn huge_subjects_references_and_errors_do_not_break_the_list(shop: Shop) {
+    // These characters grow in JSON, or must not be cut in the middle.
+    fn huge() -> String {
+        "\0é\"🦀".repeat(100_000)
+    }
+
+    let shop = shop.with_caller(Caller::subject());
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt.steps.reference(huge());
+        attempt.call("charge").await?;
+        Err(huge().into())
+    });
+    assert_eq!(
+        replica.send(from_user(&huge(), "k")).await,
+        "502 workflow-failed"
+    );
+    let journal = replica.journal().await;
+    let cut: String = huge().chars().take(255).chain(['…']).collect();
+    assert_eq!(journal.label.subject.unwrap(), cut);
+    assert_eq!(journal.label.reference.unwrap(), cut);
+    assert!(journal.workflow.unwrap().last_error.unwrap().len() < 10_000);
+    assert_eq!(shop.replica().send(from_user(&huge(), "k")).await, "201");
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,6 @@ use std::time::Duration;
 use idempotent_runtime::{
     Caller, ErrorKind,
     operator::{Decision, JournalCursor, JournalFilter, JournalVersion, KeyState, StepKind},
-    store::Store as _,
 };
 use idempotent_tests::{http::keyed, log::Log, wait::eventually};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -13,14 +12,12 @@ use serde_json::json;
 use tokio::time::{advance, sleep};
 
 use crate::{
+    payment::{Attempt, Outcome, pay_for_cart, ship_if_reachable},
     provider::{DAY, Plan},
-    shop::{
-        Attempt, Outcome, ROUTE, Replica, Shop, cancel, from_user, pay_for_cart, ship_if_reachable,
-        with_header,
-    },
+    shop::{ROUTE, Replica, Shop, close, from_user},
 };
 
-async fn with_reference(mut attempt: Attempt) -> Outcome {
+async fn with_reference(attempt: Attempt<'_>) -> Outcome {
     attempt.steps.reference(attempt.amount);
     ship_if_reachable(attempt).await
 }
@@ -54,7 +51,7 @@ pub(crate) async fn journals_are_listed_oldest_first_in_filtered_pages(shop: Sho
         shop.provider.next(step, plan);
         assert_eq!(
             replica.send(keyed(path, number, number)).await,
-            "502 step-failed"
+            "502 workflow-failed"
         );
         eventually("the clock of the store advances", async || {
             replica
@@ -67,7 +64,7 @@ pub(crate) async fn journals_are_listed_oldest_first_in_filtered_pages(shop: Sho
     }
     // A retry does not move a journal in the list.
     shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(replica.pay_with("1", 1).await, "502 step-failed");
+    assert_eq!(replica.pay_with("1", 1).await, "502 workflow-failed");
 
     let all = JournalFilter::new;
     for (filter, expected) in [
@@ -80,6 +77,9 @@ pub(crate) async fn journals_are_listed_oldest_first_in_filtered_pages(shop: Sho
         (all().route(ROUTE).last_step("charge").in_doubt(true), "1"),
         (all().older_than(Duration::from_millis(1)), "1 2 3 4 5"),
         (all().older_than(DAY), ""),
+        (all().reference("4"), "4"),
+        (all().workflow("payment"), "1 2 3 4 5"),
+        (all().workflow("refund"), ""),
     ] {
         assert_eq!(
             pages(&replica, filter.clone()).await,
@@ -137,12 +137,15 @@ pub(crate) async fn invalid_page_sizes_cursors_and_versions_are_rejected(shop: S
 
 pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop: Shop) {
     let shop = shop.with_caller(Caller::subject());
-    let replica = shop.replica_with(|mut attempt| {
+    let replica = shop.replica_with(async |attempt| {
         attempt.steps.reference("order 7");
-        pay_for_cart(attempt)
+        pay_for_cart(attempt).await
     });
     shop.provider.next("ship", Plan::LoseReply);
-    assert_eq!(replica.send(from_user("ann", "k")).await, "502 step-failed");
+    assert_eq!(
+        replica.send(from_user("ann", "k")).await,
+        "502 workflow-failed"
+    );
     let listed = replica.journal().await;
     let journal = replica.runtime.journal(listed.id).await.unwrap().unwrap();
     assert_eq!(
@@ -169,21 +172,6 @@ pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop
     assert_eq!(
         shipment.retry_deadline,
         Some(shipment.first_try + DAY - Duration::from_secs(90))
-    );
-}
-
-pub(crate) async fn a_journal_contains_neither_credentials_nor_the_payload(shop: Shop) {
-    let shop = shop.with_caller(Caller::authorization());
-    let replica = shop.replica();
-    let request = with_header("k", "authorization", "Bearer secret").map(|_| "1234509876".into());
-    shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(replica.send(request).await, "502 step-failed");
-    let entry = replica.link.get(&replica.journal().await.id).await.unwrap();
-    let stored = format!("{entry:?}");
-    assert!(stored.contains(ROUTE), "{stored}");
-    assert!(
-        !stored.contains("secret") && !stored.contains("1234509876"),
-        "{stored}"
     );
 }
 
@@ -217,9 +205,9 @@ pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
     replica.fail_at("charge", Plan::LoseReply).await;
     advance(DAY).await;
     let journal = replica.journal().await;
-    replica.try_decide(&journal, cancel()).await.unwrap_err();
+    replica.try_decide(&journal, close()).await.unwrap_err();
     replica.decide(Decision::step_result(json!("secret"))).await;
-    replica.decide(cancel()).await;
+    replica.decide(close()).await;
     replica.runtime.forget_by_id(journal.id).await.unwrap();
 
     let mut lines = log.with(&format!("key={}", journal.id));
@@ -227,7 +215,7 @@ pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
     lines.retain(|line| !line.starts_with("TRACE"));
     let expected = [
         "the step `charge` has failed",
-        "the outcome of a request is unknown",
+        "a workflow is parked",
         r#"decision="no effect""#,
         "the step `charge` has failed",
         "a decision about a journal has failed",
@@ -272,21 +260,4 @@ pub(crate) async fn gauges_show_open_journals_those_in_doubt_and_the_oldest_age(
     replica.pay().await;
     replica.pay_with("other", 5).await;
     assert_eq!(next_update().await, ["0", "0", "0"]);
-}
-
-pub(crate) async fn a_result_is_read_from_the_last_step_with_its_name(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
-        attempt.call("charge").await?;
-        attempt.amount = 7;
-        ship_if_reachable(attempt).await
-    });
-    replica.fail_at("ship", Plan::LoseReply).await;
-    let journal = replica.journal().await;
-    assert_eq!(journal.result::<u32>("charge").unwrap(), Some(7));
-    assert_eq!(journal.result::<u32>("refund").unwrap(), None);
-    for (step, problem) in [("charge", "another type"), ("ship", "in doubt")] {
-        let error = journal.result::<Option<String>>(step).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidArgument);
-        assert!(error.to_string().contains(problem), "{error}");
-    }
 }

@@ -1,13 +1,14 @@
 //! Only the owner of a journal writes to it.
 
-use axum::{Json, routing::post};
+use axum::{Extension, Json, http::StatusCode, routing::post};
 use idempotent_runtime::idempotent;
 use idempotent_tests::service::LEASE;
 
 use crate::{
-    provider::Plan,
-    shop::{Shop, cancel},
-    whole_runs::timeout_is_unknown,
+    payment::{Payment, ship_if_reachable},
+    provider::{Plan, Provider},
+    shop::{Shop, close},
+    whole_runs::{charge_without_steps, timeout_is_unknown},
 };
 
 pub(crate) async fn a_call_may_take_longer_than_the_lease(shop: Shop) {
@@ -46,21 +47,21 @@ pub(crate) async fn a_former_owner_cannot_store_its_result(shop: Shop) {
 }
 
 pub(crate) async fn a_former_owner_starts_no_step_after_a_decision(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;
         attempt.shop.provider.gate.pass().await;
         attempt.call("ship").await?;
         Ok(201)
     });
     let frozen = replica.freeze_at_gate().await;
-    shop.replica().decide(cancel()).await;
+    shop.replica().decide(close()).await;
     shop.provider.gate.open();
     assert_eq!(frozen.await.unwrap(), "410 replay");
     assert_eq!(shop.provider.effects(), "charge 5");
 }
 
 pub(crate) async fn a_former_owner_cannot_close_the_journal(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;
         attempt.shop.provider.gate.pass().await;
         Ok(201)
@@ -72,13 +73,30 @@ pub(crate) async fn a_former_owner_cannot_close_the_journal(shop: Shop) {
     assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
 }
 
-pub(crate) async fn a_former_owner_cannot_store_an_unknown_outcome(shop: Shop) {
-    let shop = shop.with_builder(|builder| builder.verdict(timeout_is_unknown));
-    let replica = shop.replica_with(|mut attempt| async move {
+pub(crate) async fn a_former_owner_cannot_store_its_error(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;
         attempt.shop.provider.gate.pass().await;
-        Ok(504)
+        Err("the error of a former owner".into())
     });
+    let frozen = replica.freeze_at_gate().await;
+    shop.replica().fail_at("ship", Plan::LoseReply).await;
+    let before = replica.workflow().await;
+    shop.provider.gate.open();
+    assert_eq!(frozen.await.unwrap(), "502 workflow-failed");
+    assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
+    assert_eq!(replica.workflow().await.last_error, before.last_error);
+    assert_eq!(shop.replica().pay().await, "201");
+}
+
+pub(crate) async fn a_former_owner_cannot_store_an_unknown_outcome(shop: Shop) {
+    #[idempotent(verdict = timeout_is_unknown)]
+    async fn pay(provider: Extension<Provider>, _amount: Json<u32>) -> StatusCode {
+        provider.gate.pass().await;
+        StatusCode::GATEWAY_TIMEOUT
+    }
+
+    let replica = shop.clone().with_route(post(pay)).replica();
     let frozen = replica.freeze_at_gate().await;
     shop.replica().fail_at("ship", Plan::LoseReply).await;
     shop.provider.gate.open();
@@ -87,8 +105,24 @@ pub(crate) async fn a_former_owner_cannot_store_an_unknown_outcome(shop: Shop) {
     assert_eq!(shop.replica().pay().await, "201");
 }
 
+/// The handler may have seen an effect of the other attempt, such as an empty cart.
+pub(crate) async fn the_handler_of_a_former_owner_cannot_reject_an_open_journal(shop: Shop) {
+    #[idempotent(workflow)]
+    async fn pay(provider: Extension<Provider>, _amount: Json<u32>) -> Result<Payment, StatusCode> {
+        provider.gate.pass().await;
+        Err(StatusCode::NOT_FOUND)
+    }
+
+    let replica = shop.clone().with_route(post(pay)).replica();
+    let frozen = replica.freeze_at_gate().await;
+    shop.replica().fail_at("ship", Plan::LoseReply).await;
+    shop.provider.gate.open();
+    assert_eq!(frozen.await.unwrap(), "409 in-flight");
+    assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
+}
+
 pub(crate) async fn the_record_of_a_run_without_steps_does_not_replace_a_journal(shop: Shop) {
-    let replica = shop.replica_with(|attempt| async move {
+    let replica = shop.replica_with(async |attempt| {
         attempt.shop.provider.gate.pass().await;
         Ok(200)
     });
@@ -99,12 +133,23 @@ pub(crate) async fn the_record_of_a_run_without_steps_does_not_replace_a_journal
     assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
 }
 
-pub(crate) async fn a_release_without_steps_does_not_run_on_an_open_journal(shop: Shop) {
+pub(crate) async fn a_release_without_the_workflow_leaves_its_journal_alone(shop: Shop) {
     #[idempotent]
-    async fn pay(_amount: Json<u32>) {}
+    async fn pay(provider: Extension<Provider>, _amount: Json<u32>) -> StatusCode {
+        charge_without_steps(&provider).await
+    }
 
-    shop.replica().fail_at("ship", Plan::LoseReply).await;
-    let replica = shop.with_route(post(pay)).replica();
-    assert_eq!(replica.pay().await, "409 outcome-unknown");
-    assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
+    let replica = shop.replica_with(ship_if_reachable);
+    replica.fail_at("ship", Plan::RefuseConnection).await;
+    let before = replica.decidable_journal().await;
+    let without_option = shop.clone().with_route(post(pay));
+    for old in [
+        without_option.replica(),
+        without_option.replica_without_workflow(),
+    ] {
+        assert_eq!(old.pay().await, "503 workflow-unavailable");
+        assert_eq!(replica.journal().await.version, before.version);
+    }
+    assert_eq!(replica.pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
 }

@@ -7,11 +7,13 @@ use std::{
     time::Duration,
 };
 
+use idempotent_runtime::KeyLifetime;
 use idempotent_tests::http::until;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 pub(crate) const DAY: Duration = Duration::from_hours(24);
+pub(crate) const KEYS: KeyLifetime = KeyLifetime::AtLeast(DAY);
 
 /// The amount that the provider has accepted. `None` means declined, and is stored as `null`.
 pub(crate) type Answer = Option<u32>;
@@ -151,7 +153,7 @@ pub(crate) fn is_refused(error: &io::Error) -> bool {
     error.kind() == ErrorKind::ConnectionRefused
 }
 
-/// Stops handlers until the test lets them continue.
+/// Stops workflows until the test lets them continue.
 #[derive(Clone, Default)]
 pub(crate) struct Gate {
     arrivals: Arc<Mutex<usize>>,
@@ -169,7 +171,7 @@ impl Gate {
         until(|| *self.arrivals.lock() >= count).await;
     }
 
-    /// Lets the handlers continue that are waiting now.
+    /// Lets the workflows continue that are waiting now.
     pub(crate) fn open(&self) {
         self.opened.notify_waiters();
     }

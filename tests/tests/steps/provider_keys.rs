@@ -1,19 +1,24 @@
 //! Which calls get the same provider key.
 
 use idempotent_runtime::{
-    Caller, MemoryStore, RedisStore, operator::KeyState, store::SqlStore, testing::LeasedStore,
+    Caller, MemoryStore, RedisStore,
+    operator::KeyState,
+    store::{SqlStore, Store as _},
+    testing::LeasedStore,
 };
 use idempotent_tests::redis::RedisServer;
 use sqlx::{Postgres, Sqlite};
+use tokio::time::advance;
 
 use crate::{
     database::Database,
-    provider::{Plan, Provider},
-    shop::{ROUTE, Shop, from_user, pay_for_cart},
+    payment::pay_for_cart,
+    provider::{DAY, Plan, Provider},
+    shop::{ROUTE, Shop, from_user},
 };
 
 pub(crate) async fn steps_with_the_same_name_get_different_keys(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("instalment").await?;
         attempt.call("instalment").await?;
         Ok(201)
@@ -74,7 +79,7 @@ async fn a_lost_journal_causes_no_second_charge_even_with_a_different_payload() 
     shop.replica().fail_at("charge", Plan::LoseReply).await;
     store.clear();
     shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(shop.replica().pay_with("k", 9).await, "502 step-failed");
+    assert_eq!(shop.replica().pay_with("k", 9).await, "502 workflow-failed");
     assert_eq!(shop.provider.effects(), "charge 5");
 }
 
@@ -98,11 +103,29 @@ pub(crate) async fn an_attempt_without_an_effect_does_not_bring_the_old_keys_bac
     let replica = shop.replica_with(pay_for_cart);
     assert_eq!(replica.pay().await, "201");
     replica.runtime.forget(None, ROUTE, "k").await.unwrap();
-    replica.fail_at("charge", Plan::RefuseConnection).await;
+    let fails_at_once = shop.replica_with(async |_| Err("no database".into()));
+    assert_eq!(fails_at_once.pay().await, "502 workflow-failed");
     *shop.cart.lock() = 7;
+    replica.fail_at("charge", Plan::RefuseConnection).await;
     assert_eq!(replica.pay().await, "201");
     assert_eq!(
         shop.provider.effects(),
         "charge 5, ship 5, charge 7, ship 7"
     );
+}
+
+pub(crate) async fn the_empty_journal_of_a_forgotten_request_expires_after_a_week(shop: Shop) {
+    let replica = shop.replica();
+    assert_eq!(replica.pay().await, "201");
+    let id = replica
+        .runtime
+        .id_of(None, ROUTE, "k")
+        .await
+        .unwrap()
+        .unwrap();
+    replica.runtime.forget_by_id(id).await.unwrap();
+    advance(6 * DAY).await;
+    assert!(replica.link.get(&id).await.unwrap().is_some());
+    advance(DAY).await;
+    assert_eq!(replica.link.get(&id).await.unwrap(), None);
 }

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, io, time::Duration};
 
 use idempotent_runtime::{
-    OnLostRun, RedisStore, StepError, once::OnceError, operator::Decision, steps::StepErrorKind,
+    OnLostRun, RedisStore, StepError, once::OnceError, operator::Decision, workflow::StepErrorKind,
 };
 use idempotent_tests::redis::RedisServer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -13,59 +13,60 @@ use tokio::time::advance;
 
 use crate::{
     database::Database,
-    provider::DAY,
-    shop::{Attempt, Outcome, Shop},
+    payment::{Attempt, Outcome},
+    provider::{DAY, KEYS},
+    shop::Shop,
 };
 
 /// Cannot be read back if the list is empty, because the field has no default.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Fees {
+pub(crate) struct Fees {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     fees: Vec<u32>,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
-struct Lossy {
+pub(crate) struct Lossy {
     #[serde(skip)]
     skipped: u32,
     unit: Option<()>,
     float: f64,
 }
 
-const WRITTEN: Lossy = Lossy {
+pub(crate) const WRITTEN: Lossy = Lossy {
     skipped: 1,
     unit: Some(()),
     float: 0.123_456_789_012_345_68,
 };
-const READ_BACK: Lossy = Lossy {
+pub(crate) const READ_BACK: Lossy = Lossy {
     skipped: 0,
     unit: None,
     ..WRITTEN
 };
 
-async fn charge_returning<T>(mut attempt: Attempt, result: T) -> Result<T, StepError>
+async fn charge_returning<T>(attempt: Attempt<'_>, result: T) -> Result<T, StepError>
 where
     T: Serialize + DeserializeOwned + Send,
 {
     let provider = &attempt.shop.provider;
     let charge = |key| async move { provider.send("charge", key, 5).await.map(|_| result) };
-    attempt.steps.call("charge", &5, charge).await
+    attempt.steps.call("charge", &5, KEYS, charge).await
 }
 
 async fn expect_invalid(
-    attempt: Attempt,
+    attempt: Attempt<'_>,
     result: impl Serialize + DeserializeOwned + Send,
 ) -> Outcome {
     let error = charge_returning(attempt, result).await.err().unwrap();
     assert_eq!(error.kind(), StepErrorKind::InvalidResult);
-    Err(error)
+    Err(error.into())
 }
 
 pub(crate) async fn the_first_run_gets_a_result_as_read_back(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |attempt| {
         let value = attempt
             .steps
-            .value("value", &(), async || io::Result::Ok(WRITTEN));
+            .value("value", async || io::Result::Ok(WRITTEN));
         assert_eq!(value.await?, READ_BACK);
         assert_eq!(charge_returning(attempt, WRITTEN).await?, READ_BACK);
         Ok(201)
@@ -74,7 +75,7 @@ pub(crate) async fn the_first_run_gets_a_result_as_read_back(shop: Shop) {
 }
 
 pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop: Shop) {
-    let replica = shop.replica_with(|attempt| async move {
+    let replica = shop.replica_with(async |attempt| {
         assert_eq!(charge_returning(attempt, Fees::default()).await?.fees, [1]);
         Ok(201)
     });
@@ -90,16 +91,17 @@ pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop
 }
 
 pub(crate) async fn a_result_that_is_nan_fails_in_the_first_run(shop: Shop) {
-    let replica = shop.replica_with(|attempt| expect_invalid(attempt, f64::NAN));
+    let replica = shop.replica_with(async |attempt| expect_invalid(attempt, f64::NAN).await);
     assert_eq!(replica.pay().await, "500 misconfigured");
     assert_eq!(replica.steps().await, "charge: null");
 }
 
 pub(crate) async fn a_result_that_cannot_be_written_leaves_its_step_in_doubt(shop: Shop) {
     let shop = shop.with_settings(|settings| settings.max_response_bytes(100));
-    let too_large = shop.replica_with(|attempt| expect_invalid(attempt, "x".repeat(100)));
-    let not_json =
-        shop.replica_with(|attempt| expect_invalid(attempt, HashMap::from([((1, 2), 3)])));
+    let too_large =
+        shop.replica_with(async |attempt| expect_invalid(attempt, "x".repeat(100)).await);
+    let not_json = shop
+        .replica_with(async |attempt| expect_invalid(attempt, HashMap::from([((1, 2), 3)])).await);
     for replica in [too_large, not_json] {
         assert_eq!(replica.pay().await, "500 misconfigured");
         assert_eq!(replica.steps().await, "charge: in doubt");
@@ -108,12 +110,12 @@ pub(crate) async fn a_result_that_cannot_be_written_leaves_its_step_in_doubt(sho
 }
 
 pub(crate) async fn null_is_a_result(shop: Shop) {
-    let replica = shop.replica_with(|attempt| async move {
+    let replica = shop.replica_with(async |attempt| {
         charge_returning(attempt, ()).await?;
-        Ok(500)
+        Err("the invoice cannot be rendered".into())
     });
     for _ in 0..2 {
-        assert_eq!(replica.pay().await, "500 unfinished");
+        assert_eq!(replica.pay().await, "502 workflow-failed");
         assert_eq!(replica.steps().await, "charge: null");
     }
     assert_eq!(shop.provider.keys("charge").len(), 1);

@@ -1,86 +1,36 @@
-//! Where `Steps` works, and how a wrong set-up fails before any effect.
+//! Where a workflow runs, and how a wrong set-up fails before any effect.
 
-use std::time::Duration;
-
-use axum::{Extension, Json, extract::Request, routing::post};
+use axum::{
+    Extension, Json,
+    extract::Request,
+    http::Method,
+    routing::{get, post},
+};
 use idempotent_runtime::{
-    IdempotencyLayer, OnLostRun, StepError, Steps, Tx, idempotent, testing::Fault,
+    BoxError, Caller, ErrorKind, IdempotencyLayer, IdempotencyRuntime, MemoryStore, RuntimeBuilder,
+    Settings, Steps, Workflow, idempotent,
+    testing::{Fault, LeasedStore},
 };
 use idempotent_tests::{
-    http::{keyed, until},
+    http::{Runs, keyed},
     log::Log,
     redis::RedisServer,
 };
-use sqlx::Sqlite;
-use tokio::time::sleep;
+use serde::{Deserialize, Serialize};
 
 use crate::{
-    database::Database,
-    provider::{Plan, Provider},
-    shop::{Replica, Shop, charge_and_ship, pay_for_cart, unguarded},
+    payment::Payment,
+    provider::Plan,
+    shop::{Replica, Shop, store_without_journals, with_header},
 };
 
-const SETUP_ERROR: &str = "500 misconfigured";
 const KEY_MISSING: &str = "400 key-missing, retry: new-key";
 
-fn below(layer: IdempotencyLayer, shop: Shop) -> Shop {
-    shop.with_route(post(unguarded).layer(layer))
-}
-
-fn with_attribute_and_with_layer(shop: &Shop) -> [Replica; 2] {
-    [
-        shop.replica(),
-        below(IdempotencyLayer::default(), shop.clone()).replica(),
-    ]
-}
-
-async fn charge(provider: &Provider, steps: &mut Steps) -> Result<(), StepError> {
-    steps
-        .call("charge", &5, |key| provider.send("charge", key, 5))
-        .await
-        .map(drop)
-}
-
-pub(crate) async fn steps_can_be_the_last_argument(shop: Shop) {
-    #[idempotent]
-    async fn pay(provider: Extension<Provider>, mut steps: Steps) -> Result<(), StepError> {
-        charge(&provider, &mut steps).await
-    }
-
-    let replica = shop.clone().with_route(post(pay)).replica();
-    assert_eq!(replica.send(without_key()).await, KEY_MISSING);
-    replica.fail_at("charge", Plan::LoseReply).await;
-    assert_eq!(replica.pay().await, "200");
-    assert_eq!(replica.pay().await, "200 replay");
-    assert_eq!(shop.provider.effects(), "charge 5");
-}
-
-pub(crate) async fn steps_work_below_the_layer(shop: Shop) {
-    let replica = below(IdempotencyLayer::default(), shop.clone()).replica();
-    replica.fail_at("ship", Plan::LoseReply).await;
-    assert_eq!(replica.pay_with("k", 9).await, "422 key-reused");
-    assert_eq!(replica.pay().await, "201");
-    assert_eq!(replica.pay().await, "201 replay");
-    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
-}
-
-pub(crate) async fn steps_work_with_a_key_from_an_argument(shop: Shop) {
-    #[idempotent(key = event.0, subject = "webhooks")]
-    async fn pay(
-        provider: Extension<Provider>,
-        mut steps: Steps,
-        event: Json<Option<u32>>,
-    ) -> Result<(), StepError> {
-        charge(&provider, &mut steps).await
-    }
-
-    let replica = shop.clone().with_route(post(pay)).replica();
-    assert_eq!(replica.send(keyed("/pay", "k", "null")).await, KEY_MISSING);
-    shop.provider.next("charge", Plan::LoseReply);
-    for expected in ["502 step-failed", "200", "200 replay"] {
-        assert_eq!(replica.send(without_key()).await, expected);
-    }
-    assert_eq!(shop.provider.effects(), "charge 5");
+/// Counts its runs.
+#[idempotent(workflow)]
+async fn counting(runs: Extension<Runs>) -> Payment {
+    let _number = runs.add();
+    Payment { amount: 5 }
 }
 
 fn without_key() -> Request {
@@ -89,136 +39,194 @@ fn without_key() -> Request {
     request
 }
 
-pub(crate) async fn steps_need_a_key(shop: Shop) {
-    for replica in with_attribute_and_with_layer(&shop) {
-        assert_eq!(replica.send(without_key()).await, KEY_MISSING);
+fn with_get(mut request: Request) -> Request {
+    *request.method_mut() = Method::GET;
+    request
+}
+
+pub(crate) async fn a_workflow_works_with_a_key_from_an_argument(shop: Shop) {
+    #[idempotent(workflow, key = event.0, subject = "webhooks")]
+    async fn pay(event: Json<Option<u32>>) -> Payment {
+        Payment {
+            amount: event.unwrap(),
+        }
     }
+
+    let replica = shop.clone().with_route(post(pay).get(pay)).replica();
+    assert_eq!(replica.send(keyed("/pay", "k", "null")).await, KEY_MISSING);
+    shop.provider.next("charge", Plan::LoseReply);
+    for expected in ["502 workflow-failed", "201", "201 replay"] {
+        assert_eq!(replica.send(without_key()).await, expected);
+    }
+    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
+    for expected in ["201", "201 replay"] {
+        let request = with_get(keyed("/pay", "k", "7"));
+        assert_eq!(replica.send(request).await, expected);
+    }
+}
+
+pub(crate) async fn a_workflow_needs_a_key(shop: Shop) {
+    assert_eq!(shop.replica().send(without_key()).await, KEY_MISSING);
     assert_eq!(shop.provider.effects(), "");
 }
 
-pub(crate) async fn steps_fail_closed(shop: Shop) {
-    for replica in with_attribute_and_with_layer(&shop) {
-        replica.link.down(Fault::Fail);
-        assert_eq!(replica.pay().await, "503 store-unavailable");
-    }
+pub(crate) async fn a_workflow_fails_closed(shop: Shop) {
+    let replica = shop.replica();
+    replica.link.down(Fault::Fail);
+    assert_eq!(replica.pay().await, "503 store-unavailable");
     assert_eq!(shop.provider.effects(), "");
 }
 
-pub(crate) async fn no_step_runs_if_the_attribute_is_forgotten(shop: Shop) {
+/// Asserts a 500 before the handler has run, and one error in the log with this advice.
+async fn assert_misconfigured(replica: Replica, mut request: Request, advice: &[&str]) {
     let (log, _guard) = Log::begin();
-    let replica = shop.clone().with_route(post(unguarded)).replica();
-    assert_eq!(replica.pay().await, SETUP_ERROR);
-    assert_eq!(log.with("add `#[idempotent]`").len(), 1);
-    assert_eq!(shop.provider.effects(), "");
-}
-
-pub(crate) async fn steps_cannot_be_extracted_twice(shop: Shop) {
-    #[idempotent]
-    async fn pay(
-        provider: Extension<Provider>,
-        mut steps: Steps,
-        _second: Steps,
-    ) -> Result<(), StepError> {
-        charge(&provider, &mut steps).await
+    let runs = Runs::default();
+    request.extensions_mut().insert(runs.clone());
+    assert_eq!(replica.send(request).await, "500 misconfigured");
+    assert_eq!(runs.count(), 0);
+    assert_eq!(replica.journals().await, []);
+    let [error] = log.with("ERROR").try_into().unwrap();
+    for part in advice {
+        assert!(error.contains(part), "{error}");
     }
-
-    let replica = shop.clone().with_route(post(pay)).replica();
-    assert_eq!(replica.pay().await, SETUP_ERROR);
-    assert_eq!(shop.provider.effects(), "");
 }
 
-pub(crate) async fn no_step_starts_after_the_handler_has_returned(shop: Shop) {
-    let (log, _guard) = Log::begin();
-    let replica = shop.replica_with(|attempt| async move {
-        tokio::spawn(async move {
-            sleep(Duration::from_secs(1)).await;
-            charge_and_ship(attempt).await
-        });
-        Ok(202)
-    });
-    assert_eq!(replica.pay().await, "202");
-    until(|| !log.with("run all steps before it returns").is_empty()).await;
-    assert_eq!(shop.provider.effects(), "");
+pub(crate) async fn a_workflow_must_be_registered(shop: Shop) {
+    let replica = shop.with_route(post(counting)).replica_without_workflow();
+    let advice = [
+        "not registered",
+        "`.workflow::<steps::payment::Payment>(state)`",
+    ];
+    assert_misconfigured(replica, keyed("/pay", "k", ""), &advice).await;
+}
+
+pub(crate) async fn another_type_with_the_same_name_does_not_count_as_registered(shop: Shop) {
+    let shop = shop.with_builder(|builder| builder.workflow::<OtherPayment>(()));
+    let replica = shop.with_route(post(counting)).replica_without_workflow();
+    assert_misconfigured(replica, keyed("/pay", "k", ""), &["not registered"]).await;
+}
+
+pub(crate) async fn a_token_cannot_be_the_caller_of_a_workflow(shop: Shop) {
+    let shop = shop.with_route(post(counting));
+    let replica = shop.with_caller(Caller::authorization()).replica();
+    let request = with_header("k", "authorization", "Bearer token");
+    assert_misconfigured(replica, request, &["token", "add the option `subject`"]).await;
+}
+
+pub(crate) async fn a_workflow_does_not_run_below_the_layer(shop: Shop) {
+    let route = post(counting).layer(IdempotencyLayer::default());
+    let replica = shop.with_route(route).replica();
+    for request in [keyed("/pay", "k", ""), without_key()] {
+        assert_misconfigured(replica.clone(), request, &["`IdempotencyLayer`"]).await;
+    }
+}
+
+pub(crate) async fn a_safe_method_needs_a_key_from_an_argument(shop: Shop) {
+    let replica = shop.with_route(get(counting)).replica();
+    let request = with_get(keyed("/pay", "k", ""));
+    assert_misconfigured(replica, request, &["POST", "add the option `key`"]).await;
+}
+
+/// Defines a workflow without steps.
+macro_rules! workflow {
+    ($type:ident, $name:expr) => {
+        #[derive(Serialize, Deserialize)]
+        struct $type;
+
+        impl Workflow for $type {
+            const NAME: &str = $name;
+            type State = ();
+            type Response = ();
+
+            async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> {
+                Ok(())
+            }
+        }
+    };
+}
+
+workflow!(Refund, "refund");
+workflow!(OtherRefund, "refund");
+workflow!(OtherPayment, "payment");
+workflow!(Nameless, "");
+workflow!(WithSpace, "pay later");
+workflow!(WithBraces, "{pay}");
+workflow!(
+    Longest,
+    "Az09._-a123456789012345678901234567890123456789012345678901234ab"
+);
+workflow!(
+    TooLong,
+    "Az09._-a123456789012345678901234567890123456789012345678901234abc"
+);
+
+fn builder() -> RuntimeBuilder {
+    IdempotencyRuntime::builder(Caller::shared()).store(MemoryStore::new())
+}
+
+#[track_caller]
+fn assert_rejected(builder: RuntimeBuilder, advice: &[&str]) {
+    let error = builder.build().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Configuration);
+    for part in advice {
+        assert!(error.to_string().contains(part), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn each_workflow_needs_a_name_of_its_own() {
+    let first = || builder().workflow::<Refund>(());
+    assert_rejected(first().workflow::<OtherRefund>(()), &["refund", "`NAME`"]);
+    assert_rejected(first().workflow::<Refund>(()), &["refund", "`NAME`"]);
+    let _runtime = first().workflow::<OtherPayment>(()).build().unwrap();
+}
+
+#[tokio::test]
+async fn a_malformed_name_is_rejected_at_start_up() {
+    for (builder, name) in [
+        (builder().workflow::<Nameless>(()), Nameless::NAME),
+        (builder().workflow::<WithSpace>(()), WithSpace::NAME),
+        (builder().workflow::<WithBraces>(()), WithBraces::NAME),
+        (builder().workflow::<TooLong>(()), TooLong::NAME),
+    ] {
+        assert_rejected(builder, &[name, "1 to 64"]);
+    }
+    let _runtime = builder().workflow::<Longest>(()).build().unwrap();
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn no_step_runs_on_a_store_without_journals() {
-    let (log, _guard) = Log::begin();
+async fn a_store_without_journals_is_rejected_at_start_up() {
     let server = RedisServer::start();
-    let shop = Shop::without_journals(&server).await;
-    for replica in with_attribute_and_with_layer(&shop) {
-        assert_eq!(replica.pay().await, SETUP_ERROR);
-    }
-    assert_eq!(log.with("the store has no journals").len(), 2);
-    assert_eq!(shop.provider.effects(), "");
+    let builder = builder().store(store_without_journals(&server).await);
+    assert_rejected(
+        builder.workflow::<Refund>(()),
+        &["journals", "`RedisStore`"],
+    );
+}
+
+#[test]
+fn the_worker_needs_a_tokio_runtime_at_start_up() {
+    let builder = || builder().workflow::<Refund>(());
+    assert_rejected(builder(), &["Tokio runtime", "`build`"]);
+    let without_worker = Settings::default().worker(false);
+    let _runtime = builder().settings(without_worker).build().unwrap();
 }
 
 #[tokio::test]
-async fn no_step_runs_beside_the_option_transaction() {
-    /// The macro cannot see through this name.
-    type Workflow = Steps;
-
-    #[idempotent(transaction)]
-    async fn pay(
-        provider: Extension<Provider>,
-        mut steps: Workflow,
-        _tx: Tx<Sqlite>,
-    ) -> Result<(), StepError> {
-        charge(&provider, &mut steps).await
-    }
-
-    let (log, _guard) = Log::begin();
-    let database = Database::<Sqlite>::new().await;
-    let shop = database.shop().with_route(post(pay));
-    assert_eq!(shop.replica().pay().await, SETUP_ERROR);
-    assert_eq!(log.with("use `steps.transaction`").len(), 1);
-    assert_eq!(shop.provider.effects(), "");
-}
-
-pub(crate) async fn on_lost_run_does_nothing_beside_steps(shop: Shop) {
-    #[idempotent(on_lost_run = "unknown")]
-    async fn pay(provider: Extension<Provider>, mut steps: Steps) -> Result<(), StepError> {
-        charge(&provider, &mut steps).await
-    }
-
-    let shop = shop.with_route(post(pay));
-    shop.replica().crash_during_charge().await;
-    assert_eq!(shop.replica().pay().await, "200");
-    assert_eq!(shop.provider.effects(), "charge 5");
-}
-
-pub(crate) async fn below_the_layer_the_first_step_replaces_the_whole_run(shop: Shop) {
-    let shop = below(
-        IdempotencyLayer::default().on_lost_run(OnLostRun::Unknown),
-        shop,
-    );
-    shop.replica().crash_during_charge().await;
-    let replica = shop.replica();
-    assert_eq!(replica.steps().await, "charge: in doubt");
-    shop.provider.next("ship", Plan::Panic);
-    assert!(tokio::spawn(replica.pay()).await.unwrap_err().is_panic());
-    assert_eq!(replica.pay().await, "201");
-    assert_eq!(shop.provider.effects(), "charge 5, ship 5");
-}
-
-pub(crate) async fn below_the_layer_a_first_value_replaces_the_whole_run(shop: Shop) {
-    let shop = below(
-        IdempotencyLayer::default().on_lost_run(OnLostRun::Unknown),
-        shop,
-    );
-    let crashed = shop.replica_with(|mut attempt| async move {
-        attempt.read_cart().await?;
-        attempt.shop.provider.gate.pass().await;
-        Ok(201)
-    });
-    let _payment = crashed.pay_until_gate().await;
-    crashed.link.down(Fault::Hang);
-    let replica = shop.replica_with(pay_for_cart);
-    assert_eq!(replica.journals().await, []);
-    // There was no effect, so the retry reads the cart again.
-    *shop.cart.lock() = 7;
-    replica.fail_at("ship", Plan::LoseReply).await;
-    assert_eq!(replica.steps().await, "cart: 7, charge: 7, ship: in doubt");
-    assert_eq!(replica.pay().await, "201");
+async fn a_workflow_in_a_memory_store_causes_a_warning() {
+    let warnings = |builder: RuntimeBuilder| {
+        let (log, _guard) = Log::begin();
+        let _runtime = builder.build().unwrap();
+        let mut lines = log.with("WARN");
+        lines.retain(|line| line.contains("workflow"));
+        lines
+    };
+    let [warning] = warnings(builder().workflow::<Refund>(()))
+        .try_into()
+        .unwrap();
+    assert!(warning.contains("memory"), "{warning}");
+    assert_eq!(warnings(builder()), [""; 0]);
+    let durable = builder().store(LeasedStore::new());
+    assert_eq!(warnings(durable.workflow::<Refund>(())), [""; 0]);
 }

@@ -1,20 +1,19 @@
 //! Replicas of a shop that share a store and a provider. A test chooses the steps of each replica.
+//! The worker is off, so only retries continue a workflow.
 
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
-    Extension, Json, Router,
+    Extension, Router,
     extract::Request,
     http::StatusCode,
     routing::{MethodRouter, post},
 };
 use futures_util::future::BoxFuture;
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyRuntime, RuntimeBuilder, Settings, StepError, Steps, Subject,
-    idempotent,
+    Caller, ErrorKind, IdempotencyRuntime, RuntimeBuilder, Settings, Subject, Workflow,
     lock::InProcessLock,
-    operator::{Decision, JournalFilter, KeyState, OpenJournal},
-    steps::Call,
+    operator::{Decision, JournalFilter, KeyState, OpenJournal, WorkflowStatus},
     store::{LockedStore, RedisCache, Store},
     testing::{Fault, FaultyStore, Operation},
 };
@@ -28,93 +27,12 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use crate::provider::{Answer, Plan, Provider, is_refused};
+use crate::{
+    payment::{Payment, Release, Script, charge_and_ship, checkout},
+    provider::{Plan, Provider},
+};
 
 pub(crate) const ROUTE: &str = "POST /pay";
-
-/// The status of the response, or the error of a step.
-pub(crate) type Outcome = Result<u16, StepError>;
-
-/// One run of a handler.
-pub(crate) struct Attempt {
-    pub(crate) steps: Steps,
-    pub(crate) shop: Shop,
-    /// The body of the request, unless the handler changes it.
-    pub(crate) amount: u32,
-}
-
-impl Attempt {
-    /// A step that sends the amount to the provider.
-    pub(crate) fn call(&mut self, name: &'static str) -> Call<'_, Answer, io::Error> {
-        let (provider, amount) = (&self.shop.provider, self.amount);
-        self.steps
-            .call(name, &amount, move |key| provider.send(name, key, amount))
-    }
-
-    /// A step that replaces the amount with the total of the cart.
-    pub(crate) async fn read_cart(&mut self) -> Result<(), StepError> {
-        let total = *self.shop.cart.lock();
-        self.amount = self
-            .steps
-            .value("cart", &(), async || Ok::<_, Infallible>(total))
-            .await?;
-        Ok(())
-    }
-}
-
-/// The handler of most tests.
-pub(crate) async fn charge_and_ship(mut attempt: Attempt) -> Outcome {
-    if attempt.call("charge").await?.is_none() {
-        return Ok(402);
-    }
-    attempt.call("ship").await?;
-    Ok(201)
-}
-
-/// If the shipment is rejected, the journal stays open without a step in doubt.
-pub(crate) async fn ship_if_reachable(mut attempt: Attempt) -> Outcome {
-    attempt.call("charge").await?;
-    attempt.call("ship").no_effect_if(is_refused).await?;
-    Ok(201)
-}
-
-pub(crate) async fn pay_for_cart(mut attempt: Attempt) -> Outcome {
-    attempt.read_cart().await?;
-    attempt.call("charge").no_effect_if(is_refused).await?;
-    attempt.call("ship").await?;
-    Ok(201)
-}
-
-pub(crate) async fn charge_then_404(mut attempt: Attempt) -> Outcome {
-    attempt.call("charge").await?;
-    Ok(404)
-}
-
-type Handler = Arc<dyn Fn(Attempt) -> BoxFuture<'static, Outcome> + Send + Sync>;
-
-/// Runs the handler that a test has chosen. It has no attribute, so it needs a layer.
-pub(crate) async fn unguarded(
-    Extension((shop, handler)): Extension<(Shop, Handler)>,
-    steps: Steps,
-    Json(amount): Json<u32>,
-) -> Result<StatusCode, StepError> {
-    let status = handler(Attempt {
-        steps,
-        shop,
-        amount,
-    })
-    .await?;
-    Ok(StatusCode::from_u16(status).unwrap())
-}
-
-#[idempotent]
-async fn guarded(
-    state: Extension<(Shop, Handler)>,
-    steps: Steps,
-    amount: Json<u32>,
-) -> Result<StatusCode, StepError> {
-    unguarded(state, steps, amount).await
-}
 
 #[derive(Clone)]
 pub(crate) struct Shop {
@@ -130,14 +48,14 @@ pub(crate) struct Shop {
 impl From<Service> for Shop {
     fn from(mut service: Service) -> Self {
         // A retry waits until the lease of a dead replica is over, even on a busy machine.
-        service.settings = service.settings.wait(Duration::from_secs(20));
+        service.settings = service.settings.wait(Duration::from_secs(20)).worker(false);
         Self {
             provider: Provider::default(),
             cart: Arc::new(Mutex::new(5)),
             service,
             caller: Caller::shared(),
             configure: Arc::new(|builder| builder),
-            route: post(guarded),
+            route: post(checkout),
         }
     }
 }
@@ -147,11 +65,6 @@ impl Shop {
         // A busy machine is no outage.
         Self::from(Service::on([store]))
             .with_settings(|settings| settings.store_timeout(Duration::from_secs(1)))
-    }
-
-    pub(crate) async fn without_journals(server: &RedisServer) -> Self {
-        let cache = RedisCache::connect(&server.url(), "shop").await.unwrap();
-        Self::on(LockedStore::new(cache).lock(InProcessLock::new()))
     }
 
     pub(crate) fn with_settings(mut self, change: impl FnOnce(Settings) -> Settings) -> Self {
@@ -181,7 +94,14 @@ impl Shop {
         self
     }
 
-    /// Replaces the function behind `/pay`. It can extract an `Extension<Provider>`.
+    /// Registers one more workflow, instead of any other change to the builder.
+    pub(crate) fn with_workflow<W: Workflow<State = Provider>>(self) -> Self {
+        let provider = self.provider.clone();
+        self.with_builder(move |builder| builder.workflow::<W>(provider.clone()))
+    }
+
+    /// Replaces the function behind `/pay`. It can extract the shop or its provider as an
+    /// `Extension`.
     pub(crate) fn with_route(mut self, route: MethodRouter) -> Self {
         self.route = route;
         self
@@ -192,14 +112,16 @@ impl Shop {
         self.replica_with(charge_and_ship)
     }
 
-    pub(crate) fn replica_with<F>(&self, handler: fn(Attempt) -> F) -> Replica
-    where
-        F: Future<Output = Outcome> + Send + 'static,
-    {
-        self.start(Arc::new(move |attempt| Box::pin(handler(attempt))))
+    pub(crate) fn replica_with(&self, script: impl Script) -> Replica {
+        self.start(Some(Release::new(self, script)))
     }
 
-    fn start(&self, handler: Handler) -> Replica {
+    /// A replica that does not know the workflow [`Payment`].
+    pub(crate) fn replica_without_workflow(&self) -> Replica {
+        self.start(None)
+    }
+
+    fn start(&self, release: Option<Release>) -> Replica {
         let store = self.service.next_store();
         let link = FaultyStore::from(Arc::clone(&store));
         let store = if store.is_in_process() {
@@ -207,14 +129,17 @@ impl Shop {
         } else {
             Arc::new(link.clone())
         };
-        let builder = IdempotencyRuntime::builder(self.caller.clone())
+        let mut builder = IdempotencyRuntime::builder(self.caller.clone())
             .settings(self.service.settings.clone())
             .store(store);
+        if let Some(release) = release {
+            builder = builder.workflow::<Payment>(release);
+        }
         let runtime = (self.configure)(builder).build().unwrap();
         let app = Router::new()
             .route("/pay", self.route.clone())
             .route("/invoices/{id}", self.route.clone())
-            .layer(Extension((self.clone(), handler)))
+            .layer(Extension(self.clone()))
             .layer(Extension(self.provider.clone()))
             .layer(Extension(runtime.clone()));
         Replica {
@@ -255,10 +180,10 @@ impl Replica {
     /// Sends a payment that fails at this step.
     pub(crate) async fn fail_at(&self, step: &str, plan: Plan) {
         self.provider.next(step, plan);
-        assert_eq!(self.pay().await, "502 step-failed");
+        assert_eq!(self.pay().await, "502 workflow-failed");
     }
 
-    /// Starts a payment, and returns when its handler waits at the gate.
+    /// Starts a payment, and returns when its workflow waits at the gate.
     pub(crate) async fn pay_until_gate(&self) -> JoinHandle<String> {
         let payment = tokio::spawn(self.pay());
         self.provider.gate.wait_for_arrivals(1).await;
@@ -304,9 +229,15 @@ impl Replica {
         let steps = self.journal().await.steps.into_iter();
         let steps = steps.map(|step| match step.result {
             Some(result) => format!("{}: {result}", step.name),
+            None if step.is_skipped => format!("{}: skipped", step.name),
             None => format!("{}: in doubt", step.name),
         });
         steps.collect::<Vec<_>>().join(", ")
+    }
+
+    /// The status of the only open workflow.
+    pub(crate) async fn workflow(&self) -> WorkflowStatus {
+        self.journal().await.workflow.unwrap()
     }
 
     /// Waits until the only open journal has a version.
@@ -339,8 +270,13 @@ impl Replica {
     }
 }
 
+pub(crate) async fn store_without_journals(server: &RedisServer) -> impl Store + use<> {
+    let cache = RedisCache::connect(&server.url(), "shop").await.unwrap();
+    LockedStore::new(cache).lock(InProcessLock::new())
+}
+
 /// The decision to close a journal with a 410.
-pub(crate) fn cancel() -> Decision {
+pub(crate) fn close() -> Decision {
     Decision::close(StatusCode::GONE, json!("cancelled"))
 }
 

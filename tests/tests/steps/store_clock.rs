@@ -115,6 +115,15 @@ impl Journals for ManualClockStore {
         self.store.list(after, limit).await
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<ListPosition>, StoreError> {
+        self.store.list_due(workflow, after, limit).await
+    }
+
     async fn count(&self, set: JournalSet) -> Result<usize, StoreError> {
         self.store.count(set).await
     }
@@ -207,7 +216,7 @@ async fn a_step_expires_if_the_clock_is_set_back_during_its_call() {
     shop.provider.next("charge", Plan::WaitAtGate);
     let payment = shop.replica().pay_until_gate().await;
     *store.now.lock() = START;
-    assert_eq!(payment.await.unwrap(), "502 step-failed");
+    assert_eq!(payment.await.unwrap(), "502 workflow-failed");
     *store.now.lock() = START + 25 * HOUR_MS;
     assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
 }

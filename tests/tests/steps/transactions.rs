@@ -3,9 +3,9 @@
 use axum::{Extension, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    MemoryStore, RuntimeBuilder, Settings, Tx, idempotent,
+    MemoryStore, RuntimeBuilder, Settings, StepError, Tx, idempotent,
     operator::{Decision, StepKind},
-    steps::StepErrorKind,
+    workflow::StepErrorKind,
 };
 use idempotent_tests::{log::Log, service::LEASE};
 use sqlx::{Postgres, Sqlite};
@@ -13,8 +13,9 @@ use tokio::time::sleep;
 
 use crate::{
     database::{Backend, Database, insert_event},
+    payment::{Attempt, Outcome, charge_then_error},
     provider::{Plan, Provider},
-    shop::{Attempt, Outcome, Replica, Shop, charge_then_404},
+    shop::{Replica, Shop},
     whole_runs::{charge_without_steps, timeout_is_unknown},
 };
 
@@ -39,6 +40,7 @@ macro_rules! databases {
 databases! {
     rows_stay_committed_when_a_later_step_fails,
     a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt,
+    a_first_transaction_that_fails_frees_the_key,
     a_transaction_that_is_dropped_is_rolled_back,
     a_transaction_that_is_ended_by_hand_stores_no_result,
     a_former_owner_commits_no_rows,
@@ -60,34 +62,33 @@ enum End {
 }
 
 /// A step that inserts an event with its own name.
-async fn record<DB: Backend>(attempt: &mut Attempt, name: &str, end: End) -> Outcome {
+async fn record<DB: Backend>(attempt: &mut Attempt<'_>, name: &str, end: End) -> Outcome {
     let gate = &attempt.shop.provider.gate;
-    let step = attempt
-        .steps
-        .transaction(name, &attempt.amount, async |tx| {
-            insert_event::<DB>(tx, name).await?;
-            match end {
-                End::Success => {}
-                End::Error => return Err(sqlx::Error::RowNotFound),
-                End::Panic => panic!("the test has planned this panic"),
-                End::UnreadableResult => return Ok(f64::NAN),
-                End::Statement(sql) => drop(DB::strings(tx, sql.into()).await),
-                End::WaitAtGate => gate.pass().await,
-            }
-            Ok(1.0)
-        });
-    step.await.map(|_| 201)
+    let step = attempt.steps.transaction(name, async |tx| {
+        insert_event::<DB>(tx, name).await?;
+        match end {
+            End::Success => {}
+            End::Error => return Err(sqlx::Error::RowNotFound),
+            End::Panic => panic!("the test has planned this panic"),
+            End::UnreadableResult => return Ok(f64::NAN),
+            End::Statement(sql) => drop(DB::strings(tx, sql.into()).await),
+            End::WaitAtGate => gate.pass().await,
+        }
+        Ok(1.0)
+    });
+    step.await?;
+    Ok(201)
 }
 
 /// `end` applies to the last step.
-async fn purchase<DB: Backend>(mut attempt: Attempt, end: End) -> Outcome {
+async fn purchase<DB: Backend>(mut attempt: Attempt<'_>, end: End) -> Outcome {
     record::<DB>(&mut attempt, "ordered", End::Success).await?;
     attempt.call("charge").await?;
     record::<DB>(&mut attempt, "paid", end).await
 }
 
 fn replica<DB: Backend>(shop: &Shop) -> Replica {
-    shop.replica_with(|attempt| purchase::<DB>(attempt, End::Success))
+    shop.replica_with(async |attempt| purchase::<DB>(attempt, End::Success).await)
 }
 
 async fn rows_stay_committed_when_a_later_step_fails<DB: Backend>(database: Database<DB>) {
@@ -108,19 +109,19 @@ async fn a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt<DB: Backend
     let shop = database.shop();
     for (failing, expected) in [
         (
-            shop.replica_with(|attempt| purchase::<DB>(attempt, End::Error)),
-            Some("502 step-failed"),
+            shop.replica_with(async |attempt| purchase::<DB>(attempt, End::Error).await),
+            "502 workflow-failed",
         ),
         (
-            shop.replica_with(|attempt| purchase::<DB>(attempt, End::Panic)),
-            None,
+            shop.replica_with(async |attempt| purchase::<DB>(attempt, End::Panic).await),
+            "502 workflow-failed",
         ),
         (
-            shop.replica_with(|attempt| purchase::<DB>(attempt, End::UnreadableResult)),
-            Some("500 misconfigured"),
+            shop.replica_with(async |attempt| purchase::<DB>(attempt, End::UnreadableResult).await),
+            "500 misconfigured",
         ),
     ] {
-        assert_eq!(tokio::spawn(failing.pay()).await.ok().as_deref(), expected);
+        assert_eq!(failing.pay().await, expected);
         assert_eq!(failing.steps().await, "ordered: 1.0, charge: 5");
         assert_eq!(database.events().await, "ordered");
     }
@@ -128,9 +129,20 @@ async fn a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt<DB: Backend
     assert_eq!(database.events().await, "ordered, paid");
 }
 
+async fn a_first_transaction_that_fails_frees_the_key<DB: Backend>(database: Database<DB>) {
+    let shop = database.shop();
+    let failing = shop
+        .replica_with(async |mut attempt| record::<DB>(&mut attempt, "ordered", End::Error).await);
+    assert_eq!(failing.pay().await, "502 workflow-failed");
+    assert_eq!(failing.journals().await, []);
+    assert_eq!(replica::<DB>(&shop).pay_with("k", 9).await, "201");
+    assert_eq!(database.events().await, "ordered, paid");
+    assert_eq!(shop.provider.effects(), "charge 9");
+}
+
 async fn a_transaction_that_is_dropped_is_rolled_back<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |mut attempt| {
         let gate = attempt.shop.provider.gate.clone();
         tokio::select! {
             _ = record::<DB>(&mut attempt, "ordered", End::WaitAtGate) => {}
@@ -145,8 +157,10 @@ async fn a_transaction_that_is_dropped_is_rolled_back<DB: Backend>(database: Dat
 async fn a_transaction_that_is_ended_by_hand_stores_no_result<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
     for replica in [
-        shop.replica_with(|attempt| purchase::<DB>(attempt, End::Statement("ROLLBACK"))),
-        shop.replica_with(|attempt| purchase::<DB>(attempt, End::Statement("COMMIT"))),
+        shop.replica_with(async |attempt| {
+            purchase::<DB>(attempt, End::Statement("ROLLBACK")).await
+        }),
+        shop.replica_with(async |attempt| purchase::<DB>(attempt, End::Statement("COMMIT")).await),
     ] {
         let (log, _guard) = Log::begin();
         assert_eq!(replica.pay().await, "500 misconfigured");
@@ -162,9 +176,14 @@ async fn a_transaction_that_is_ended_by_hand_stores_no_result<DB: Backend>(datab
 async fn an_ignored_error_of_postgres_is_a_misuse_and_no_outage() {
     let database = Database::<Postgres>::new().await;
     let shop = database.shop();
-    let failing = shop.replica_with(|attempt| async {
+    let failing = shop.replica_with(async |attempt| {
         let outcome = purchase::<Postgres>(attempt, End::Statement("SELECT missing")).await;
-        outcome.inspect_err(|error| assert_eq!(error.kind(), StepErrorKind::Misuse))
+        outcome.inspect_err(|error| {
+            assert_eq!(
+                error.downcast_ref::<StepError>().unwrap().kind(),
+                StepErrorKind::Misuse
+            );
+        })
     });
     assert_eq!(failing.pay().await, "500 misconfigured");
     assert_eq!(failing.steps().await, "ordered: 1.0, charge: 5");
@@ -174,15 +193,15 @@ async fn an_ignored_error_of_postgres_is_a_misuse_and_no_outage() {
 
 async fn a_former_owner_commits_no_rows<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
-    let former_owner = shop.replica_with(|mut attempt| async move {
+    let former_owner = shop.replica_with(async |mut attempt| {
         record::<DB>(&mut attempt, "ordered", End::Success).await?;
         attempt.call("charge").await?;
         attempt.shop.provider.gate.pass().await;
         record::<DB>(&mut attempt, "paid", End::Success).await
     });
     let frozen = former_owner.freeze_at_gate().await;
-    let retry = shop.replica_with(|attempt| purchase::<DB>(attempt, End::Error));
-    assert_eq!(retry.pay().await, "502 step-failed");
+    let retry = shop.replica_with(async |attempt| purchase::<DB>(attempt, End::Error).await);
+    assert_eq!(retry.pay().await, "502 workflow-failed");
     shop.provider.gate.open();
     assert_eq!(frozen.await.unwrap(), "409 in-flight");
     assert_eq!(database.events().await, "ordered");
@@ -190,7 +209,7 @@ async fn a_former_owner_commits_no_rows<DB: Backend>(database: Database<DB>) {
 
 async fn a_transaction_may_take_longer_than_the_lease<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
-    let replica = shop.replica_with(|attempt| purchase::<DB>(attempt, End::WaitAtGate));
+    let replica = shop.replica_with(async |attempt| purchase::<DB>(attempt, End::WaitAtGate).await);
     let payment = replica.pay_until_gate().await;
     sleep(LEASE * 7 / 6).await;
     shop.provider.gate.open();
@@ -200,7 +219,7 @@ async fn a_transaction_may_take_longer_than_the_lease<DB: Backend>(database: Dat
 
 async fn twenty_payments_finish_on_a_pool_of_two_connections<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
-    let shop = shop.with_settings(|_| Settings::default());
+    let shop = shop.with_settings(|_| Settings::default().worker(false));
     let replica = replica::<DB>(&shop);
     let payments = join_all((0..20).map(|number| {
         shop.provider.next("charge", Plan::WaitAtGate);
@@ -261,7 +280,7 @@ async fn operators_see_and_decide_the_store_for_transactions<DB: Backend>(databa
     assert_eq!(same_store_twice.steps().await, "run: in doubt");
     let journal = replica.decidable_journal().await;
 
-    shop.replica_with(charge_then_404)
+    shop.replica_with(charge_then_error)
         .pay_with("in-memory", 5)
         .await;
     let [older, younger] = replica.journals().await.try_into().unwrap();

@@ -1,4 +1,4 @@
-//! The unknown outcome of a run without steps is a journal with one step in doubt.
+//! The unknown outcome of a run without a workflow is a journal with one step in doubt.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use idempotent_runtime::{
     once::OnceError,
     operator::{Decision, StepKind},
 };
-use idempotent_tests::{redis::RedisServer, wait::eventually};
+use idempotent_tests::{log::Log, redis::RedisServer, wait::eventually};
 use serde_json::json;
 use tokio::time::advance;
 
 use crate::{
     provider::{DAY, Plan, Provider, is_refused},
-    shop::{ROUTE, Replica, Shop, cancel, with_header},
+    shop::{ROUTE, Replica, Shop, close, store_without_journals, with_header},
 };
 
 pub(crate) fn timeout_is_unknown(response: &Parts) -> Verdict {
@@ -57,7 +57,7 @@ pub(crate) async fn an_unknown_outcome_with_scope_headers_is_listed_and_decided(
     assert_eq!(pay().await, "504 unfinished");
     assert_eq!(pay().await, "409 outcome-unknown");
     assert_eq!(replica.steps().await, "run: in doubt");
-    replica.decide(cancel()).await;
+    replica.decide(close()).await;
     assert_eq!(pay().await, "410 replay");
     assert_eq!(shop.provider.effects(), "charge 5");
 }
@@ -134,28 +134,43 @@ pub(crate) async fn once_keeps_its_retention_after_the_decision_no_effect(shop: 
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn without_journals_an_unknown_outcome_is_decided_by_id_but_not_listed() {
+async fn without_journals_an_unknown_outcome_blocks_its_key_and_logs_an_error() {
+    let (log, _guard) = Log::begin();
     let server = RedisServer::start();
-    let shop = Shop::without_journals(&server)
-        .await
-        .with_short_margin()
-        .with_route(post(withholding));
-    let replica = shop.replica();
-    for decision in [Decision::NoEffect, cancel()] {
-        shop.provider.next("charge", Plan::ServerError);
-        assert_eq!(replica.pay().await, "504 unfinished");
-        assert_eq!(replica.pay().await, "409 outcome-unknown");
-        assert_eq!(replica.journals().await, []);
-        decide_by_id(&replica, decision).await;
-    }
-    assert_eq!(replica.pay().await, "410 replay");
+    let shop = Shop::on(store_without_journals(&server).await).with_route(post(withholding));
+    let replica = shop.replica_without_workflow();
+    shop.provider.next("charge", Plan::LoseReply);
+    assert_eq!(replica.pay().await, "504 unfinished");
+    let errors = log.with("ERROR");
+    assert!(
+        errors.iter().any(|line| line.contains("journals")),
+        "{errors:#?}"
+    );
+    assert_eq!(replica.pay().await, "409 outcome-unknown");
+    assert_eq!(replica.journals().await, []);
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn without_journals_a_handler_whose_lost_run_is_unknown_does_not_run() {
+    let (log, _guard) = Log::begin();
+    let server = RedisServer::start();
+    let shop = Shop::on(store_without_journals(&server).await).with_route(post(unknown_if_lost));
+    assert_eq!(
+        shop.replica_without_workflow().pay().await,
+        "500 misconfigured"
+    );
+    let [error] = log.with("ERROR").try_into().unwrap();
+    assert!(error.contains("journals"), "{error}");
+    assert_eq!(shop.provider.effects(), "");
 }
 
 pub(crate) async fn a_timeout_below_the_layer_is_decided_by_its_id(shop: Shop) {
     let route = post(async || StatusCode::GATEWAY_TIMEOUT).layer(IdempotencyLayer::default());
     let shop = shop.with_short_margin().with_route(route);
     let replica = shop.replica();
-    for decision in [Decision::NoEffect, cancel()] {
+    for decision in [Decision::NoEffect, close()] {
         assert_eq!(replica.pay().await, "504 unfinished");
         replica.runtime.drain(DAY).await.unwrap();
         assert_eq!(shop.replica().pay().await, "409 outcome-unknown");

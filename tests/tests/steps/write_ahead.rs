@@ -1,16 +1,17 @@
-//! The store confirms each try before its call, and each result before the handler sees it.
+//! The store confirms each try before its call, and each result before the workflow sees it.
 
 use std::time::Duration;
 
 use idempotent_runtime::{
-    steps::StepErrorKind,
     testing::{Fault, Operation},
+    workflow::StepErrorKind,
 };
 use tokio::time::{Instant, advance, sleep};
 
 use crate::{
-    provider::Plan,
-    shop::{Shop, ship_if_reachable},
+    payment::ship_if_reachable,
+    provider::{KEYS, Plan},
+    shop::Shop,
 };
 
 pub(crate) async fn no_call_begins_without_a_confirmed_write(shop: Shop) {
@@ -39,26 +40,30 @@ pub(crate) async fn no_call_begins_if_its_write_took_the_whole_call_timeout(shop
         Operation::Journal,
         Fault::DelayReply(Duration::from_millis(2001)),
     );
-    assert_eq!(replica.pay().await, "502 step-failed");
+    assert_eq!(replica.pay().await, "502 workflow-failed");
     assert_eq!(shop.provider.keys("charge").len(), 0);
 }
 
 pub(crate) async fn a_call_is_not_polled_after_its_timeout(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+    let replica = shop.replica_with(async |attempt| {
         let provider = &attempt.shop.provider;
         let charge = |key| async move {
             sleep(Duration::from_secs(10)).await;
             provider.send("charge", key, 5).await
         };
-        let error = attempt.steps.call("charge", &5, charge).await.unwrap_err();
+        let error = attempt
+            .steps
+            .call("charge", &5, KEYS, charge)
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), StepErrorKind::Timeout);
-        Err(error)
+        Err(error.into())
     });
     let payment = tokio::spawn(replica.pay());
     sleep(Duration::from_secs(1)).await;
     // The process is suspended. When it wakes up, both the call and its timeout are ready.
     advance(Duration::from_secs(30)).await;
-    assert_eq!(payment.await.unwrap(), "502 step-failed");
+    assert_eq!(payment.await.unwrap(), "502 workflow-failed");
     assert_eq!(shop.provider.keys("charge").len(), 0);
 }
 
@@ -70,8 +75,8 @@ pub(crate) async fn a_call_that_hangs_times_out_and_stays_in_doubt(shop: Shop) {
     assert_eq!(replica.steps().await, "charge: in doubt");
 }
 
-pub(crate) async fn the_handler_never_sees_a_result_that_was_not_stored(shop: Shop) {
-    let replica = shop.replica_with(|mut attempt| async move {
+pub(crate) async fn the_workflow_never_sees_a_result_that_was_not_stored(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;
         Ok(201)
     });

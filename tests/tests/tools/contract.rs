@@ -53,7 +53,7 @@ enum Flaw {
     BodyIsCut,
     EmptyBodyIsNone,
     SchemeIsLost,
-    FlagIsLost,
+    ClosedJournalIsLost,
     UnknownIsResponse,
     GetHidesClaim,
 }
@@ -171,8 +171,8 @@ const FOUND: [(Flaw, &str); 31] = [
         "a record with an unknown fingerprint scheme came back with changes",
     ),
     (
-        Flaw::FlagIsLost,
-        "a record with `closes_journal` came back with changes",
+        Flaw::ClosedJournalIsLost,
+        "a record with a closed journal came back with changes",
     ),
     (
         Flaw::GetHidesClaim,
@@ -352,7 +352,7 @@ impl Flawed {
 
 fn change_record(flaw: Flaw, record: &mut Record) {
     match (flaw, &mut record.outcome) {
-        (Flaw::FlagIsLost, _) => record.closes_journal = false,
+        (Flaw::ClosedJournalIsLost, _) => record.journal = None,
         (Flaw::SchemeIsLost, _) => {
             record.fingerprint = Fingerprint::from_parts(1, *record.fingerprint.digest());
         }

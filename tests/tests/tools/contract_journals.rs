@@ -1,17 +1,18 @@
 //! The contract suite finds mistakes in the compare-and-set and the journals of a store.
 
-use std::{any::Any, panic::AssertUnwindSafe, time::Duration};
+use std::{any::Any, collections::BTreeMap, panic::AssertUnwindSafe, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::FutureExt;
 use idempotent_runtime::{
     store::{
         Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Put,
-        Result, StorageKey, Store, Swap, Token,
+        Result, Schedule, StorageKey, Store, Swap, Token,
     },
     testing::{self, LeasedStore},
 };
 use idempotent_tests::store::{fingerprint, key};
+use parking_lot::Mutex;
 use tokio::task;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -38,10 +39,26 @@ enum Flaw {
     ListOmitsJournalsInDoubt,
     CountIgnoresCaller,
     CountIgnoresState,
+    CountOmitsParked,
+    ScheduleIsLost,
+    DueTimeIsRounded,
+    DueIgnoresName,
+    DueMatchesPrefix,
+    DueIgnoresCase,
+    DueIgnoresClock,
+    DueHasParked,
+    DueHasWriteTimes,
+    DueIsReversed,
+    DueIgnoresCursor,
+    DueSkipsEqualTimes,
+    DueIgnoresLimit,
+    DueIgnoresRenewal,
+    DueKeepsClosed,
+    DueKeepsDeleted,
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 21] = [
+const FOUND: [(Flaw, &str); 37] = [
     (
         Flaw::SwapIgnoresKind,
         "swap of the first request's claim for nothing while the first request's record",
@@ -90,6 +107,40 @@ const FOUND: [(Flaw, &str); 21] = [
     (Flaw::ListOmitsJournalsInDoubt, "in the list after a swap"),
     (Flaw::CountIgnoresCaller, "journals of the first caller"),
     (Flaw::CountIgnoresState, "count of journals in doubt"),
+    (Flaw::CountOmitsParked, "count of parked journals"),
+    (
+        Flaw::ScheduleIsLost,
+        "a schedule without a due time came back",
+    ),
+    (
+        Flaw::DueTimeIsRounded,
+        "a journal with a due time came back",
+    ),
+    (Flaw::DueIgnoresName, "of another workflow is listed as due"),
+    (Flaw::DueMatchesPrefix, "a longer name is listed as due"),
+    (Flaw::DueIgnoresCase, "in upper case is listed as due"),
+    (Flaw::DueIgnoresClock, "not due yet is listed as due"),
+    (Flaw::DueHasParked, "a parked journal is listed as due"),
+    (
+        Flaw::DueHasWriteTimes,
+        "a due journal is listed with a wrong time",
+    ),
+    (Flaw::DueIsReversed, "the due journals are out of order"),
+    (Flaw::DueIgnoresCursor, "the due journals are out of order"),
+    (Flaw::DueSkipsEqualTimes, "due journals, with pages of 4"),
+    (Flaw::DueIgnoresLimit, "due journals, but its limit is 4"),
+    (
+        Flaw::DueIgnoresRenewal,
+        "for the same journal is listed with a wrong time",
+    ),
+    (
+        Flaw::DueKeepsClosed,
+        "due journals after a swap of a due journal for a record",
+    ),
+    (
+        Flaw::DueKeepsDeleted,
+        "due journals after a swap of a due journal for nothing",
+    ),
 ];
 
 #[tokio::test(start_paused = true)]
@@ -97,6 +148,7 @@ async fn each_mistake_is_found_and_named() {
     let flawed = |flaw| Flawed {
         store: LeasedStore::new(),
         flaw,
+        stale: Mutex::default(),
     };
     testing::contract(async || flawed(Flaw::Nothing)).await;
     for (flaw, words) in FOUND {
@@ -120,6 +172,7 @@ async fn the_checks_share_a_store_and_delete_only_their_own_journals() {
             fingerprint: fingerprint(),
             state: JournalState::InDoubt,
             caller: None,
+            schedule: None,
             content: "of a service".into(),
             opened_at,
             written_at: 0,
@@ -141,6 +194,40 @@ async fn the_checks_share_a_store_and_delete_only_their_own_journals() {
 struct Flawed {
     store: LeasedStore,
     flaw: Flaw,
+    /// The journals that the list of due times still has, although a swap has replaced them.
+    stale: Mutex<BTreeMap<StorageKey, JournalEntry>>,
+}
+
+impl Flawed {
+    fn due_position(
+        &self,
+        workflow: &str,
+        key: StorageKey,
+        journal: &JournalEntry,
+    ) -> Option<ListPosition> {
+        let schedule = journal.schedule.as_ref()?;
+        let has_name = match self.flaw {
+            Flaw::DueIgnoresName => true,
+            Flaw::DueMatchesPrefix => schedule.workflow.starts_with(workflow),
+            Flaw::DueIgnoresCase => schedule.workflow.eq_ignore_ascii_case(workflow),
+            _ => schedule.workflow == workflow,
+        };
+        let written = ListPosition {
+            time: journal.written_at,
+            key,
+        };
+        let position = match (self.flaw, journal.due_position(key)) {
+            (Flaw::DueHasParked, None) => written,
+            (_, due) => due?.1,
+        };
+        let is_due = position.time <= journal.read_at || self.flaw == Flaw::DueIgnoresClock;
+        let position = if self.flaw == Flaw::DueHasWriteTimes {
+            written
+        } else {
+            position
+        };
+        (has_name && is_due).then_some(position)
+    }
 }
 
 #[async_trait]
@@ -189,6 +276,7 @@ impl Journals for Flawed {
         let (EntryVersion::Claim { token }
         | EntryVersion::Journal { version: token }
         | EntryVersion::Record { token }) = expected;
+        self.stale.lock().remove(key);
         match (self.flaw, self.store.get(key).await?, &mut new) {
             (Flaw::SwapIgnoresKind, Some(stored), _) if stored.token() == token => {
                 expected = stored.version();
@@ -215,6 +303,21 @@ impl Journals for Flawed {
             (Flaw::ContentIsText, _, Some(Entry::Journal(new))) => {
                 new.content = String::from_utf8_lossy(&new.content).into_owned().into();
             }
+            (Flaw::ScheduleIsLost, _, Some(Entry::Journal(new))) => new.schedule = None,
+            (Flaw::DueTimeIsRounded, _, Some(Entry::Journal(new))) => {
+                if let Some(Schedule {
+                    due_in: Some(due_in),
+                    ..
+                }) = &mut new.schedule
+                {
+                    *due_in = Duration::from_secs(due_in.as_secs());
+                }
+            }
+            (Flaw::DueIgnoresRenewal, Some(Entry::Journal(old)), Some(Entry::Journal(_)))
+            | (Flaw::DueKeepsClosed, Some(Entry::Journal(old)), Some(Entry::Record { .. }))
+            | (Flaw::DueKeepsDeleted, Some(Entry::Journal(old)), None) => {
+                self.stale.lock().insert(*key, *old);
+            }
             (Flaw::OpeningTimeIsReset, _, Some(Entry::Journal(new))) => new.opened_at = None,
             _ => {}
         }
@@ -233,7 +336,7 @@ impl Journals for Flawed {
         match self.flaw {
             Flaw::ListIsReversed => page.reverse(),
             Flaw::ListSkipsEqualTimes => {
-                page.retain(|(_, journal)| journal.opened_at > Some(after.opened_at));
+                page.retain(|(_, journal)| journal.opened_at > Some(after.time));
             }
             Flaw::ListIgnoresLimit => return Ok(page),
             Flaw::ListOmitsJournalsInDoubt => {
@@ -245,10 +348,36 @@ impl Journals for Flawed {
         Ok(page)
     }
 
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<ListPosition>> {
+        let journals = self.store.list(ListPosition::START, usize::MAX).await?;
+        let mut journals = BTreeMap::from_iter(journals);
+        journals.extend(self.stale.lock().clone());
+        let mut page: Vec<_> = journals
+            .iter()
+            .filter_map(|(key, journal)| self.due_position(workflow, *key, journal))
+            .filter(|position| *position > after || self.flaw == Flaw::DueIgnoresCursor)
+            .collect();
+        page.sort_unstable();
+        match self.flaw {
+            Flaw::DueIsReversed => page.reverse(),
+            Flaw::DueSkipsEqualTimes => page.retain(|position| position.time > after.time),
+            Flaw::DueIgnoresLimit => return Ok(page),
+            _ => {}
+        }
+        page.truncate(limit);
+        Ok(page)
+    }
+
     async fn count(&self, set: JournalSet) -> Result<usize> {
         let set = match (self.flaw, set) {
             (Flaw::CountIgnoresCaller, JournalSet::OpenBy(_))
             | (Flaw::CountIgnoresState, JournalSet::InDoubt) => JournalSet::Open,
+            (Flaw::CountOmitsParked, JournalSet::Parked) => return Ok(0),
             _ => set,
         };
         self.store.count(set).await

@@ -35,6 +35,7 @@ async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError
                 fingerprint: fingerprint(),
                 state: JournalState::Empty,
                 caller: None,
+                schedule: None,
                 content: "".into(),
                 opened_at: None,
                 written_at: 0,

@@ -1,18 +1,27 @@
-//! The spans of steps.
+//! The spans of steps, and of the attempts of the worker.
 
-use axum::{Extension, Router, extract::State, routing::post};
+use std::time::Duration;
+
+use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyLayer, IdempotencyRuntime, SqliteStore, StepError, Steps, Tx, idempotent,
+    BoxError, Caller, IdempotencyRuntime, KeyLifetime, RuntimeBuilder, Settings, SqliteStore,
+    Steps, Tx, Workflow, idempotent, testing::LeasedStore,
 };
 use idempotent_tests::{
     http::{Runs, keyed, send},
     sqlite::SqliteFile,
 };
-use opentelemetry::trace::Status;
+use opentelemetry::trace::{SpanId, Status};
+use serde::{Deserialize, Serialize};
 use sqlx::Sqlite;
+use tokio::time::sleep;
 use tracing::info_span;
 
 use crate::trace::{REQUEST, Trace, assert_child, field, outcome};
+
+const STEP: &str = "idempotency.step";
+const WORKFLOW: &str = "idempotency.workflow";
+const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
 
 /// The third run fails.
 async fn work(runs: &Runs) -> Result<String, String> {
@@ -22,59 +31,155 @@ async fn work(runs: &Runs) -> Result<String, String> {
     })
 }
 
-async fn pay(State(runs): State<Runs>, mut steps: Steps) -> Result<String, StepError> {
-    steps.value("price", "secret", || work(&runs)).await?;
-    steps
-        .transaction("order", "secret", async |_: &mut Tx<Sqlite>| {
-            work(&runs).await
-        })
-        .await?;
-    steps.call("charge", "secret", |_| work(&runs)).await
+#[idempotent(workflow)]
+async fn start<W: Workflow + Default>() -> W {
+    W::default()
 }
 
-#[idempotent]
-async fn guarded_pay(runs: State<Runs>, steps: Steps) -> Result<String, StepError> {
-    pay(runs, steps).await
+fn builder() -> RuntimeBuilder {
+    IdempotencyRuntime::builder(Caller::shared()).settings(Settings::default().worker(false))
+}
+
+fn app<W: Workflow<State = Runs> + Default>(
+    builder: RuntimeBuilder,
+) -> (Router, IdempotencyRuntime) {
+    let runtime = builder.workflow::<W>(Runs::default()).build().unwrap();
+    let app = Router::new().route("/", post(start::<W>));
+    (app.layer(Extension(runtime.clone())), runtime)
+}
+
+async fn trace_request(app: &Router) -> Trace {
+    Trace::of(send(app, keyed("/", "key", ""))).await
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Pay;
+
+impl Workflow for Pay {
+    const NAME: &str = "pay";
+    type State = Runs;
+    type Response = String;
+
+    async fn run(self, runs: &Runs, steps: &mut Steps) -> Result<String, BoxError> {
+        steps.value("price", || work(runs)).await?;
+        steps
+            .transaction("order", async |_: &mut Tx<Sqlite>| work(runs).await)
+            .await?;
+        Ok(steps.call("charge", "secret", KEYS, |_| work(runs)).await?)
+    }
 }
 
 #[tokio::test]
 async fn each_step_runs_in_a_child_span_with_its_outcome() {
-    for handler in [
-        post(guarded_pay),
-        post(pay).route_layer(IdempotencyLayer::default()),
-    ] {
-        let file = SqliteFile::new();
-        SqliteStore::migrate(&file.pool()).await.unwrap();
-        let store = SqliteStore::new(file.pool(), "shop").await.unwrap();
-        let builder = IdempotencyRuntime::builder(Caller::shared());
-        let app = Router::new()
-            .route("/", handler)
-            .layer(Extension(builder.store(store).build().unwrap()))
-            .with_state(Runs::default());
+    let file = SqliteFile::new();
+    SqliteStore::migrate(&file.pool()).await.unwrap();
+    let store = SqliteStore::new(file.pool(), "shop").await.unwrap();
+    let (app, _) = app::<Pay>(builder().store(store));
 
-        let first = Trace::of(send(&app, keyed("/", "key", ""))).await;
-        let [request] = first.spans(REQUEST).await;
-        let steps = first.spans::<3>("idempotency.step").await;
-        assert_eq!(
-            steps.each_ref().map(|step| field(step, "idempotency.step")),
-            ["price", "order", "charge"]
-        );
-        assert_eq!(
-            steps.each_ref().map(outcome),
-            ["executed", "executed", "failed Failed"]
-        );
-        assert!(matches!(steps[2].status, Status::Error { .. }));
-        for (step, work) in steps.iter().zip(first.spans::<3>("work").await) {
-            assert_child(step, &request);
-            assert_child(&work, step);
-            assert!(!format!("{:?}", step.attributes).contains("secret"));
-        }
-
-        let retry = Trace::of(send(&app, keyed("/", "key", ""))).await;
-        let steps = retry.spans::<3>("idempotency.step").await;
-        assert_eq!(
-            steps.each_ref().map(outcome),
-            ["replayed", "replayed", "executed"]
-        );
+    let first = trace_request(&app).await;
+    let [request] = first.spans(REQUEST).await;
+    let steps = first.spans::<3>(STEP).await;
+    assert_eq!(
+        steps.each_ref().map(|step| field(step, STEP)),
+        ["price", "order", "charge"]
+    );
+    assert_eq!(
+        steps.each_ref().map(outcome),
+        ["executed", "executed", "failed Failed"]
+    );
+    assert!(matches!(steps[2].status, Status::Error { .. }));
+    for (step, work) in steps.iter().zip(first.spans::<3>("work").await) {
+        assert_child(step, &request);
+        assert_child(&work, step);
+        assert!(!format!("{:?}", step.attributes).contains("secret"));
     }
+
+    let steps = trace_request(&app).await.spans::<3>(STEP).await;
+    assert_eq!(
+        steps.each_ref().map(outcome),
+        ["replayed", "replayed", "executed"]
+    );
+}
+
+/// Its second call is too late, and its last call fails once.
+#[derive(Default, Serialize, Deserialize)]
+struct Late;
+
+impl Workflow for Late {
+    const NAME: &str = "late";
+    type State = Runs;
+    type Response = String;
+
+    async fn run(self, runs: &Runs, steps: &mut Steps) -> Result<String, BoxError> {
+        steps.call("charge", &(), KEYS, |_| work(runs)).await?;
+        sleep(Duration::from_secs(2)).await;
+        let ship = steps.call("ship", &(), KEYS, |_| work(runs));
+        ship.skip_after(Duration::from_secs(1)).await?;
+        steps.call("refund", &(), KEYS, |_| work(runs)).await?;
+        Ok(steps.call("notify", &(), KEYS, |_| work(runs)).await?)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_skipped_step_has_a_span_without_an_error() {
+    let (app, _) = app::<Late>(builder().store(LeasedStore::new()));
+    let steps = trace_request(&app).await.spans::<4>(STEP).await;
+    assert_eq!(
+        steps.each_ref().map(outcome),
+        ["executed", "skipped", "executed", "failed Failed"]
+    );
+    assert_eq!(steps[1].status, Status::Unset);
+
+    let steps = trace_request(&app).await.spans::<4>(STEP).await;
+    assert_eq!(
+        steps.each_ref().map(outcome),
+        ["replayed", "replayed", "replayed", "executed"]
+    );
+}
+
+/// Its call fails in the request, and in the first attempt of the worker.
+#[derive(Default, Serialize, Deserialize)]
+struct Abandoned;
+
+impl Workflow for Abandoned {
+    const NAME: &str = "abandoned";
+    type State = Runs;
+    type Response = ();
+
+    async fn run(self, runs: &Runs, steps: &mut Steps) -> Result<(), BoxError> {
+        let charge = async |_| (runs.add() > 2).then_some(()).ok_or("secret error");
+        Ok(steps.call("charge", "secret", KEYS, charge).await?)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_attempt_of_the_worker_is_a_trace_with_the_id_of_the_request() {
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(LeasedStore::new());
+    let (app, runtime) = app::<Abandoned>(builder);
+    let first = trace_request(&app).await;
+    let [request] = first.spans(REQUEST).await;
+    let id = runtime
+        .id_of(None, "POST /", "key")
+        .await
+        .unwrap()
+        .unwrap()
+        .to_string();
+    assert_eq!(field(&request, "idempotency.id"), id);
+
+    for (expected, step_outcome) in [("failed", "failed Failed"), ("finished", "executed")] {
+        let trace = Trace::with(WORKFLOW, "idempotency.outcome", expected).await;
+        let [attempt] = trace.spans(WORKFLOW).await;
+        assert_eq!(attempt.parent_span_id, SpanId::INVALID);
+        assert_eq!(field(&attempt, WORKFLOW), "abandoned");
+        assert_eq!(field(&attempt, "idempotency.id"), id);
+        assert_eq!(
+            matches!(attempt.status, Status::Error { .. }),
+            expected == "failed"
+        );
+        assert!(!format!("{:?}", attempt.attributes).contains("secret"));
+        let [step] = trace.spans(STEP).await;
+        assert_child(&step, &attempt);
+        assert_eq!(outcome(&step), step_outcome);
+    }
+    let [] = first.spans(WORKFLOW).await;
 }

@@ -72,6 +72,18 @@ impl Trace {
         Self(id)
     }
 
+    /// Waits for a span with this name and field in any trace, and returns that trace.
+    pub(crate) async fn with(name: &str, attribute: &str, value: &str) -> Self {
+        let find = || {
+            let ended = ENDED.lock();
+            let mut spans = ended.iter();
+            let span = spans.find(|span| span.name == name && field(span, attribute) == value)?;
+            Some(Self(span.span_context.trace_id()))
+        };
+        until(|| find().is_some()).await;
+        find().unwrap()
+    }
+
     /// Waits until exactly `N` spans with this name have ended. Returns them in the order of their
     /// start.
     pub(crate) async fn spans<const N: usize>(&self, name: &str) -> [SpanData; N] {

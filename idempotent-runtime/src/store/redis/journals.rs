@@ -1,9 +1,11 @@
 //! Journals in Redis, and the index that lists the open ones.
 //!
 //! ```text
-//! IDP1J <version> <opened> <written> <state> <caller> <scheme> <digest>
+//! IDP1J <version> <opened> <written> <state> <caller> <scheme> <digest> <schedule>
 //! <the content>
 //! ```
+//!
+//! The schedule is `none`, `<workflow>:parked`, or `<workflow>:<milliseconds until it is due>`.
 //!
 //! The keys of a namespace are spread over 64 hash tags. Each tag has a sorted set, so that one
 //! script can change an entry and its index, in a cluster too. All scores are zero, so the members
@@ -13,6 +15,8 @@
 //! open <opened> <id> <caller>
 //! caller <caller> <id>
 //! in_doubt <id>                  only while a step is in doubt
+//! due <workflow> <time> <id>     only a workflow with a due time
+//! parked <id>                    only a workflow without one
 //! ```
 
 use std::{any::Any, collections::BTreeMap, time::Duration};
@@ -22,16 +26,29 @@ use bytes::Bytes;
 use const_hex::{decode_to_array, encode};
 use futures_util::future::try_join_all;
 use once_cell::sync::Lazy;
-use redis::cmd;
+use redis::{RedisResult, cmd};
 
 use super::{RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, write};
 use crate::store::{
     self, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, JournalState, Journals,
-    ListPosition, StorageKey, Store, StoreError, StoreErrorKind, Swap, Token, UnixMillis, format,
+    ListPosition, Schedule, StorageKey, Store, StoreError, StoreErrorKind, Swap, Token, UnixMillis,
+    format,
 };
 
-static SWAP: Lazy<Script> =
-    Lazy::new(|| Script::new(concat!(include_str!("find.lua"), include_str!("swap.lua"))));
+static SWAP: Lazy<Script> = Lazy::new(|| {
+    Script::new(concat!(
+        include_str!("find.lua"),
+        include_str!("index_members.lua"),
+        include_str!("swap.lua")
+    ))
+});
+static LIST_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("list_due.lua")));
+static CHECK_MEMBER: Lazy<Script> = Lazy::new(|| {
+    Script::new(concat!(
+        include_str!("index_members.lua"),
+        include_str!("check_member.lua")
+    ))
+});
 static UNLIST: Lazy<Script> = Lazy::new(|| Script::new(include_str!("unlist.lua")));
 
 pub(super) const JOURNAL: &str = "IDP1J";
@@ -40,6 +57,13 @@ const HASH_TAGS: u8 = 64;
 
 pub(super) fn hash_tag(key: &StorageKey) -> u8 {
     key.as_bytes()[0] % HASH_TAGS
+}
+
+/// The members of the indexes that make up a list.
+#[derive(Clone, Copy)]
+enum List<'a> {
+    Open,
+    Due { workflow: &'a str },
 }
 
 impl RedisStore {
@@ -85,15 +109,42 @@ impl RedisStore {
         })
     }
 
+    /// Returns the first `limit` members for which `read` returns a value.
+    async fn page<T, F>(
+        &self,
+        list: List<'_>,
+        mut after: ListPosition,
+        limit: usize,
+        read: impl Fn(ListPosition, String) -> F,
+    ) -> store::Result<Vec<T>>
+    where
+        F: Future<Output = store::Result<Option<T>>>,
+    {
+        let mut page = Vec::new();
+        while page.len() < limit {
+            let members = self.next_members(list, after, limit - page.len()).await?;
+            let Some((end, _)) = members.last_key_value() else {
+                break;
+            };
+            after = *end;
+            let reads = members
+                .into_iter()
+                .map(|(position, member)| read(position, member));
+            page.extend(try_join_all(reads).await?.into_iter().flatten());
+        }
+        Ok(page)
+    }
+
     /// Merges the indexes. Returns up to `limit` members, and none only at the end of the list.
     async fn next_members(
         &self,
+        list: List<'_>,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<BTreeMap<ListPosition, String>> {
         // Keys are digests, so an index rarely has much more than its share of a page.
         let share = limit / usize::from(HASH_TAGS) * 2 + 6;
-        let batches = (0..HASH_TAGS).map(|tag| self.read_index(tag, after, share));
+        let batches = (0..HASH_TAGS).map(|tag| self.read_index(list, tag, after, share));
         let batches = try_join_all(batches).await?;
         // The merged list may have gaps after the end of a full batch.
         let full = batches.iter().filter(|batch| batch.len() == share);
@@ -107,27 +158,61 @@ impl RedisStore {
 
     async fn read_index(
         &self,
+        list: List<'_>,
         tag: u8,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<BTreeMap<ListPosition, String>> {
         let index = self.index(tag);
+        let prefix = match list {
+            List::Open => "open".to_owned(),
+            List::Due { workflow } => format!("due {workflow}"),
+        };
         // `!` is the character after the space.
-        let start = format!("(open {:015} {}!", after.opened_at, after.key);
-        let mut range = cmd("ZRANGE");
-        range.arg(&index).arg(start).arg("(open!");
-        range.arg("BYLEX").arg("LIMIT").arg(0).arg(limit);
-        let members = self.connection.send::<Vec<String>>(&range).await;
+        let start = format!("({prefix} {:015} {}!", after.time, after.key);
+        let members: RedisResult<Vec<String>> = match list {
+            List::Open => {
+                let mut range = cmd("ZRANGE");
+                range.arg(&index).arg(start).arg("(open!");
+                range.arg("BYLEX").arg("LIMIT").arg(0).arg(limit);
+                self.connection.send(&range).await
+            }
+            List::Due { .. } => {
+                let limit = limit.to_string();
+                let values = [start.as_bytes(), prefix.as_bytes(), limit.as_bytes()];
+                self.connection
+                    .run(&LIST_DUE, &[&index], &values, None)
+                    .await
+            }
+        };
         let members = members.map_err(|error| explain(&index, error))?;
         let parsed = members.into_iter().map(|member| {
-            let mut fields = member.split(' ').skip(1);
-            let opened_at = fields.next()?.parse().ok()?;
+            let mut fields = member.strip_prefix(&prefix)?.split(' ').skip(1);
+            let time = fields.next()?.parse().ok()?;
             let key = fields.next()?.parse().ok()?;
-            Some((ListPosition { opened_at, key }, member))
+            Some((ListPosition { time, key }, member))
         });
         parsed
             .collect::<Option<_>>()
             .ok_or_else(|| StoreError::unreadable(format!("the index {index} is damaged")))
+    }
+
+    /// Returns `None` if the entry no longer has this member of the index.
+    async fn check_member(
+        &self,
+        position: ListPosition,
+        member: String,
+    ) -> store::Result<Option<ListPosition>> {
+        let keys = [
+            &*self.key(&position.key),
+            &*self.index(hash_tag(&position.key)),
+        ];
+        let is_current: bool = self
+            .connection
+            .run(&CHECK_MEMBER, &keys, &[member.as_bytes()], None)
+            .await
+            .map_err(|error| explain(keys[0], error))?;
+        Ok(is_current.then_some(position))
     }
 
     async fn read_listed(
@@ -175,28 +260,28 @@ impl Journals for RedisStore {
 
     async fn list(
         &self,
-        mut after: ListPosition,
+        after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        let mut journals = Vec::new();
-        while journals.len() < limit {
-            let members = self.next_members(after, limit - journals.len()).await?;
-            let Some((last, _)) = members.last_key_value() else {
-                break;
-            };
-            after = *last;
-            let listed = members
-                .into_iter()
-                .map(|(position, member)| self.read_listed(position, member));
-            journals.extend(try_join_all(listed).await?.into_iter().flatten());
-        }
-        Ok(journals)
+        let read = |position, member| self.read_listed(position, member);
+        self.page(List::Open, after, limit, read).await
+    }
+
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        let check = |position, member| self.check_member(position, member);
+        self.page(List::Due { workflow }, after, limit, check).await
     }
 
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
         let prefix = &match set {
             JournalSet::Open => "open".to_owned(),
             JournalSet::InDoubt => "in_doubt".to_owned(),
+            JournalSet::Parked => "parked".to_owned(),
             JournalSet::OpenBy(caller) => format!("caller {}", encode(caller)),
         };
         let counts = (0..HASH_TAGS).map(|tag| async move {
@@ -231,7 +316,19 @@ pub(super) fn write_journal(journal: &JournalEntry) -> Bytes {
     let caller = journal.caller.map_or_else(|| "none".to_owned(), encode);
     let scheme = journal.fingerprint.scheme();
     let digest = encode(journal.fingerprint.digest());
-    let line = format!("{JOURNAL} {version} {opened} now {state} {caller} {scheme} {digest}\n");
+    let schedule = match &journal.schedule {
+        None => "none".to_owned(),
+        Some(Schedule {
+            workflow,
+            due_in: None,
+        }) => format!("{workflow}:parked"),
+        Some(Schedule {
+            workflow,
+            due_in: Some(due_in),
+        }) => format!("{workflow}:{}", due_in.as_millis()),
+    };
+    let line =
+        format!("{JOURNAL} {version} {opened} now {state} {caller} {scheme} {digest} {schedule}\n");
     [line.as_bytes(), &journal.content].concat().into()
 }
 
@@ -247,6 +344,7 @@ pub(super) fn read_journal(value: &Bytes, now: UnixMillis) -> Option<JournalEntr
         caller,
         scheme,
         digest,
+        schedule,
     ] = *fields
     else {
         return None;
@@ -258,6 +356,16 @@ pub(super) fn read_journal(value: &Bytes, now: UnixMillis) -> Option<JournalEntr
         caller: match caller {
             "none" => None,
             caller => Some(decode_to_array(caller).ok()?),
+        },
+        schedule: match schedule.rsplit_once(':') {
+            None => None,
+            Some((workflow, due_in)) => Some(Schedule {
+                workflow: workflow.to_owned(),
+                due_in: match due_in {
+                    "parked" => None,
+                    millis => Some(Duration::from_millis(millis.parse().ok()?)),
+                },
+            }),
         },
         content: value.slice(end + 1..),
         opened_at: Some(opened.parse().ok()?),

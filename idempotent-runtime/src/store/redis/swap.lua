@@ -1,19 +1,10 @@
 -- Replaces or deletes the entry under a key, and updates the index of open journals. Follows
--- `find.lua`. `journals.rs` describes the formats.
+-- `find.lua` and `index_members.lua`. `journals.rs` describes the formats.
 -- KEYS: the key, and its index.
 -- ARGV: the expected kind and token (empty: no entry), the new value (empty: delete), and its
 -- lifetime in milliseconds. Returns the time of the write, or nil and what is stored.
 local expected, new, lifetime = ARGV[1], ARGV[2], ARGV[3]
 if stored == '' or string.sub(stored or '', 1, 38) ~= expected then return {false, found} end
-
-local function index_members(value)
-  local opened, state, caller = string.match(value, '^IDP1J %x+ (%d+) %d+ (%S+) (%S+)')
-  if not opened or state == 'empty' then return {} end
-  local id = string.sub(KEYS[1], -64)
-  local members = {'open ' .. opened .. ' ' .. id .. ' ' .. caller, 'caller ' .. caller .. ' ' .. id}
-  if state == 'in_doubt' then members[3] = 'in_doubt ' .. id end
-  return members
-end
 
 local time = now()
 local head, opened, rest = string.match(new, '^(IDP1J %x+) (%S+) %S+ ()')

@@ -60,6 +60,7 @@ pub(crate) trait Dialect: Database {
     /// Deletes an entry that has the expected version.
     const DELETE: &'static str;
     const LIST_JOURNALS: &'static str;
+    const LIST_DUE: &'static str;
     /// Fails if the application has ended a transaction that was begun with [`begin`](Self::begin).
     const CHECK_OPEN: &'static str;
     const COMPLETE: &'static str;
@@ -134,6 +135,7 @@ impl Dialect for sqlx::Postgres {
     const SWAP: &'static str = include_str!("postgres/swap.sql");
     const DELETE: &'static str = include_str!("postgres/delete.sql");
     const LIST_JOURNALS: &'static str = include_str!("postgres/list.sql");
+    const LIST_DUE: &'static str = include_str!("postgres/list_due.sql");
     const CHECK_OPEN: &'static str = include_str!("postgres/check_open.sql");
     const COMPLETE: &'static str = include_str!("postgres/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
@@ -186,6 +188,7 @@ impl Dialect for sqlx::Sqlite {
     const SWAP: &'static str = include_str!("sqlite/swap.sql");
     const DELETE: &'static str = include_str!("sqlite/delete.sql");
     const LIST_JOURNALS: &'static str = include_str!("sqlite/list.sql");
+    const LIST_DUE: &'static str = include_str!("sqlite/list_due.sql");
     const CHECK_OPEN: &'static str = "RELEASE idempotent; SAVEPOINT idempotent";
     const COMPLETE: &'static str = include_str!("sqlite/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("sqlite/restart_lease.sql");
@@ -240,7 +243,7 @@ pub(crate) enum Value<'a> {
 /// A row that a statement about entries returns.
 pub(crate) enum EntryRow {
     /// The entry that was stored before the statement.
-    Found(FoundRow),
+    Found(Box<FoundRow>),
     /// The statement has written.
     Written {
         /// The token of another request whose claim was replaced.
@@ -260,6 +263,8 @@ pub(crate) struct FoundRow {
     pub(super) caller: Option<Vec<u8>>,
     pub(super) opened_at: Option<i64>,
     pub(super) written_at: Option<i64>,
+    pub(super) workflow: Option<String>,
+    pub(super) due_in: Option<i64>,
     pub(super) read_at: i64,
 }
 
@@ -292,6 +297,13 @@ pub(crate) trait Statements: Dialect {
         statement: &SqlStr,
         values: &[Value<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<OutboxRow>>> + Send;
+
+    /// Returns the columns `due_at` and `key` of each row.
+    fn due_times(
+        connection: &mut Self::Connection,
+        statement: &SqlStr,
+        values: &[Value<'_>],
+    ) -> impl Future<Output = sqlx::Result<Vec<(i64, Vec<u8>)>>> + Send;
 
     /// Returns the text column `json` of each row.
     fn json_rows(
@@ -360,7 +372,7 @@ where
                     replaced: row.try_get("token")?,
                 });
             }
-            Ok(EntryRow::Found(FoundRow {
+            Ok(EntryRow::Found(Box::new(FoundRow {
                 token: row.try_get("token")?,
                 key: row.try_get("key")?,
                 fingerprint: row.try_get("fingerprint")?,
@@ -371,8 +383,10 @@ where
                 caller: row.try_get("caller")?,
                 opened_at: row.try_get("opened_at")?,
                 written_at: row.try_get("written_at")?,
+                workflow: row.try_get("workflow")?,
+                due_in: row.try_get("due_in")?,
                 read_at: row.try_get("read_at")?,
-            }))
+            })))
         };
         rows.iter().map(read).collect()
     }
@@ -395,6 +409,16 @@ where
                 unhandled_ms: row.try_get("unhandled_ms")?,
             })
         };
+        rows.iter().map(read).collect()
+    }
+
+    async fn due_times(
+        connection: &mut DB::Connection,
+        statement: &SqlStr,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<Vec<(i64, Vec<u8>)>> {
+        let rows = Self::query(statement, values).fetch_all(connection).await?;
+        let read = |row: &DB::Row| Ok((row.try_get("due_at")?, row.try_get("key")?));
         rows.iter().map(read).collect()
     }
 

@@ -16,7 +16,7 @@ use crate::{
     storage_key::StorageKey,
     store::{
         Claim, Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put,
-        StoreError, Swap, format, journal::report_unlisted,
+        Schedule, StoreError, Swap, format, journal::report_unlisted,
     },
 };
 
@@ -59,8 +59,9 @@ impl<'a> NewRow<'a> {
         namespace: &'a str,
         key: &'a StorageKey,
         lifetime: Duration,
-    ) -> [Value<'a>; 12] {
+    ) -> [Value<'a>; 14] {
         let caller = self.journal.and_then(|journal| journal.caller.as_ref());
+        let schedule = self.journal.and_then(|journal| journal.schedule.as_ref());
         [
             Value::Text(namespace),
             Value::Bytes(key.as_bytes()),
@@ -74,6 +75,12 @@ impl<'a> NewRow<'a> {
             Value::OptionalText(self.journal.map(|journal| journal.state.name())),
             Value::OptionalBytes(caller.map(|caller| &caller[..])),
             Value::OptionalNumber(self.journal.and_then(|journal| journal.opened_at)),
+            Value::OptionalText(schedule.map(|schedule| &*schedule.workflow)),
+            Value::OptionalNumber(
+                schedule
+                    .and_then(|schedule| schedule.due_in)
+                    .map(clock::to_millis),
+            ),
         ]
     }
 }
@@ -114,7 +121,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             .await?
             .pop();
         match row {
-            Some(EntryRow::Found(row)) => self.read(key, row).map(Some),
+            Some(EntryRow::Found(row)) => self.read(key, *row).map(Some),
             _ => Ok(None),
         }
     }
@@ -203,8 +210,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(DB::execute(connection, &statement, &values).await? > 0)
     }
 
-    /// Does what [`Journals::swap`](crate::store::Journals::swap) describes. Returns `None` if another
-    /// transaction is writing the entry.
+    /// Does what [`Journals::swap`](crate::store::Journals::swap) describes. Returns `None` if
+    /// another transaction is writing the entry.
     pub(crate) async fn compare_and_set(
         &self,
         connection: &mut DB::Connection,
@@ -255,13 +262,13 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         while let missing @ 1.. = limit - journals.len() {
             let [namespace, key] = self.primary_key(&after.key);
             let count = Value::Number(missing.try_into().unwrap_or(i64::MAX));
-            let values = [namespace, Value::Number(after.opened_at), key, count];
+            let values = [namespace, Value::Number(after.time), key, count];
             let rows = DB::entries(connection, &statement, &values).await?;
             let is_last_page = rows.len() < missing;
             for row in rows {
                 let EntryRow::Found(row) = row else { continue };
                 after = read_position(&row).ok_or_else(|| format::unreadable(&self.table, &[]))?;
-                match self.read(&after.key, row) {
+                match self.read(&after.key, *row) {
                     Ok(Entry::Journal(journal)) => journals.push((after.key, *journal)),
                     Ok(_) => {}
                     Err(error) => report_unlisted(&after.key, &error),
@@ -274,6 +281,32 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(journals)
     }
 
+    pub(super) async fn list_due_positions(
+        &self,
+        connection: &mut DB::Connection,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> Result<Vec<ListPosition>, StoreError> {
+        let [namespace, key] = self.primary_key(&after.key);
+        let limit = Value::Number(limit.try_into().unwrap_or(i64::MAX));
+        let values = [
+            namespace,
+            Value::Text(workflow),
+            Value::Number(after.time),
+            key,
+            limit,
+        ];
+        let rows = DB::due_times(connection, &self.table.statement(DB::LIST_DUE), &values).await?;
+        let positions = rows.into_iter().map(|(time, key)| {
+            let key = StorageKey::from_bytes(key.try_into().ok()?);
+            Some(ListPosition { time, key })
+        });
+        positions
+            .collect::<Option<_>>()
+            .ok_or_else(|| format::unreadable(&self.table, &[]))
+    }
+
     pub(super) async fn count_journals(
         &self,
         connection: &mut DB::Connection,
@@ -283,6 +316,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let statement = match &set {
             JournalSet::Open => include_str!("common/count_open.sql"),
             JournalSet::InDoubt => include_str!("common/count_in_doubt.sql"),
+            JournalSet::Parked => include_str!("common/count_parked.sql"),
             JournalSet::OpenBy(caller) => {
                 values.push(Value::Bytes(caller));
                 include_str!("common/count_by_caller.sql")
@@ -323,7 +357,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                     reply.has_written = true;
                     reply.replaced = replaced.and_then(read_token);
                 }
-                EntryRow::Found(row) => reply.found = Some(self.read(key, row)?),
+                EntryRow::Found(row) => reply.found = Some(self.read(key, *row)?),
             }
         }
         Ok(Some(reply))
@@ -359,7 +393,7 @@ fn read_token(bytes: Vec<u8>) -> Option<Token> {
 
 fn read_position(row: &FoundRow) -> Option<ListPosition> {
     Some(ListPosition {
-        opened_at: row.opened_at?,
+        time: row.opened_at?,
         key: StorageKey::from_bytes(row.key.as_slice().try_into().ok()?),
     })
 }
@@ -381,6 +415,10 @@ fn read_claim_or_journal(row: FoundRow) -> Option<Entry> {
         fingerprint,
         state: JournalState::from_name(&row.journal_state?)?,
         caller: row.caller.map(TryInto::try_into).transpose().ok()?,
+        schedule: row.workflow.map(|workflow| Schedule {
+            workflow,
+            due_in: row.due_in.map(clock::from_millis),
+        }),
         content: content.into(),
         opened_at: Some(row.opened_at?),
         written_at: row.written_at?,

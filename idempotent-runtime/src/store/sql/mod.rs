@@ -64,6 +64,8 @@ const COLUMNS: &[&str] = &[
     "caller",
     "opened_at",
     "written_at",
+    "workflow",
+    "due_at",
 ];
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -99,9 +101,9 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 /// All services share one table. Its name is `idempotency_records`, unless you choose another
 /// [`Table`]. It has a row for each key. The column `record` has three parts: a line with the token
 /// and the fingerprint, a line of JSON with status and headers, and the unchanged body. The column
-/// `journal` has the steps of an unfinished request, as JSON. If this version cannot read an entry,
-/// it never overwrites the entry, and requests with this key get a 503. The database user needs the
-/// `SELECT`, `INSERT`, `UPDATE` and `DELETE` privileges.
+/// `journal` has the input and the steps of an unfinished workflow, as JSON. If this version cannot
+/// read an entry, it never overwrites the entry, and requests with this key get a 503. The database
+/// user needs the `SELECT`, `INSERT`, `UPDATE` and `DELETE` privileges.
 ///
 /// Create the table with [`migrate`](Self::migrate). Each replica can call it at every
 /// start. Or paste [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired
@@ -457,6 +459,17 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
         let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
         self.list_open(&mut connection.0, after, limit).await
+    }
+
+    async fn list_due(
+        &self,
+        workflow: &str,
+        after: ListPosition,
+        limit: usize,
+    ) -> store::Result<Vec<ListPosition>> {
+        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+        self.list_due_positions(&mut connection.0, workflow, after, limit)
+            .await
     }
 
     async fn count(&self, set: JournalSet) -> store::Result<usize> {

@@ -80,12 +80,17 @@ async fn check_in_order(
 type Change<T> = fn(&mut T);
 
 /// Unusual records, which a store may change by mistake.
-const RECORDS: [(&str, Change<Record>); 4] = [
+const RECORDS: [(&str, Change<Record>); 5] = [
     ("a time", |record| record.completed_at_secs = 1 << 40),
     ("an unknown outcome", |record| {
         record.outcome = RecordedOutcome::Unknown;
     }),
-    ("`closes_journal`", |record| record.closes_journal = true),
+    ("a closed journal", |record| {
+        record.journal = Some("{\"steps\": [\"naïve \\n\"]}\n".to_owned());
+    }),
+    ("a closed journal of 256 KiB", |record| {
+        record.journal = Some("x".repeat(1 << 18));
+    }),
     ("an unknown fingerprint scheme", |record| {
         record.fingerprint = Fingerprint::from_parts(255, [7; 32]);
     }),

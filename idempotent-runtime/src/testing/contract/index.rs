@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::sleep;
 
 use super::requests::{
-    LONG, TestRequest, TestRequests, compare, is_unchanged, new_key, with_timeout,
+    LONG, TestRequest, TestRequests, compare, is_unchanged, new_key, schedule, with_timeout,
 };
 use crate::store::{
     Entry, JournalEntry, JournalSet, JournalState, ListPosition, StorageKey, UnixMillis,
@@ -101,7 +101,7 @@ async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, 
             after = position;
             listed.push((key, journal));
         }
-        if length < page_size || after.opened_at >= FIRST_OPENED + OPENING_TIMES {
+        if length < page_size || after.time >= FIRST_OPENED + OPENING_TIMES {
             return Ok(listed);
         }
     }
@@ -115,10 +115,18 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         journal.opened_at = Some(FIRST_OPENED + later);
         Some(Entry::Journal(Box::new(journal)))
     };
+    let with_workflow = |state, due_in| {
+        Some(Entry::Journal(Box::new(JournalEntry {
+            opened_at: Some(FIRST_OPENED),
+            schedule: Some(schedule("contract", due_in)),
+            ..first.journal_entry(state)
+        })))
+    };
     let mut counts = Vec::new();
     for (name, set) in [
         ("open journals", JournalSet::Open),
         ("journals in doubt", JournalSet::InDoubt),
+        ("parked journals", JournalSet::Parked),
         (
             "journals of the first caller",
             JournalSet::OpenBy(first.caller()),
@@ -138,8 +146,11 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         journal(other, JournalState::InDoubt, 1),
         journal(first, JournalState::Empty, 1),
         journal(first, JournalState::Open, 2),
+        with_workflow(JournalState::InDoubt, None),
+        with_workflow(JournalState::Open, Some(LONG)),
+        with_workflow(JournalState::Open, None),
         Some(first.record()),
-        journal(first, JournalState::InDoubt, 0),
+        with_workflow(JournalState::InDoubt, None),
         None,
     ] {
         let situation = format!(

@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
-use super::requests::{LONG, SETTLE_DELAY, TestRequests, is_unchanged, new_key, with_timeout};
+use super::requests::{
+    LONG, SETTLE_DELAY, TestRequests, is_unchanged, new_key, schedule, with_timeout,
+};
 use crate::{
     clock,
     store::{Entry, Fingerprint, JournalEntry, JournalState, Put, StorageKey, Swap},
@@ -17,7 +19,7 @@ const MAX_DRIFT: Duration = Duration::from_secs(1);
 type Change = fn(&mut JournalEntry);
 
 /// Unusual journals, which a store may change by mistake.
-const JOURNALS: [(&str, Change); 8] = [
+const JOURNALS: [(&str, Change); 12] = [
     ("no effect", |journal| journal.state = JournalState::Empty),
     ("a step in doubt", |journal| {
         journal.state = JournalState::InDoubt;
@@ -25,6 +27,18 @@ const JOURNALS: [(&str, Change); 8] = [
     ("no caller", |journal| journal.caller = None),
     ("an opening time", |journal| {
         journal.opened_at = Some(1 << 40);
+    }),
+    ("a due time", |journal| {
+        journal.schedule = Some(schedule("contract", Some(LONG + Duration::from_millis(1))));
+    }),
+    ("a due time in a year", |journal| {
+        journal.schedule = Some(schedule("contract", Some(Duration::from_hours(365 * 24))));
+    }),
+    ("a schedule without a due time", |journal| {
+        journal.schedule = Some(schedule("contract", None));
+    }),
+    ("a workflow name of 64 characters", |journal| {
+        journal.schedule = Some(schedule(&"Az.09_-x".repeat(8), Some(Duration::ZERO)));
     }),
     ("empty content", |journal| journal.content = Bytes::new()),
     ("content with all bytes", |journal| {
@@ -122,7 +136,10 @@ async fn check_times(requests: &TestRequests, key: &StorageKey) -> Result<(), St
     )
 }
 
-async fn read(requests: &TestRequests, key: &StorageKey) -> Result<JournalEntry, String> {
+pub(super) async fn read(
+    requests: &TestRequests,
+    key: &StorageKey,
+) -> Result<JournalEntry, String> {
     match with_timeout(requests.store.get(key)).await? {
         Some(Entry::Journal(journal)) => Ok(*journal),
         other => Err(format!(

@@ -4,8 +4,9 @@ mod commands;
 mod lifetimes;
 mod concurrency;
 mod swaps;
-mod journals;
 mod index;
+mod schedule;
+mod journals;
 mod requests;
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -52,6 +53,7 @@ pub async fn contract<S: Store>(make_store: impl AsyncFn() -> S) {
     swaps::check(&requests().await, &mut violations).await;
     journals::check(&requests().await, &mut violations).await;
     index::check(&requests().await, &mut violations).await;
+    schedule::check(&requests().await, &mut violations).await;
     let violations: Vec<_> = violations.into_iter().collect();
     assert!(
         violations.is_empty(),

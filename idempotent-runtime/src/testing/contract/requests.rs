@@ -12,8 +12,8 @@ use crate::{
     record::{Record, Token},
     storage_key::StorageKey,
     store::{
-        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, Journals, Put, Store,
-        StoreError, StoreErrorKind, Swap, journals_of,
+        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals,
+        Put, Schedule, Store, StoreError, StoreErrorKind, Swap, journals_of,
     },
 };
 
@@ -83,6 +83,7 @@ impl TestRequest {
             fingerprint: self.fingerprint,
             state,
             caller: Some(self.caller()),
+            schedule: None,
             content: format!("{:?}", self.token).into(),
             opened_at: None,
             written_at: 0,
@@ -92,6 +93,13 @@ impl TestRequest {
 
     pub(super) fn caller(&self) -> CallerId {
         *self.token.as_bytes()
+    }
+}
+
+pub(super) fn schedule(workflow: &str, due_in: Option<Duration>) -> Schedule {
+    Schedule {
+        workflow: workflow.to_owned(),
+        due_in,
     }
 }
 
@@ -205,6 +213,8 @@ impl TestRequests {
             Entry::Claim(claim) if claim.fingerprint != request.fingerprint => "claim with changes",
             Entry::Claim(claim) if claim.lease.is_zero() => "claim without a lease",
             Entry::Claim(_) => "claim",
+            Entry::Journal(journal) if JournalSet::Parked.contains(journal) => "parked journal",
+            Entry::Journal(journal) if journal.schedule.is_some() => "journal with a due time",
             Entry::Journal(journal) => match journal.state {
                 state if !is_unchanged(&request.journal_entry(state), journal) => {
                     "journal with changes"

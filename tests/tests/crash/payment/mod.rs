@@ -1,5 +1,5 @@
-//! Kills a service during a payment in steps. The payment has at most one charge, nothing is
-//! shipped unpaid, and a charge is finished or listed.
+//! Kills a service during a payment. The payment has at most one charge, and nothing is shipped
+//! unpaid. After the crash the payment is listed, and a retry or the worker finishes it.
 
 mod service;
 mod provider;
@@ -23,6 +23,7 @@ const STEPS: [&str; 3] = ["order", "charge", "ship"];
 pub(crate) enum Client {
     /// Sends another body with the same key, and then the same request.
     Retries,
+    /// Leaves the payment to the worker.
     GivesUp,
 }
 
@@ -36,6 +37,7 @@ pub(crate) async fn kill_and_check(
     let mut arguments = PaymentArguments {
         service: database.arguments(Mode::Leased),
         provider: provider.url.clone(),
+        has_worker: false,
     };
     let case = format!("{}, {kill:?}, {client:?}", database.name);
     arguments.service.kill = Some(kill);
@@ -50,16 +52,26 @@ pub(crate) async fn kill_and_check(
     database.until_disconnected().await;
 
     let payment = Payment {
-        operator: service::runtime(&arguments.service).await,
+        operator: service::runtime(&arguments).await,
         case,
         database,
         provider,
     };
     let state = payment.check_after_crash().await;
+    let journal = payment.listed_journal().await;
+    let earlier_calls = payment.provider.calls().len();
+
+    arguments.service.kill = None;
+    arguments.has_worker = client == Client::GivesUp;
+    let second = Service::start_test(SERVICE, &arguments).await;
     if client == Client::Retries {
-        arguments.service.kill = None;
-        let second = Service::start_test(SERVICE, &arguments).await;
         payment.check_retry(&second).await;
+    }
+    if client == Client::Retries || journal.is_some() {
+        payment.check_finished(&second).await;
+    }
+    if let Some(journal) = journal {
+        payment.check_no_step_repeated(&journal, earlier_calls);
     }
     state
 }
@@ -108,8 +120,6 @@ impl Payment<'_> {
     async fn check_retry(&self, service: &Service) {
         let case = &self.case;
         let state = self.state().await;
-        let steps = self.listed_journal().await.map(|journal| journal.steps);
-        let earlier_calls = self.provider.calls().len();
         if state.is_some() {
             let changed = service.order("k", "another item").await.unwrap();
             assert_eq!(changed.status, 422, "{case}");
@@ -118,14 +128,22 @@ impl Payment<'_> {
         if let Some(KeyState::Finished { .. }) = state {
             assert!(response.is_replay, "{case}");
         }
+    }
+
+    async fn check_finished(&self, service: &Service) {
+        let case = &self.case;
         let is_closed = async || self.listed_journal().await.is_none();
-        eventually("the retry has closed the journal", is_closed).await;
+        eventually(&format!("{case}: the journal is closed"), is_closed).await;
         let again = service.retry("k", &self.database.name).await;
         assert!(again.is_replay, "{case}");
         assert_eq!(self.check_effects().await, STEPS.len(), "{case}");
+    }
 
+    /// No step with a result in `journal` has called the provider again.
+    fn check_no_step_repeated(&self, journal: &OpenJournal, earlier_calls: usize) {
+        let case = &self.case;
         let new_calls = self.provider.calls().split_off(earlier_calls);
-        for step in steps.iter().flatten().filter(|step| step.result.is_some()) {
+        for step in journal.steps.iter().filter(|step| step.result.is_some()) {
             let is_repeated = new_calls.iter().any(|call| call.step == step.name);
             assert!(!is_repeated, "{case}: `{}` ran again", step.name);
         }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
+use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, StepError, Steps, Tx,
-    idempotent,
+    BoxError, Caller, IdempotencyRuntime, KeyLifetime, PostgresStore, RedisStore, Settings,
+    StepError, Steps, Tx, Workflow, idempotent,
 };
 use idempotent_tests::process::{arguments, is_listening};
 use reqwest::Client;
@@ -33,63 +33,76 @@ pub(crate) const POINTS: [&str; 8] = [
 pub(super) struct PaymentArguments {
     pub(super) service: Arguments,
     pub(super) provider: String,
+    pub(super) has_worker: bool,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "other tests run it in a process of its own"]
 async fn serve_payments_until_the_process_is_killed() {
-    let PaymentArguments { service, provider } = arguments();
-    let shop = Shop {
-        client: Client::builder().no_proxy().build().unwrap(),
-        provider,
-        has_transactions: service.redis.is_none(),
-    };
+    let arguments: PaymentArguments = arguments();
     let app = Router::new()
         .route("/orders", post(pay))
-        .layer(Extension(runtime(&service).await))
-        .with_state(shop);
+        .layer(Extension(runtime(&arguments).await));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     is_listening(listener.local_addr().unwrap());
-    if let Some(kill) = service.kill {
+    if let Some(kill) = arguments.service.kill {
         kill.install();
     }
     axum::serve(listener, app).await.unwrap();
 }
 
-pub(super) async fn runtime(arguments: &Arguments) -> IdempotencyRuntime {
+pub(super) async fn runtime(arguments: &PaymentArguments) -> IdempotencyRuntime {
+    let service = &arguments.service;
+    let shop = Shop {
+        client: Client::builder().no_proxy().build().unwrap(),
+        provider: arguments.provider.clone(),
+        has_transactions: service.redis.is_none(),
+    };
     let settings = Settings::default()
-        .lease(arguments.mode.lease())
+        .worker(arguments.has_worker)
+        .worker_interval(Duration::from_millis(100))
+        .lease(service.mode.lease())
         // The machine may be slow.
         .store_timeout(Duration::from_secs(5));
     let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
-    let namespace = &arguments.namespace;
-    let builder = if let Some(redis) = &arguments.redis {
+    let namespace = &service.namespace;
+    let builder = if let Some(redis) = &service.redis {
         builder.store(RedisStore::connect(redis, namespace).await.unwrap())
     } else {
         let pool = PgPoolOptions::new().max_connections(2);
-        let pool = pool.connect(&arguments.database).await.unwrap();
+        let pool = pool.connect(&service.database).await.unwrap();
         builder.store(PostgresStore::new(pool, namespace).await.unwrap())
     };
-    builder.build().unwrap()
+    builder.workflow::<Payment>(shop).build().unwrap()
 }
 
-#[idempotent]
-async fn pay(
-    State(shop): State<Shop>,
-    mut steps: Steps,
+#[idempotent(workflow)]
+async fn pay(item: String) -> Payment {
+    Payment { item }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Payment {
     item: String,
-) -> Result<StatusCode, StepError> {
-    trace!("the payment begins");
-    steps.reference(&item);
-    shop.write(&mut steps, "order", &item).await?;
-    shop.call(&mut steps, "charge", &item).await?;
-    trace!("charge: stored");
-    shop.write(&mut steps, "ship", &item).await?;
-    trace!("the payment ends");
-    Ok(StatusCode::CREATED)
 }
 
-#[derive(Clone)]
+impl Workflow for Payment {
+    const NAME: &str = "payment";
+    type State = Shop;
+    type Response = StatusCode;
+
+    async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
+        trace!("the payment begins");
+        steps.reference(&self.item);
+        shop.write(steps, "order", &self.item).await?;
+        shop.call(steps, "charge", &self.item).await?;
+        trace!("charge: stored");
+        shop.write(steps, "ship", &self.item).await?;
+        trace!("the payment ends");
+        Ok(StatusCode::CREATED)
+    }
+}
+
 struct Shop {
     client: Client,
     provider: String,
@@ -103,12 +116,15 @@ impl Shop {
             return self.call(steps, step, item).await;
         }
         steps
-            .transaction(step, item, async |tx| insert(tx, step, item).await)
+            .transaction(step, async |tx| insert(tx, step, item).await)
             .await
     }
 
     async fn call(&self, steps: &mut Steps, step: &str, item: &str) -> Result<(), StepError> {
-        steps.call(step, item, |key| self.send(step, key)).await
+        let keys = KeyLifetime::AtLeast(Duration::from_hours(24));
+        steps
+            .call(step, item, keys, |key| self.send(step, key))
+            .await
     }
 
     async fn send(&self, step: &str, key: String) -> reqwest::Result<()> {

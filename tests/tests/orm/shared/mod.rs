@@ -2,14 +2,36 @@
 
 mod writes;
 mod savepoints;
+mod workflows;
 
 use axum::{Extension, Router, routing::MethodRouter};
-use idempotent_runtime::{Caller, IdempotencyRuntime, messages::Outbox, store::SqlStore};
-use idempotent_tests::http::{Reply, keyed, send};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, Schema};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime,
+    messages::{Event, Outbox},
+    store::SqlStore,
+};
+use idempotent_tests::http::{Reply, Runs, keyed, send};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Schema};
+use serde::{Deserialize, Serialize};
 
 use super::{Database, Db, MODULE, SLOW_QUERY, create_database};
 use crate::entity::{line, order};
+
+#[derive(Serialize, Deserialize)]
+struct Placed {
+    item: String,
+}
+
+impl Event for Placed {
+    const TYPE: &'static str = "order.placed";
+}
+
+fn fail_first(runs: &Runs) -> Result<(), DbErr> {
+    match runs.add() {
+        1 => Err(DbErr::RecordNotInserted),
+        _ => Ok(()),
+    }
+}
 
 struct Shop {
     url: String,

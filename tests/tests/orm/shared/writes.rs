@@ -1,12 +1,12 @@
-//! Models commit with the record of a request, a step or a message.
+//! Models commit with the record of a request or a message.
 
 use std::time::Duration;
 
-use axum::{Extension, extract::State, http::StatusCode, routing::post};
+use axum::{extract::State, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    StepError, Steps, Tx, idempotent,
-    messages::{Consumer, Delivery, Event, Inbox, Message, MessageBusSettings, Outbox},
+    Tx, idempotent,
+    messages::{Consumer, Delivery, Inbox, Message, MessageBusSettings, Outbox},
 };
 use idempotent_tests::{
     http::{
@@ -15,21 +15,10 @@ use idempotent_tests::{
     },
     process::{Kill, Process, arguments, is_listening},
 };
-use sea_orm::DbErr;
-use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use super::{Db, MODULE, Shop, request, service};
+use super::{Db, MODULE, Placed, Shop, fail_first, request, service};
 use crate::entity::{insert, line, order};
-
-#[derive(Serialize, Deserialize)]
-struct Placed {
-    item: String,
-}
-
-impl Event for Placed {
-    const TYPE: &'static str = "order.placed";
-}
 
 #[idempotent(transaction)]
 async fn place(State(outbox): State<Outbox<Db>>, mut tx: Tx<Db>, item: String) -> StatusCode {
@@ -111,36 +100,6 @@ async fn serve_until_killed() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     is_listening(listener.local_addr().unwrap());
     axum::serve(listener, app).await.unwrap();
-}
-
-fn fail_first(runs: &Runs) -> Result<(), DbErr> {
-    match runs.add() {
-        1 => Err(DbErr::RecordNotInserted),
-        _ => Ok(()),
-    }
-}
-
-#[tokio::test]
-async fn a_retry_skips_a_committed_step_and_repeats_a_failed_one() {
-    #[idempotent]
-    async fn handler(Extension(runs): Extension<Runs>, mut steps: Steps) -> Result<(), StepError> {
-        let tea = async |tx: &mut Tx<Db>| insert(&tx.sea_orm(), "tea").await;
-        steps.transaction("tea", &(), tea).await?;
-        let milk = async |tx: &mut Tx<Db>| {
-            let order = order::ActiveModel::builder().set_item("milk");
-            order.save(&tx.sea_orm()).await?;
-            fail_first(&runs)
-        };
-        steps.transaction("milk", &(), milk).await
-    }
-    let shop = Shop::new().await;
-    let app = service(&shop.url, post(handler))
-        .await
-        .layer(Extension(Runs::default()));
-    assert!(request(&app, "").await.status.is_server_error());
-    assert_eq!(shop.items().await, ["tea"]);
-    request(&app, "").await.assert_fresh(200);
-    assert_eq!(shop.items().await, ["tea", "milk"]);
 }
 
 #[tokio::test]

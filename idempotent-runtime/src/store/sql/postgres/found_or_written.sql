@@ -14,5 +14,7 @@ SELECT
     NULL AS caller,
     NULL AS opened_at,
     NULL AS written_at,
+    NULL AS workflow,
+    NULL AS due_in,
     NULL AS read_at
 FROM written

@@ -15,9 +15,12 @@ CREATE TABLE IF NOT EXISTS "idempotency_records" (
     journal bytea,
     journal_state text,
     caller bytea,
-    -- Both times are in milliseconds since 1970.
+    -- The three times are in milliseconds since 1970.
     opened_at bigint,
     written_at bigint,
+    workflow text,
+    -- When the worker continues the workflow. NULL while it is parked or paused.
+    due_at bigint,
     PRIMARY KEY (namespace, key)
 );
 CREATE INDEX IF NOT EXISTS "idempotency_records_expires_at" ON "idempotency_records" (expires_at);
@@ -25,3 +28,5 @@ CREATE INDEX IF NOT EXISTS "idempotency_records_journals"
     ON "idempotency_records" (namespace, opened_at, key) WHERE journal_state IN ('open', 'in_doubt');
 CREATE INDEX IF NOT EXISTS "idempotency_records_callers"
     ON "idempotency_records" (namespace, caller) WHERE journal_state IN ('open', 'in_doubt');
+CREATE INDEX IF NOT EXISTS "idempotency_records_due"
+    ON "idempotency_records" (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;

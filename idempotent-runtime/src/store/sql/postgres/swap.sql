@@ -1,4 +1,4 @@
--- Replaces the entry of the kind $13 with the token $14, and returns the time. The other values are
+-- Replaces the entry of the kind $15 with the token $16, and returns the time. The other values are
 -- those of `put.sql`. Takes the lock of `put.sql`, so that it never waits for an open transaction.
 --
 -- This is an upsert, because an `UPDATE` takes a predicate lock: see `claim.sql`. If the key has no
@@ -20,10 +20,12 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     opened_at = CASE WHEN $9 IS NOT NULL
         THEN coalesce($12, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END,
     written_at = CASE WHEN $9 IS NOT NULL
-        THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint END
+        THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint END,
+    workflow = $13,
+    due_at = FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint + $14
 WHERE stored.expires_at > statement_timestamp()
-    AND stored.token = $14
-    AND $13 = CASE
+    AND stored.token = $16
+    AND $15 = CASE
         WHEN stored.journal IS NOT NULL THEN 'journal'
         WHEN stored.record IS NOT NULL THEN 'record'
         ELSE 'claim'

@@ -2,7 +2,7 @@
 -- claim of another request if it has replaced one.
 INSERT INTO "idempotency_records" AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
-        journal, journal_state, caller, opened_at, written_at)
+        journal, journal_state, caller, opened_at, written_at, workflow, due_at)
 VALUES (
     $1, $2, $3, $4,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) + $5,
@@ -11,7 +11,8 @@ VALUES (
     CASE WHEN $9 IS NOT NULL
         THEN coalesce($12, CAST(unixepoch('subsec') * 1000 AS INTEGER)) END,
     CASE WHEN $9 IS NOT NULL
-        THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END
+        THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END,
+    $13, CAST(unixepoch('subsec') * 1000 AS INTEGER) + $14
 )
 ON CONFLICT (namespace, key) DO UPDATE SET
     token = excluded.token,
@@ -25,6 +26,8 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     caller = excluded.caller,
     opened_at = excluded.opened_at,
     written_at = excluded.written_at,
+    workflow = excluded.workflow,
+    due_at = excluded.due_at,
     replaced_token = CASE
         WHEN stored.expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER) THEN stored.token
         ELSE excluded.token

@@ -1,4 +1,4 @@
--- Replaces the entry of the kind $13 with the token $14, and returns the time. The other values are
+-- Replaces the entry of the kind $15 with the token $16, and returns the time. The other values are
 -- those of `put.sql`.
 UPDATE "idempotency_records" SET
     token = $3,
@@ -14,10 +14,12 @@ UPDATE "idempotency_records" SET
     opened_at = CASE WHEN $9 IS NOT NULL
         THEN coalesce($12, CAST(unixepoch('subsec') * 1000 AS INTEGER)) END,
     written_at = CASE WHEN $9 IS NOT NULL
-        THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END
+        THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END,
+    workflow = $13,
+    due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $14
 WHERE namespace = $1 AND key = $2 AND expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    AND token = $14
-    AND $13 = CASE
+    AND token = $16
+    AND $15 = CASE
         WHEN journal IS NOT NULL THEN 'journal'
         WHEN record IS NOT NULL THEN 'record'
         ELSE 'claim'

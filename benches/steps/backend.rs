@@ -1,0 +1,111 @@
+//! The four stores. Each value has a server or a file of its own.
+
+use std::sync::Arc;
+
+use idempotent_runtime::{
+    MemoryStore, PostgresStore, RedisStore, SqliteStore,
+    store::{StorageKey, Store},
+};
+use sha2::{Digest as _, Sha256};
+use sqlx::{
+    PgPool, SqlitePool,
+    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous},
+};
+use tempfile::TempDir;
+
+use super::{postgres_server, redis_server};
+
+pub(crate) const NAMESPACE: &str = "bench";
+pub(crate) const STORES: [&str; 4] = ["memory", "sqlite", "redis", "postgres"];
+
+pub(crate) struct Backend {
+    store: Arc<dyn Store>,
+    pub(crate) location: Location,
+}
+
+pub(crate) enum Location {
+    Memory,
+    Sqlite {
+        pool: SqlitePool,
+        _directory: TempDir,
+    },
+    Redis(redis_server::Server),
+    Postgres {
+        pool: PgPool,
+        _server: postgres_server::Server,
+    },
+}
+
+impl Backend {
+    /// `name` is one of [`STORES`].
+    pub(crate) async fn start(name: &str) -> Self {
+        let (store, location): (Arc<dyn Store>, _) = match name {
+            "memory" => (
+                Arc::new(MemoryStore::new().max_bytes(8 << 30)),
+                Location::Memory,
+            ),
+            "sqlite" => return Self::on_sqlite(SqlitePoolOptions::new()).await,
+            "redis" => {
+                let server = redis_server::Server::start();
+                (redis_store(&server.url()).await, Location::Redis(server))
+            }
+            "postgres" => {
+                let server = postgres_server::Server::start();
+                let pool = PgPool::connect(&server.url()).await.expect("a database");
+                let store = postgres_store(pool.clone()).await;
+                let location = Location::Postgres {
+                    pool,
+                    _server: server,
+                };
+                (store, location)
+            }
+            _ => unreachable!("there is no store `{name}`"),
+        };
+        Self { store, location }
+    }
+
+    /// Writes do not wait for the disk.
+    pub(crate) async fn on_sqlite(pool: SqlitePoolOptions) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let options = SqliteConnectOptions::new()
+            .filename(directory.path().join("bench.db"))
+            .create_if_missing(true)
+            .journal_mode(SqliteJournalMode::Wal)
+            .synchronous(SqliteSynchronous::Off);
+        let pool = pool.connect_with(options).await.expect("a database");
+        SqliteStore::migrate(&pool).await.expect("a table");
+        let store = SqliteStore::new(pool.clone(), NAMESPACE).await;
+        Self {
+            store: Arc::new(store.expect("a store")),
+            location: Location::Sqlite {
+                pool,
+                _directory: directory,
+            },
+        }
+    }
+
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.store)
+    }
+
+    /// Does now what PostgreSQL would do some time after many writes.
+    pub(crate) async fn vacuum(&self) {
+        if let Location::Postgres { pool, .. } = &self.location {
+            let vacuum = sqlx::raw_sql("VACUUM ANALYZE idempotency_records");
+            vacuum.execute(pool).await.expect("statistics");
+        }
+    }
+}
+
+pub(crate) async fn redis_store(url: &str) -> Arc<dyn Store> {
+    Arc::new(RedisStore::connect(url, NAMESPACE).await.expect("a store"))
+}
+
+pub(crate) async fn postgres_store(pool: PgPool) -> Arc<dyn Store> {
+    PostgresStore::migrate(&pool).await.expect("a table");
+    Arc::new(PostgresStore::new(pool, NAMESPACE).await.expect("a store"))
+}
+
+pub(crate) fn storage_key(number: usize) -> StorageKey {
+    StorageKey::from_bytes(Sha256::digest(number.to_be_bytes()).into())
+}

@@ -1,0 +1,251 @@
+//! The future that an `#[idempotent(workflow)]` function returns.
+
+use std::{
+    any::type_name,
+    fmt,
+    marker::PhantomData,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{http::HeaderValue, response::Response};
+use futures_util::future::BoxFuture;
+
+use super::{
+    Idempotent, Options,
+    extract::Key,
+    problem::Problem,
+    replay::replay,
+    request::KeyedRequest,
+    run::{FromArguments, HandlerResponse, run_with_key, without_release},
+};
+use crate::{
+    engine::{HandlerKind, Lease, Rejection, Request, WorkflowJournal as _},
+    openapi::RequiredKey,
+    protocol::UNFINISHED_HEADER,
+    runtime::Runtime,
+    workflow::{Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow},
+};
+
+/// Like [`HandlerFuture`](super::HandlerFuture), for a handler with the option `workflow`. It runs
+/// the handler and then its workflow. A retry of an open journal runs only the workflow.
+#[must_use = "futures do nothing unless you `.await` or poll them"]
+pub struct WorkflowFuture<F, D = RequiredKey> {
+    /// `None` after the first poll.
+    ready: Option<Box<(Result<Start, Response>, F)>>,
+    running: Option<BoxFuture<'static, Response>>,
+    marker: PhantomData<fn() -> D>,
+}
+
+struct Start {
+    request: Arc<Request>,
+    keyed: Box<KeyedRequest>,
+    attempt: Arc<Attempt>,
+}
+
+impl<F, D> WorkflowFuture<F, D> {
+    /// For unit tests: returns the future of the handler itself, which returns the workflow and
+    /// does not run it.
+    ///
+    /// # Panics
+    ///
+    /// If this `WorkflowFuture` was polled before.
+    #[expect(clippy::expect_used, reason = "documented, and only for tests")]
+    #[must_use]
+    pub fn into_inner(self) -> F {
+        let ready = self.ready.expect(
+            "`WorkflowFuture::into_inner` was called too late: call it before you poll the `WorkflowFuture`",
+        );
+        ready.1
+    }
+
+    /// See [`HandlerFuture::new`](super::HandlerFuture::new).
+    #[doc(hidden)]
+    pub fn new<L, const K: bool>(
+        options: &Options<'_>,
+        last: Idempotent<L, K>,
+        make: impl FnOnce(L, bool) -> (FromArguments, F),
+    ) -> Self {
+        let (values, handler) = make(last.inner, matches!(last.key, Key::Present(_)));
+        Self {
+            ready: Some(Box::new((Start::new(options, last.key, values), handler))),
+            running: None,
+            marker: PhantomData,
+        }
+    }
+}
+
+impl<F, D> Future for WorkflowFuture<F, D>
+where
+    F: Future<Output: IntoWorkflow> + Send + 'static,
+{
+    type Output = HandlerResponse<<F::Output as IntoWorkflow>::Response, D>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Some(ready) = self.ready.take() {
+            let (start, handler) = *ready;
+            match start.and_then(Start::require::<<F::Output as IntoWorkflow>::Workflow>) {
+                Ok(Start {
+                    request,
+                    keyed,
+                    attempt,
+                }) => {
+                    let run = |request, lease, keyed| run(request, lease, keyed, attempt, handler);
+                    self.running = Some(Box::pin(run_with_key(request, keyed, run)));
+                }
+                Err(response) => return Poll::Ready(HandlerResponse::new(response)),
+            }
+        }
+        #[expect(clippy::expect_used, reason = "as an `async fn` does")]
+        let running = self
+            .running
+            .as_mut()
+            .expect("`WorkflowFuture` was polled after it had completed");
+        running.as_mut().poll(cx).map(HandlerResponse::new)
+    }
+}
+
+impl<F, D> fmt::Debug for WorkflowFuture<F, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WorkflowFuture").finish_non_exhaustive()
+    }
+}
+
+impl Start {
+    fn new(options: &Options<'_>, key: Key, values: FromArguments) -> Result<Self, Response> {
+        let options = &Options {
+            required: true,
+            ..*options
+        };
+        let Some(mut keyed) = key.resolve(options, values.key, values.compared)? else {
+            let mistake = "it has no idempotency key: route the handler with POST, PUT, PATCH or DELETE, or add the option `key`. A unit test calls `into_inner`";
+            return Err(misconfigured(options.handler, None, mistake));
+        };
+        let attempt = Attempt::for_request(&keyed.runtime.workflows);
+        let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
+        let request = keyed.identify(options, values.subject.as_ref(), kind)?;
+        if request.scope.individual_caller().is_some() && request.scope.subject().is_none() {
+            let mistake = "its caller is identified by a token or an address, which can change before a retry: add the option `subject`, such as `subject = user.id`, or `shared_scope`";
+            return Err(misconfigured(
+                options.handler,
+                Some(&keyed.runtime),
+                mistake,
+            ));
+        }
+        Ok(Self {
+            request,
+            keyed,
+            attempt,
+        })
+    }
+
+    /// Fails if the runtime could not continue a `W`.
+    fn require<W: Workflow>(self) -> Result<Self, Response> {
+        let runtime = &self.keyed.runtime;
+        if !runtime.workflows.contains::<W>() {
+            let mistake = format!(
+                "its workflow is not registered: add `.workflow::<{}>(state)` to the builder of the runtime",
+                type_name::<W>()
+            );
+            return Err(misconfigured(
+                self.request.policy.handler,
+                Some(runtime),
+                &mistake,
+            ));
+        }
+        runtime.workflows.start_worker(&runtime.engine);
+        Ok(self)
+    }
+}
+
+async fn run<F: Future<Output: IntoWorkflow>>(
+    request: Arc<Request>,
+    mut lease: Lease,
+    keyed: Box<KeyedRequest>,
+    attempt: Arc<Attempt>,
+    handler: F,
+) -> Response {
+    let replay = |record: &_| {
+        replay(
+            record,
+            &keyed.accept_encoding,
+            &keyed.runtime,
+            keyed.metrics,
+        )
+    };
+    let unfinished = |problem: Problem<'_>| {
+        let mut response = problem.response_with(Some(&keyed.runtime), request.reference());
+        response
+            .headers_mut()
+            .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
+        response
+    };
+    if !attempt.is_continued() {
+        let returned = handler.await.into_workflow();
+        let opened = returned.and_then(|workflow| {
+            attempt
+                .open(&request, &workflow)
+                .map_err(|error| reject_input(error, &request, &keyed.runtime))
+        });
+        if let Err(response) = opened {
+            return match lease.release().await {
+                Some(record) => replay(&record),
+                // The handler may have seen the effects of the other attempt, such as an empty cart.
+                None if attempt.is_overtaken() => {
+                    unfinished(Problem::Rejected(Rejection::InFlight))
+                }
+                None => without_release(response),
+            };
+        }
+    }
+    match attempt.run(&request, lease).await {
+        Ok(Finished::Response(response)) => without_release(response),
+        Ok(Finished::Replay(record)) => replay(&record),
+        Err(failure) => unfinished(problem_of(failure.kind)),
+    }
+}
+
+fn reject_input(error: OpenError, request: &Request, runtime: &Runtime) -> Response {
+    let handler = request.policy.handler;
+    match error {
+        OpenError::TooLarge => {
+            tracing::warn!(key = %request.key, handler, "a request gets a 413, because the input of its workflow is larger than a quarter of `max_journal_bytes`");
+            Problem::InputTooLarge.response(Some(runtime))
+        }
+        OpenError::Invalid(reason) => {
+            let mistake = format!(
+                "its input does not round-trip through JSON: {reason}. Change the type of the workflow"
+            );
+            misconfigured(handler, Some(runtime), &mistake)
+        }
+    }
+}
+
+fn misconfigured(handler: &str, runtime: Option<&Runtime>, mistake: &str) -> Response {
+    tracing::error!(
+        handler,
+        "a request to a handler with the option `workflow` gets a 500, because {mistake}"
+    );
+    Problem::Misconfigured.response(runtime)
+}
+
+fn problem_of(failure: FailureKind) -> Problem<'static> {
+    let step = match failure {
+        FailureKind::Step(step) => step,
+        FailureKind::Workflow | FailureKind::Panic => return Problem::WorkflowFailed,
+        FailureKind::UnreadableInput => return Problem::Rejected(Rejection::WorkflowUnavailable),
+        FailureKind::NotClosed(rejection) => return Problem::Rejected(rejection),
+    };
+    match step {
+        StepErrorKind::Failed | StepErrorKind::Timeout | StepErrorKind::ShuttingDown => {
+            Problem::WorkflowFailed
+        }
+        StepErrorKind::OutcomeUnknown => Problem::Rejected(Rejection::OutcomeUnknown),
+        StepErrorKind::Diverged => Problem::StepsDiverged,
+        StepErrorKind::LeaseLost => Problem::Rejected(Rejection::InFlight),
+        StepErrorKind::StoreUnavailable => Problem::Rejected(Rejection::StoreUnavailable),
+        StepErrorKind::JournalFull => Problem::Rejected(Rejection::WorkflowParked),
+        StepErrorKind::InvalidResult | StepErrorKind::Misuse => Problem::Misconfigured,
+    }
+}

@@ -1,0 +1,68 @@
+//! A finished workflow, as an operator sees it.
+
+use std::time::SystemTime;
+
+use axum::http::StatusCode;
+
+use super::open_journal::{RecordedStep, recorded_steps, time};
+use crate::{
+    error::Error,
+    runtime::IdempotencyRuntime,
+    storage_key::StorageKey,
+    store::{
+        Entry, Journals,
+        journal::{ClosedContent, JournalLabel},
+    },
+};
+
+/// A workflow that has its final response.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ClosedJournal {
+    /// The id of the request.
+    pub id: StorageKey,
+    /// The route, the subject and the reference.
+    pub label: JournalLabel,
+    /// The [name](crate::Workflow::NAME) of the workflow.
+    pub workflow: String,
+    /// When the first effect began, on the clock of the store.
+    pub opened_at: SystemTime,
+    /// When the workflow has ended, on the clock of the replica that closed it, in whole seconds.
+    pub closed_at: SystemTime,
+    /// The status of the response.
+    pub status: StatusCode,
+    /// True if an operator had [cancelled](IdempotencyRuntime::cancel) the workflow.
+    pub is_cancelled: bool,
+    /// The steps in their order.
+    pub steps: Vec<RecordedStep>,
+}
+
+impl IdempotencyRuntime {
+    /// Reads the steps of a workflow that has ended in the last week. Returns `None` for any other
+    /// request, and for a workflow that has stored no step.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](crate::ErrorKind::Store): the store cannot be used, or the entry cannot be read.
+    pub async fn closed_journal(&self, id: StorageKey) -> Result<Option<ClosedJournal>, Error> {
+        let store = self.inner.engine.store();
+        let Some(Entry::Record { record, .. }) = store.get(&id).await? else {
+            return Ok(None);
+        };
+        let (Some(journal), Some(response)) = (&record.journal, record.response()) else {
+            return Ok(None);
+        };
+        let closed = ClosedContent::read(journal)?;
+        let namespace = store.journals().map_or("", Journals::namespace);
+        Ok(closed.workflow.map(|workflow| ClosedJournal {
+            id,
+            label: closed.label,
+            workflow,
+            opened_at: time(Some(closed.opened_at)),
+            closed_at: record.time(),
+            status: response.status,
+            is_cancelled: closed.is_cancelled,
+            steps: recorded_steps(namespace, id, closed.opened_at, &closed.steps),
+        }))
+    }
+}

@@ -1,0 +1,113 @@
+//! Pauses, resumes and cancels workflows.
+
+use crate::{
+    error::{Error, ErrorKind},
+    runtime::IdempotencyRuntime,
+    storage_key::StorageKey,
+    store::{
+        Entry, Swap,
+        journal::{Journal, MAX_CONFLICTS, too_many_conflicts},
+    },
+};
+
+/// These functions need no version, so no attempt can keep an operator from steering. Each call is
+/// logged, and can be repeated safely.
+impl IdempotencyRuntime {
+    /// Stops a workflow until it is [resumed](Self::resume). Neither the worker nor a retry
+    /// continues it, and retries get a 409.
+    ///
+    /// A running attempt loses the journal and begins no further step. A call that it has begun may
+    /// still take effect, and stays in doubt.
+    ///
+    /// # Errors
+    ///
+    /// - [`Conflict`](ErrorKind::Conflict): there is no open journal with this id.
+    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the request has no workflow.
+    /// - [`Store`](ErrorKind::Store): the store cannot be used. The change may have been stored.
+    pub async fn pause(&self, id: StorageKey) -> Result<(), Error> {
+        self.steer(id, "paused", Journal::pause).await
+    }
+
+    /// Makes a workflow due now. This ends a pause, a backoff, and the parking after crashes or a
+    /// full journal. A call that needs a [decision](Self::decide) still needs it.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`pause`](Self::pause).
+    pub async fn resume(&self, id: StorageKey) -> Result<(), Error> {
+        self.steer(id, "resumed", Journal::resume).await
+    }
+
+    /// Skips every further call with [`skip_after`](crate::workflow::Call::skip_after), so that the
+    /// workflow's own code refunds and releases. This cannot be undone.
+    ///
+    /// Recorded results stay, a running call stores its result, and all other steps still run. So
+    /// the workflow may still succeed. A call with `skip_after` that is in doubt is not sent again,
+    /// and needs a [decision](Self::decide). A paused or parked workflow stays so.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`pause`](Self::pause).
+    pub async fn cancel(&self, id: StorageKey) -> Result<(), Error> {
+        self.steer(id, "cancelled", Journal::cancel).await
+    }
+
+    async fn steer(
+        &self,
+        id: StorageKey,
+        action: &str,
+        change: fn(&mut Journal) -> bool,
+    ) -> Result<(), Error> {
+        let mut reference = None;
+        let result = self.change_journal(id, change, &mut reference).await;
+        match &result {
+            Ok(()) => tracing::info!(key = %id, reference, "an operator has {action} a workflow"),
+            Err(error) => {
+                tracing::warn!(key = %id, reference, %error, "a workflow may not have been {action}");
+            }
+        }
+        result
+    }
+
+    /// Sets `reference` as soon as it is known, so that a failure is logged with it.
+    async fn change_journal(
+        &self,
+        id: StorageKey,
+        change: fn(&mut Journal) -> bool,
+        reference: &mut Option<String>,
+    ) -> Result<(), Error> {
+        let store = self.inner.engine.store();
+        let mut stored = store.get(&id).await?;
+        for _ in 0..MAX_CONFLICTS {
+            let mut journal = open_workflow(id, stored)?;
+            reference.clone_from(&journal.content.label.reference);
+            let expected = journal.entry_version();
+            if change(&mut journal)
+                && let Swap::Rejected { stored: newer } =
+                    journal.replace(store, &id, expected).await?
+            {
+                stored = newer;
+                continue;
+            }
+            return Ok(());
+        }
+        Err(too_many_conflicts().into())
+    }
+}
+
+fn open_workflow(id: StorageKey, stored: Option<Entry>) -> Result<Journal, Error> {
+    let journal = match stored {
+        Some(Entry::Journal(stored)) if stored.state.is_open() => Journal::read(&stored)?,
+        _ => {
+            let message = format!(
+                "the request {id} has no open journal: check the id, and whether it has finished"
+            );
+            return Err(Error::new(ErrorKind::Conflict, message));
+        }
+    };
+    if journal.content.workflow.is_none() {
+        let message = format!("the request {id} has no workflow: decide its outcome instead");
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
+    Ok(journal)
+}

@@ -1,0 +1,338 @@
+//! A step that calls another service.
+
+use std::{fmt, future::poll_fn, pin::pin, task::Poll, time::Duration};
+
+use axum::BoxError;
+use futures_util::future::BoxFuture;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::timeout_at;
+use tracing::Instrument as _;
+
+use super::{
+    Steps,
+    error::{StepError, StepErrorKind},
+    registry::Point,
+    step::CurrentStep,
+};
+use crate::{
+    clock::{self, Instant},
+    fingerprint::json_digest,
+    store::{
+        Journals,
+        journal::{Step, StepKind, StepState},
+    },
+};
+
+/// How long a provider remembers an idempotency key. Look it up in the documentation of the
+/// provider: with a wrong guess, each crash can repeat the effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyLifetime {
+    /// The provider promises this time, such as 24 hours for Stripe.
+    ///
+    /// A call in doubt is sent again only within this time after its first try, minus
+    /// [`call_timeout`](crate::Settings::call_timeout) and
+    /// [`call_grace_period`](crate::Settings::call_grace_period). After that, the workflow is
+    /// parked until an [operator](crate::operator) decides.
+    AtLeast(Duration),
+    /// The provider has no idempotency keys. A call in doubt is never sent again, and parks the
+    /// workflow at once.
+    NoKeys,
+}
+
+impl Steps {
+    /// Calls another service, or returns the result that an earlier attempt has stored.
+    ///
+    /// **Send the key to the provider.** `call` gets a UUID that is the same in every try of this
+    /// step. After an error or a crash the call runs again, and only this key prevents a second
+    /// effect. `keys` says for how long it does so.
+    ///
+    /// `input` is everything that the call sends, such as the amount. An attempt with a different
+    /// input has diverged, so do not use a `HashSet`, whose order changes. The result is stored as
+    /// JSON, and the workflow always gets it as read back from this JSON. A try is cancelled after
+    /// the [`call_timeout`](crate::Settings::call_timeout).
+    ///
+    /// # Errors
+    ///
+    /// See [`StepErrorKind`]. After an error, only the same step may run again in this attempt.
+    /// Usually the workflow returns the error with `?`.
+    pub fn call<'a, T, E, Fut>(
+        &'a mut self,
+        name: &str,
+        input: &(impl Serialize + ?Sized),
+        keys: KeyLifetime,
+        call: impl FnOnce(String) -> Fut + Send + 'a,
+    ) -> Call<'a, T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        E: Into<BoxError>,
+        Fut: Future<Output = Result<T, E>> + Send + 'a,
+    {
+        let mut step = Step::new(StepKind::Call, name);
+        let json = serde_json::to_vec(input);
+        if let Ok(json) = &json {
+            step.input_digest = const_hex::encode(json_digest(json));
+        }
+        Call(PendingCall {
+            steps: self,
+            step,
+            input_error: json.err(),
+            keys,
+            send: Box::new(|key| Box::pin(call(key))),
+            had_no_effect: Box::new(|_| false),
+            fallback: None,
+            skip_after: None,
+        })
+    }
+}
+
+/// A call to another service, with its options. Returned by [`Steps::call`].
+///
+/// `HAS_NO_EFFECT_IF` is true after [`no_effect_if`](Self::no_effect_if), which
+/// [`or_result`](Self::or_result) needs. `MAY_SKIP` is true after [`skip_after`](Self::skip_after),
+/// which makes the result an `Option`.
+#[must_use = "the call begins when you `.await` it"]
+pub struct Call<'a, T, E, const HAS_NO_EFFECT_IF: bool = false, const MAY_SKIP: bool = false>(
+    PendingCall<'a, T, E>,
+);
+
+type Sender<'a, T, E> = Box<dyn FnOnce(String) -> BoxFuture<'a, Result<T, E>> + Send + 'a>;
+type Predicate<'a, E> = Box<dyn FnOnce(&E) -> bool + Send + 'a>;
+
+struct PendingCall<'a, T, E> {
+    steps: &'a mut Steps,
+    step: Step,
+    input_error: Option<serde_json::Error>,
+    keys: KeyLifetime,
+    send: Sender<'a, T, E>,
+    had_no_effect: Predicate<'a, E>,
+    fallback: Option<T>,
+    skip_after: Option<Duration>,
+}
+
+impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, false, MAY_SKIP> {
+    /// Identifies the errors that prove that the provider has not seen the key, such as a refused
+    /// connection. A timeout or a 500 does not prove this.
+    ///
+    /// Such an error removes the step from the journal, unless an earlier try is in doubt. The call
+    /// still returns the error, unless you add [`or_result`](Self::or_result).
+    pub fn no_effect_if(
+        mut self,
+        had_no_effect: impl FnOnce(&E) -> bool + Send + 'a,
+    ) -> Call<'a, T, E, true, MAY_SKIP> {
+        self.0.had_no_effect = Box::new(had_no_effect);
+        Call(self.0)
+    }
+}
+
+impl<T, E, const MAY_SKIP: bool> Call<'_, T, E, true, MAY_SKIP> {
+    /// Stores `result` as the result of a call that had [no effect](Self::no_effect_if). The
+    /// workflow can then fall back to another provider, and every attempt takes the same path. If
+    /// an earlier try is in doubt, the call returns its error instead.
+    ///
+    /// ```
+    /// # use std::io::{self, ErrorKind};
+    /// # use idempotent_runtime::{KeyLifetime, StepError, Steps};
+    /// # async fn charge(_: String, _: u64) -> io::Result<Option<String>> { Ok(None) }
+    /// # async fn pay(steps: &mut Steps, amount: u64, keys: KeyLifetime)
+    /// # -> Result<Option<String>, StepError> {
+    /// let charge_id = steps
+    ///     .call("charge", &amount, keys, |key| charge(key, amount))
+    ///     .no_effect_if(|error| error.kind() == ErrorKind::ConnectionRefused)
+    ///     .or_result(None)
+    ///     .await?;
+    /// # Ok(charge_id)
+    /// # }
+    /// ```
+    pub fn or_result(mut self, result: T) -> Self {
+        self.0.fallback = Some(result);
+        self
+    }
+}
+
+impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, false> {
+    /// Skips the call and returns `None` if its first try would begin later than `limit` after the
+    /// journal was opened, or if an operator has [cancelled](crate::IdempotencyRuntime::cancel) the
+    /// workflow. The workflow then refunds or releases what it has done so far. Every later attempt
+    /// gets `None` too.
+    ///
+    /// **This is not a timeout, and a refund must not have it.** It never applies while a try is in
+    /// doubt, because only the provider can end the doubt. It applies again after a try that had
+    /// [no effect](Self::no_effect_if). The store's clock measures the time.
+    pub fn skip_after(mut self, limit: Duration) -> Call<'a, T, E, HAS_NO_EFFECT_IF, true> {
+        self.0.skip_after = Some(limit);
+        Call(self.0)
+    }
+}
+
+impl<'a, T: Serialize, E: Into<BoxError>> PendingCall<'a, T, E> {
+    /// Returns the step after it was skipped or has got its result.
+    async fn run(self) -> Result<CurrentStep<'a>, StepError> {
+        let mut step = CurrentStep::begin(self.steps, self.step)?;
+        if let Some(error) = self.input_error {
+            let message = "did not run, because its input cannot be serialized as JSON";
+            return Err(step.error_from(StepErrorKind::Misuse, message, error));
+        }
+        if step.is_replay {
+            return Ok(step);
+        }
+        if !step.is_journal_stored() {
+            step.notify(Point::BeforeJournal);
+        }
+        let was_in_doubt = step.steps.journal.step_in_doubt().is_some();
+        let deadline = clock::after(step.steps.request.engine.settings.call_timeout);
+        // Only the reply to the write has the current time of the store, and shows a cancellation.
+        // So the check is repeated after it.
+        if may_send(&mut step, was_in_doubt, self.skip_after)? {
+            write_ahead(&mut step, was_in_doubt, self.keys).await?;
+        }
+        if !may_send(&mut step, was_in_doubt, self.skip_after)? {
+            step.step.state = StepState::Skipped;
+            step.write().await?;
+            return Ok(step);
+        }
+
+        step.notify(Point::BeforeEffect);
+        let key = provider_key(&step);
+        let call = async { (self.send)(key).await }.instrument(step.span.handle());
+        let Some(answer) = poll_until(deadline, call).await else {
+            let message = "took longer than `call_timeout`, and may have taken effect";
+            return Err(step.error(StepErrorKind::Timeout, message));
+        };
+        let result = match answer {
+            Ok(result) => result,
+            Err(error) => {
+                if was_in_doubt || !(self.had_no_effect)(&error) {
+                    return Err(step.failed(error));
+                }
+                let Some(fallback) = self.fallback else {
+                    let error = step.failed(error);
+                    step.remove().await?;
+                    return Err(error);
+                };
+                fallback
+            }
+        };
+        step.set_result(&result)?;
+        step.notify_result();
+        step.write().await?;
+        Ok(step)
+    }
+}
+
+/// Returns false if the call must be skipped. Fails if an earlier try is in doubt, and the call
+/// must not be sent again.
+fn may_send(
+    step: &mut CurrentStep<'_>,
+    was_in_doubt: bool,
+    skip_after: Option<Duration>,
+) -> Result<bool, StepError> {
+    let journal = &step.steps.journal;
+    if !was_in_doubt {
+        return Ok(skip_after.is_none_or(|limit| !journal.is_cancelled() && journal.age() <= limit));
+    }
+    let reason = if journal.needs_decision() {
+        "its provider has no keys or may have forgotten the key"
+    } else if skip_after.is_some() && journal.is_cancelled() {
+        "the workflow is cancelled"
+    } else {
+        return Ok(true);
+    };
+    let message = format!("may have taken effect, and is not sent again, because {reason}");
+    Err(step.error(StepErrorKind::OutcomeUnknown, &message))
+}
+
+/// Stores the time of a try before it begins.
+async fn write_ahead(
+    current: &mut CurrentStep<'_>,
+    was_in_doubt: bool,
+    keys: KeyLifetime,
+) -> Result<(), StepError> {
+    let key_lifetime = match keys {
+        KeyLifetime::AtLeast(lifetime) => clock::to_millis(lifetime),
+        KeyLifetime::NoKeys => 0,
+    };
+    let margin = clock::to_millis(current.steps.request.engine.settings.call_margin());
+    let step = &mut current.step;
+    // If a release has changed these values between two tries, the safer ones count.
+    step.margin_ms = step.margin_ms.max(margin);
+    step.key_lifetime_ms = if was_in_doubt {
+        step.key_lifetime_ms.min(key_lifetime)
+    } else {
+        key_lifetime
+    };
+    step.last_try = None;
+    current.write().await
+}
+
+fn provider_key(current: &CurrentStep<'_>) -> String {
+    let Steps {
+        request,
+        journal,
+        position,
+        ..
+    } = &*current.steps;
+    let namespace = request.store().journals().map_or("", Journals::namespace);
+    let opened_at = journal.opened_at.unwrap_or_default();
+    current
+        .step
+        .provider_key(namespace, &request.key, opened_at, *position)
+}
+
+/// Unlike `timeout_at` alone, never polls `future` after the deadline. So a process that wakes up
+/// from a long pause does not send its call.
+async fn poll_until<F: Future>(deadline: Instant, future: F) -> Option<F::Output> {
+    let mut future = pin!(future);
+    let checked = poll_fn(|context| {
+        if clock::now() >= deadline {
+            return Poll::Ready(None);
+        }
+        future.as_mut().poll(context).map(Some)
+    });
+    timeout_at(deadline, checked).await.ok().flatten()
+}
+
+impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> IntoFuture for Call<'a, T, E, HAS_NO_EFFECT_IF, false>
+where
+    T: Serialize + DeserializeOwned + Send + 'a,
+    E: Into<BoxError> + Send + 'a,
+{
+    type Output = Result<T, StepError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { self.0.run().await?.end_with_result() })
+    }
+}
+
+impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> IntoFuture for Call<'a, T, E, HAS_NO_EFFECT_IF, true>
+where
+    T: Serialize + DeserializeOwned + Send + 'a,
+    E: Into<BoxError> + Send + 'a,
+{
+    type Output = Result<Option<T>, StepError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async {
+            let step = self.0.run().await?;
+            if step.step.state == StepState::Skipped {
+                step.end();
+                return Ok(None);
+            }
+            step.end_with_result().map(Some)
+        })
+    }
+}
+
+impl<T, E, const HAS_NO_EFFECT_IF: bool, const MAY_SKIP: bool> fmt::Debug
+    for Call<'_, T, E, HAS_NO_EFFECT_IF, MAY_SKIP>
+{
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Call")
+            .field("name", &self.0.step.name)
+            .field("keys", &self.0.keys)
+            .field("skip_after", &self.0.skip_after)
+            .finish_non_exhaustive()
+    }
+}

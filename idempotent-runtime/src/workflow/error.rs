@@ -1,0 +1,101 @@
+//! Why a step has no result, and why an attempt has no response.
+
+use std::{error::Error, iter::successors};
+
+use axum::BoxError;
+
+use crate::engine::Rejection;
+
+/// Why a [step](super::Steps) has no result. Return it with `?`, and the library tries again later.
+///
+/// It never means that the step had no effect, so do not refund or fall back after it: see
+/// [`Call::no_effect_if`](super::Call::no_effect_if).
+#[derive(Debug, thiserror::Error)]
+#[error("the step `{}` {message}", .step.escape_debug())]
+pub struct StepError {
+    pub(super) kind: StepErrorKind,
+    pub(super) step: String,
+    pub(super) message: String,
+    pub(super) source: Option<BoxError>,
+}
+
+/// The kinds of [`StepError`], with the status that the client gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum StepErrorKind {
+    /// Your function has returned an error, which is the [`source`](Error::source). 502.
+    Failed,
+    /// The call took longer than the [`call_timeout`](crate::Settings::call_timeout). 502.
+    Timeout,
+    /// An earlier try may have taken effect, and the call must not be sent again. The workflow is
+    /// parked until an [operator](crate::operator) decides. 409.
+    OutcomeUnknown,
+    /// The journal has a different step or input at this position. The step did not run. 409.
+    Diverged,
+    /// Another attempt or an operator has changed the journal, or an earlier write of this attempt
+    /// was stored without a reply. 409.
+    LeaseLost,
+    /// The store did not confirm a write. 503.
+    StoreUnavailable,
+    /// The journal has reached [`max_journal_steps`](crate::Settings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::Settings::max_journal_bytes). The step did not run, and the
+    /// workflow is parked. 409.
+    JournalFull,
+    /// The worker did not begin the step, because its runtime is being
+    /// [drained](crate::IdempotencyRuntime::drain). Another replica continues.
+    ShuttingDown,
+    /// The result is larger than [`max_response_bytes`](crate::Settings::max_response_bytes), or
+    /// does not round-trip through JSON. 500.
+    InvalidResult,
+    /// The service uses the API incorrectly. The message says what to change. 500.
+    Misuse,
+}
+
+impl StepError {
+    /// Returns the kind of this error.
+    #[must_use]
+    pub fn kind(&self) -> StepErrorKind {
+        self.kind
+    }
+
+    /// Returns the name of the step.
+    #[must_use]
+    pub fn step(&self) -> &str {
+        &self.step
+    }
+}
+
+/// Why an attempt has not closed its journal.
+#[derive(Debug, Clone)]
+pub(crate) struct Failure {
+    pub(crate) kind: FailureKind,
+    /// For the log and for operators.
+    pub(crate) message: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FailureKind {
+    Step(StepErrorKind),
+    /// The workflow has returned an error of its own, or has made no progress.
+    Workflow,
+    Panic,
+    /// This release cannot read the stored input.
+    UnreadableInput,
+    /// The workflow has a response, but the store has not accepted it.
+    NotClosed(Rejection),
+}
+
+impl Failure {
+    pub(super) fn new(kind: FailureKind, message: impl Into<String>) -> Self {
+        Self {
+            kind,
+            message: message.into(),
+        }
+    }
+}
+
+/// Returns the messages of an error and of its sources.
+pub(super) fn with_sources(error: &(dyn Error + 'static)) -> String {
+    let messages = successors(Some(error), |&error| error.source()).map(ToString::to_string);
+    messages.collect::<Vec<_>>().join(": ")
+}

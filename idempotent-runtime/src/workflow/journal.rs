@@ -1,0 +1,275 @@
+//! The rules of a journal. Each function changes a copy, which its caller writes by
+//! compare-and-set.
+
+use std::{mem, time::Duration};
+
+use sha2::{Digest, Sha256};
+
+use super::error::{Failure, FailureKind, StepErrorKind};
+use crate::{
+    clock::{self, UnixMillis},
+    record::Token,
+    storage_key::StorageKey,
+    store::{
+        Entry,
+        journal::{Journal, ParkReason, Step, StepState, WEEK, shorten},
+    },
+};
+
+/// A journal is parked after this many takeovers that stored neither a result nor an error.
+const MAX_TAKEOVERS: u32 = 5;
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_ERROR_CHARS: usize = 1000;
+
+impl Step {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        self.kind == other.kind
+            && self.name == other.name
+            && self.input_digest == other.input_digest
+    }
+
+    /// A try that begins later may reach the provider after it has forgotten the key.
+    pub(crate) fn retry_deadline(&self) -> UnixMillis {
+        let window = self.key_lifetime_ms.saturating_sub(self.margin_ms).max(0);
+        self.first_try.unwrap_or_default().saturating_add(window)
+    }
+
+    /// A first try in the future means that the clock was set back, so the age of the key is
+    /// unknown.
+    fn may_retry_at(&self, now: UnixMillis) -> bool {
+        self.first_try
+            .is_some_and(|first| (first..self.retry_deadline()).contains(&now))
+    }
+
+    /// Returns the key of this call, as a UUID of version 8 (RFC 9562, section 5.8). The key does
+    /// not depend on the fingerprint, so a changed payload cannot cause a second charge after the
+    /// store has lost the journal.
+    pub(crate) fn provider_key(
+        &self,
+        namespace: &str,
+        key: &StorageKey,
+        opened_at: UnixMillis,
+        position: usize,
+    ) -> String {
+        let salt = match self.salt {
+            Some(random) => format!("random {random}"),
+            None => format!("week {}", opened_at / clock::to_millis(WEEK)),
+        };
+        let name = &self.name;
+        let digest = Sha256::digest(format!(
+            "idempotent step 1\n{namespace}\n{key}\n{salt}\n{position}\n{name}"
+        ));
+        let uuid =
+            uuid::Builder::from_custom_bytes(digest.first_chunk().copied().unwrap_or_default());
+        uuid.into_uuid().to_string()
+    }
+}
+
+/// Attempts.
+impl Journal {
+    /// True if a step is in doubt and must not run again.
+    pub(crate) fn needs_decision(&self) -> bool {
+        self.parked() == Some(ParkReason::NeedsDecision)
+            || self
+                .step_in_doubt()
+                .is_some_and(|step| !step.may_retry_at(self.read_at))
+    }
+
+    pub(super) fn parked(&self) -> Option<ParkReason> {
+        self.content.workflow.as_ref()?.parked
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.content
+            .workflow
+            .as_ref()
+            .is_some_and(|workflow| workflow.is_cancelled)
+    }
+
+    pub(crate) fn due_at(&self) -> Option<UnixMillis> {
+        Some(
+            self.written_at
+                .saturating_add(clock::to_millis(self.due_in()?)),
+        )
+    }
+
+    /// True if the last attempt was lost after a takeover, so that it may have killed its process.
+    pub(super) fn keeps_crashing(&self) -> bool {
+        let workflow = self.content.workflow.as_ref();
+        self.content.owner.is_some() && workflow.is_some_and(|workflow| workflow.takeovers > 0)
+    }
+
+    /// Counts a takeover, before any code of the application runs. Parks the journal instead if no
+    /// attempt may begin.
+    pub(super) fn begin_attempt(&mut self) {
+        let is_lost = self.content.owner.take().is_some();
+        self.park_if_stuck();
+        let Some(workflow) = &mut self.content.workflow else {
+            return;
+        };
+        if is_lost {
+            let message = "an attempt was lost: its process has died, or could not reach the store";
+            workflow.last_error = Some(message.to_owned());
+        }
+        if workflow.parked.is_none() {
+            workflow.takeovers += 1;
+        }
+    }
+
+    /// Call this after a write of the owner `token` was rejected. Returns true if only a
+    /// cancellation has come between. Then this journal is the `stored` one, and the write can be
+    /// repeated.
+    pub(super) fn adopt_cancellation(&mut self, token: Token, stored: Option<&Entry>) -> bool {
+        let Ok(Some(mut stored)) = Self::owned_by(token, stored) else {
+            return false;
+        };
+        if self.is_cancelled()
+            || !stored.is_cancelled()
+            || stored.content.steps != self.content.steps
+        {
+            return false;
+        }
+        stored.content.label = mem::take(&mut self.content.label);
+        *self = stored;
+        true
+    }
+
+    /// A stored result shows that the workflow makes progress.
+    pub(super) fn count_result(&mut self) {
+        if let Some(workflow) = &mut self.content.workflow {
+            workflow.takeovers = 0;
+            workflow.failures = 0;
+        }
+    }
+
+    /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run.
+    pub(super) fn end_attempt(&mut self, failure: Option<&Failure>, max_backoff: Duration) {
+        use FailureKind::{Panic, Step};
+        use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown};
+
+        self.content.owner = None;
+        // If the reply to a write was lost, the store has a result that the attempt does not know.
+        let is_in_doubt = self.step_in_doubt().is_some();
+        let Some(workflow) = &mut self.content.workflow else {
+            return;
+        };
+        match failure.filter(|failure| failure.kind != Step(ShuttingDown)) {
+            None => workflow.takeovers = workflow.takeovers.saturating_sub(1),
+            Some(Failure { kind, message }) => {
+                workflow.failures = workflow.failures.saturating_add(1);
+                workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
+                if *kind != Panic {
+                    workflow.takeovers = 0;
+                }
+                workflow.parked = match kind {
+                    Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
+                    Step(JournalFull) => Some(ParkReason::JournalFull),
+                    _ => None,
+                };
+            }
+        }
+        let backoff = clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures);
+        workflow.backoff_ms = clock::to_millis(backoff);
+        self.park_if_stuck();
+    }
+
+    fn park_if_stuck(&mut self) {
+        self.expire_future_try();
+        let needs_decision = self.needs_decision();
+        let Some(workflow) = &mut self.content.workflow else {
+            return;
+        };
+        if needs_decision {
+            workflow.parked = Some(ParkReason::NeedsDecision);
+        } else if workflow.takeovers >= MAX_TAKEOVERS {
+            workflow.parked = Some(ParkReason::Crashes);
+        }
+    }
+}
+
+/// Operators. `pause`, `resume` and `cancel` return false if they have changed nothing.
+impl Journal {
+    /// True if no attempt is running and no call can still reach its provider.
+    pub(crate) fn is_quiet(&self) -> bool {
+        let is_recent = |step: &Step| {
+            step.last_try
+                .is_none_or(|last| self.read_at - last < step.margin_ms)
+        };
+        self.lease_left().is_none() && !self.step_in_doubt().is_some_and(is_recent)
+    }
+
+    pub(crate) fn pause(&mut self) -> bool {
+        self.content.owner = None;
+        let Some(workflow) = &mut self.content.workflow else {
+            return false;
+        };
+        !mem::replace(&mut workflow.is_paused, true)
+    }
+
+    pub(crate) fn resume(&mut self) -> bool {
+        if self.lease_left().is_some() {
+            return false;
+        }
+        let needs_decision = self.needs_decision();
+        self.make_due();
+        let Some(workflow) = &mut self.content.workflow else {
+            return false;
+        };
+        workflow.is_paused = false;
+        workflow.parked = needs_decision.then_some(ParkReason::NeedsDecision);
+        true
+    }
+
+    /// A running attempt keeps the journal, so that it can still store the result of its call. It
+    /// finds the cancellation with its next write.
+    pub(crate) fn cancel(&mut self) -> bool {
+        if self.lease_left().is_none() {
+            self.content.owner = None;
+        }
+        let Some(workflow) = &mut self.content.workflow else {
+            return false;
+        };
+        workflow.backoff_ms = 0;
+        !mem::replace(&mut workflow.is_cancelled, true)
+    }
+
+    /// Sets the result of the last step. Returns false if there is no step.
+    pub(crate) fn decide_result(&mut self, json: String) -> bool {
+        let Some(step) = self.content.steps.last_mut() else {
+            return false;
+        };
+        step.state = StepState::Result(json);
+        self.make_due();
+        true
+    }
+
+    /// Removes the step in doubt. Returns false if there is none.
+    pub(crate) fn decide_no_effect(&mut self) -> bool {
+        if self
+            .content
+            .steps
+            .pop_if(|step| step.is_in_doubt())
+            .is_none()
+        {
+            return false;
+        }
+        self.randomize_salt();
+        self.make_due();
+        true
+    }
+
+    /// Makes the provider keys of new steps differ from all earlier ones.
+    pub(crate) fn randomize_salt(&mut self) {
+        self.content.salt = Some(u128::from_be_bytes(*Token::unique().as_bytes()));
+    }
+
+    /// Ends the backoff and the parking, but not a pause.
+    fn make_due(&mut self) {
+        self.content.owner = None;
+        self.count_result();
+        if let Some(workflow) = &mut self.content.workflow {
+            workflow.backoff_ms = 0;
+            workflow.parked = None;
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Work with several effects that must finish, such as a charge and a shipment: see [`Workflow`]
+//! and the [guide](crate::guide::workflows).
+
+// An attempt is one run of a workflow, by a request or by the worker:
+//
+//   attempt.rs    claims the key, or takes over its journal
+//   run.rs        reads the input, and runs the workflow
+//   step.rs       each step returns its stored result, or runs and stores it
+//   run.rs        closes the journal with the response, or ends the ownership with the error
+//   worker.rs     starts the next attempt when the journal is due
+//
+// `journal.rs` has the rules that need no store: when a call may be repeated, when a journal is due
+// or parked, and what operators change.
+
+mod worker;
+mod run;
+mod call;
+#[cfg(feature = "_sql")]
+#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+mod transaction;
+mod value;
+mod step;
+mod attempt;
+mod registry;
+mod input;
+mod journal;
+mod error;
+
+use std::{fmt, sync::Arc};
+
+use axum::{
+    BoxError,
+    response::{IntoResponse, Response},
+};
+use serde::{Serialize, de::DeserializeOwned};
+
+pub(crate) use self::{
+    attempt::Attempt,
+    error::FailureKind,
+    registry::Registry,
+    run::{Finished, OpenError},
+};
+pub use self::{
+    call::{Call, KeyLifetime},
+    error::{StepError, StepErrorKind},
+};
+#[cfg(feature = "testing")]
+pub(crate) use self::{error::Failure, registry::Point, worker::continue_journal};
+use crate::{
+    engine::Request,
+    store::{
+        EntryVersion,
+        journal::{Journal, JournalLabel, Step},
+    },
+};
+
+/// Work with several effects, which the library finishes with or without the client.
+///
+/// - Every effect goes into a [step](Steps).
+/// - `Ok` is final, for a step and for the workflow: a declined card is an `Ok`.
+/// - After an `Err` or a crash, the library tries again, with or without the client.
+///
+/// A handler with the option `workflow` reads and validates, and returns a value of this type. The
+/// value is the input of the workflow.
+///
+/// ```
+/// use std::time::Duration;
+/// use axum::{Json, http::StatusCode};
+/// use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, KeyLifetime, Steps, Workflow};
+/// use idempotent_runtime::idempotent;
+/// use serde::{Deserialize, Serialize};
+///
+/// # struct Shop;
+/// # impl Shop {
+/// #     async fn charge(&self, _: String, _: u64) -> std::io::Result<Option<String>> { Ok(None) }
+/// #     async fn credit(&self, _: String, _: &str) -> std::io::Result<()> { Ok(()) }
+/// # }
+/// const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+///
+/// #[idempotent(workflow)]
+/// async fn top_up(Json(cents): Json<u64>) -> Result<TopUp, StatusCode> {
+///     if cents == 0 { Err(StatusCode::BAD_REQUEST) } else { Ok(TopUp { cents }) }
+/// }
+///
+/// #[derive(Serialize, Deserialize)]
+/// struct TopUp { cents: u64 }
+///
+/// impl Workflow for TopUp {
+///     const NAME: &str = "top-up";
+///     type State = Shop;
+///     type Response = StatusCode;
+///
+///     async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
+///         let charge = steps.call("charge", &self.cents, KEYS, |key| shop.charge(key, self.cents));
+///         let Some(charge_id) = charge.await? else {
+///             return Ok(StatusCode::PAYMENT_REQUIRED);
+///         };
+///         steps.call("credit", &charge_id, KEYS, |key| shop.credit(key, &charge_id)).await?;
+///         Ok(StatusCode::CREATED)
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), BoxError> {
+/// let builder = IdempotencyRuntime::builder(Caller::subject());
+/// let runtime = builder.workflow::<TopUp>(Shop).build()?;
+/// # drop((runtime, top_up));
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # The input
+///
+/// The input is stored as JSON with the first step, and the workflow always gets it as read back.
+/// From then on, a retry does not run the handler. The input is in plain text until the workflow
+/// ends, so it must not contain a credential or the security code of a card.
+///
+/// # Releases
+///
+/// An attempt must reach the recorded steps in the same order, with the same names and inputs. A
+/// release may append steps, and add optional fields to the input. For any other change, register a
+/// new [name](Self::NAME), and keep the old one until its journals have ended.
+///
+/// The [guide](crate::guide::workflows) has a complete checkout with a refund.
+pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
+    /// The name by which a journal finds its workflow: 1 to 64 ASCII letters, digits, `.`, `_` or
+    /// `-`. It must not change while journals with this name are open.
+    const NAME: &str;
+
+    /// What all attempts share, such as the clients of other services. Pass it to
+    /// [`RuntimeBuilder::workflow`](crate::RuntimeBuilder::workflow).
+    type State: Send + Sync + 'static;
+
+    /// The response to the request. It is final whatever its status, and retries get it for a week.
+    type Response: IntoResponse;
+
+    /// Runs one attempt. Write it as an `async fn`. Each attempt starts at the top, and the steps
+    /// of earlier attempts return their stored results.
+    ///
+    /// # Errors
+    ///
+    /// Any error means "try again later". The client gets a problem that says so, and operators see
+    /// the text of the error.
+    fn run(
+        self,
+        state: &Self::State,
+        steps: &mut Steps,
+    ) -> impl Future<Output = Result<Self::Response, BoxError>> + Send;
+}
+
+/// What a handler with the option `workflow` may return: a [`Workflow`], or a `Result` of one whose
+/// error is a response.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a workflow",
+    label = "a handler with the option `workflow` returns a workflow",
+    note = "return a type that implements `Workflow`, or a `Result` of it whose error implements `IntoResponse`"
+)]
+pub trait IntoWorkflow {
+    /// The workflow.
+    type Workflow: Workflow;
+
+    /// The responses that the client can get, from which aide describes the operation.
+    type Response;
+
+    /// Returns the workflow.
+    ///
+    /// # Errors
+    ///
+    /// The response with which the handler has rejected the request.
+    fn into_workflow(self) -> Result<Self::Workflow, Response>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<W: Workflow> IntoWorkflow for W {
+    type Workflow = W;
+    type Response = W::Response;
+
+    fn into_workflow(self) -> Result<W, Response> {
+        Ok(self)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<W: Workflow, E: IntoResponse> IntoWorkflow for Result<W, E> {
+    type Workflow = W;
+    type Response = Result<W::Response, E>;
+
+    fn into_workflow(self) -> Result<W, Response> {
+        self.map_err(IntoResponse::into_response)
+    }
+}
+
+/// Runs the effects of a [`Workflow`], and records them in its journal.
+///
+/// | method | for |
+/// |---|---|
+/// | [`call`](Self::call) | a call to another service |
+/// | `transaction` | writes to the database of the store |
+/// | [`value`](Self::value) | a value that can change between attempts, such as the time |
+///
+/// Steps run one after another. After a step has failed, only the same step may run again in this
+/// attempt, so return its error with `?`.
+pub struct Steps {
+    request: Arc<Request>,
+    attempt: Arc<Attempt>,
+    /// The journal as the store last confirmed it. Before its first write, it has the input and the
+    /// values that were read.
+    journal: Journal,
+    /// The entry that the next write replaces.
+    stored: EntryVersion,
+    /// The number of steps that have returned `Ok`.
+    position: usize,
+    /// The step that is running, has failed or was dropped. No other step may begin.
+    unfinished: Option<Step>,
+    /// The kind and the text of the error of that step.
+    failure: Option<(StepErrorKind, String)>,
+}
+
+impl Steps {
+    /// Sets a string by which operators find the journal, such as an order number. It is stored
+    /// with the next write, and is cut off after 256 characters.
+    ///
+    /// The client sees it in problems, and log lines show it, so do not put secrets here.
+    pub fn reference(&mut self, reference: impl fmt::Display) {
+        let reference = Some(JournalLabel::text(&reference.to_string()));
+        self.attempt.set_reference(reference.clone());
+        self.journal.content.label.reference = reference;
+    }
+}
+
+impl fmt::Debug for Steps {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Steps").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,140 @@
+//! The workflows of a runtime by their names, and what their attempts share.
+
+use std::{
+    any::{TypeId, type_name},
+    sync::Arc,
+};
+
+use axum::{
+    BoxError,
+    response::{IntoResponse, Response},
+};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::{Steps, Workflow, input};
+
+const MAX_NAME_LENGTH: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct Registry {
+    pub(super) workflows: Vec<Registered>,
+    /// Stops the worker.
+    pub(super) shutdown: CancellationToken,
+    pub(super) worker_task: Mutex<Option<JoinHandle<()>>>,
+    /// The connections of the pool that the worker may use for transaction steps.
+    #[cfg(feature = "_sql")]
+    pub(super) worker_connections: std::sync::OnceLock<tokio::sync::Semaphore>,
+    /// Only a crash test has one.
+    pub(crate) observer: Option<Observer>,
+}
+
+pub(super) struct Registered {
+    pub(super) name: &'static str,
+    type_id: TypeId,
+    type_name: &'static str,
+    pub(super) runner: Box<dyn Runner>,
+}
+
+/// Gets the name of a step, and the point that it has reached.
+type Observer = Box<dyn Fn(&str, Point<'_>) + Send + Sync>;
+
+/// A point at which a crash test interrupts a step.
+#[derive(Clone, Copy)]
+pub(crate) enum Point<'a> {
+    /// The first call is not stored yet.
+    BeforeJournal,
+    BeforeEffect,
+    /// The step has this result, which is not stored yet.
+    AfterEffect(
+        #[cfg_attr(
+            not(feature = "testing"),
+            expect(dead_code, reason = "only a crash test reads it")
+        )]
+        &'a str,
+    ),
+    ResultStored,
+}
+
+/// A workflow without its type.
+pub(super) trait Runner: Send + Sync {
+    /// Fails if the input cannot be read.
+    fn run<'a>(
+        &'a self,
+        input: &str,
+        steps: &'a mut Steps,
+    ) -> Result<BoxFuture<'a, Result<Response, BoxError>>, String>;
+}
+
+struct WithState<W: Workflow>(Arc<W::State>);
+
+impl<W: Workflow> Runner for WithState<W> {
+    fn run<'a>(
+        &'a self,
+        input: &str,
+        steps: &'a mut Steps,
+    ) -> Result<BoxFuture<'a, Result<Response, BoxError>>, String> {
+        let workflow: W = input::read(input)?;
+        Ok(Box::pin(async move {
+            Ok(workflow.run(&self.0, steps).await?.into_response())
+        }))
+    }
+}
+
+impl Registry {
+    pub(crate) fn add<W: Workflow>(&mut self, state: Arc<W::State>) {
+        self.workflows.push(Registered {
+            name: W::NAME,
+            type_id: TypeId::of::<W>(),
+            type_name: type_name::<W>(),
+            runner: Box::new(WithState::<W>(state)),
+        });
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.workflows.is_empty()
+    }
+
+    pub(crate) fn contains<W: Workflow>(&self) -> bool {
+        self.find(W::NAME)
+            .is_some_and(|found| found.type_id == TypeId::of::<W>())
+    }
+
+    pub(super) fn find(&self, name: &str) -> Option<&Registered> {
+        self.workflows.iter().find(|workflow| workflow.name == name)
+    }
+
+    /// Returns an error message for each name that is malformed or used twice.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+        let mut problems = Vec::new();
+        for (
+            index,
+            Registered {
+                name, type_name, ..
+            },
+        ) in self.workflows.iter().enumerate()
+        {
+            if !(1..=MAX_NAME_LENGTH).contains(&name.len()) || !name.bytes().all(is_allowed) {
+                problems.push(format!(
+                    "the workflow `{type_name}` has the name {name:?}: use 1 to {MAX_NAME_LENGTH} ASCII letters, digits, `.`, `_` or `-`"
+                ));
+            }
+            if let Some(earlier) = self
+                .workflows
+                .iter()
+                .take(index)
+                .find(|other| other.name == *name)
+            {
+                problems.push(format!(
+                    "the workflows `{}` and `{type_name}` both have the name `{name}`: register each workflow once, with a `NAME` of its own",
+                    earlier.type_name
+                ));
+            }
+        }
+        problems
+    }
+}

@@ -1,0 +1,228 @@
+//! Runs one attempt of a workflow, and stores how it has ended.
+
+use std::{panic::AssertUnwindSafe, sync::Arc};
+
+use axum::{BoxError, response::Response};
+use futures_util::FutureExt as _;
+use tokio::{select, time::timeout};
+
+use super::{
+    Steps, Workflow,
+    attempt::Attempt,
+    error::{Failure, FailureKind, StepErrorKind, with_sources},
+    input,
+    registry::Registered,
+};
+use crate::{
+    engine::{Lease, Request, read_body, recorded_headers},
+    error::panic_message,
+    metrics,
+    protocol::remove_own_headers,
+    record::Record,
+    store::{
+        EntryVersion,
+        journal::{Journal, StoredWorkflow},
+    },
+};
+
+/// The final response of a workflow.
+pub(crate) enum Finished {
+    Response(Response),
+    /// Another attempt or an operator has closed the journal first.
+    Replay(Arc<Record>),
+}
+
+/// Why an input cannot begin a workflow.
+pub(crate) enum OpenError {
+    TooLarge,
+    /// The input does not round-trip through JSON, for this reason.
+    Invalid(String),
+}
+
+impl Attempt {
+    /// Prepares the journal of a new workflow. It is stored with the first step.
+    pub(crate) fn open<W: Workflow>(
+        &self,
+        request: &Request,
+        workflow: &W,
+    ) -> Result<(), OpenError> {
+        let input = serde_json::to_string(workflow)
+            .map_err(|error| OpenError::Invalid(format!("it cannot be serialized: {error}")))?;
+        if input.len() > request.engine.settings.max_journal_bytes / 4 {
+            return Err(OpenError::TooLarge);
+        }
+        input::read::<W>(&input).map_err(OpenError::Invalid)?;
+        let mut journal = request.new_journal();
+        journal.content.workflow = Some(StoredWorkflow {
+            name: W::NAME.to_owned(),
+            input,
+            ..StoredWorkflow::default()
+        });
+        let mut state = self.state.lock();
+        let mut stored = EntryVersion::Claim {
+            token: request.token,
+        };
+        if let Some((empty, version)) = &state.journal {
+            journal.content.salt = empty.content.salt;
+            stored = *version;
+        }
+        state.journal = Some((journal, stored));
+        Ok(())
+    }
+
+    /// Runs the workflow of the journal that this attempt has taken over or [opened](Self::open).
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        request: &Arc<Request>,
+        mut lease: Lease,
+    ) -> Result<Finished, Failure> {
+        let journal = self.state.lock().journal.take();
+        let found = journal.and_then(|(journal, stored)| {
+            let workflow = self
+                .registry
+                .find(&journal.content.workflow.as_ref()?.name)?;
+            Some((workflow, self.steps(request, journal, stored)))
+        });
+        let Some((workflow, mut steps)) = found else {
+            let kind = FailureKind::Step(StepErrorKind::Misuse);
+            return Err(Failure::new(kind, "the attempt has no registered workflow"));
+        };
+        let result = self.supervise(workflow, &mut steps).await;
+        self.state.lock().journal = Some((steps.journal, steps.stored));
+        match result {
+            Ok(response) => {
+                let closed = close(request, &mut lease, response).await;
+                let outcome = if closed.is_ok() { "finished" } else { "failed" };
+                metrics::workflow_attempts(workflow.name, outcome).increment(1);
+                closed
+            }
+            Err(failure) => {
+                report_failure(request, workflow.name, &failure);
+                self.state.lock().failure = Some(failure.clone());
+                lease.release().await.map(Finished::Replay).ok_or(failure)
+            }
+        }
+    }
+
+    fn steps(
+        self: &Arc<Self>,
+        request: &Arc<Request>,
+        journal: Journal,
+        stored: EntryVersion,
+    ) -> Steps {
+        Steps {
+            request: Arc::clone(request),
+            attempt: Arc::clone(self),
+            journal,
+            stored,
+            position: 0,
+            unfinished: None,
+            failure: None,
+        }
+    }
+
+    /// Runs the code of the application until it returns, panics, or makes no progress.
+    async fn supervise(
+        &self,
+        workflow: &Registered,
+        steps: &mut Steps,
+    ) -> Result<Response, Failure> {
+        let settings = &steps.request.engine.settings;
+        let limit = settings.call_timeout + settings.progress_timeout;
+        let stalled = async { while timeout(limit, self.progress.notified()).await.is_ok() {} };
+        let run = async {
+            let stored = steps.journal.content.workflow.as_ref();
+            let input = stored
+                .map(|stored| stored.input.clone())
+                .unwrap_or_default();
+            let run = workflow.runner.run(&input, steps).map_err(|reason| {
+                let message = format!("the stored input cannot be read: {reason}");
+                Failure::new(FailureKind::UnreadableInput, message)
+            })?;
+            let returned = run.await;
+            steps.check_end(returned)
+        };
+        select! {
+            biased;
+            result = AssertUnwindSafe(run).catch_unwind() => result.unwrap_or_else(|panic| {
+                let message = format!("the workflow has panicked: {}", panic_message(&*panic));
+                Err(Failure::new(FailureKind::Panic, message))
+            }),
+            () = stalled => {
+                let message = format!("the attempt was cancelled, because it has ended no step for {limit:?}");
+                Err(Failure::new(FailureKind::Workflow, message))
+            }
+        }
+    }
+}
+
+impl Steps {
+    /// A response is final only if the attempt has met every recorded step, and its last step has
+    /// returned `Ok`.
+    fn check_end(&mut self, returned: Result<Response, BoxError>) -> Result<Response, Failure> {
+        let step_failure = |kind, message| Err(Failure::new(FailureKind::Step(kind), message));
+        if let Some((kind, message)) = self.failure.take() {
+            return step_failure(kind, message);
+        }
+        let response =
+            returned.map_err(|error| Failure::new(FailureKind::Workflow, with_sources(&*error)))?;
+        if let Some(step) = &self.unfinished {
+            let message = format!(
+                "the workflow has returned `Ok`, but the step `{}` was dropped and may have taken effect: await each step",
+                step.name
+            );
+            return Err(Failure::new(FailureKind::Workflow, message));
+        }
+        if let Some(step) = self.journal.content.steps.get(self.position) {
+            let message = format!(
+                "the attempt has diverged: it returned before the recorded step `{}`. Read what can change between attempts in `steps.value`",
+                step.name
+            );
+            return step_failure(StepErrorKind::Diverged, message);
+        }
+        Ok(response)
+    }
+}
+
+async fn close(
+    request: &Request,
+    lease: &mut Lease,
+    mut response: Response,
+) -> Result<Finished, Failure> {
+    remove_own_headers(response.headers_mut(), &request.engine.settings);
+    // The body is read first, so that a shutdown cannot close the journal without it.
+    let body = read_body(&mut response, request).await;
+    lease.record_success(response.status(), recorded_headers(response.headers()));
+    match lease.complete(body).await {
+        Ok(None) => Ok(Finished::Response(response)),
+        Ok(Some(record)) => Ok(Finished::Replay(record)),
+        Err(rejection) => Err(Failure::new(
+            FailureKind::NotClosed(rejection),
+            "the store has not accepted the response",
+        )),
+    }
+}
+
+fn report_failure(request: &Request, workflow: &'static str, failure: &Failure) {
+    use FailureKind::{Panic, Step};
+    use StepErrorKind::{InvalidResult, Misuse, ShuttingDown};
+
+    let outcome = match failure.kind {
+        Step(ShuttingDown) => "interrupted",
+        Panic => "panicked",
+        _ => "failed",
+    };
+    metrics::workflow_attempts(workflow, outcome).increment(1);
+    let (key, reference, error) = (request.key, request.reference(), &failure.message);
+    match failure.kind {
+        Step(ShuttingDown) => {
+            tracing::info!(%key, workflow, reference, "an attempt of a workflow has stopped for a shutdown");
+        }
+        Step(InvalidResult | Misuse) | Panic => {
+            tracing::error!(%key, workflow, reference, "an attempt of a workflow has failed: {error}");
+        }
+        _ => {
+            tracing::warn!(%key, workflow, reference, "an attempt of a workflow has failed: {error}");
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! What all kinds of steps do: match the journal, write to it, and read the result back.
+
+use axum::BoxError;
+use serde::{Serialize, de::DeserializeOwned};
+
+use super::{
+    Steps,
+    attempt::Origin,
+    error::{StepError, StepErrorKind, with_sources},
+    registry::Point,
+};
+use crate::{
+    spans::OutcomeSpan,
+    store::{
+        self, StoreError, StoreErrorKind, Swap,
+        journal::{Journal, Step, StepState},
+    },
+};
+
+/// The step that the workflow has reached. Unless [`end`](Self::end) is called, it counts as
+/// failed.
+pub(super) struct CurrentStep<'a> {
+    pub(super) steps: &'a mut Steps,
+    /// A working copy. The journal gets it after the store has confirmed a write.
+    pub(super) step: Step,
+    pub(super) span: OutcomeSpan,
+    /// True if an earlier attempt has stored how the step has ended.
+    pub(super) is_replay: bool,
+}
+
+impl<'a> CurrentStep<'a> {
+    /// Checks that the step may run now, and finds what the journal has recorded about it.
+    pub(super) fn begin(steps: &'a mut Steps, mut step: Step) -> Result<Self, StepError> {
+        step.salt = steps.journal.content.salt;
+        let unfinished = steps.unfinished.get_or_insert_with(|| step.clone()).clone();
+        let recorded = steps.journal.content.steps.get(steps.position).cloned();
+        let mut current = Self {
+            span: OutcomeSpan::step(&steps.request.span(), &step.name),
+            is_replay: false,
+            steps,
+            step,
+        };
+        if !unfinished.is_same(&current.step) {
+            let message = format!(
+                "did not run, because the step `{}` has failed or was dropped, and may have taken effect: return its error, repeat it with the same input, or use `no_effect_if` with `or_result`",
+                unfinished.name
+            );
+            // The first error decides whether the journal is parked, and tells operators the cause.
+            let first = current.steps.failure.take();
+            let error = current.error(StepErrorKind::Misuse, &message);
+            if first.is_some() {
+                tracing::error!(key = %current.steps.request.key, "{error}");
+                current.steps.failure = first;
+            }
+            return Err(error);
+        }
+        current.steps.failure = None;
+        match recorded {
+            Some(recorded) if !recorded.is_same(&current.step) => {
+                return Err(current.diverged(&recorded));
+            }
+            Some(recorded) => {
+                current.is_replay = !recorded.is_in_doubt();
+                current.step = recorded;
+            }
+            None => current.check_limits()?,
+        }
+        let attempt = &current.steps.attempt;
+        if !current.is_replay
+            && attempt.origin == Origin::Worker
+            && attempt.registry.shutdown.is_cancelled()
+        {
+            return Err(current.error(
+                StepErrorKind::ShuttingDown,
+                "did not run, because of a shutdown",
+            ));
+        }
+        Ok(current)
+    }
+
+    /// The limits are checked only before a new step, so that no result is lost.
+    fn check_limits(&mut self) -> Result<(), StepError> {
+        let Steps {
+            journal, request, ..
+        } = &*self.steps;
+        let settings = &request.engine.settings;
+        let limit = if journal.content.steps.len() >= settings.max_journal_steps {
+            "max_journal_steps"
+        } else if journal.to_json().len() >= settings.max_journal_bytes {
+            "max_journal_bytes"
+        } else {
+            return Ok(());
+        };
+        // A journal that is not stored yet cannot be parked.
+        let kind = if self.is_journal_stored() {
+            StepErrorKind::JournalFull
+        } else {
+            StepErrorKind::Misuse
+        };
+        Err(self.error(
+            kind,
+            &format!("did not run, because the journal is full: raise `{limit}`"),
+        ))
+    }
+
+    pub(super) fn is_journal_stored(&self) -> bool {
+        self.steps.journal.opened_at.is_some()
+    }
+
+    pub(super) fn set_result(&mut self, value: &impl Serialize) -> Result<(), StepError> {
+        let json = serde_json::to_string(value).map_err(|error| {
+            let message = "has a result that cannot be serialized as JSON: change its type";
+            self.error_from(StepErrorKind::InvalidResult, message, error)
+        })?;
+        if json.len() > self.steps.request.engine.settings.max_response_bytes {
+            let message =
+                "has a result that is too large: return less, or raise `max_response_bytes`";
+            return Err(self.error(StepErrorKind::InvalidResult, message));
+        }
+        self.step.state = StepState::Result(json);
+        Ok(())
+    }
+
+    pub(super) fn read_result<T: DeserializeOwned>(&mut self) -> Result<T, StepError> {
+        let StepState::Result(json) = &self.step.state else {
+            let message = "did not run, because this attempt has diverged: an earlier attempt skipped it, and now it has no `skip_after`";
+            return Err(self.error(StepErrorKind::Diverged, message));
+        };
+        serde_json::from_str(json).map_err(|error| {
+            let message = "has a result that cannot be read back from its JSON: change its type, or correct the result with a decision";
+            self.error_from(StepErrorKind::InvalidResult, message, error)
+        })
+    }
+
+    /// Returns a copy of the journal that ends with `step`. Only the last step ever changes.
+    pub(super) fn journal_with(&self, step: Option<&Step>) -> Journal {
+        let mut journal = self.steps.journal.clone();
+        journal.content.steps.truncate(self.steps.position);
+        journal.content.steps.extend(step.cloned());
+        if step.is_some_and(|step| !step.is_in_doubt()) {
+            journal.count_result();
+        }
+        journal
+    }
+
+    /// Stores the step.
+    pub(super) async fn write(&mut self) -> Result<(), StepError> {
+        self.write_journal(Some(self.step.clone())).await
+    }
+
+    /// Removes the step from the store, because it had no effect.
+    pub(super) async fn remove(&mut self) -> Result<(), StepError> {
+        self.write_journal(None).await
+    }
+
+    async fn write_journal(&mut self, step: Option<Step>) -> Result<(), StepError> {
+        loop {
+            let mut journal = self.journal_with(step.as_ref());
+            let Steps {
+                request,
+                journal: confirmed,
+                stored,
+                ..
+            } = &mut *self.steps;
+            match journal
+                .replace(request.store(), &request.key, *stored)
+                .await
+            {
+                // A workflow is cancelled only once, so this repeats the write at most once.
+                Ok(Swap::Rejected { stored: other })
+                    if confirmed.adopt_cancellation(request.token, other.as_ref()) =>
+                {
+                    *stored = confirmed.entry_version();
+                }
+                swap => return self.confirm(journal, swap),
+            }
+        }
+    }
+
+    /// Handles the reply to the write of `journal`.
+    pub(super) fn confirm(
+        &mut self,
+        mut journal: Journal,
+        swap: store::Result<Swap>,
+    ) -> Result<(), StepError> {
+        let Swap::Written { at } = swap.map_err(|error| self.store_failed(error))? else {
+            let message =
+                "was not stored, because another attempt or an operator has changed the journal";
+            return Err(self.error(StepErrorKind::LeaseLost, message));
+        };
+        journal.stamp(at);
+        if let Some(stamped) = journal.content.steps.get(self.steps.position) {
+            self.step = stamped.clone();
+        }
+        self.steps.stored = journal.entry_version();
+        self.steps.journal = journal;
+        if !self.step.is_in_doubt() {
+            self.notify(Point::ResultStored);
+        }
+        Ok(())
+    }
+
+    /// Returns the result to the workflow.
+    pub(super) fn end_with_result<T: DeserializeOwned>(mut self) -> Result<T, StepError> {
+        let result = self.read_result()?;
+        self.end();
+        Ok(result)
+    }
+
+    /// Lets the next step begin.
+    pub(super) fn end(self) {
+        self.span.record(match self.step.state {
+            _ if self.is_replay => "replayed",
+            StepState::Skipped => "skipped",
+            _ => "executed",
+        });
+        self.steps.unfinished = None;
+        self.steps.position += 1;
+        self.steps.attempt.progress.notify_one();
+    }
+
+    pub(super) fn notify(&self, point: Point<'_>) {
+        if let Some(observer) = &self.steps.attempt.registry.observer {
+            observer(&self.step.name, point);
+        }
+    }
+
+    pub(super) fn notify_result(&self) {
+        if let StepState::Result(json) = &self.step.state {
+            self.notify(Point::AfterEffect(json));
+        }
+    }
+
+    pub(super) fn failed(&mut self, error: impl Into<BoxError>) -> StepError {
+        self.error_from(StepErrorKind::Failed, "has failed", error)
+    }
+
+    pub(super) fn store_failed(&mut self, error: StoreError) -> StepError {
+        if error.kind() == StoreErrorKind::RolledBack {
+            return self.error_from(
+                StepErrorKind::Misuse,
+                "cannot commit its transaction",
+                error,
+            );
+        }
+        self.steps.request.policy.metrics.degraded("step");
+        let message = "has stopped, because a command to the store has failed";
+        self.error_from(StepErrorKind::StoreUnavailable, message, error)
+    }
+
+    fn diverged(&mut self, recorded: &Step) -> StepError {
+        let difference = if recorded.name != self.step.name {
+            format!("ran the step `{}` at this point", recorded.name)
+        } else if recorded.kind != self.step.kind {
+            format!("ran it as a step of the kind `{:?}`", recorded.kind)
+        } else {
+            "ran it with a different input".to_owned()
+        };
+        let message = format!(
+            "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll back a release that has changed the steps, or read what can change in `steps.value`"
+        );
+        self.error(StepErrorKind::Diverged, &message)
+    }
+
+    pub(super) fn error(&mut self, kind: StepErrorKind, message: &str) -> StepError {
+        self.report(kind, message, None)
+    }
+
+    pub(super) fn error_from(
+        &mut self,
+        kind: StepErrorKind,
+        message: &str,
+        source: impl Into<BoxError>,
+    ) -> StepError {
+        self.report(kind, message, Some(source.into()))
+    }
+
+    /// The attempt remembers the error, because the workflow may not return it.
+    fn report(
+        &mut self,
+        kind: StepErrorKind,
+        message: &str,
+        source: Option<BoxError>,
+    ) -> StepError {
+        let error = StepError {
+            kind,
+            step: self.step.name.clone(),
+            message: message.to_owned(),
+            source,
+        };
+        self.span.record_failure(tracing::field::debug(kind));
+        self.steps.failure = Some((kind, with_sources(&error)));
+        error
+    }
+}

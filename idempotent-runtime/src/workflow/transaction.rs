@@ -1,0 +1,137 @@
+//! A step that writes to the database in which the journal is.
+
+use std::sync::Arc;
+
+use axum::BoxError;
+use futures_util::FutureExt as _;
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::Semaphore;
+use tracing::Instrument as _;
+
+use super::{
+    Steps,
+    attempt::Origin,
+    error::{StepError, StepErrorKind},
+    registry::Point,
+    step::CurrentStep,
+};
+use crate::{
+    record::Token,
+    store::{
+        Journals, SqlDatabase, SqlStore,
+        journal::{Step, StepKind},
+    },
+    transaction::{HandlerTransaction, Tx},
+};
+
+impl Steps {
+    /// Runs `work` in a database transaction, or returns the result that an earlier attempt has
+    /// stored. Your rows and the result are committed together, so the step takes effect exactly
+    /// once and is never in doubt. If `work` returns `Err`, the transaction is rolled back.
+    ///
+    /// The [store](crate::RuntimeBuilder::store) of the runtime must be a `PostgresStore` or an
+    /// `SqliteStore`, and the transaction runs in its pool.
+    /// The transaction rolls back if an operator pauses or cancels the workflow meanwhile.
+    /// Do not call other services in `work`, and do not send `COMMIT` or `ROLLBACK`.
+    ///
+    /// PostgreSQL cannot commit after a failed statement, so handle an expected conflict with
+    /// `ON CONFLICT` or a [savepoint](Tx::savepoint). With an isolation level above
+    /// `READ COMMITTED`, a renewal of the lease makes the step fail, so `work` must take less than
+    /// a third of the `lease`.
+    ///
+    #[cfg_attr(feature = "sqlite", doc = "```")]
+    #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
+    /// use idempotent_runtime::{StepError, Steps, Tx};
+    /// use sqlx::Sqlite;
+    /// async fn order(steps: &mut Steps, item: &str) -> Result<i64, StepError> {
+    ///     let insert = async |tx: &mut Tx<Sqlite>| -> sqlx::Result<i64> {
+    ///         let query = sqlx::query("INSERT INTO orders (item) VALUES ($1)").bind(item);
+    ///         Ok(query.execute(&mut **tx).await?.last_insert_rowid())
+    ///     };
+    ///     steps.transaction("create-order", insert).await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Same as [`call`](Self::call). With another store, the kind is
+    /// [`Misuse`](StepErrorKind::Misuse).
+    pub async fn transaction<DB, T, E>(
+        &mut self,
+        name: &str,
+        work: impl AsyncFnOnce(&mut Tx<DB>) -> Result<T, E>,
+    ) -> Result<T, StepError>
+    where
+        DB: SqlDatabase,
+        T: Serialize + DeserializeOwned,
+        E: Into<BoxError>,
+    {
+        let attempt = Arc::clone(&self.attempt);
+        let mut step = CurrentStep::begin(self, Step::new(StepKind::Transaction, name))?;
+        if step.is_replay {
+            return step.end_with_result();
+        }
+        let store = journal_database::<DB>(&mut step)?;
+        let _connection = match attempt.origin {
+            Origin::Request => None,
+            Origin::Worker => {
+                let connections = &attempt.registry.worker_connections;
+                connections
+                    .get_or_init(|| half_of_pool(&store))
+                    .acquire()
+                    .await
+                    .ok()
+            }
+        };
+
+        step.notify(Point::BeforeEffect);
+        // The futures of `sqlx` are boxed, so that they do not enlarge the future of the handler.
+        let begun = HandlerTransaction::begin(&store).boxed().await;
+        let (tx, transaction) = begun.map_err(|error| step.store_failed(error))?;
+        // If this future is dropped, `tx` must be dropped first, so that `transaction` gets the
+        // connection back and closes it.
+        let mut tx = tx;
+        let outcome = work(&mut tx)
+            .instrument(step.span.handle())
+            .await
+            .map_err(|error| step.failed(error))
+            .and_then(|value| step.set_result(&value))
+            .and_then(|()| step.read_result::<T>().map(drop));
+        drop(tx);
+        if let Err(error) = outcome {
+            transaction.roll_back().boxed().await;
+            return Err(error);
+        }
+        step.notify_result();
+
+        let mut journal = step.journal_with(Some(&step.step));
+        journal.version = Token::unique();
+        let (key, expected) = (step.steps.request.key, step.steps.stored);
+        let committed = transaction
+            .commit_with_journal(&store, &key, expected, &journal.to_entry())
+            .boxed()
+            .await;
+        step.confirm(journal, committed)?;
+        step.end_with_result()
+    }
+}
+
+/// The worker leaves the other half of the connections to requests.
+fn half_of_pool<DB: SqlDatabase>(store: &SqlStore<DB>) -> Semaphore {
+    let connections = store.pool().options().get_max_connections() as usize;
+    Semaphore::new((connections / 2).max(1))
+}
+
+fn journal_database<DB: SqlDatabase>(
+    step: &mut CurrentStep<'_>,
+) -> Result<SqlStore<DB>, StepError> {
+    let journals = step.steps.request.store().journals();
+    let store = journals.and_then(Journals::sql_store);
+    store.and_then(|store| store.downcast_ref().cloned()).ok_or_else(|| {
+        let message = format!(
+            "did not run, because its transaction must also write the journal, which is not in {0}: give `RuntimeBuilder::store` a store in your {0} database",
+            DB::NAME
+        );
+        step.error(StepErrorKind::Misuse, &message)
+    })
+}

@@ -1,0 +1,57 @@
+//! A step that reads a value.
+
+use axum::BoxError;
+use serde::{Serialize, de::DeserializeOwned};
+use tracing::Instrument as _;
+
+use super::{Steps, error::StepError, step::CurrentStep};
+use crate::store::journal::{Step, StepKind};
+
+impl Steps {
+    /// Reads a value that can change between attempts, such as the time, an exchange rate or a
+    /// feature flag. Once the journal is stored, every attempt gets the same value. `read` itself
+    /// must have no effect.
+    ///
+    /// ```
+    /// # use idempotent_runtime::{StepError, Steps};
+    /// # async fn exchange_rate(_: &str) -> std::io::Result<u64> { Ok(5) }
+    /// # async fn pay(steps: &mut Steps) -> Result<u64, StepError> {
+    /// let rate = steps.value("exchange-rate", || exchange_rate("EUR")).await?;
+    /// # Ok(rate)
+    /// # }
+    /// ```
+    ///
+    /// If `read` cannot fail, write `async || Ok::<_, Infallible>(SystemTime::now())`.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`call`](Self::call), but a value is never in doubt.
+    pub async fn value<T, E, Fut>(
+        &mut self,
+        name: &str,
+        read: impl FnOnce() -> Fut,
+    ) -> Result<T, StepError>
+    where
+        T: Serialize + DeserializeOwned,
+        E: Into<BoxError>,
+        Fut: Future<Output = Result<T, E>>,
+    {
+        let mut step = CurrentStep::begin(self, Step::new(StepKind::Value, name))?;
+        if step.is_replay {
+            return step.end_with_result();
+        }
+        let span = step.span.handle();
+        let value = span.in_scope(read).instrument(span).await;
+        value
+            .map_err(|error| step.failed(error))
+            .and_then(|value| step.set_result(&value))?;
+        step.read_result::<T>()?;
+        if step.is_journal_stored() {
+            step.write().await?;
+        } else {
+            // The value is written together with the first effect.
+            step.steps.journal.content.steps.push(step.step.clone());
+        }
+        step.end_with_result()
+    }
+}

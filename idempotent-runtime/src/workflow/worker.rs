@@ -1,0 +1,219 @@
+//! Continues the journals that are due, without their clients.
+//!
+//! The worker is one more retry. It takes over a journal by the same compare-and-set as a request,
+//! so every replica runs it all the time.
+
+use std::{error::Error, sync::Arc, time::Duration};
+
+use futures_util::future::{join, join_all};
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinHandle,
+    time::sleep,
+};
+use tracing::Instrument as _;
+
+use super::{
+    attempt::{Attempt, Origin},
+    error::Failure,
+    registry::Registry,
+    run::Finished,
+};
+use crate::{
+    clock,
+    engine::{Engine, HandlerKind, Policy, Request, try_admit},
+    fingerprint::Fingerprint,
+    metrics,
+    spans::OutcomeSpan,
+    storage_key::{Scope, StorageKey},
+    store::{
+        self, Entry, ListPosition,
+        journal::{Journal, WEEK},
+        journals_of,
+    },
+};
+
+const PAGE_SIZE: usize = 100;
+const LAG_INTERVAL: Duration = Duration::from_secs(30);
+
+impl Registry {
+    /// Starts the worker, unless it runs. A request calls this too, in case the Tokio runtime in
+    /// which the worker was started has ended.
+    pub(crate) fn start_worker(self: &Arc<Self>, engine: &Arc<Engine>) {
+        let mut task = self.worker_task.lock();
+        let is_needed = !self.is_empty() && !self.shutdown.is_cancelled();
+        if is_needed
+            && task.as_ref().is_none_or(JoinHandle::is_finished)
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let worker = Arc::new(Worker {
+                engine: Arc::clone(engine),
+                registry: Arc::clone(self),
+                slots: Arc::new(Semaphore::new(engine.settings.worker_concurrency)),
+            });
+            *task = Some(runtime.spawn(worker.run()));
+        }
+    }
+
+    /// The worker starts no further attempt, and its attempts start no further step.
+    pub(crate) fn stop_worker(&self) {
+        self.shutdown.cancel();
+    }
+}
+
+struct Worker {
+    engine: Arc<Engine>,
+    registry: Arc<Registry>,
+    /// One permit for each running attempt. The semaphore is fair, so workflows take turns.
+    slots: Arc<Semaphore>,
+}
+
+impl Worker {
+    async fn run(self: Arc<Self>) {
+        let workflows = self.registry.workflows.iter().map(|workflow| {
+            metrics::begin_workflow(workflow.name);
+            join(self.work_on(workflow.name), self.report_lag(workflow.name))
+        });
+        self.registry
+            .shutdown
+            .run_until_cancelled(join_all(workflows))
+            .await;
+    }
+
+    async fn work_on(self: &Arc<Self>, workflow: &'static str) {
+        let settings = &self.engine.settings;
+        if !settings.worker {
+            return;
+        }
+        let mut is_failing = false;
+        loop {
+            let result = self.start_due(workflow).await;
+            if let (Err(error), false) = (&result, is_failing) {
+                tracing::warn!(
+                    workflow,
+                    error = error as &(dyn Error + 'static),
+                    "the worker cannot list the due journals, and keeps trying"
+                );
+            }
+            is_failing = result.is_err();
+            sleep(settings.worker_interval).await;
+        }
+    }
+
+    /// Starts an attempt for each due journal. The cursor moves past journals that stay due, such
+    /// as unreadable ones, so they hold up no other.
+    async fn start_due(self: &Arc<Self>, workflow: &'static str) -> store::Result<()> {
+        let journals = journals_of(self.engine.store())?;
+        let mut after = ListPosition::START;
+        loop {
+            let page = journals.list_due(workflow, after, PAGE_SIZE).await?;
+            for due in &page {
+                let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
+                let attempt = Arc::clone(self).attempt(workflow, due.key, slot);
+                drop(self.engine.uncounted_runs.spawn(attempt));
+            }
+            match page.last() {
+                Some(last) if page.len() == PAGE_SIZE => after = *last,
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    async fn attempt(
+        self: Arc<Self>,
+        workflow: &'static str,
+        key: StorageKey,
+        mut slots: Option<OwnedSemaphorePermit>,
+    ) {
+        let mut journal = self.read_due(workflow, &key).await;
+        if journal.as_ref().is_some_and(Journal::keeps_crashing) {
+            // If this journal kills the process again, no other attempt is counted as a crash.
+            drop(slots);
+            let all = self
+                .engine
+                .settings
+                .worker_concurrency
+                .try_into()
+                .unwrap_or(u32::MAX);
+            slots = Arc::clone(&self.slots).acquire_many_owned(all).await.ok();
+            journal = self.read_due(workflow, &key).await;
+        }
+        if let Some(journal) = journal.filter(|_| !self.registry.shutdown.is_cancelled()) {
+            continue_journal(
+                &self.engine,
+                &self.registry,
+                workflow,
+                key,
+                journal.fingerprint,
+            )
+            .await;
+        }
+        drop(slots);
+    }
+
+    /// Returns `None` if the journal is no longer due, because the list may be old.
+    async fn read_due(&self, workflow: &str, key: &StorageKey) -> Option<Journal> {
+        let journal = match self.engine.store().get(key).await {
+            Ok(Some(Entry::Journal(stored))) => Journal::read(&stored),
+            Ok(_) => return None,
+            Err(error) => Err(error),
+        };
+        let journal = journal.inspect_err(|error| {
+            let error = error as &(dyn Error + 'static);
+            tracing::warn!(%key, workflow, error, "the worker cannot read a due journal, and tries again later");
+        });
+        journal
+            .ok()
+            .filter(|journal| journal.due_at().is_some_and(|due| due <= journal.read_at))
+    }
+
+    /// A replica without a worker also reports this, so that an alert notices if none has one.
+    async fn report_lag(&self, workflow: &'static str) {
+        let Some(journals) = self.engine.store().journals() else {
+            return;
+        };
+        loop {
+            sleep(LAG_INTERVAL).await;
+            if let Ok(oldest) = journals.list_due(workflow, ListPosition::START, 1).await {
+                let lag = oldest
+                    .first()
+                    .map_or(0, |due| clock::pausable_unix_millis() - due.time);
+                metrics::worker_lag(workflow, clock::from_millis(lag));
+            }
+        }
+    }
+}
+
+/// Takes over the journal under `key`, and runs one attempt. Returns `None` if no attempt began.
+pub(crate) async fn continue_journal(
+    engine: &Arc<Engine>,
+    registry: &Arc<Registry>,
+    workflow: &'static str,
+    key: StorageKey,
+    fingerprint: Fingerprint,
+) -> Option<Result<Finished, Failure>> {
+    let attempt = Attempt::new(registry, Origin::Worker);
+    let policy = Policy {
+        retention: WEEK,
+        ..Policy::new(&engine.settings, workflow, Duration::ZERO)
+    };
+    let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
+    let request = Request::new(
+        Arc::clone(engine),
+        key,
+        Scope::new(),
+        fingerprint,
+        policy,
+        kind,
+    );
+    let lease = try_admit(&request).await?;
+    let span = OutcomeSpan::workflow(&key, workflow);
+    let _attached = request.attach_span(span.handle());
+    let result = attempt.run(&request, lease).instrument(span.handle()).await;
+    match &result {
+        Ok(_) => span.record("finished"),
+        Err(failure) => span.record_failure(tracing::field::debug(failure.kind)),
+    }
+    Some(result)
+}

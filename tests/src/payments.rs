@@ -1,0 +1,194 @@
+//! A service whose workflow only makes calls, for tests of what a store does with its journals.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use axum::{BoxError, Extension, Router, extract::Path, routing::post};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, KeyLifetime, Settings, Steps, Subject, Workflow, idempotent,
+    operator::{JournalFilter, KeyState},
+    store::{StorageKey, Store},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    http::{Reply, Runs, keyed, send},
+    store::HOUR,
+    wait::eventually,
+};
+
+/// The name of the workflow.
+pub const WORKFLOW: &str = "payment";
+
+#[derive(Debug, Clone, Default)]
+struct Provider {
+    calls: Runs,
+    is_down: Arc<AtomicBool>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Payment {
+    calls: usize,
+}
+
+impl Workflow for Payment {
+    const NAME: &str = WORKFLOW;
+    type State = Provider;
+    type Response = ();
+
+    async fn run(self, provider: &Provider, steps: &mut Steps) -> Result<(), BoxError> {
+        for number in 0..self.calls {
+            let charge = |_| async {
+                let call = provider.calls.add();
+                if provider.is_down.load(Relaxed) {
+                    return Err("no answer");
+                }
+                Ok(call)
+            };
+            steps
+                .call(
+                    &format!("charge-{number}"),
+                    &(),
+                    KeyLifetime::AtLeast(HOUR),
+                    charge,
+                )
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+#[idempotent(workflow, subject = "alice")]
+async fn pay(Path(calls): Path<usize>) -> Payment {
+    Payment { calls }
+}
+
+#[idempotent(on_store_failure = "closed")]
+async fn plain() {}
+
+/// One replica. `/{calls}` runs a workflow with this number of calls, and `/plain` has none.
+#[derive(Debug)]
+pub struct Payments {
+    /// The runtime of the replica.
+    pub runtime: IdempotencyRuntime,
+    app: Router,
+    provider: Provider,
+}
+
+#[expect(clippy::missing_panics_doc, reason = "a test fails by panicking")]
+impl Payments {
+    /// A replica without a worker, so that only a retry continues a payment.
+    pub fn on(store: impl Store) -> Self {
+        Self::with(store, settings().worker(false))
+    }
+
+    /// A replica whose worker looks for due journals every 50 ms.
+    pub fn with_worker(store: impl Store) -> Self {
+        Self::with(store, settings())
+    }
+
+    fn with(store: impl Store, settings: Settings) -> Self {
+        let provider = Provider::default();
+        let runtime = IdempotencyRuntime::builder(Caller::shared())
+            .settings(settings)
+            .store(store)
+            .workflow::<Payment>(provider.clone())
+            .build()
+            .expect("the store has journals");
+        let app = Router::new()
+            .route("/{calls}", post(pay))
+            .route("/plain", post(plain))
+            .layer(Extension(runtime.clone()));
+        Self {
+            runtime,
+            app,
+            provider,
+        }
+    }
+
+    /// How many calls this replica has made.
+    #[must_use]
+    pub fn calls(&self) -> usize {
+        self.provider.calls.count()
+    }
+
+    /// Sends a payment with one call.
+    pub async fn pay(&self, key: &str) -> Reply {
+        self.send("/1", key).await
+    }
+
+    /// Sends a request with an empty body.
+    pub async fn send(&self, path: &str, key: &str) -> Reply {
+        send(&self.app, keyed(path, key, "")).await
+    }
+
+    /// Sends a payment whose call fails, and returns the id of its journal. This stops the worker
+    /// of this replica.
+    pub async fn leave_open(&self, key: &str) -> StorageKey {
+        self.provider.is_down.store(true, Relaxed);
+        assert_eq!(self.pay(key).await.status, 502);
+        self.provider.is_down.store(false, Relaxed);
+        self.drain().await;
+        let alice = Subject::new("alice");
+        let id = self.runtime.id_of(Some(&alice), "POST /{calls}", key).await;
+        id.expect("the store works").expect("the journal is open")
+    }
+
+    /// Waits until the store has all writes, and stops the worker.
+    pub async fn drain(&self) {
+        let drained = self.runtime.drain(Duration::from_mins(1)).await;
+        drained.expect("the store accepts the writes");
+    }
+
+    /// Waits until the payment with this id has its response.
+    pub async fn wait_until_finished(&self, id: StorageKey) {
+        eventually("the worker finishes the payment", async || {
+            let state = self.runtime.find_by_id(id).await;
+            matches!(state, Ok(Some(KeyState::Finished { .. })))
+        })
+        .await;
+    }
+
+    /// The ids of the open journals.
+    pub async fn listed(&self) -> Vec<StorageKey> {
+        let page = self.runtime.journals(&JournalFilter::new()).await;
+        let journals = page.expect("the store works").journals;
+        journals.iter().map(|journal| journal.id).collect()
+    }
+
+    /// Checks what requests cost. `round_trips` returns the number of round trips so far.
+    pub async fn assert_round_trips(&self, round_trips: impl Fn() -> usize) {
+        let cost = async |path: &str, key: &str| {
+            let before = round_trips();
+            let reply = self.send(path, &format!("{key}{path}")).await;
+            assert_eq!(reply.status, 200, "{path}");
+            self.drain().await;
+            round_trips() - before
+        };
+        for (path, expected) in [("/plain", 2), ("/0", 2), ("/1", 4), ("/2", 6), ("/3", 8)] {
+            // Loading a script, preparing a statement and the background tasks add round trips
+            // to some requests. So the cheapest request counts.
+            let (mut first, mut replay) = (usize::MAX, usize::MAX);
+            for key in ["a", "b", "c", "d"] {
+                first = first.min(cost(path, key).await);
+                replay = replay.min(cost(path, key).await);
+            }
+            assert_eq!((first, replay), (expected, 1), "{path}");
+        }
+    }
+}
+
+/// Settings with a worker that finds a failed payment soon.
+#[must_use]
+pub fn settings() -> Settings {
+    Settings::default()
+        // A busy machine is no outage.
+        .store_timeout(Duration::from_secs(2))
+        .worker_interval(Duration::from_millis(50))
+        .max_workflow_backoff(Duration::from_millis(50))
+}

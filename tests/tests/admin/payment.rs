@@ -1,0 +1,80 @@
+//! A payment whose charge always fails. The name of the customer selects how.
+
+use std::time::Duration;
+
+use idempotent_runtime::{BoxError, KeyLifetime, Steps, Workflow, idempotent};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+/// The provider has no idempotency keys.
+pub(crate) const KEYLESS: &str = "keyless";
+/// The charge fails without an effect.
+pub(crate) const REFUSED: &str = "refused";
+/// The charge fails after a second.
+pub(crate) const SLOW: &str = "slow";
+/// The charge is the first step.
+pub(crate) const UNRESERVED: &str = "unreserved";
+/// The workflow panics before the charge.
+pub(crate) const PANICKING: &str = "panicking";
+/// The workflow fills its journal before the charge.
+pub(crate) const ENDLESS: &str = "endless";
+
+/// Only the input has this value.
+pub(crate) const CARD: &str = "tok_visa";
+
+const DAY: Duration = Duration::from_hours(24);
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Payment {
+    customer: String,
+    card: String,
+}
+
+#[idempotent(workflow)]
+pub(crate) async fn pay(customer: String) -> Payment {
+    Payment {
+        customer,
+        card: CARD.to_owned(),
+    }
+}
+
+impl Workflow for Payment {
+    const NAME: &str = "payment";
+    type State = ();
+    type Response = String;
+
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<String, BoxError> {
+        let customer = self.customer.as_str();
+        steps.reference(format!("order of {customer}"));
+        let reservations = match customer {
+            UNRESERVED => 0,
+            ENDLESS => usize::MAX,
+            _ => 1,
+        };
+        for _ in 0..reservations {
+            let reserve = async |_| Ok::<_, String>(format!("stock for {customer}"));
+            steps
+                .call("reserve", &(), KeyLifetime::AtLeast(DAY), reserve)
+                .await?;
+        }
+        assert_ne!(customer, PANICKING, "the test has planned this panic");
+
+        let keys = match customer {
+            KEYLESS => KeyLifetime::NoKeys,
+            _ => KeyLifetime::AtLeast(DAY),
+        };
+        let charge = async |_| {
+            if customer == SLOW {
+                sleep(Duration::from_secs(1)).await;
+            }
+            Err::<String, _>(format!("no answer for {customer}"))
+        };
+        let is_refused = customer == REFUSED;
+        let charge_id = steps
+            .call("charge", &self.card, keys, charge)
+            .no_effect_if(move |_| is_refused)
+            .skip_after(DAY)
+            .await?;
+        Ok(charge_id.unwrap_or_else(|| "not paid".to_owned()))
+    }
+}

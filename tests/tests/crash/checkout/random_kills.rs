@@ -1,0 +1,179 @@
+//! Two replicas are killed at random moments, the provider fails, and half of the customers never
+//! retry.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use idempotent_tests::{
+    postgres::PostgresDatabase, process::Process, random::Random, redis::RedisServer,
+    wait::eventually,
+};
+use tokio::{join, sync::watch, time::sleep};
+
+use super::{order::Order, provider::FAULTS, replica::Replica, shop::Shop};
+use crate::killed::seeded_random;
+
+const CHECKOUTS: u16 = 300;
+/// A group of customers arrives before each kill. So a slow machine has as many kills as a fast
+/// one.
+const GROUP: u16 = 10;
+const KILLS: u16 = CHECKOUTS / GROUP;
+/// The library parks a journal after five lost takeovers in a row, and then it needs an operator.
+const MAX_KILLS_PER_JOURNAL: u16 = 4;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn every_checkout_on_postgres_ends_by_itself_and_the_books_balance() {
+    let database = PostgresDatabase::new().await;
+    check(Shop::on_postgres(database.url()).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn every_checkout_on_redis_ends_by_itself_and_the_books_balance() {
+    let server = RedisServer::start();
+    check(Shop::on_redis(&server).await).await;
+}
+
+#[expect(clippy::print_stdout, reason = "shows what the run has covered")]
+async fn check(shop: Shop) {
+    let mut random = seeded_random();
+    shop.provider.fail_at_random(random.fork());
+    let run = Run {
+        shop: &shop,
+        urls: watch::Sender::default(),
+        arrived: watch::Sender::default(),
+    };
+    let orders = (0..CHECKOUTS).map(Order);
+    let customers = orders.clone().map(|order| run.buy(order, random.fork()));
+    let customers = join_all(customers);
+    let ((_replicas, interrupted), answered) = join!(run.kill_replicas(random), customers);
+    shop.until_all_journals_closed().await;
+
+    let mut outcomes = BTreeMap::<_, u16>::new();
+    let mut abandoned = BTreeSet::new();
+    for (order, is_answered) in orders.zip(answered) {
+        if !is_answered && shop.effects(order).await.is_empty() {
+            assert_eq!(shop.stored_status(order).await, None, "{order:?}");
+            continue;
+        }
+        shop.assert_finished(order).await;
+        *outcomes.entry(order.outcome()).or_default() += 1;
+        if !is_answered {
+            abandoned.insert(order);
+        }
+    }
+
+    let hits = interrupted.iter().filter(|hit| !hit.is_empty()).count();
+    let interrupted: BTreeSet<_> = interrupted.into_iter().flatten().collect();
+    let recovered = abandoned.intersection(&interrupted).count();
+    let faults = shop.provider.faults();
+    println!("{outcomes:?}\n{faults:?}");
+    println!(
+        "{hits} of {KILLS} kills interrupted {} checkouts. The worker finished {} checkouts \
+         without a customer, {recovered} of them after a kill.",
+        interrupted.len(),
+        abandoned.len(),
+    );
+    assert!(
+        hits >= usize::from(KILLS / 2),
+        "too few kills hit a journal"
+    );
+    assert!(
+        recovered >= 10,
+        "too few kills left a journal to the worker"
+    );
+    assert_eq!(faults.len(), FAULTS.len());
+}
+
+struct Run<'a> {
+    shop: &'a Shop,
+    /// The replicas that are running, as a load balancer knows them.
+    urls: watch::Sender<Vec<String>>,
+    /// How many customers have arrived.
+    arrived: watch::Sender<u16>,
+}
+
+impl Run<'_> {
+    /// Returns whether the customer has got the final response.
+    async fn buy(&self, order: Order, mut random: Random) -> bool {
+        let mut arrived = self.arrived.subscribe();
+        arrived.wait_for(|&count| count > order.0).await.unwrap();
+        let tries = if order.0.is_multiple_of(2) { 1 } else { 500 };
+        for _ in 0..tries {
+            sleep(Duration::from_millis(random.between(0, 200))).await;
+            let mut urls = self.urls.borrow().clone();
+            let url = urls.swap_remove(random.below(urls.len()));
+            if self.shop.try_checkout(&url, order).await.is_some() {
+                return true;
+            }
+        }
+        assert_eq!(
+            tries,
+            1,
+            "{:#?}",
+            self.shop.open_journals().await.get(&order)
+        );
+        false
+    }
+
+    /// Returns the replicas that are still running, and the orders that each kill has interrupted.
+    async fn kill_replicas(&self, mut random: Random) -> (Vec<(String, Process)>, Vec<Vec<Order>>) {
+        let provider = &self.shop.provider;
+        let mut replicas = vec![self.start("a").await, self.start("b").await];
+        let mut interrupted = Vec::new();
+        for kill in 0..KILLS {
+            let calls = provider.call_count() + 3 + random.below(6);
+            self.arrived.send_modify(|count| *count += GROUP);
+            let is_busy = async || provider.call_count() >= calls;
+            eventually("the new checkouts call the provider", is_busy).await;
+            sleep(Duration::from_millis(random.between(0, 200))).await;
+
+            let (name, process) = replicas.swap_remove(random.below(2));
+            self.urls
+                .send_modify(|urls| urls.retain(|url| url != process.url()));
+            process.kill().await;
+            interrupted.push(self.journals_of(&name).await);
+            replicas.push(self.start(&format!("after-kill-{kill}")).await);
+            let first_recent = (kill + 1).saturating_sub(MAX_KILLS_PER_JOURNAL - 1) * GROUP;
+            self.until_closed_before(Order(first_recent)).await;
+        }
+        (replicas, interrupted)
+    }
+
+    async fn until_closed_before(&self, order: Order) {
+        eventually("the journals of earlier groups close", async || {
+            sleep(Duration::from_millis(200)).await;
+            let journals = self.shop.open_journals().await;
+            journals.range(..order).next().is_none()
+        })
+        .await;
+    }
+
+    async fn start(&self, name: &str) -> (String, Process) {
+        let replica = Replica {
+            // A lease that expires on a slow machine counts as a crash too.
+            lease: Duration::from_secs(4),
+            call_timeout: Duration::from_secs(1),
+            ..self.shop.replica(name)
+        };
+        let process = replica.start().await;
+        self.urls
+            .send_modify(|urls| urls.push(process.url().to_owned()));
+        (replica.name, process)
+    }
+
+    /// The orders with an open journal and a lease, whose last call came from this replica.
+    async fn journals_of(&self, replica: &str) -> Vec<Order> {
+        let mut journals = self.shop.open_journals().await;
+        let calls = self.shop.provider.calls();
+        journals.retain(|order, journal| {
+            let last = calls.iter().rfind(|call| call.order == *order);
+            journal.is_running && last.is_some_and(|call| call.replica == replica)
+        });
+        journals.into_keys().collect()
+    }
+}

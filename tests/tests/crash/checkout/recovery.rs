@@ -1,0 +1,228 @@
+//! One fault at a chosen moment. Replica A begins the checkouts, and replica B finishes them.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::future::join_all;
+use idempotent_runtime::operator::{OpenJournal, ParkReason};
+use idempotent_tests::{
+    example::is_replay,
+    postgres::{PostgresDatabase, PostgresServer},
+    process::Process,
+    redis::RedisServer,
+    wait::eventually,
+};
+use sqlx::PgPool;
+use tokio::{join, select, task::block_in_place, time::sleep};
+
+use super::{
+    order::{Order, Step},
+    replica::Replica,
+    shop::Shop,
+};
+
+/// Runs each function as a test on PostgreSQL and on Redis.
+macro_rules! on_both_stores {
+    ($($test:ident,)*) => {$(
+        mod $test {
+            use super::{PostgresDatabase, RedisServer, Shop};
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+            async fn postgres() {
+                let database = PostgresDatabase::new().await;
+                super::$test(Shop::on_postgres(database.url()).await).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+            async fn redis() {
+                let server = RedisServer::start();
+                super::$test(Shop::on_redis(&server).await).await;
+            }
+        }
+    )*};
+}
+
+on_both_stores! {
+    another_replica_finishes_the_checkout_of_a_killed_one,
+    a_replica_that_was_frozen_in_a_call_starts_no_further_step,
+    checkouts_that_kill_or_panic_are_parked_and_all_others_finish,
+}
+
+async fn another_replica_finishes_the_checkout_of_a_killed_one(shop: Shop) {
+    let order = Order::SHIPPED;
+    let b = shop.replica("b").start().await;
+    abandon_during_charge(&shop, &[order]).await;
+
+    shop.until_all_journals_closed().await;
+    shop.assert_finished(order).await;
+    assert!(is_replay(&shop.checkout(b.url(), order).await));
+    let steps: Vec<_> = shop
+        .provider
+        .calls_of("b")
+        .iter()
+        .map(|call| call.step)
+        .collect();
+    assert_eq!(steps, [Step::Charge, Step::Ship]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn all_checkouts_finish_when_postgres_restarts_during_their_recovery() {
+    let mut server = PostgresServer::start();
+    let shop = Shop::on_postgres(&server.url()).await;
+    let orders: Vec<_> = (0..50).map(Order).collect();
+    abandon_during_charge(&shop, &orders).await;
+
+    shop.provider.hold_charges_of("b");
+    let _b = shop.replica("b").start().await;
+    let has_begun = async || !shop.provider.calls_of("b").is_empty();
+    eventually("the worker has taken over a journal", has_begun).await;
+    assert_eq!(shop.open_journals().await.len(), orders.len());
+    server.kill();
+    // The worker can neither store these answers nor list the other journals.
+    shop.provider.answer_held_charges();
+    sleep(Duration::from_secs(3)).await;
+    block_in_place(|| server.restart());
+
+    shop.until_all_journals_closed().await;
+    for order in orders {
+        shop.assert_finished(order).await;
+    }
+}
+
+async fn a_replica_that_was_frozen_in_a_call_starts_no_further_step(shop: Shop) {
+    let order = Order::REFUNDED;
+    let a = start_a(&shop).await;
+    let freeze = async {
+        until_charged_by_a(&shop, &[order]).await;
+        a.freeze();
+        shop.provider.answer_held_charges();
+        finish_on_b(&shop, order).await;
+        let calls = shop.provider.calls();
+        a.thaw();
+        calls
+    };
+    let (response, calls) = join!(shop.checkout(a.url(), order), freeze);
+
+    assert!(is_replay(&response));
+    assert_eq!(shop.provider.calls(), calls);
+    shop.assert_finished(order).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_replica_that_was_frozen_in_a_transaction_commits_nothing() {
+    let database = PostgresDatabase::new().await;
+    let shop = Shop::on_postgres(database.url()).await;
+    let pool = database.pool(2);
+    let order = Order::NOT_PAID;
+    let a = start_a(&shop).await;
+    let freeze = async {
+        // The lock keeps A in the transaction that releases the stock, until A is frozen.
+        until_charged_by_a(&shop, &[order]).await;
+        let mut lock = pool.begin().await.unwrap();
+        let locked = sqlx::raw_sql("LOCK TABLE stock_movements").execute(&mut *lock);
+        locked.await.unwrap();
+        shop.provider.answer_held_charges();
+        until_insert_is(&pool, "active").await;
+        a.freeze();
+        lock.rollback().await.unwrap();
+
+        finish_on_b(&shop, order).await;
+        until_insert_is(&pool, "idle in transaction").await;
+        a.thaw();
+    };
+    let (response, ()) = join!(shop.checkout(a.url(), order), freeze);
+
+    assert!(is_replay(&response));
+    shop.assert_finished(order).await;
+}
+
+async fn checkouts_that_kill_or_panic_are_parked_and_all_others_finish(shop: Shop) {
+    let broken = [Order::KILLS, Order::PANICS];
+    let healthy: Vec<_> = (0..20).map(Order).collect();
+    // The broken journals are the oldest, so that the worker meets them first.
+    abandon_during_charge(&shop, &broken).await;
+    abandon_during_charge(&shop, &healthy).await;
+
+    let mut restarts = 0;
+    let b = loop {
+        let mut b = shop.replica("b").start().await;
+        eventually("B is killed, or has nothing left to do", async || {
+            b.has_ended() || shop.open_journals().await.values().all(is_parked)
+        })
+        .await;
+        if !b.has_ended() {
+            break b;
+        }
+        restarts += 1;
+        assert!(restarts < 10, "{:#?}", shop.open_journals().await);
+    };
+    assert!(restarts > 1, "one crash must not park a journal");
+
+    let parked: Vec<_> = shop.open_journals().await.into_keys().collect();
+    assert_eq!(parked, broken);
+    for order in healthy {
+        shop.assert_finished(order).await;
+    }
+    for order in broken {
+        let retry = shop.send(b.url(), order).await.unwrap();
+        assert_eq!(retry.status(), 409, "{order:?}");
+        assert!(retry.text().await.unwrap().contains("workflow-parked"));
+        assert_eq!(shop.effects(order).await, [Step::Reserve, Step::Charge]);
+    }
+}
+
+fn is_parked(journal: &OpenJournal) -> bool {
+    journal.workflow.as_ref().unwrap().parked == Some(ParkReason::Crashes)
+}
+
+/// Starts a replica without a worker, whose charges get no answer.
+async fn start_a(shop: &Shop) -> Process {
+    shop.provider.hold_charges_of("a");
+    let replica = Replica {
+        has_worker: false,
+        ..shop.replica("a")
+    };
+    replica.start().await
+}
+
+async fn until_charged_by_a(shop: &Shop, orders: &[Order]) {
+    eventually("A has sent each charge", async || {
+        let mut charges = shop.provider.calls_of("a");
+        charges.retain(|call| call.step == Step::Charge);
+        let is_charged = |order: &Order| charges.iter().any(|call| call.order == *order);
+        orders.iter().all(is_charged)
+    })
+    .await;
+}
+
+/// Kills A while it waits for the charge of each order. The customers do not come back.
+async fn abandon_during_charge(shop: &Shop, orders: &[Order]) {
+    let a = start_a(shop).await;
+    let url = a.url().to_owned();
+    let customers = orders.iter().map(|&order| shop.checkout(&url, order));
+    let mut customers = pin!(join_all(customers));
+    select! {
+        _ = &mut customers => panic!("the checkouts have ended without their charges"),
+        () = until_charged_by_a(shop, orders) => a.kill().await,
+    }
+}
+
+async fn finish_on_b(shop: &Shop, order: Order) {
+    let _b = shop.replica("b").start().await;
+    shop.until_all_journals_closed().await;
+    shop.assert_finished(order).await;
+}
+
+/// Returns when a connection is in this state, and its last statement has moved stock.
+async fn until_insert_is(pool: &PgPool, state: &str) {
+    let select = "SELECT FROM pg_stat_activity WHERE datname = current_database()
+        AND state = $1 AND query LIKE 'INSERT INTO stock_movements%'";
+    eventually(&format!("an insert is {state}"), async || {
+        let found = sqlx::query(select).bind(state).fetch_optional(pool).await;
+        found.unwrap().is_some()
+    })
+    .await;
+}

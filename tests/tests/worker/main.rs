@@ -1,0 +1,68 @@
+//! Workflows that continue without their client, and the operators who steer them.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking, and its tasks end with it"
+)]
+
+mod provider;
+mod checkout;
+mod shop;
+mod finishing;
+mod lifecycle;
+mod schedule;
+mod releases;
+mod parking;
+mod pause;
+mod refunds;
+mod transactions;
+mod visibility;
+mod metrics;
+
+use idempotent_tests::{each_store, stores};
+
+stores! {
+    // The core also runs on Sentinel and Cluster.
+    [memory, leased, redis, sentinel, cluster, postgres, sqlite] => {
+        finishing::a_failed_payment_finishes_without_its_client,
+        finishing::only_the_winner_of_a_takeover_runs,
+        pause::a_pause_stops_the_worker_and_retries_until_the_resume,
+    }
+
+    [memory, leased, redis, postgres, sqlite] => {
+        finishing::a_payment_continues_after_its_only_step_had_no_effect,
+        finishing::a_call_that_lasts_three_leases_is_not_taken_over,
+        finishing::a_retry_waits_for_the_attempt_of_the_worker,
+        schedule::only_the_worker_waits_for_the_due_time,
+        releases::a_replica_that_does_not_know_the_workflow_writes_nothing,
+        parking::a_call_without_an_effect_runs_again_after_the_decision,
+        parking::panics_park_a_journal_until_it_is_resumed,
+        pause::a_pause_takes_the_journal_from_a_running_attempt,
+        refunds::a_cancel_skips_a_charge_and_refunds_a_paid_order,
+        refunds::a_cancel_during_the_charge_ends_in_a_refund,
+        visibility::a_journal_shows_its_workflow_last_error_and_next_attempt,
+        visibility::journals_are_found_by_subject_reference_workflow_and_parking,
+        visibility::a_finished_payment_keeps_its_label_and_its_steps,
+        visibility::a_journal_that_an_operator_has_closed_still_shows_its_charge,
+    }
+
+    // The memory store is left out where a replica must die.
+    [leased, redis, postgres, sqlite] => {
+        finishing::a_paid_order_ships_wherever_its_replica_dies,
+        parking::a_crashed_call_without_keys_waits_for_a_decision,
+    }
+
+    // These need a paused clock, or send no commands that the tests above do not send.
+    [memory, leased] => {
+        finishing::a_decline_that_the_worker_gets_is_final,
+        finishing::nothing_continues_after_an_error_before_the_first_step,
+        finishing::the_cart_that_was_paid_for_is_shipped,
+        lifecycle::a_drain_stores_the_running_call_and_starts_nothing_else,
+        refunds::a_cancel_parks_a_charge_in_doubt_until_a_decision,
+        visibility::a_closed_journal_is_kept_for_a_week,
+    }
+}

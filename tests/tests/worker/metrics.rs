@@ -1,0 +1,125 @@
+//! The metrics of workflows.
+
+use std::time::Duration;
+
+use metrics::LocalRecorderGuard;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+use tokio::time::sleep;
+
+use crate::{
+    checkout::SHIPPED,
+    lifecycle::begin_drain,
+    provider::Plan,
+    shop::{Release, Shop},
+};
+
+pub(crate) struct Metrics(PrometheusRecorder);
+
+impl Metrics {
+    pub(crate) fn new() -> Self {
+        Self(PrometheusBuilder::new().build_recorder())
+    }
+
+    /// Records the metrics of this thread until the guard is dropped.
+    pub(crate) fn record(&self) -> LocalRecorderGuard<'_> {
+        metrics::set_default_local_recorder(&self.0)
+    }
+
+    /// The whole part of a value. `series` has its labels, but not the prefix of all names.
+    pub(crate) fn value(&self, series: &str) -> Option<u64> {
+        let prefix = format!("idempotency_{series} ");
+        let text = self.0.handle().render();
+        let value = text.lines().find_map(|line| line.strip_prefix(&prefix))?;
+        Some(value.split('.').next()?.parse().unwrap())
+    }
+}
+
+pub(crate) async fn wait_for_gauges() {
+    sleep(Duration::from_secs(31)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn attempts_are_counted_by_workflow_and_outcome() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = Shop::leased();
+    let replica = shop.worker();
+    for plan in [
+        Plan::ServerError,
+        Plan::Panic,
+        Plan::Panic,
+        Plan::LoseReply,
+        Plan::LoseReply,
+    ] {
+        shop.provider.next("ship", plan);
+    }
+    assert_eq!(replica.pay("a").await, "502 workflow-failed");
+    assert_eq!(replica.finished("a").await, SHIPPED);
+    assert_eq!(replica.pay("a").await, "201 replay");
+
+    let top_ups = shop.with_release(Release::OnlyTopUps).worker();
+    top_ups.fail_at("ship", "b", Plan::RefuseConnection).await;
+    shop.provider.next("paid b", Plan::WaitAtGate);
+    shop.provider.wait_for_calls("paid b", 2).await;
+    let drain = begin_drain(&top_ups).await;
+    shop.provider.open_gate();
+    assert!(drain.await.unwrap());
+
+    let counts = |workflow| {
+        ["finished", "failed", "panicked", "interrupted"].map(|outcome| {
+            let series =
+                format!(r#"workflow_attempts{{workflow="{workflow}",outcome="{outcome}"}}"#);
+            metrics.value(&series).unwrap_or_default()
+        })
+    };
+    assert_eq!(counts("checkout"), [1, 3, 2, 0]);
+    assert_eq!(counts("top-up"), [0, 1, 0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gauges_show_parked_journals_and_a_worker_that_does_not_run() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let next_update = async || {
+        wait_for_gauges().await;
+        [
+            "journals_parked",
+            r#"worker_lag{workflow="checkout"}"#,
+            r#"worker_lag{workflow="top-up"}"#,
+        ]
+        .map(|series| metrics.value(series).unwrap())
+    };
+    let shop = Shop::leased()
+        .with_release(Release::CheckoutsAndTopUps)
+        .with_settings(|settings| settings.max_workflow_backoff(Duration::from_millis(500)));
+    let front = shop.front();
+    // A paused journal is not due, so it causes no lag.
+    let paused = front.fail_at("ship", "paused", Plan::ServerError).await;
+    front.runtime.pause(paused).await.unwrap();
+    assert_eq!(next_update().await, [1, 0, 0]);
+
+    // It fails at second 31, and is due within half a second.
+    front.fail_at("ship", "due", Plan::ServerError).await;
+    assert_eq!(next_update().await, [1, 28, 0]);
+    assert_eq!(next_update().await, [1, 58, 0]);
+
+    let _worker = shop.worker();
+    front.runtime.resume(paused).await.unwrap();
+    assert_eq!(next_update().await, [0, 0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_without_requests_also_updates_the_gauges() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = Shop::leased();
+    let front = shop.front();
+    let id = front.fail_at("ship", "a", Plan::ServerError).await;
+    front.runtime.pause(id).await.unwrap();
+    drop(front);
+
+    let _worker = shop.worker();
+    wait_for_gauges().await;
+    assert_eq!(metrics.value("journals_parked"), Some(1));
+    assert_eq!(metrics.value("journals_open"), Some(1));
+}

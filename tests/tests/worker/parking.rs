@@ -1,0 +1,283 @@
+//! Journals that neither the worker nor a retry may run, and how they continue.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use idempotent_runtime::{
+    KeyLifetime,
+    operator::{Decision, JournalFilter, ParkReason},
+};
+use idempotent_tests::{log::Log, service::LEASE};
+use serde_json::json;
+use tokio::time::{advance, sleep};
+
+use crate::{
+    checkout::{
+        Attempt, CHARGED, CHARGED_AND_REFUNDED, CHARGED_AND_SHIPPED, Outcome, REFUNDED, SHIPPED,
+    },
+    metrics::{Metrics, wait_for_gauges},
+    provider::{DAY, Plan},
+    shop::{Shop, jump, let_workers_run},
+};
+
+/// The number of takeovers in a row that may crash.
+const MAX_CRASHES: usize = 5;
+
+fn charge_without_keys(mut attempt: Attempt<'_>) -> BoxFuture<'_, Outcome> {
+    Box::pin(async move {
+        let (provider, order) = (attempt.provider, attempt.order);
+        let send = |_key| provider.send("charge", None, order);
+        let steps = &mut *attempt.steps;
+        steps
+            .call("charge", order, KeyLifetime::NoKeys, send)
+            .await?;
+        attempt.call("ship").await?;
+        Ok(SHIPPED)
+    })
+}
+
+/// A new worker takes the journal over, and dies before its first step.
+async fn crash_a_worker(shop: &Shop, order: &str) {
+    let selector = format!("start {order}");
+    let attempts = shop.provider.calls(&selector);
+    shop.provider.next(&selector, Plan::Hang);
+    let worker = shop.worker();
+    shop.provider.wait_for_calls(&selector, attempts + 1).await;
+    worker.kill();
+}
+
+pub(crate) async fn a_crashed_call_without_keys_waits_for_a_decision(shop: Shop) {
+    let shop = shop.with_program(charge_without_keys).with_short_margin();
+    let (front, _worker) = (shop.front(), shop.worker());
+    shop.crash_at("charge", "a").await;
+
+    assert_eq!(front.parked("a").await, ParkReason::NeedsDecision);
+    assert_eq!(front.pay("a").await, "409 outcome-unknown");
+    assert_eq!(front.status("a").await.next_attempt, None);
+
+    front.decide("a", Decision::step_result(json!(5))).await;
+    assert_eq!(front.finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+pub(crate) async fn a_call_without_an_effect_runs_again_after_the_decision(shop: Shop) {
+    let shop = shop.with_program(charge_without_keys).with_short_margin();
+    let replica = shop.worker();
+    shop.provider.next("charge", Plan::ServerError);
+    replica.pay("a").await;
+    assert_eq!(replica.parked("a").await, ParkReason::NeedsDecision);
+
+    replica.decide("a", Decision::NoEffect).await;
+    assert_eq!(replica.finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+    assert_eq!(shop.handler_runs(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_is_not_sent_again_after_the_provider_has_forgotten_its_key() {
+    let shop = Shop::leased().with_short_margin();
+    let front = shop.front();
+    shop.crash_at("charge", "a").await;
+    advance(DAY).await;
+
+    let worker = shop.worker();
+    assert_eq!(front.parked("a").await, ParkReason::NeedsDecision);
+    let writes = worker.journal_writes();
+    jump(DAY).await;
+    assert_eq!(worker.journal_writes(), writes);
+    assert_eq!(shop.provider.calls("charge"), 1);
+
+    // It is too late to ship by now.
+    front.decide("a", Decision::step_result(json!(5))).await;
+    assert_eq!(front.finished("a").await, REFUNDED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_REFUNDED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resume_does_not_replace_a_decision() {
+    let shop = Shop::leased().with_program(charge_without_keys);
+    let (front, _worker) = (shop.front(), shop.worker());
+    shop.crash_at("charge", "a").await;
+    front.parked("a").await;
+
+    front.runtime.resume(front.id("a").await).await.unwrap();
+    let_workers_run().await;
+    assert_eq!(front.parked("a").await, ParkReason::NeedsDecision);
+    assert_eq!(shop.provider.effects("a"), CHARGED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_of_the_wrong_type_is_shown_and_can_be_corrected() {
+    let shop = Shop::leased()
+        .with_program(charge_without_keys)
+        .with_short_margin();
+    let (front, _worker) = (shop.front(), shop.worker());
+    shop.crash_at("charge", "a").await;
+    front.parked("a").await;
+
+    front
+        .decide("a", Decision::step_result(json!("ch_1")))
+        .await;
+    let error = front.failed_with("a", "expected u32").await;
+    assert!(error.contains("`charge`"), "{error}");
+    assert_eq!(shop.provider.effects("a"), CHARGED);
+
+    front.decide("a", Decision::step_result(json!(5))).await;
+    assert_eq!(front.finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+pub(crate) async fn panics_park_a_journal_until_it_is_resumed(shop: Shop) {
+    let shop =
+        shop.with_settings(|settings| settings.max_workflow_backoff(Duration::from_millis(1)));
+    let replica = shop.worker();
+    shop.provider.always("paid a", Plan::Panic);
+    assert_eq!(replica.pay("a").await, "502 workflow-failed");
+
+    assert_eq!(replica.parked("a").await, ParkReason::Crashes);
+    replica.failed_with("a", "has planned this panic").await;
+    assert_eq!(replica.pay("a").await, "409 workflow-parked");
+    replica.fail_at("ship", "b", Plan::LoseReply).await;
+    assert_eq!(replica.finished("b").await, SHIPPED);
+    assert_eq!(shop.provider.calls("start a"), 1 + MAX_CRASHES);
+
+    // The count begins again, so one more panic does not park the journal.
+    shop.provider.always("paid a", Plan::Succeed);
+    shop.provider.next("paid a", Plan::Panic);
+    replica.runtime.resume(replica.id("a").await).await.unwrap();
+    assert_eq!(replica.finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_always_panics_parks_its_journal() {
+    let shop = Shop::leased();
+    let replica = shop.worker();
+    shop.provider.always("charge", Plan::Panic);
+    assert_eq!(replica.pay("a").await, "502 workflow-failed");
+    assert_eq!(replica.parked("a").await, ParkReason::Crashes);
+    assert_eq!(shop.provider.effects("a"), CHARGED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_panics_of_retries_also_park_a_journal() {
+    let shop = Shop::leased();
+    let front = shop.front();
+    shop.provider.always("paid", Plan::Panic);
+    for _ in 0..20 {
+        front.pay("a").await;
+    }
+    assert_eq!(front.pay("a").await, "409 workflow-parked");
+    assert_eq!(shop.provider.calls("start"), 1 + MAX_CRASHES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_in_the_last_attempt_parks_with_an_error_a_metric_and_a_log_line() {
+    let (log, _guard) = Log::begin();
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = Shop::leased();
+    let front = shop.front();
+    front.fail_at("ship", "order-7", Plan::ServerError).await;
+    for _ in 0..MAX_CRASHES {
+        crash_a_worker(&shop, "order-7").await;
+    }
+
+    let _worker = shop.worker();
+    assert_eq!(front.parked("order-7").await, ParkReason::Crashes);
+    assert_eq!(shop.provider.calls("start"), 1 + MAX_CRASHES);
+    assert!(front.status("order-7").await.last_error.is_some());
+    let [line] = log.with("parked").try_into().unwrap();
+    let id = front.id("order-7").await.to_string();
+    assert!(line.starts_with("ERROR"), "{line}");
+    assert!(line.contains(&id) && line.contains("order-7"), "{line}");
+    wait_for_gauges().await;
+    assert_eq!(metrics.value("journals_parked"), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stored_error_or_result_resets_the_count_of_crashes() {
+    let shop = Shop::leased();
+    let front = shop.front();
+    let crash_almost_too_often = async || {
+        for _ in 1..MAX_CRASHES {
+            crash_a_worker(&shop, "a").await;
+        }
+    };
+    front.fail_at("charge", "a", Plan::ServerError).await;
+    crash_almost_too_often().await;
+    front.fail_at("charge", "a", Plan::ServerError).await;
+    crash_almost_too_often().await;
+    shop.crash_at("paid", "a").await;
+    crash_almost_too_often().await;
+
+    let _worker = shop.worker();
+    assert_eq!(front.finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthy_journals_are_not_parked_with_one_that_kills_its_process() {
+    let shop = Shop::leased().with_program(|mut attempt| {
+        Box::pin(async move {
+            attempt.call("charge").await?;
+            attempt.provider.pass("paid", attempt.order).await?;
+            // A healthy attempt has stored nothing when its process dies.
+            sleep(Duration::from_millis(500)).await;
+            attempt.call("ship").await?;
+            Ok(SHIPPED)
+        })
+    });
+    let front = shop.front();
+    front.fail_at("paid", "fatal", Plan::LoseReply).await;
+    let healthy = front.abandon("healthy-", 6).await;
+    shop.provider.always("paid fatal", Plan::Hang);
+    for restart in 1..=MAX_CRASHES {
+        sleep(2 * LEASE).await;
+        let worker = shop.worker();
+        shop.provider
+            .wait_for_calls("paid fatal", 1 + restart)
+            .await;
+        worker.kill();
+    }
+
+    let _worker = shop.worker();
+    assert_eq!(front.parked("fatal").await, ParkReason::Crashes);
+    for order in &healthy {
+        assert_eq!(front.finished(order).await, SHIPPED);
+        assert_eq!(shop.provider.effects(order), CHARGED_AND_SHIPPED);
+    }
+    assert_eq!(front.references(JournalFilter::new()).await, "fatal");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_loop_is_parked_until_the_limit_is_raised() {
+    let shop = Shop::leased().with_program(|mut attempt| {
+        Box::pin(async move {
+            for _ in 0..300 {
+                attempt.call("charge").await?;
+            }
+            Ok(SHIPPED)
+        })
+    });
+    let replica = shop.worker();
+    assert_eq!(replica.pay("a").await, "409 workflow-parked");
+    let id = replica.id("a").await;
+    replica.runtime.resume(id).await.unwrap();
+    assert_eq!(replica.parked("a").await, ParkReason::JournalFull);
+    assert_eq!(shop.provider.calls("charge"), 64);
+    // An operator sees every charge, although all have the same name.
+    let steps = replica.journal("a").await.steps;
+    let results: Vec<_> = steps.into_iter().map(|step| step.result).collect();
+    assert_eq!(results, vec![Some(json!(5)); 64]);
+    drop(replica);
+
+    let raised = shop
+        .with_settings(|settings| settings.max_journal_steps(300))
+        .worker();
+    let_workers_run().await;
+    assert_eq!(shop.provider.calls("charge"), 64);
+    raised.runtime.resume(id).await.unwrap();
+    assert_eq!(raised.finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.calls("charge"), 300);
+}

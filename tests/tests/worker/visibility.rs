@@ -1,0 +1,199 @@
+//! What an operator sees of a workflow: its status, filters, closed journals and log lines.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use idempotent_runtime::operator::{Decision, JournalFilter, RecordedStep};
+use idempotent_tests::log::Log;
+use serde_json::json;
+use tokio::time::advance;
+
+use crate::{
+    checkout::{CHARGED, REFUNDED, SHIPPED},
+    provider::{DAY, Plan},
+    shop::{CUSTOMER, Release, Shop, let_workers_run},
+};
+
+/// For example `charge: 5, ship: skipped`.
+fn describe(steps: &[RecordedStep]) -> String {
+    let steps = steps.iter().map(|step| match &step.result {
+        Some(result) => format!("{}: {result}", step.name),
+        None if step.is_skipped && !step.is_in_doubt() => format!("{}: skipped", step.name),
+        None => format!("{}: in doubt", step.name),
+    });
+    steps.collect::<Vec<_>>().join(", ")
+}
+
+pub(crate) async fn a_journal_shows_its_workflow_last_error_and_next_attempt(shop: Shop) {
+    let front = shop.front();
+    front.fail_at("charge", "a", Plan::LoseReply).await;
+    front.failed_with("a", "the reply is lost").await;
+    front.fail_at("ship", "a", Plan::ServerError).await;
+    let error = front.failed_with("a", "500 Internal Server Error").await;
+    assert!(error.contains("`ship`"), "{error}");
+
+    let journal = front.journal("a").await;
+    assert_eq!(describe(&journal.steps), "charge: 5, ship: in doubt");
+    let status = journal.workflow.unwrap();
+    assert_eq!(status.name, "checkout");
+    assert!(status.next_attempt.unwrap() > journal.steps[1].last_try);
+    assert!(!status.is_paused && !status.is_cancelled && status.parked.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_error_is_bounded() {
+    let shop = Shop::leased().with_program(|mut attempt| {
+        Box::pin(async move {
+            attempt.call("charge").await?;
+            Err("€".repeat(100_000).into())
+        })
+    });
+    let front = shop.front();
+    assert_eq!(front.pay("a").await, "502 workflow-failed");
+    let error = front.failed_with("a", "€€€").await;
+    assert!(error.len() <= 4096, "{} bytes", error.len());
+}
+
+pub(crate) async fn journals_are_found_by_subject_reference_workflow_and_parking(shop: Shop) {
+    shop.provider.always("ship", Plan::RefuseConnection);
+    let front = shop.front();
+    let top_ups = shop.with_release(Release::OnlyTopUps).front();
+    for (replica, customer, order) in [
+        (&front, "ann", "a"),
+        (&front, "ann", "ab"),
+        (&front, "anna", "c"),
+        (&top_ups, "ann", "d"),
+    ] {
+        assert_eq!(replica.pay_as(customer, order).await, "502 workflow-failed");
+    }
+    front.runtime.pause(front.id("ab").await).await.unwrap();
+
+    let all = JournalFilter::new;
+    for (filter, references) in [
+        (all(), "a ab c d"),
+        (all().subject("ann"), "a ab d"),
+        (all().subject("bob"), ""),
+        (all().reference("a"), "a"),
+        (all().workflow("checkout"), "a ab c"),
+        (all().workflow("top-up"), "d"),
+        (all().parked(true), "ab"),
+        (all().parked(false), "a c d"),
+        (all().subject("ann").workflow("checkout").parked(false), "a"),
+    ] {
+        let case = format!("{filter:?}");
+        assert_eq!(front.references(filter).await, references, "{case}");
+    }
+    let stats = front.runtime.journal_stats().await.unwrap();
+    assert_eq!((stats.open, stats.parked), (4, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_subject_that_is_too_long_for_the_label_is_still_found() {
+    let shop = Shop::leased();
+    let front = shop.front();
+    let customer = "é".repeat(300);
+    shop.provider.next("ship", Plan::ServerError);
+    assert_eq!(front.pay_as(&customer, "a").await, "502 workflow-failed");
+    let filter = JournalFilter::new().subject(customer);
+    assert_eq!(front.references(filter).await, "a");
+}
+
+pub(crate) async fn a_finished_payment_keeps_its_label_and_its_steps(shop: Shop) {
+    let front = shop.front();
+    let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
+    let open = front.journal("a").await;
+    assert_eq!(front.runtime.closed_journal(id).await.unwrap(), None);
+    front.runtime.cancel(id).await.unwrap();
+    assert_eq!(shop.worker().finished("a").await, REFUNDED);
+
+    let closed = front.runtime.closed_journal(id).await.unwrap().unwrap();
+    let steps = describe(&closed.steps);
+    assert_eq!(steps, "charge: 5, ship: skipped, refund: 5");
+    assert_eq!(closed.steps[0], open.steps[0]);
+    let refund_key = closed.steps[2].provider_key.as_ref().unwrap();
+    assert!(shop.provider.knows_key(refund_key));
+    assert_eq!((closed.id, &closed.label), (id, &open.label));
+    assert_eq!(closed.workflow, "checkout");
+    assert_eq!((closed.status, closed.is_cancelled), (StatusCode::OK, true));
+    assert_eq!(closed.opened_at, open.opened_at);
+    assert_eq!(front.runtime.journal(id).await.unwrap(), None);
+}
+
+pub(crate) async fn a_journal_that_an_operator_has_closed_still_shows_its_charge(shop: Shop) {
+    let front = shop.front();
+    let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
+    let close = Decision::close(StatusCode::GONE, json!("closed"));
+    front.decide("a", close).await;
+
+    let closed = front.runtime.closed_journal(id).await.unwrap().unwrap();
+    assert_eq!(closed.status, StatusCode::GONE);
+    assert_eq!(closed.label.subject.as_deref(), Some(CUSTOMER));
+    assert_eq!(closed.label.reference.as_deref(), Some("a"));
+    assert_eq!(describe(&closed.steps), "charge: 5");
+    let charge_key = closed.steps[0].provider_key.as_ref().unwrap();
+    assert!(shop.provider.knows_key(charge_key));
+
+    let worker = shop.worker();
+    let_workers_run().await;
+    assert_eq!(worker.pay("a").await, "410 replay");
+    assert_eq!(shop.provider.effects("a"), CHARGED);
+}
+
+pub(crate) async fn a_closed_journal_is_kept_for_a_week(shop: Shop) {
+    const HOUR: Duration = Duration::from_hours(1);
+    let front = shop.front();
+    assert_eq!(front.pay("by-request").await, "201");
+    let ids = [
+        front.id("by-request").await,
+        front.fail_at("ship", "by-worker", Plan::LoseReply).await,
+        front.fail_at("paid", "by-operator", Plan::LoseReply).await,
+    ];
+    let close = Decision::close(StatusCode::GONE, json!("closed"));
+    front.decide("by-operator", close).await;
+    assert_eq!(shop.worker().finished("by-worker").await, SHIPPED);
+
+    for (time, is_kept) in [(6 * DAY + 23 * HOUR, true), (HOUR, false)] {
+        advance(time).await;
+        for id in ids {
+            let closed = front.runtime.closed_journal(id).await.unwrap();
+            assert_eq!(closed.is_some(), is_kept, "{closed:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_action_of_an_operator_is_logged_with_the_id_and_the_reference() {
+    let front = Shop::leased().with_short_margin().front();
+    let id = front.fail_at("ship", "order-7", Plan::ServerError).await;
+    front.decidable("order-7").await;
+
+    let (log, _guard) = Log::begin();
+    let runtime = &front.runtime;
+    runtime.pause(id).await.unwrap();
+    runtime.resume(id).await.unwrap();
+    runtime.cancel(id).await.unwrap();
+    let close = Decision::close(StatusCode::GONE, json!("closed"));
+    let version = front.journal("order-7").await.version.unwrap();
+    runtime
+        .decide(id, version, close.clone())
+        .await
+        .unwrap_err();
+    front.decide("order-7", Decision::NoEffect).await;
+    front.decide("order-7", close).await;
+    runtime.forget_by_id(id).await.unwrap();
+
+    let lines = log.with(&id.to_string());
+    let actions = [
+        "pause",
+        "resume",
+        "cancel",
+        "failed",
+        "no effect",
+        "close",
+        "removed",
+    ];
+    assert_eq!(lines.len(), actions.len(), "{lines:#?}");
+    for (line, action) in lines.iter().zip(actions) {
+        assert!(line.contains(action) && line.contains("order-7"), "{line}");
+    }
+}
