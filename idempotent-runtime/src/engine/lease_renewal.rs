@@ -216,6 +216,12 @@ async fn renew(renewal: Arc<RunningClaim>) {
                     events::claim_restored(request);
                 }
             }
+            // Only an operator takes a journal from its owner before the end of the lease. The
+            // attempt finds out with its next write.
+            Ok(_) if request.workflow.is_some() && !renewal.is_lost() => {
+                renewal.is_lost.store(true, Ordering::Relaxed);
+                return;
+            }
             // The renewals continue. If the other request releases its claim, this request gets the
             // claim back.
             Ok(RenewOutcome::Lost | RenewOutcome::Journal(_)) => {

@@ -76,7 +76,10 @@ use crate::{
     record::{Record, Token},
     settings::{OnLostRun, OnStoreFailure, Settings},
     storage_key::{Scope, StorageKey},
-    store::{Claim, JournalEntry, Store, journal::Journal},
+    store::{
+        Claim, JournalEntry, Store,
+        journal::{Journal, WEEK},
+    },
     transaction::TransactionStore,
 };
 
@@ -90,8 +93,8 @@ pub(crate) struct Engine {
     /// Counts the running handlers.
     runs: TaskTracker,
     run_limit: RunLimit,
-    /// The transactions of requests without a key, and the tasks of the worker. They do not count
-    /// towards `max_in_flight`, but [`drain`](Self::drain) waits for them.
+    /// The transactions of requests without a key, and the tasks of the worker. They are not in
+    /// `runs`, but [`drain`](Self::drain) waits for them.
     pub(crate) uncounted_runs: TaskTracker,
     retry_queue: RetryQueue,
     renewal_queue: RenewalQueue,
@@ -159,6 +162,14 @@ impl Policy {
             on_lost_run: OnLostRun::Retry,
             handler: name,
             metrics: RouteMetrics::unknown(),
+        }
+    }
+
+    /// The options of an attempt of this workflow that has no HTTP request.
+    pub(crate) fn for_workflow(settings: &Settings, name: &'static str) -> Self {
+        Self {
+            retention: WEEK,
+            ..Self::new(settings, name, Duration::ZERO)
         }
     }
 }

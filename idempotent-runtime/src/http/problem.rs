@@ -151,7 +151,7 @@ impl Problem<'_> {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 name: "misconfigured",
                 title: "Service misconfigured",
-                detail: "The service is misconfigured, and its log says why. When this is fixed, retry with the same key. If the request has no key, first find out whether it has taken effect.".to_owned(),
+                detail: "The service is misconfigured, and its log says why. A request that has begun may still finish. When this is fixed, retry with the same key to get the result. If the request has no key, first find out whether it has taken effect.".to_owned(),
             },
             Self::WorkflowFailed => Description {
                 status: StatusCode::BAD_GATEWAY,
@@ -277,7 +277,7 @@ fn describe_rejection(rejection: Rejection) -> Description {
             status: StatusCode::CONFLICT,
             name: "in-flight",
             title: "Request in flight",
-            detail: "A request with this key is still being processed, or was interrupted a moment ago: retry with the same key.".to_owned(),
+            detail: "A request with this key is still being processed, or was interrupted a moment ago and may continue: retry with the same key to get the result.".to_owned(),
         },
         Rejection::OutcomeUnknown => Description {
             status: StatusCode::CONFLICT,
@@ -307,7 +307,7 @@ fn describe_rejection(rejection: Rejection) -> Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "store-unavailable",
             title: "Idempotency store unavailable",
-            detail: "The service cannot use its idempotency store now. Send this request again, with the same key if it has one.".to_owned(),
+            detail: "The service cannot use its idempotency store now. A request that has begun may still finish. Send this one again, with the same key if it has one.".to_owned(),
         },
         Rejection::Overloaded => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,

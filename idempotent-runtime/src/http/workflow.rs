@@ -181,7 +181,10 @@ async fn run<F: Future<Output: IntoWorkflow>>(
             .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
         response
     };
-    if !attempt.is_continued() {
+    if attempt.is_continued() {
+        // Its arguments may hold a connection of the pool, which a transaction step needs.
+        drop(handler);
+    } else {
         let returned = handler.await.into_workflow();
         let opened = returned.and_then(|workflow| {
             attempt

@@ -139,7 +139,7 @@ async fn apply(
         Decision::StepResult { result } => {
             if !journal.decide_result(result.to_string()) {
                 return invalid(format!(
-                    "the journal {id} has no step: cancel the workflow, or close the journal"
+                    "the journal {id} has no step, or its last step was skipped: cancel the workflow, or close the journal"
                 ));
             }
         }

@@ -14,18 +14,22 @@
 //!
 //! The id of a request is its [`StorageKey`]. Log lines show it in the field `key`.
 //!
-//! Workflows end by themselves, so a service needs no job that calls these functions. This stops
-//! the unfinished checkouts of a customer. Each of them then refunds what it has charged:
+//! Workflows end by themselves, so a service needs no job that calls these functions. This cancels
+//! the unfinished checkouts of a customer. Each of them skips its further calls with `skip_after`:
 //!
 //! ```
 //! use idempotent_runtime::{Error, IdempotencyRuntime, operator::JournalFilter};
 //!
 //! async fn cancel_checkouts(runtime: &IdempotencyRuntime, customer: &str) -> Result<(), Error> {
-//!     let filter = JournalFilter::new().workflow("checkout").subject(customer);
-//!     for journal in runtime.journals(&filter).await?.journals {
-//!         runtime.cancel(journal.id).await?;
+//!     let mut filter = JournalFilter::new().workflow("checkout").subject(customer);
+//!     loop {
+//!         let page = runtime.journals(&filter).await?;
+//!         for journal in page.journals {
+//!             runtime.cancel(journal.id).await?;
+//!         }
+//!         let Some(next) = page.next else { return Ok(()) };
+//!         filter = filter.after(next);
 //!     }
-//!     Ok(())
 //! }
 //! ```
 //!

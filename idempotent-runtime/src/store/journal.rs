@@ -113,6 +113,8 @@ pub(crate) struct StoredWorkflow {
     pub(crate) name: String,
     /// JSON in a string, so that no input can make the journal unreadable.
     pub(crate) input: String,
+    /// The `lease` of the handler.
+    pub(crate) lease_ms: i64,
     /// The takeovers since the last stored result or error.
     pub(crate) takeovers: u32,
     /// The failed attempts since the last stored result.

@@ -230,9 +230,9 @@ impl<W: Workflow> Round<W> {
                     let attempt = continue_journal(
                         &self.engine,
                         &self.registry,
-                        W::NAME,
                         self.key,
                         FINGERPRINT,
+                        self.policy(),
                     );
                     attempt.await.and_then(Result::err)
                 }
@@ -270,17 +270,20 @@ impl<W: Workflow> Round<W> {
         ))
     }
 
+    fn policy(&self) -> Policy {
+        Policy::for_workflow(&self.engine.settings, W::NAME)
+    }
+
     /// Runs an attempt as a handler with the option `workflow` does.
     async fn send_request(&self) -> Result<Option<Failure>, String> {
         let attempt = Attempt::for_request(&self.registry);
-        let policy = Policy::new(&self.engine.settings, W::NAME, Duration::ZERO);
         let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
         let request = Request::new(
             Arc::clone(&self.engine),
             self.key,
             Scope::new(),
             FINGERPRINT,
-            policy,
+            self.policy(),
             kind,
         );
         let lease = match admit(&request).await {

@@ -192,6 +192,13 @@ impl<'a, T: Serialize, E: Into<BoxError>> PendingCall<'a, T, E> {
             return Ok(step);
         }
 
+        if !was_in_doubt && clock::now() >= deadline {
+            step.remove().await?;
+            let message =
+                "did not run, because the store needed all of `call_timeout` to record it";
+            return Err(step.error(StepErrorKind::StoreUnavailable, message));
+        }
+
         step.notify(Point::BeforeEffect);
         let key = provider_key(&step);
         let call = async { (self.send)(key).await }.instrument(step.span.handle());

@@ -45,7 +45,7 @@ pub enum StepErrorKind {
     /// [drained](crate::IdempotencyRuntime::drain). Another replica continues.
     ShuttingDown,
     /// The result is larger than [`max_response_bytes`](crate::Settings::max_response_bytes), or
-    /// does not round-trip through JSON. 500.
+    /// does not round-trip through JSON. A call whose result cannot be stored stays in doubt. 500.
     InvalidResult,
     /// The service uses the API incorrectly. The message says what to change. 500.
     Misuse,

@@ -150,6 +150,11 @@ impl Journal {
         self.content.owner = None;
         // If the reply to a write was lost, the store has a result that the attempt does not know.
         let is_in_doubt = self.step_in_doubt().is_some();
+        // The next try must begin while the provider still remembers the key.
+        let max_backoff = self.step_in_doubt().map_or(max_backoff, |step| {
+            let time_left = clock::from_millis(step.retry_deadline() - self.read_at);
+            max_backoff.min(MIN_BACKOFF.max(time_left / 2))
+        });
         let Some(workflow) = &mut self.content.workflow else {
             return;
         };
@@ -233,9 +238,10 @@ impl Journal {
         !mem::replace(&mut workflow.is_cancelled, true)
     }
 
-    /// Sets the result of the last step. Returns false if there is no step.
+    /// Sets the result of the last step. Returns false if there is none, or if it was skipped.
     pub(crate) fn decide_result(&mut self, json: String) -> bool {
-        let Some(step) = self.content.steps.last_mut() else {
+        let last = self.content.steps.last_mut();
+        let Some(step) = last.filter(|step| step.state != StepState::Skipped) else {
             return false;
         };
         step.state = StepState::Result(json);

@@ -65,25 +65,34 @@ use crate::{
 ///
 /// ```
 /// use std::time::Duration;
-/// use axum::{Json, http::StatusCode};
+/// use axum::{Extension, Json, http::StatusCode};
 /// use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, KeyLifetime, Steps, Workflow};
 /// use idempotent_runtime::idempotent;
 /// use serde::{Deserialize, Serialize};
 ///
+/// # #[derive(Clone)]
+/// # struct User { id: u64 }
 /// # struct Shop;
 /// # impl Shop {
-/// #     async fn charge(&self, _: String, _: u64) -> std::io::Result<Option<String>> { Ok(None) }
-/// #     async fn credit(&self, _: String, _: &str) -> std::io::Result<()> { Ok(()) }
+/// #     async fn charge(&self, _: String, _: (u64, u64))
+/// #     -> std::io::Result<Option<String>> { Ok(None) }
+/// #     async fn credit(&self, _: String, _: (u64, u64)) -> std::io::Result<()> { Ok(()) }
 /// # }
 /// const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
 ///
-/// #[idempotent(workflow)]
-/// async fn top_up(Json(cents): Json<u64>) -> Result<TopUp, StatusCode> {
-///     if cents == 0 { Err(StatusCode::BAD_REQUEST) } else { Ok(TopUp { cents }) }
+/// #[idempotent(workflow, subject = user.id)]
+/// async fn top_up(
+///     Extension(user): Extension<User>,
+///     Json(cents): Json<u64>,
+/// ) -> Result<TopUp, StatusCode> {
+///     if cents == 0 {
+///         return Err(StatusCode::BAD_REQUEST);
+///     }
+///     Ok(TopUp { user: user.id, cents })
 /// }
 ///
 /// #[derive(Serialize, Deserialize)]
-/// struct TopUp { cents: u64 }
+/// struct TopUp { user: u64, cents: u64 }
 ///
 /// impl Workflow for TopUp {
 ///     const NAME: &str = "top-up";
@@ -91,11 +100,13 @@ use crate::{
 ///     type Response = StatusCode;
 ///
 ///     async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
-///         let charge = steps.call("charge", &self.cents, KEYS, |key| shop.charge(key, self.cents));
+///         let sent = (self.user, self.cents);
+///         let charge = steps.call("charge", &sent, KEYS, |key| shop.charge(key, sent));
 ///         let Some(charge_id) = charge.await? else {
 ///             return Ok(StatusCode::PAYMENT_REQUIRED);
 ///         };
-///         steps.call("credit", &charge_id, KEYS, |key| shop.credit(key, &charge_id)).await?;
+///         steps.reference(charge_id);
+///         steps.call("credit", &sent, KEYS, |key| shop.credit(key, sent)).await?;
 ///         Ok(StatusCode::CREATED)
 ///     }
 /// }
@@ -132,6 +143,8 @@ pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
     type State: Send + Sync + 'static;
 
     /// The response to the request. It is final whatever its status, and retries get it for a week.
+    /// It must not be a stream or larger than
+    /// [`max_response_bytes`](crate::Settings::max_response_bytes), or retries get a 409.
     type Response: IntoResponse;
 
     /// Runs one attempt. Write it as an `async fn`. Each attempt starts at the top, and the steps

@@ -14,6 +14,7 @@ use super::{
     registry::Registered,
 };
 use crate::{
+    clock,
     engine::{Lease, Request, read_body, recorded_headers},
     error::panic_message,
     metrics,
@@ -56,6 +57,7 @@ impl Attempt {
         journal.content.workflow = Some(StoredWorkflow {
             name: W::NAME.to_owned(),
             input,
+            lease_ms: clock::to_millis(request.policy.lease),
             ..StoredWorkflow::default()
         });
         let mut state = self.state.lock();

@@ -78,7 +78,7 @@ impl<'a> CurrentStep<'a> {
         Ok(current)
     }
 
-    /// The limits are checked only before a new step, so that no result is lost.
+    /// The limits are checked only before a new step, so that they never reject a result.
     fn check_limits(&mut self) -> Result<(), StepError> {
         let Steps {
             journal, request, ..

@@ -27,11 +27,7 @@ use crate::{
     metrics,
     spans::OutcomeSpan,
     storage_key::{Scope, StorageKey},
-    store::{
-        self, Entry, ListPosition,
-        journal::{Journal, WEEK},
-        journals_of,
-    },
+    store::{self, Entry, ListPosition, journal::Journal, journals_of},
 };
 
 const PAGE_SIZE: usize = 100;
@@ -128,7 +124,7 @@ impl Worker {
     ) {
         let mut journal = self.read_due(workflow, &key).await;
         if journal.as_ref().is_some_and(Journal::keeps_crashing) {
-            // If this journal kills the process again, no other attempt is counted as a crash.
+            // It runs alone, so that its next crash is not counted against other journals.
             drop(slots);
             let all = self
                 .engine
@@ -140,12 +136,20 @@ impl Worker {
             journal = self.read_due(workflow, &key).await;
         }
         if let Some(journal) = journal.filter(|_| !self.registry.shutdown.is_cancelled()) {
+            let mut policy = Policy::for_workflow(&self.engine.settings, workflow);
+            // A step may need the longer `lease` of the handler.
+            let lease_ms = journal
+                .content
+                .workflow
+                .as_ref()
+                .map_or(0, |stored| stored.lease_ms);
+            policy.lease = policy.lease.max(clock::from_millis(lease_ms));
             continue_journal(
                 &self.engine,
                 &self.registry,
-                workflow,
                 key,
                 journal.fingerprint,
+                policy,
             )
             .await;
         }
@@ -189,15 +193,11 @@ impl Worker {
 pub(crate) async fn continue_journal(
     engine: &Arc<Engine>,
     registry: &Arc<Registry>,
-    workflow: &'static str,
     key: StorageKey,
     fingerprint: Fingerprint,
+    policy: Policy,
 ) -> Option<Result<Finished, Failure>> {
     let attempt = Attempt::new(registry, Origin::Worker);
-    let policy = Policy {
-        retention: WEEK,
-        ..Policy::new(&engine.settings, workflow, Duration::ZERO)
-    };
     let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
     let request = Request::new(
         Arc::clone(engine),
@@ -208,7 +208,7 @@ pub(crate) async fn continue_journal(
         kind,
     );
     let lease = try_admit(&request).await?;
-    let span = OutcomeSpan::workflow(&key, workflow);
+    let span = OutcomeSpan::workflow(&key, policy.handler);
     let _attached = request.attach_span(span.handle());
     let result = attempt.run(&request, lease).instrument(span.handle()).await;
     match &result {

@@ -40,7 +40,7 @@ pub(crate) async fn no_call_begins_if_its_write_took_the_whole_call_timeout(shop
         Operation::Journal,
         Fault::DelayReply(Duration::from_millis(2001)),
     );
-    assert_eq!(replica.pay().await, "502 workflow-failed");
+    assert_eq!(replica.pay().await, "503 store-unavailable");
     assert_eq!(shop.provider.keys("charge").len(), 0);
 }
 

@@ -14,6 +14,7 @@ mod checkout;
 mod shop;
 mod finishing;
 mod lifecycle;
+mod attempts;
 mod schedule;
 mod releases;
 mod parking;
