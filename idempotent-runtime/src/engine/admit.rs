@@ -102,18 +102,19 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     }
 }
 
-/// Like [`admit`], for the worker. It never waits for another request, and needs no response.
+/// Like [`admit`], for the worker, which has slots of its own. It does not join the requests with
+/// this key, because a client could then keep it away. The store decides who runs.
 pub(crate) async fn try_admit(request: &Arc<Request>) -> Option<Lease> {
     request.engine.start_background_task();
-    let Role::Leader(leader) = request.engine.flights.join(request) else {
+    if request.engine.retry_queue.is_full() {
         return None;
-    };
+    }
     let mut lease = Lease::new(Arc::clone(request));
     match lease.claim().await {
-        Ok(ClaimOutcome::Claimed) => match start(request, lease, leader).await {
-            Admission::Run(lease) => Some(lease),
-            _ => None,
-        },
+        Ok(ClaimOutcome::Claimed) => {
+            lease.start(None, RunPermit::without_limit(&request.engine));
+            Some(lease)
+        }
         Ok(_) => None,
         Err(error) => {
             events::store_failed(request, "claim", &error, "the worker tries again later");
@@ -140,7 +141,7 @@ async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission
         Box::pin(lease.release()).await;
         return Admission::Reject(Rejection::Overloaded);
     };
-    lease.start(leader, run);
+    lease.start(Some(leader), run);
     Admission::Run(lease)
 }
 

@@ -1,7 +1,7 @@
 //! Keeps the gauges about open journals up to date.
 
 use std::{
-    collections::HashSet,
+    collections::{HashMap, HashSet},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -29,57 +29,100 @@ pub struct JournalStats {
     pub oldest_age: Duration,
 }
 
+impl JournalStats {
+    const NONE: Self = Self {
+        open: 0,
+        in_doubt: 0,
+        parked: 0,
+        oldest_age: Duration::ZERO,
+    };
+}
+
 /// Runs until the engine is dropped.
 pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
-    let mut duplicates = HashSet::new();
+    let mut counts = Counts::default();
     loop {
         sleep(INTERVAL).await;
         let Some(stores) = stores.upgrade() else {
             return;
         };
-        match count_journals(&stores, &mut duplicates).await {
-            Ok(stats) => {
-                metrics::journals(stats.open, stats.in_doubt, stats.parked, stats.oldest_age);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "open journals were not counted, so their gauges keep the old values");
-            }
+        if let Err(error) = counts.update(&stores).await {
+            tracing::warn!(%error, "open journals were not counted in one of the stores, so the gauges keep its old values");
+        }
+        if let Some(stats) = counts.total() {
+            metrics::journals(stats.open, stats.in_doubt, stats.parked, stats.oldest_age);
         }
     }
 }
 
-/// `duplicates` has the indexes of the stores that were seen to share the table of an earlier one.
-pub(crate) async fn count_journals(
-    stores: &[Arc<dyn Store>],
-    duplicates: &mut HashSet<usize>,
-) -> store::Result<JournalStats> {
-    let mut open = 0;
-    let mut in_doubt = 0;
-    let mut parked = 0;
-    let mut oldest_age = 0;
-    let mut counted = Vec::new();
-    for (index, store) in stores.iter().enumerate() {
-        let Some(journals) = store.journals().filter(|_| !duplicates.contains(&index)) else {
-            continue;
-        };
-        let Some((key, oldest)) = journals.list(ListPosition::START, 1).await?.pop() else {
-            continue;
-        };
-        // `RuntimeBuilder::store` and `RuntimeBuilder::transactions` may have got the same table.
-        if counted.contains(&oldest.position(key)) {
-            duplicates.insert(index);
-            continue;
+pub(crate) async fn count_journals(stores: &[Arc<dyn Store>]) -> store::Result<JournalStats> {
+    let mut counts = Counts::default();
+    counts.update(stores).await?;
+    Ok(counts.total().unwrap_or(JournalStats::NONE))
+}
+
+/// The last counts of each store, by its index. So a store that is down hides no other.
+#[derive(Default)]
+struct Counts {
+    by_store: HashMap<usize, JournalStats>,
+    /// The stores that were seen to share the table of an earlier one.
+    duplicates: HashSet<usize>,
+}
+
+impl Counts {
+    /// Asks all stores, and returns the first error.
+    async fn update(&mut self, stores: &[Arc<dyn Store>]) -> store::Result<()> {
+        let mut result = Ok(());
+        let mut counted = Vec::new();
+        for (index, store) in stores.iter().enumerate() {
+            if self.duplicates.contains(&index) {
+                continue;
+            }
+            match count(&**store).await {
+                // `RuntimeBuilder::store` and `transactions` may have got the same table.
+                Ok((Some(oldest), _)) if counted.contains(&oldest) => {
+                    self.duplicates.insert(index);
+                    self.by_store.remove(&index);
+                }
+                Ok((oldest, stats)) => {
+                    counted.extend(oldest);
+                    self.by_store.insert(index, stats);
+                }
+                Err(error) => result = result.and(Err(error)),
+            }
         }
-        counted.push(oldest.position(key));
-        oldest_age = oldest_age.max(oldest.opened_at.map_or(0, |opened| oldest.read_at - opened));
-        open += journals.count(JournalSet::Open).await?;
-        in_doubt += journals.count(JournalSet::InDoubt).await?;
-        parked += journals.count(JournalSet::Parked).await?;
+        result
     }
-    Ok(JournalStats {
-        open,
-        in_doubt,
-        parked,
-        oldest_age: clock::from_millis(oldest_age),
-    })
+
+    /// `None` until a store has answered.
+    fn total(&self) -> Option<JournalStats> {
+        self.by_store
+            .values()
+            .copied()
+            .reduce(|total, stats| JournalStats {
+                open: total.open + stats.open,
+                in_doubt: total.in_doubt + stats.in_doubt,
+                parked: total.parked + stats.parked,
+                oldest_age: total.oldest_age.max(stats.oldest_age),
+            })
+    }
+}
+
+/// Also returns the position of the oldest open journal.
+async fn count(store: &dyn Store) -> store::Result<(Option<ListPosition>, JournalStats)> {
+    let Some(journals) = store.journals() else {
+        return Ok((None, JournalStats::NONE));
+    };
+    let Some((key, oldest)) = journals.list(ListPosition::START, 1).await?.pop() else {
+        return Ok((None, JournalStats::NONE));
+    };
+    let stats = JournalStats {
+        open: journals.count(JournalSet::Open).await?,
+        in_doubt: journals.count(JournalSet::InDoubt).await?,
+        parked: journals.count(JournalSet::Parked).await?,
+        oldest_age: clock::from_millis(
+            oldest.opened_at.map_or(0, |opened| oldest.read_at - opened),
+        ),
+    };
+    Ok((oldest.position(key), stats))
 }

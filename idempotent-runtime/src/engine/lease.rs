@@ -108,13 +108,15 @@ impl Lease {
         outcome
     }
 
-    pub(super) fn start(&mut self, leader: Leader, run: RunPermit) {
+    pub(super) fn start(&mut self, leader: Option<Leader>, run: RunPermit) {
         if self.request.backend.is_leased() {
             self.renewal = Some(LeaseRenewal::start(&self.request, self.claimed_at));
         }
-        leader.report_run(Some(self.request.fingerprint));
+        if let Some(leader) = &leader {
+            leader.report_run(Some(self.request.fingerprint));
+        }
         self.request.policy.metrics.run_begins();
-        self.leader = Some(leader);
+        self.leader = leader;
         self.run = Some(run);
         self.is_handler_running = true;
     }

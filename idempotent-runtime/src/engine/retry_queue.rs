@@ -117,7 +117,8 @@ impl LastWrite {
 pub(super) struct PendingWrite {
     pub(super) request: Arc<Request>,
     pub(super) last_write: LastWrite,
-    /// Gives the record to duplicates in this process. `None` if the handler never began.
+    /// Gives the record to duplicates in this process. `None` if the handler never began, and for
+    /// the worker, whose journal is due again if this write is given up.
     pub(super) leader: Option<Leader>,
     /// The renewal is stopped before the claim is released. Otherwise a late renewal would write
     /// the claim again.

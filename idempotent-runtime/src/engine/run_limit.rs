@@ -30,6 +30,14 @@ pub(super) struct RunPermit {
 }
 
 impl RunPermit {
+    pub(super) fn without_limit(engine: &Arc<Engine>) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            caller: None,
+            _run: engine.runs.token(),
+        }
+    }
+
     /// Returns `None` if no slot is free, or if the caller has used up its share.
     pub(super) fn try_acquire(request: &Request) -> Option<Self> {
         let engine = &request.engine;

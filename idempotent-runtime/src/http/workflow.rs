@@ -192,10 +192,11 @@ async fn run<F: Future<Output: IntoWorkflow>>(
                 .map_err(|error| reject_input(error, &request, &keyed.runtime))
         });
         if let Err(response) = opened {
+            let claim = lease.running_claim();
             return match lease.release().await {
                 Some(record) => replay(&record),
-                // The handler may have seen the effects of the other attempt, such as an empty cart.
-                None if attempt.is_overtaken() => {
+                // The handler may have seen the effects of another attempt, such as an empty cart.
+                None if attempt.is_overtaken() || claim.is_some_and(|claim| claim.is_lost()) => {
                     unfinished(Problem::Rejected(Rejection::InFlight))
                 }
                 None => without_release(response),

@@ -1,11 +1,6 @@
 //! Lists open journals.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    fmt,
-    str::FromStr,
-    time::Duration,
-};
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use super::open_journal::OpenJournal;
 use crate::{
@@ -216,7 +211,7 @@ impl IdempotencyRuntime {
     ///
     /// [`Store`](ErrorKind::Store): a store cannot be used.
     pub async fn journal_stats(&self) -> Result<JournalStats, Error> {
-        Ok(count_journals(&self.inner.engine.stores, &mut HashSet::new()).await?)
+        Ok(count_journals(&self.inner.engine.stores).await?)
     }
 
     /// Lists open journals, oldest first, including those of running requests. The list covers the

@@ -261,8 +261,8 @@ impl Settings {
 
     /// How many handlers of requests with a key run at the same time. Default 4096. Further
     /// requests get a 503. A caller also gets a 503 if it already uses as many slots as are
-    /// still free, so one caller gets at most half of them. The worker and `once` together
-    /// count as one caller. This does not apply to a shared scope.
+    /// still free, so one caller gets at most half of them. All work of `once` counts as one
+    /// caller. This does not apply to a shared scope.
     #[must_use]
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
         self.max_in_flight = max_in_flight;

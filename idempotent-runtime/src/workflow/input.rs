@@ -1,6 +1,9 @@
 //! Reads the input of a workflow from its JSON.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::HashMap,
+    hash::{BuildHasher as _, RandomState},
+};
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
@@ -22,33 +25,38 @@ pub(super) fn read<W: Serialize + DeserializeOwned>(json: &str) -> Result<W, Str
     // Serde does not report the unknown fields of flattened structs and of most enums. So the input
     // is written again, and its fields are compared.
     let known = serde_json::to_string(&input).map_err(describe)?;
-    if known == json
-        || fields(json)
-            .map_err(describe)?
-            .is_subset(&fields(&known).map_err(describe)?)
-    {
+    if known == json {
         return Ok(input);
     }
-    Err("it has a field that this release does not know".to_owned())
+    let hasher = RandomState::new();
+    let stored = count_fields(json, &hasher).map_err(describe)?;
+    let known = count_fields(&known, &hasher).map_err(describe)?;
+    if stored
+        .iter()
+        .any(|(path, count)| known.get(path) < Some(count))
+    {
+        return Err("it has a field that this release does not know".to_owned());
+    }
+    Ok(input)
 }
 
-/// Returns the path of each field. A path has no array indexes, because a set changes its order.
-fn fields(json: &str) -> serde_json::Result<BTreeSet<Vec<String>>> {
-    let mut paths = BTreeSet::new();
-    let mut unvisited = vec![(Vec::new(), serde_json::from_str(json)?)];
+/// Counts how often each field occurs, by the hash of its path. A path has no array indexes,
+/// because a set changes its order.
+fn count_fields(json: &str, hasher: &RandomState) -> serde_json::Result<HashMap<u64, usize>> {
+    let mut counts = HashMap::new();
+    let mut unvisited = vec![(0, serde_json::from_str(json)?)];
     while let Some((path, value)) = unvisited.pop() {
         match value {
-            Value::Array(items) => {
-                unvisited.extend(items.into_iter().map(|item| (path.clone(), item)));
-            }
+            Value::Array(items) => unvisited.extend(items.into_iter().map(|item| (path, item))),
             Value::Object(fields) => {
                 for (name, value) in fields {
-                    unvisited.push(([&path[..], &[name]].concat(), value));
+                    let field = hasher.hash_one((path, name));
+                    *counts.entry(field).or_default() += 1;
+                    unvisited.push((field, value));
                 }
             }
             _ => {}
         }
-        paths.insert(path);
     }
-    Ok(paths)
+    Ok(counts)
 }

@@ -158,23 +158,26 @@ impl Journal {
         let Some(workflow) = &mut self.content.workflow else {
             return;
         };
-        match failure.filter(|failure| failure.kind != Step(ShuttingDown)) {
-            None => workflow.takeovers = workflow.takeovers.saturating_sub(1),
-            Some(Failure { kind, message }) => {
-                workflow.failures = workflow.failures.saturating_add(1);
-                workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
-                if *kind != Panic {
-                    workflow.takeovers = 0;
-                }
-                workflow.parked = match kind {
-                    Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
-                    Step(JournalFull) => Some(ParkReason::JournalFull),
-                    _ => None,
-                };
+        if let Some(Failure { kind, message }) =
+            failure.filter(|failure| failure.kind != Step(ShuttingDown))
+        {
+            workflow.failures = workflow.failures.saturating_add(1);
+            workflow.backoff_ms =
+                clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
+            workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
+            if *kind != Panic {
+                workflow.takeovers = 0;
             }
+            workflow.parked = match kind {
+                Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
+                Step(JournalFull) => Some(ParkReason::JournalFull),
+                _ => None,
+            };
+        } else {
+            workflow.takeovers = workflow.takeovers.saturating_sub(1);
+            // With a backoff, retries that run nothing could postpone the worker for ever.
+            workflow.backoff_ms = 0;
         }
-        let backoff = clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures);
-        workflow.backoff_ms = clock::to_millis(backoff);
         self.park_if_stuck();
     }
 

@@ -49,7 +49,9 @@ impl Attempt {
     ) -> Result<(), OpenError> {
         let input = serde_json::to_string(workflow)
             .map_err(|error| OpenError::Invalid(format!("it cannot be serialized: {error}")))?;
-        if input.len() > request.engine.settings.max_journal_bytes / 4 {
+        // The journal keeps the input as a string, which escapes it once more.
+        let stored_bytes = serde_json::to_string(&input).map_or(usize::MAX, |stored| stored.len());
+        if stored_bytes > request.engine.settings.max_journal_bytes / 4 {
             return Err(OpenError::TooLarge);
         }
         input::read::<W>(&input).map_err(OpenError::Invalid)?;

@@ -208,7 +208,9 @@ pub(crate) async fn continue_journal(
         kind,
     );
     let lease = try_admit(&request).await?;
-    let span = OutcomeSpan::workflow(&key, policy.handler);
+    let (workflow, reference) = (policy.handler, request.reference());
+    tracing::info!(%key, workflow, reference, "the worker continues a workflow");
+    let span = OutcomeSpan::workflow(&key, workflow);
     let _attached = request.attach_span(span.handle());
     let result = attempt.run(&request, lease).instrument(span.handle()).await;
     match &result {

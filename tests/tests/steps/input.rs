@@ -163,12 +163,12 @@ pub(crate) async fn an_input_that_does_not_survive_json_has_no_effect(shop: Shop
 
 pub(crate) async fn an_input_may_use_a_quarter_of_the_journal(shop: Shop) {
     let shop = shop.with_settings(|settings| settings.max_journal_bytes(8192));
-    // The JSON has two more bytes than the string.
-    let too_large = replica_for(&shop, || "x".repeat(2047));
+    // The journal adds quotes twice, and escapes the inner ones: six bytes.
+    let too_large = replica_for(&shop, || "x".repeat(2043));
     assert_eq!(too_large.pay().await, "413");
     assert_eq!(too_large.journals().await, []);
     assert_eq!(shop.provider.effects(), "");
-    assert_eq!(replica_for(&shop, || "x".repeat(2046)).pay().await, "200");
+    assert_eq!(replica_for(&shop, || "x".repeat(2042)).pay().await, "200");
 }
 
 /// An input with each way in which `serde` nests fields.

@@ -23,6 +23,7 @@ mod refunds;
 mod transactions;
 mod visibility;
 mod metrics;
+mod interference;
 
 use idempotent_tests::{each_store, stores};
 
