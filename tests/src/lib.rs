@@ -17,6 +17,7 @@ pub mod replay;
 pub mod http;
 pub mod log;
 pub mod store;
+pub mod database;
 pub mod postgres;
 pub mod sqlite;
 pub mod redis;

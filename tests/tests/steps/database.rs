@@ -2,16 +2,9 @@
 
 use std::any::Any;
 
-use futures_util::future::BoxFuture;
-use idempotent_runtime::{
-    Tx,
-    store::{SqlDatabase, SqlStore},
-};
-use idempotent_tests::{postgres::PostgresDatabase, sqlite::SqliteFile};
-use sqlx::{
-    AssertSqlSafe, Connection, Pool, Postgres, Sqlite, pool::PoolOptions,
-    postgres::PgConnectOptions, sqlite::SqliteConnectOptions,
-};
+use idempotent_runtime::{Tx, store::SqlStore};
+use idempotent_tests::database::Backend;
+use sqlx::{Pool, pool::PoolOptions};
 
 use crate::shop::Shop;
 
@@ -62,44 +55,4 @@ pub(crate) async fn insert_event<DB: Backend>(tx: &mut Tx<DB>, name: &str) -> sq
     DB::strings(tx, format!("INSERT INTO events VALUES ('{name}')"))
         .await
         .map(drop)
-}
-
-/// What differs between PostgreSQL and SQLite.
-pub(crate) trait Backend: SqlDatabase {
-    /// Creates a database, which exists as long as the second value.
-    async fn start() -> (<Self::Connection as Connection>::Options, Box<dyn Any>);
-
-    /// Runs a statement, and returns its first column.
-    fn strings(
-        connection: &mut Self::Connection,
-        sql: String,
-    ) -> BoxFuture<'_, sqlx::Result<Vec<String>>>;
-}
-
-impl Backend for Postgres {
-    async fn start() -> (PgConnectOptions, Box<dyn Any>) {
-        let database = PostgresDatabase::new().await;
-        (database.url().parse().unwrap(), Box::new(database))
-    }
-
-    fn strings(
-        connection: &mut Self::Connection,
-        sql: String,
-    ) -> BoxFuture<'_, sqlx::Result<Vec<String>>> {
-        Box::pin(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_all(connection))
-    }
-}
-
-impl Backend for Sqlite {
-    async fn start() -> (SqliteConnectOptions, Box<dyn Any>) {
-        let file = SqliteFile::new();
-        (file.options(), Box::new(file))
-    }
-
-    fn strings(
-        connection: &mut Self::Connection,
-        sql: String,
-    ) -> BoxFuture<'_, sqlx::Result<Vec<String>>> {
-        Box::pin(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_all(connection))
-    }
 }

@@ -7,35 +7,17 @@ use idempotent_runtime::{
     operator::{Decision, StepKind},
     workflow::StepErrorKind,
 };
-use idempotent_tests::{log::Log, service::LEASE};
+use idempotent_tests::{database::Backend, databases, log::Log, service::LEASE};
 use sqlx::{Postgres, Sqlite};
 use tokio::time::sleep;
 
 use crate::{
-    database::{Backend, Database, insert_event},
+    database::{Database, insert_event},
     payment::{Attempt, Outcome, charge_then_error},
     provider::{Plan, Provider},
     shop::{Replica, Shop},
     whole_runs::{charge_without_steps, timeout_is_unknown},
 };
-
-/// Makes a test of each promise for each database.
-macro_rules! databases {
-    ($($promise:ident,)+) => {$(
-        mod $promise {
-            #[tokio::test]
-            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-            async fn postgres() {
-                super::$promise::<sqlx::Postgres>(super::Database::new().await).await;
-            }
-
-            #[tokio::test]
-            async fn sqlite() {
-                super::$promise::<sqlx::Sqlite>(super::Database::new().await).await;
-            }
-        }
-    )+};
-}
 
 databases! {
     rows_stay_committed_when_a_later_step_fails,

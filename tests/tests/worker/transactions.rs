@@ -3,15 +3,9 @@
 use std::{any::Any, time::Duration};
 
 use futures_util::future::BoxFuture;
-use idempotent_runtime::{
-    BoxError, StepError, Tx,
-    store::{SqlDatabase, SqlStore},
-};
-use idempotent_tests::{postgres::PostgresDatabase, sqlite::SqliteFile};
-use sqlx::{
-    AssertSqlSafe, Connection, Pool, Postgres, Sqlite, pool::PoolOptions,
-    postgres::PgConnectOptions, sqlite::SqliteConnectOptions,
-};
+use idempotent_runtime::{BoxError, StepError, Tx, store::SqlStore};
+use idempotent_tests::{database::Backend, databases};
+use sqlx::{Pool, Postgres, pool::PoolOptions};
 use tokio::time::sleep;
 
 use crate::{
@@ -22,24 +16,6 @@ use crate::{
     provider::Plan,
     shop::{INTERVAL, Shop, let_workers_run},
 };
-
-/// Makes a test of each promise for each database.
-macro_rules! databases {
-    ($($promise:ident,)+) => {$(
-        mod $promise {
-            #[tokio::test]
-            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-            async fn postgres() {
-                super::$promise::<sqlx::Postgres>(super::Database::new().await).await;
-            }
-
-            #[tokio::test]
-            async fn sqlite() {
-                super::$promise::<sqlx::Sqlite>(super::Database::new().await).await;
-            }
-        }
-    )+};
-}
 
 databases! {
     the_worker_commits_each_transaction_once,
@@ -87,46 +63,6 @@ impl<DB: Backend> Database<DB> {
     async fn query(&self, sql: String) -> Vec<String> {
         let mut connection = self.pool.acquire().await.unwrap();
         DB::strings(&mut connection, sql).await.unwrap()
-    }
-}
-
-/// What differs between PostgreSQL and SQLite.
-trait Backend: SqlDatabase {
-    /// Creates a database, which exists as long as the second value.
-    async fn start() -> (<Self::Connection as Connection>::Options, Box<dyn Any>);
-
-    /// Runs a statement, and returns its first column.
-    fn strings(
-        connection: &mut Self::Connection,
-        sql: String,
-    ) -> BoxFuture<'_, sqlx::Result<Vec<String>>>;
-}
-
-impl Backend for Postgres {
-    async fn start() -> (PgConnectOptions, Box<dyn Any>) {
-        let database = PostgresDatabase::new().await;
-        (database.url().parse().unwrap(), Box::new(database))
-    }
-
-    fn strings(
-        connection: &mut Self::Connection,
-        sql: String,
-    ) -> BoxFuture<'_, sqlx::Result<Vec<String>>> {
-        Box::pin(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_all(connection))
-    }
-}
-
-impl Backend for Sqlite {
-    async fn start() -> (SqliteConnectOptions, Box<dyn Any>) {
-        let file = SqliteFile::new();
-        (file.options(), Box::new(file))
-    }
-
-    fn strings(
-        connection: &mut Self::Connection,
-        sql: String,
-    ) -> BoxFuture<'_, sqlx::Result<Vec<String>>> {
-        Box::pin(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_all(connection))
     }
 }
 
