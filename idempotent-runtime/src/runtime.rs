@@ -59,8 +59,8 @@ pub enum Verdict {
     Release,
     /// The outcome is unknown, for example because a payment provider has not answered. A retry
     /// gets a 409 until an operator [decides](IdempotencyRuntime::decide). On a store without
-    /// journals, nobody can decide, and the 409 ends after a week. If the handler has a transaction, the transaction is
-    /// committed, so that the database shows what was tried.
+    /// journals, nobody can decide, and the 409 ends after a week. If the handler has a
+    /// transaction, the transaction is committed, so that the database shows what was tried.
     Withhold,
 }
 

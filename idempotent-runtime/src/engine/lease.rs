@@ -184,8 +184,8 @@ impl Lease {
     /// # Errors
     ///
     /// A transaction was not committed, or the answer to its commit was lost. Or the store has not
-    /// confirmed that the record has closed the journal of a workflow, so the response is not final yet.
-    /// Without a transaction, the record is sent again until the store accepts it.
+    /// confirmed that the record has closed the journal of a workflow, so the response is not
+    /// final yet. Without a transaction, the record is sent again until the store accepts it.
     pub(crate) async fn complete(
         &mut self,
         body: Option<Bytes>,

@@ -133,7 +133,7 @@ pub(super) struct RetryQueue {
     /// A record never waits behind releases, because its claim could expire meanwhile.
     record_permits: Semaphore,
     release_permits: Semaphore,
-    /// With `on_lost_run = "unknown"`, an unused claim would block its key until an operator decides.
+    /// With `on_lost_run = "unknown"`, an unused claim would block its key until a decision.
     /// So the releases of such claims have room beyond [`MAX_UNUSED_CLAIMS`].
     reserve: Arc<Semaphore>,
     bytes: AtomicUsize,
@@ -270,7 +270,7 @@ impl PendingWrite {
         let has_late_claim = request.may_have_late_claim(self.unanswered_claims);
         if is_release && has_late_claim && request.policy.on_lost_run == OnLostRun::Unknown {
             // A claim that got no answer may reach the store after its release. With
-            // `on_lost_run = "unknown"`, such a claim would block the key until an operator decides.
+            // `on_lost_run = "unknown"`, such a claim would block the key until a decision.
             // So the release is repeated for one lease.
             self.leader = None;
             for _ in 0..4 {

@@ -76,7 +76,8 @@ impl Decision {
 impl IdempotencyRuntime {
     /// Decides the journal with this id, if it still has this
     /// [version](super::OpenJournal::version). Of two decisions about the same version, exactly one
-    /// succeeds. Every decision is logged. A workflow then continues by itself, unless it is paused.
+    /// succeeds. Every decision is logged. A workflow then continues by itself, unless it is
+    /// paused.
     ///
     /// # Errors
     ///
