@@ -5,6 +5,7 @@
 //! | [`existing_service`] | Does it fit my stack? What must I check in a service that already runs? |
 //! | [`settings`] | What can I set, for all handlers and for one? How are callers identified? |
 //! | [`stores`] | Which store do I need, and how do I set it up? |
+//! | [`servers`] | Which versions and settings of PostgreSQL, SQLite, Redis, RabbitMQ and NATS work? |
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
 //! | [`transactions`] | How does a handler write exactly once? |
@@ -69,6 +70,10 @@ pub mod settings {}
 /// [workflows]: workflows
 #[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
 pub mod stores {}
+
+/// Which versions and settings of the servers work, and what an idle service costs.
+#[doc = include_str!("servers.md")]
+pub mod servers {}
 
 /// Where authentication, CORS, compression and timeouts belong.
 ///
