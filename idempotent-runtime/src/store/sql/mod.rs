@@ -5,6 +5,7 @@
 
 mod connect;
 mod entries;
+mod startup;
 mod table;
 mod pool;
 mod errors;
@@ -24,7 +25,8 @@ pub(crate) use self::{
         COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
         within, within_or_close,
     },
-    table::{is_ready, migrate},
+    startup::is_ready,
+    table::migrate,
 };
 use self::{
     entries::{NewRow, Removal},

@@ -1,15 +1,11 @@
-//! The table: its name, and how it is created and checked.
+//! The table: its name, and how it is created.
 
-use std::{borrow::Cow, error::Error as _, fmt};
+use std::{borrow::Cow, fmt};
 
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr, SqlStr};
 
-use super::{
-    dialect::{SqlDatabase, Value},
-    errors::SqlErrorKind,
-    pool::{TIMEOUT, within},
-};
-use crate::error::{Error, ErrorKind, StoreError};
+use super::dialect::{SqlDatabase, Value};
+use crate::error::{Error, ErrorKind};
 
 /// The default name of the table. The SQL files contain this name, and [`Table::statement`]
 /// replaces it if the application has chosen another name.
@@ -152,49 +148,4 @@ async fn count_columns<DB: SqlDatabase>(
     let table = table.to_string();
     let values = [Value::Text(&table), Value::OptionalText(name)];
     DB::number(connection, &DB::COUNT_COLUMNS.into_sql_str(), &values).await
-}
-
-/// Checks the table when a service starts. Returns false if the database cannot be reached. This is
-/// not an error, so that the service can start.
-///
-/// # Errors
-///
-/// The database can be reached, but TLS or the login fails, or the table cannot be used.
-pub(crate) async fn is_ready(
-    table: &Table,
-    check: impl Future<Output = Result<(), StoreError>>,
-) -> Result<bool, Error> {
-    // `Box::pin`, so that the future that starts the service stays small.
-    let Err(error) = within(TIMEOUT, Box::pin(check)).await else {
-        return Ok(true);
-    };
-    let reason = error.source().map(ToString::to_string).unwrap_or_default();
-    if let Some(sqlx::Error::Tls(_)) = error.source().and_then(|source| source.downcast_ref()) {
-        let message = format!(
-            "the table {table} cannot be used: {reason}. Check `sslmode`, the certificate files, and the feature `postgres-rustls`"
-        );
-        return Err(Error::new(ErrorKind::Store, message));
-    }
-    if is_rejected_login(&reason) {
-        let message = format!(
-            "the table {table} cannot be used: {reason}. Check the user, the password and the name of the database"
-        );
-        return Err(Error::new(ErrorKind::Store, message));
-    }
-    let reason = format!("{error} ({reason})");
-    if let SqlErrorKind::Outage | SqlErrorKind::NoFreeConnection | SqlErrorKind::Busy =
-        SqlErrorKind::of_source(&error)
-    {
-        tracing::warn!("the service starts, but the table {table} cannot be reached yet: {reason}");
-        return Ok(false);
-    }
-    let message = format!("the table {table} cannot be used: {reason}");
-    Err(Error::new(ErrorKind::Store, message))
-}
-
-/// `PgBouncer` has one error code for a wrong login and for an outage, so only its message tells
-/// them apart.
-fn is_rejected_login(reason: &str) -> bool {
-    let messages = ["authentication failed", "no such database", "no such user"];
-    messages.iter().any(|message| reason.contains(message))
 }
