@@ -86,6 +86,15 @@ groups:
           summary: Commands to the idempotency store keep failing.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencystorefailing
 
+      - alert: IdempotencyBackgroundFailing
+        expr: sum by (job, task) (rate(idempotency_background_errors[10m])) > 0
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: A background task keeps failing.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencybackgroundfailing
+
       - alert: IdempotencyRecordsEvicted
         expr: |
           group by (job) (

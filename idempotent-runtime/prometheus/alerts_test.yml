@@ -209,6 +209,34 @@ tests:
         eval_time: 36m
         exp_samples: []
 
+  - name: IdempotencyBackgroundFailing
+    interval: 1m
+    input_series:
+      - series: idempotency_background_errors{job="failing", instance="a", task="purge"}
+        values: 0x9 1+1x29 30x20
+      - series: idempotency_background_errors{job="failing", instance="b", task="purge"}
+        values: 0x60
+      - series: idempotency_background_errors{job="failing", instance="a", task="gauges"}
+        values: 0x60
+      - series: idempotency_background_errors{job="hanging", instance="a", task="purge"}
+        values: 0x9 1x5 2x5 3x5 4x5 5x26
+      - series: idempotency_background_errors{job="short-outage", instance="a", task="worker"}
+        values: 0x9 12+12x7 96x42
+      - series: idempotency_background_errors{job="restart", instance="a", task="worker"}
+        values: 50x9 0x50
+    promql_expr_test:
+      - expr: count by (job, task) (ALERTS{alertname="IdempotencyBackgroundFailing", alertstate="firing"})
+        eval_time: 29m
+        exp_samples: []
+      - expr: count by (job, task) (ALERTS{alertname="IdempotencyBackgroundFailing", alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{job="failing", task="purge"}', value: 1 }
+          - { labels: '{job="hanging", task="purge"}', value: 1 }
+      - expr: count by (job, task) (ALERTS{alertname="IdempotencyBackgroundFailing", alertstate="firing"})
+        eval_time: 50m
+        exp_samples: []
+
   - name: IdempotencyRecordsEvicted
     interval: 1m
     input_series:

@@ -248,6 +248,16 @@ fn global_recorder() -> usize {
     })
 }
 
+/// The counter of the failed attempts of a background task. Call this once when the task starts,
+/// to register the counter with the value 0.
+pub(crate) fn background_errors(task: &'static str) -> Counter {
+    describe_counter!(
+        "idempotency.background_errors",
+        "Failed attempts of background work: `task` says which"
+    );
+    counter!("idempotency.background_errors", "task" => task)
+}
+
 pub(crate) fn evicted(records: u64) {
     counter!("idempotency.evicted").increment(records);
 }

@@ -40,6 +40,7 @@ impl JournalStats {
 
 /// Runs until the engine is dropped.
 pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
+    let errors = metrics::background_errors("gauges");
     let mut counts = Counts::default();
     loop {
         sleep(INTERVAL).await;
@@ -47,6 +48,7 @@ pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
             return;
         };
         if let Err(error) = counts.update(&stores).await {
+            errors.increment(1);
             tracing::warn!(%error, "open journals were not counted in one of the stores, so the gauges keep its old values");
         }
         if let Some(stats) = counts.total() {

@@ -9,7 +9,7 @@ use std::{
 use tokio::time::sleep;
 
 use super::Engine;
-use crate::{clock, error::StoreError};
+use crate::{clock, error::StoreError, metrics};
 
 /// The usual interval between two purges.
 const INTERVAL: Duration = Duration::from_mins(1);
@@ -23,6 +23,7 @@ const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Removes expired entries from time to time, until the engine is dropped.
 pub(super) async fn purge(engine: Weak<Engine>) {
+    let errors = metrics::background_errors("purge");
     let mut interval = INTERVAL;
     loop {
         sleep(interval).await;
@@ -35,10 +36,13 @@ pub(super) async fn purge(engine: Weak<Engine>) {
             match purged.unwrap_or_else(|| Err(StoreError::unavailable("no answer in time"))) {
                 Ok(purged) if purged < BACKLOG_THRESHOLD => {}
                 Ok(_) => interval = SHORT_INTERVAL,
-                Err(error) => tracing::warn!(
-                    error = &error as &(dyn Error + 'static),
-                    "expired entries were not removed from the idempotency store, and stay until a later attempt succeeds"
-                ),
+                Err(error) => {
+                    errors.increment(1);
+                    tracing::warn!(
+                        error = &error as &(dyn Error + 'static),
+                        "expired entries were not removed from the idempotency store, and stay until a later attempt succeeds"
+                    );
+                }
             }
         }
     }

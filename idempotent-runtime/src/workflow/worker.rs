@@ -82,6 +82,7 @@ impl Worker {
         if !settings.worker {
             return;
         }
+        let errors = metrics::background_errors("worker");
         let mut is_failing = false;
         loop {
             let result = self.start_due(workflow).await;
@@ -93,6 +94,7 @@ impl Worker {
                 );
             }
             is_failing = result.is_err();
+            errors.increment(u64::from(is_failing));
             sleep(settings.worker_interval).await;
         }
     }
