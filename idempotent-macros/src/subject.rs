@@ -102,9 +102,9 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     let subject = options.expression("subject").map(|subject| {
         let (at, subject) = value(subject);
         quote_spanned! {at=> subject: #some({
-            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadSubject as _};
+            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadText as _};
             __idempotent_bounds::subject(
-                (&&__idempotent_bounds::SubjectValue(#subject)).__idempotent_subject(),
+                (&&__idempotent_bounds::TextValue(#subject)).__idempotent_subject().as_deref(),
             )
         }),}
     });
@@ -115,14 +115,24 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
             (&&&&&&__idempotent_bounds::KeyValue(#key)).__idempotent_key()
         },}
     });
-    // Clippy reports a `..` after all fields.
-    let others =
-        (subject.is_none() || key.is_none()).then(|| quote!(..::core::default::Default::default()));
     let compared = options
         .expressions
         .iter()
         .filter(|(option, _)| option == "compare");
-    let compared = compared.map(|(_, expression)| value(expression).1);
+    let compared = compared.map(|(_, expression)| {
+        let (at, compared) = value(expression);
+        quote_spanned!(at=> &(&&__idempotent_bounds::TextValue(#compared)).__idempotent_compared())
+    });
+    let compared: Vec<_> = compared.collect();
+    let compared = (!compared.is_empty()).then(|| {
+        quote! { compared: {
+            use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadText as _};
+            __idempotent_bounds::compared(&[#(#compared),*])
+        },}
+    });
+    // Clippy reports a `..` after all fields.
+    let others = (subject.is_none() || key.is_none() || compared.is_none())
+        .then(|| quote!(..::core::default::Default::default()));
     quote! {
         if __idempotent_is_keyed {
             match (#(&#names,)*) {
@@ -131,7 +141,7 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
                     #runtime::__private::FromArguments {
                         #subject
                         #key
-                        compared: #runtime::__private::handler_bounds::compared(&[#(#compared),*]),
+                        #compared
                         #others
                     }
                 }

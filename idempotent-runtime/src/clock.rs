@@ -1,12 +1,11 @@
 //! The current time, backoff and timeouts.
 
-use std::{
-    hash::{BuildHasher as _, Hasher as _, RandomState},
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time;
 pub(crate) use tokio::time::Instant;
+
+use crate::random;
 
 /// 100 years, which stand for no limit. Clocks, databases and Redis can all add this to the current
 /// time without an overflow.
@@ -110,8 +109,6 @@ pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
 /// A random time between half of `delay` and `delay`. Otherwise clients that failed at the same
 /// moment would all try again at the same moment.
 pub(crate) fn jittered(delay: Duration) -> Duration {
-    // Each `RandomState` has different random keys. So the hash of an empty input is a random
-    // number.
-    let [random, ..] = RandomState::new().build_hasher().finish().to_le_bytes();
+    let [random] = random::bytes();
     delay * (256 + u32::from(random)) / 512
 }

@@ -14,6 +14,8 @@ use memchr::memchr2;
 use uuid::{Uuid, Variant};
 
 use crate::error::{Error, ErrorKind};
+#[cfg(feature = "client")]
+use crate::{clock, random};
 
 const MAX_KEY_LENGTH: usize = 255;
 
@@ -43,7 +45,7 @@ impl IdempotencyKey {
     /// A key that no other request has: a UUID of version 7.
     #[cfg(feature = "client")]
     pub(crate) fn unique() -> Self {
-        Self(Uuid::now_v7().to_string().into())
+        Self(random::uuid_v7(clock::unix_millis()).to_string().into())
     }
 
     /// The key without its quotes and escapes.

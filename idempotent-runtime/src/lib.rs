@@ -208,6 +208,7 @@ mod settings;
 mod metrics;
 mod error;
 mod clock;
+mod random;
 
 pub use idempotent_macros::{idempotent, non_idempotent};
 

@@ -2,16 +2,13 @@
 
 use std::{
     fmt,
-    hash::{BuildHasher, Hasher, RandomState},
-    sync::atomic::{AtomicU64, Ordering},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use bytes::Bytes;
-use once_cell::sync::Lazy;
 
-use crate::{clock, fingerprint::Fingerprint};
+use crate::{clock, fingerprint::Fingerprint, random};
 
 /// What a store keeps about a request that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -159,15 +156,11 @@ impl RecordedResponse {
 pub struct Token([u8; 16]);
 
 impl Token {
-    /// Creates a token that no other request has, in this process or in any other.
+    /// Creates a token that no other request has, in this process or in any other. Its bytes come
+    /// from the operating system, so a fork or a memory snapshot does not repeat them.
     #[must_use]
     pub fn unique() -> Self {
-        // A random number from the operating system. With a million processes, the probability that
-        // two of them have the same number is 1 in 37 million.
-        static PROCESS: Lazy<u64> = Lazy::new(|| RandomState::new().build_hasher().finish());
-        static COUNTER: AtomicU64 = AtomicU64::new(0);
-        let count = COUNTER.fetch_add(1, Ordering::Relaxed);
-        Self((u128::from(*PROCESS) << 64 | u128::from(count)).to_be_bytes())
+        Self(random::bytes())
     }
 
     /// Creates a token from the bytes that a store has read.

@@ -97,6 +97,7 @@ pub struct IdempotencyRuntime {
 pub(crate) struct Runtime {
     pub(crate) settings: Settings,
     pub(crate) caller: Caller,
+    /// Sorted and without repeats, so that the way they were listed changes no storage key.
     pub(crate) scope_headers: Box<[HeaderName]>,
     pub(crate) problem_base: Cow<'static, str>,
     pub(crate) protocol: Protocol,
@@ -392,6 +393,10 @@ impl RuntimeBuilder {
 
     /// Headers that belong to the key, such as a tenant or an API version. Two requests with the
     /// same key are independent if these headers have different values. Default: none.
+    ///
+    /// The order and the case of the names do not matter, nor does a header that a request does
+    /// not have. **If a release adds or removes a header that a request has, a retry of that
+    /// request runs again.**
     pub fn scope_headers<I>(mut self, names: I) -> Self
     where
         I: IntoIterator<Item: Into<String>>,
@@ -511,14 +516,17 @@ impl RuntimeBuilder {
         let engine = Engine::new(store, self.transactions, &self.settings);
         let workflows = Arc::new(self.workflows);
         workflows.start_worker(&engine);
-        let scope_headers = self
+        let mut scope_headers: Vec<_> = self
             .scope_headers
             .iter()
-            .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok());
+            .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok())
+            .collect();
+        scope_headers.sort_by(|one, other| one.as_str().cmp(other.as_str()));
+        scope_headers.dedup();
         IdempotencyRuntime {
             inner: Arc::new(Runtime {
                 caller: self.caller,
-                scope_headers: scope_headers.collect(),
+                scope_headers: scope_headers.into(),
                 problem_base: self
                     .problem_base
                     .map_or(Cow::Borrowed("urn:idempotency:"), Cow::Owned),

@@ -79,8 +79,9 @@ pub(crate) enum Part {
     ArgumentKey = b'E',
     HeaderName = b'H',
     HeaderValue = b'V',
+    /// A route or a path. A handler keeps its keys if it moves from `/orders` to a nested service or
+    /// a fallback, for which Axum reports no route.
     Route = b'R',
-    Path = b'P',
     Name = b'N',
     /// The name of some work: the first argument of
     /// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once).
@@ -135,8 +136,13 @@ impl Scope {
         self.request.get(self.key.clone()).unwrap_or_default()
     }
 
-    pub(crate) fn place(&mut self, part: Part, bytes: &[u8]) {
-        push(&mut self.place, part, bytes);
+    /// Sets the route or the path, without slashes at its end. Axum reports the route `/` of a
+    /// nested router as `/orders` after `nest`, and as `/orders/` after `nest_service`.
+    pub(crate) fn place(&mut self, mut route: &[u8]) {
+        while let Some(shorter) = route.strip_suffix(b"/") {
+            route = shorter;
+        }
+        push(&mut self.place, Part::Route, route);
     }
 
     pub(crate) fn caller(&mut self, part: Part, bytes: &[u8]) {
@@ -263,7 +269,7 @@ mod tests {
         let mut scope = Scope::new();
         scope.push(Part::Method, method);
         scope.push_key(Part::Key, key);
-        scope.place(Part::Route, route);
+        scope.place(route);
         scope.caller(Part::Subject, subject);
         scope
     }

@@ -1,4 +1,4 @@
-//! The error for an option that needs a disabled feature of the runtime.
+//! Features that an application leaves off in the runtime, or turns on in its dependencies.
 
 mod support;
 
@@ -23,4 +23,12 @@ fn a_transaction_needs_a_database() {
         output.stderr
     );
     assert_eq!(place, Some(" --> src/lib.rs:6:14"), "{}", output.stderr);
+}
+
+/// Any crate of an application can turn on `preserve_order` and `arbitrary_precision`.
+#[test]
+fn features_of_serde_json_change_no_key_subject_or_compared_value() {
+    let output = Fixture::new("json_features").cargo(&["run"]);
+    let expected = "200 false\n200 true\n400 false\n400 false\n";
+    assert_eq!(output.stdout, expected, "{}", output.stderr);
 }

@@ -6,7 +6,7 @@ use axum::{
     http::StatusCode,
 };
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::{Admin, journal_view::DecisionKind, operator::Operator, problem::Problem};
 use crate::{
@@ -50,20 +50,12 @@ impl DecisionForm {
         if !self.confirmed {
             return Err(Problem::unconfirmed());
         }
-        let json = || {
-            self.json.parse::<Value>().map_err(|error| {
-                Problem::invalid(format!(
-                    "this is not valid JSON: {error}. Nothing was changed"
-                ))
-            })
-        };
         let decision = match self.kind {
-            DecisionKind::StepResult => Decision::step_result(json()?),
+            DecisionKind::StepResult => Decision::step_result(&self.json),
             DecisionKind::NoEffect => Decision::NoEffect,
-            DecisionKind::Close => Decision::Close {
-                status: final_status(self.status.parse().ok())?,
-                json: json()?,
-            },
+            DecisionKind::Close => {
+                Decision::close(final_status(self.status.parse().ok())?, &self.json)
+            }
         };
         decide(
             runtime,
@@ -89,9 +81,9 @@ pub(super) struct DecisionBody {
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum JsonDecision {
-    StepResult(Value),
+    StepResult(Box<RawValue>),
     NoEffect,
-    Close { status: u16, body: Value },
+    Close { status: u16, body: Box<RawValue> },
 }
 
 pub(super) async fn json(
@@ -103,10 +95,7 @@ pub(super) async fn json(
     let decision = match body.decision {
         JsonDecision::StepResult(result) => Decision::step_result(result),
         JsonDecision::NoEffect => Decision::NoEffect,
-        JsonDecision::Close { status, body } => Decision::Close {
-            status: final_status(Some(status))?,
-            json: body,
-        },
+        JsonDecision::Close { status, body } => Decision::close(final_status(Some(status))?, body),
     };
     let id = body.id.parse()?;
     let version = body.version.parse()?;

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::page::{Seconds, Timestamp};
 use crate::operator::{
@@ -64,7 +64,7 @@ pub(super) struct StepView {
     pub(super) in_doubt: bool,
     pub(super) skipped: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) result: Option<Value>,
+    pub(super) result: Option<Box<RawValue>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
@@ -242,7 +242,9 @@ impl From<RecordedStep> for StepView {
             last_try: Timestamp(step.last_try),
             retry_deadline: step.retry_deadline.map(Timestamp),
             decidable_at: step.decidable_at.map(Timestamp),
-            result: step.result,
+            result: step
+                .result
+                .and_then(|json| RawValue::from_string(json).ok()),
         }
     }
 }

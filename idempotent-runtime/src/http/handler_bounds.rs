@@ -32,11 +32,12 @@ use axum::{
 };
 use serde_json::Value;
 
-use super::judge::Judge;
+use super::{judge::Judge, request::ArgumentKey};
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
 use crate::{
     caller::Subject,
+    error::{Error, ErrorKind},
     runtime::Verdict,
     workflow::{IntoWorkflow, Steps},
 };
@@ -369,25 +370,52 @@ macro_rules! pointers {
 }
 pointers!(&T, &mut T, Box<T>, Rc<T>, Arc<T>);
 
-/// The value of the option `subject`, before the check for JSON `null`.
-#[derive(Debug)]
-pub struct SubjectValue<'a, T: ?Sized>(pub &'a T);
-
-/// Reads the value of the option `subject`. JSON `null` is no subject.
-pub trait ReadSubject {
-    type Text: ?Sized;
-    fn __idempotent_subject(&self) -> Option<&Self::Text>;
+/// The order of the fields in a `Value` depends on the feature `preserve_order` of `serde_json`.
+fn sorted_json(value: &Value) -> String {
+    let mut value = value.clone();
+    value.sort_all_objects();
+    value.to_string()
 }
-impl<T: JsonValue> ReadSubject for &SubjectValue<'_, T> {
-    type Text = Value;
-    fn __idempotent_subject(&self) -> Option<&Value> {
-        self.0.non_null()
+
+/// False if `value` has a number that is not an integer of 64 bits. `serde_json` rounds such
+/// numbers unless it has the feature `arbitrary_precision`, so two ids could become one.
+fn is_exact(value: &Value) -> bool {
+    match value {
+        Value::Number(number) => number.is_u64() || number.is_i64(),
+        Value::Array(items) => items.iter().all(is_exact),
+        Value::Object(fields) => fields.values().all(is_exact),
+        _ => true,
     }
 }
-impl<T: ?Sized> ReadSubject for SubjectValue<'_, T> {
-    type Text = T;
-    fn __idempotent_subject(&self) -> Option<&T> {
+
+/// A value of the option `subject` or `compare`, which may be JSON.
+#[derive(Debug)]
+pub struct TextValue<'a, T: ?Sized>(pub &'a T);
+
+/// Reads a value of the option `subject` or `compare`. JSON that is `null` or may have been rounded
+/// is no subject.
+pub trait ReadText {
+    type Text;
+    fn __idempotent_subject(&self) -> Option<Self::Text>;
+    fn __idempotent_compared(&self) -> Self::Text;
+}
+impl<T: JsonValue> ReadText for &TextValue<'_, T> {
+    type Text = String;
+    fn __idempotent_subject(&self) -> Option<Self::Text> {
+        let value = self.0.non_null().filter(|value| is_exact(value))?;
+        Some(sorted_json(value))
+    }
+    fn __idempotent_compared(&self) -> Self::Text {
+        sorted_json(self.0.non_null().unwrap_or(&Value::Null))
+    }
+}
+impl<'a, T: ?Sized> ReadText for TextValue<'a, T> {
+    type Text = &'a T;
+    fn __idempotent_subject(&self) -> Option<&'a T> {
         Some(self.0)
+    }
+    fn __idempotent_compared(&self) -> &'a T {
+        self.0
     }
 }
 
@@ -399,55 +427,59 @@ pub struct KeyValue<'a, T: ?Sized>(pub &'a T);
 /// implementations for these types would overlap. So each one is for another number of `&`, and the
 /// compiler takes the first one that fits.
 pub trait ReadKey {
-    fn __idempotent_key(&self) -> Option<String>;
+    fn __idempotent_key(&self) -> Option<ArgumentKey>;
 }
 impl<T: JsonValue> ReadKey for &&&&&KeyValue<'_, T> {
-    fn __idempotent_key(&self) -> Option<String> {
+    fn __idempotent_key(&self) -> Option<ArgumentKey> {
         self.0.non_null().map(|value| match value {
             // With its quotes, a blank string would be a valid key.
-            Value::String(string) if string.trim().is_empty() => String::new(),
-            _ => value.to_string(),
+            Value::String(string) if string.trim().is_empty() => "".parse(),
+            _ if is_exact(value) => sorted_json(value).parse(),
+            _ => Err(Error::new(
+                ErrorKind::Request,
+                "the idempotency key has a number that may have been rounded: send a string, or an integer of 64 bits",
+            )),
         })
     }
 }
 impl<T: Display + ?Sized> ReadKey for &&&&KeyValue<'_, T> {
-    fn __idempotent_key(&self) -> Option<String> {
-        Some(self.0.to_string())
+    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+        Some(self.0.to_string().parse())
     }
 }
 impl<T: Display> ReadKey for &&&KeyValue<'_, Option<T>> {
-    fn __idempotent_key(&self) -> Option<String> {
-        self.0.as_ref().map(ToString::to_string)
+    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+        self.0.as_ref().map(|key| key.to_string().parse())
     }
 }
 impl<T: Display> ReadKey for &&&KeyValue<'_, &Option<T>> {
-    fn __idempotent_key(&self) -> Option<String> {
-        self.0.as_ref().map(ToString::to_string)
+    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+        self.0.as_ref().map(|key| key.to_string().parse())
     }
 }
 impl<T: Borrow<HeaderValue>> ReadKey for &&KeyValue<'_, T> {
-    fn __idempotent_key(&self) -> Option<String> {
-        Some(header_text(self.0.borrow()))
+    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+        Some(header_key(self.0.borrow()))
     }
 }
 impl<T: Borrow<HeaderValue>> ReadKey for &KeyValue<'_, Option<T>> {
-    fn __idempotent_key(&self) -> Option<String> {
-        self.0.as_ref().map(|value| header_text(value.borrow()))
+    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+        self.0.as_ref().map(|value| header_key(value.borrow()))
     }
 }
 impl<T> KeyValue<'_, T> {
     /// The compiler chooses this method for a value that cannot be a key, and shows the error
     /// message of [`IsKey`].
     #[must_use]
-    pub fn __idempotent_key(&self) -> Option<String>
+    pub fn __idempotent_key(&self) -> Option<ArgumentKey>
     where
         T: IsKey,
     {
         None
     }
 }
-fn header_text(value: &HeaderValue) -> String {
-    String::from_utf8_lossy(value.as_bytes()).into()
+fn header_key(value: &HeaderValue) -> ArgumentKey {
+    String::from_utf8_lossy(value.as_bytes()).parse()
 }
 
 /// No type implements this trait. It has the error message for a value that cannot be a key.

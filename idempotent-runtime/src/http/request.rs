@@ -16,6 +16,7 @@ use crate::{
     body::has_content_type,
     caller::{Identity, Subject},
     engine::{HandlerKind, Request},
+    error::Error,
     fingerprint::{Comparison, Fingerprint},
     idempotency_key::{self, IdempotencyKey, KeySource},
     metrics::RouteMetrics,
@@ -23,6 +24,9 @@ use crate::{
     settings::OnLostRun,
     storage_key::{Part, Scope, without_names},
 };
+
+/// The value of the option `key`, or why it cannot be a key.
+pub(super) type ArgumentKey = Result<IdempotencyKey, Error>;
 
 /// A request with an idempotency key, before its handler is called.
 pub(super) struct KeyedRequest {
@@ -70,33 +74,21 @@ impl KeyedRequest {
             }
         }
         for name in &runtime.scope_headers {
-            scope.push(Part::HeaderName, name.as_str().as_bytes());
-            for value in parts.headers.get_all(name) {
-                scope.push(Part::HeaderValue, value.as_bytes());
-            }
-            // Services that separate tenants by their host have `host` in `scope_headers`. An
-            // HTTP/2 request can have the host in its URI instead of a header (RFC 9113, section
-            // 8.3.1).
-            if name == header::HOST
-                && !parts.headers.contains_key(name)
-                && let Some(host) = parts.uri.authority()
-            {
-                scope.push(Part::HeaderValue, host.as_str().as_bytes());
-            }
+            push_header(&mut scope, parts, name);
         }
         let route = parts.extensions.get::<MatchedPath>().cloned();
         let target = Target::of(parts);
         let metrics = if let Some(route) = route {
             // Another spelling of the path must not repeat an event.
             if runtime.protocol.has_keys_per_path && key_source == KeySource::Header {
-                scope.place(Part::Path, &target.paths());
+                scope.place(&target.paths());
             } else {
-                scope.place(Part::Route, &without_names(route.as_str()));
+                scope.place(&without_names(route.as_str()));
             }
             RouteMetrics::of(route.as_str())
         } else {
             // A fallback handler has no route, so the storage key contains the path instead.
-            scope.place(Part::Path, &target.paths());
+            scope.place(&target.paths());
             RouteMetrics::unknown()
         };
         let target = target.to_bytes();
@@ -123,11 +115,11 @@ impl KeyedRequest {
 
     /// Sets the key from the option `key`. Retries are compared by `compared`, the values of the
     /// option `compare`, instead of the body. Fails if the key is malformed.
-    pub(super) fn set_key(&mut self, key: &str, compared: Vec<u8>) -> Result<(), Response> {
-        if let Err(error) = key.parse::<IdempotencyKey>() {
-            return Err(Problem::ArgumentKeyMalformed(&error).response(Some(&self.runtime)));
-        }
-        self.scope.push_key(Part::ArgumentKey, key.as_bytes());
+    pub(super) fn set_key(&mut self, key: ArgumentKey, compared: Vec<u8>) -> Result<(), Response> {
+        let key = key
+            .map_err(|error| Problem::ArgumentKeyMalformed(&error).response(Some(&self.runtime)))?;
+        self.scope
+            .push_key(Part::ArgumentKey, key.as_str().as_bytes());
         self.body = compared.into();
         self.multipart = None;
         Ok(())
@@ -149,7 +141,7 @@ impl KeyedRequest {
         }
         let caller = match subject {
             Some(subject) if subject.name().is_none() => Ok(Identity::Unknown(
-                "the value of the option `subject` is blank".to_owned(),
+                "the value of the option `subject` is blank, or is JSON with a number that may have been rounded".to_owned(),
             )),
             Some(_) => Ok(Identity::Known),
             None => mem::replace(&mut self.caller, Ok(Identity::Known)),
@@ -214,5 +206,29 @@ impl KeyedRequest {
         }
         let key = HeaderValue::from_bytes(request.scope.key()).ok()?;
         Some((self.runtime.settings.header.clone(), key))
+    }
+}
+
+/// Adds the name before each value. So an absent header adds nothing, and an empty one adds its
+/// name.
+fn push_header(scope: &mut Scope, parts: &Parts, name: &HeaderName) {
+    let mut push = |value: &[u8]| {
+        scope.push(Part::HeaderName, name.as_str().as_bytes());
+        if name == header::HOST {
+            // A host is case-insensitive (RFC 9110, section 4.2.3).
+            scope.push(Part::HeaderValue, &value.to_ascii_lowercase());
+        } else {
+            scope.push(Part::HeaderValue, value);
+        }
+    };
+    for value in parts.headers.get_all(name) {
+        push(value.as_bytes());
+    }
+    // An HTTP/2 request can have the host in its URI instead of a header (RFC 9113, section 8.3.1).
+    if name == header::HOST
+        && !parts.headers.contains_key(name)
+        && let Some(host) = parts.uri.authority()
+    {
+        push(host.as_str().as_bytes());
     }
 }

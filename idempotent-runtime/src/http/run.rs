@@ -25,7 +25,7 @@ use super::{
     extract::Key,
     problem::{Problem, reject, rejection_name},
     replay::replay,
-    request::KeyedRequest,
+    request::{ArgumentKey, KeyedRequest},
 };
 use crate::{
     caller::Subject,
@@ -152,7 +152,7 @@ pub struct FromArguments {
     /// The value of the option `subject`, which names the caller.
     pub subject: Option<Subject>,
     /// The value of the option `key`, if the request has one.
-    pub key: Option<String>,
+    pub key: Option<ArgumentKey>,
     /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the
     /// body.
     pub compared: Vec<u8>,
@@ -262,7 +262,7 @@ impl Key {
     pub(super) fn resolve(
         self,
         options: &Options<'_>,
-        argument: Option<String>,
+        argument: Option<ArgumentKey>,
         compared: Vec<u8>,
     ) -> Result<Option<Box<KeyedRequest>>, Response> {
         let is_required = |runtime: Option<&Runtime>| {
@@ -279,7 +279,7 @@ impl Key {
             }
             Self::Present(mut keyed) => {
                 if let Some(key) = argument {
-                    keyed.set_key(&key, compared)?;
+                    keyed.set_key(key, compared)?;
                     return Ok(Some(keyed));
                 }
                 if is_required(Some(&keyed.runtime)) {

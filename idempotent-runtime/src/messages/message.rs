@@ -4,9 +4,9 @@ use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use serde::Serialize;
-use uuid::Uuid;
 
 use super::outcome::Failure;
+use crate::{clock, random};
 
 /// In bytes. AMQP, the protocol of RabbitMQ, does not allow longer names.
 pub(super) const MAX_NAME_LENGTH: usize = 255;
@@ -79,7 +79,7 @@ impl Message {
     pub fn from_event<E: Event + Serialize>(event: &E) -> serde_json::Result<Self> {
         // A UUID of version 7 begins with the time. So new rows are next to each other in the
         // index, which makes inserts fast.
-        let id = Uuid::now_v7().to_string();
+        let id = random::uuid_v7(clock::unix_millis()).to_string();
         Ok(Self::new(id, E::TYPE, serde_json::to_vec(event)?))
     }
 

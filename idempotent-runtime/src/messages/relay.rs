@@ -19,7 +19,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{
     database::{OutboxRow, Statement, Value},
@@ -27,7 +26,7 @@ use super::{
     outbox::Outbox,
     outcome::{Failure, Outcome},
 };
-use crate::{clock, error::Error, metrics, settings::in_bounds, store::SqlDatabase};
+use crate::{clock, error::Error, metrics, record::Token, settings::in_bounds, store::SqlDatabase};
 
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the lease, `$4` the
@@ -201,7 +200,7 @@ pub struct Relay<DB: SqlDatabase> {
 struct Batch {
     /// The rows of this batch have this id in the column `leased_by`, until another relay leases
     /// them.
-    lease: Uuid,
+    lease: Token,
     /// The ids of the rows, in the order of the messages.
     rows: Vec<i64>,
     messages: Vec<Message>,
@@ -363,7 +362,7 @@ impl<DB: SqlDatabase> Relay<DB> {
         let is_outage = self.broker_outages.load(Ordering::Relaxed) > 0;
         let limit = if is_outage { 1 } else { self.batch };
         let first_key = self.next_key.lock().clone();
-        let lease = Uuid::now_v7();
+        let lease = Token::unique();
         let values = [
             self.namespace(),
             Value::Number(limit.into()),
@@ -497,7 +496,7 @@ impl<DB: SqlDatabase> Relay<DB> {
 
     /// Runs the statement, and repeats it until the database answers. The statement changes only
     /// rows that still have this lease.
-    async fn write(&self, statement: Statement, lease: Uuid, rows: Json) {
+    async fn write(&self, statement: Statement, lease: Token, rows: Json) {
         let rows = rows.to_string();
         let values = [Value::Bytes(lease.as_bytes()), Value::Text(&rows)];
         while let Err(outage) = self

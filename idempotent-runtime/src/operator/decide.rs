@@ -1,9 +1,9 @@
 //! The decisions of an operator.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt::Display, sync::Arc, time::Duration};
 
 use axum::http::{HeaderValue, StatusCode, header};
-use serde_json::Value;
+use serde::de::IgnoredAny;
 
 use super::{
     conflict,
@@ -24,6 +24,9 @@ use crate::{
 };
 
 /// What an operator has found out about an open journal.
+///
+/// Results and bodies are JSON text, and are stored as they are written. So a number keeps all its
+/// digits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Decision {
@@ -37,8 +40,8 @@ pub enum Decision {
     /// a 200. For `once`, the value is the result of the work.
     #[non_exhaustive]
     StepResult {
-        /// The result of the step.
-        result: Value,
+        /// The result of the step, as JSON.
+        result: String,
     },
     /// The step in doubt had no effect, and is removed from the journal. The workflow runs it
     /// again with a new provider key, or skips it. After a whole run, the idempotency key is free.
@@ -55,21 +58,46 @@ pub enum Decision {
         /// The status of the response.
         status: StatusCode,
         /// The body, which is sent as `application/json`.
-        json: Value,
+        json: String,
     },
 }
 
 impl Decision {
-    /// Returns the decision that the last step had this [result](Self::StepResult).
+    /// Returns the decision that the last step had this [result](Self::StepResult). `json` is
+    /// JSON text, or a value that is displayed as JSON:
+    ///
+    /// ```
+    /// # use idempotent_runtime::operator::Decision;
+    /// # use serde_json::json;
+    /// let paid = Decision::step_result(r#"{"Paid":"ch_1"}"#);
+    /// assert_eq!(paid, Decision::step_result(json!({ "Paid": "ch_1" })));
+    /// let balance = Decision::step_result(25_000_000_000_000_000_001_u128);
+    /// ```
     #[must_use]
-    pub fn step_result(result: Value) -> Self {
-        Self::StepResult { result }
+    pub fn step_result(json: impl Display) -> Self {
+        Self::StepResult {
+            result: json.to_string(),
+        }
     }
 
-    /// Returns a decision to [close](Self::Close) the journal with this response.
+    /// Returns a decision to [close](Self::Close) the journal with this response. `json` is the
+    /// body, written as for [`step_result`](Self::step_result).
     #[must_use]
-    pub fn close(status: StatusCode, json: Value) -> Self {
-        Self::Close { status, json }
+    pub fn close(status: StatusCode, json: impl Display) -> Self {
+        Self::Close {
+            status,
+            json: json.to_string(),
+        }
+    }
+
+    fn check_json(&self) -> Result<(), Error> {
+        if let Self::StepResult { result: json } | Self::Close { json, .. } = self
+            && let Err(error) = serde_json::from_str::<IgnoredAny>(json)
+        {
+            let message = format!("the decision is not valid JSON: {error}. Nothing was changed");
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        Ok(())
     }
 }
 
@@ -82,7 +110,8 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// - [`Conflict`](ErrorKind::Conflict): an attempt or another decision came first.
-    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the decision does not fit the journal.
+    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the decision does not fit the journal,
+    ///   or its JSON is not valid.
     /// - [`Store`](ErrorKind::Store): the store cannot be used, or has no journals. The decision
     ///   may still have been stored, which [`find_by_id`](Self::find_by_id) shows.
     pub async fn decide(
@@ -99,6 +128,7 @@ impl IdempotencyRuntime {
         };
         let mut reference = None;
         let decided = async {
+            decision.check_json()?;
             let mut entries = self.entries(id).await?.into_iter();
             let (store, entry) = entries
                 .find(|(_, entry)| entry.token() == version.0)
@@ -128,17 +158,17 @@ async fn apply(
     let invalid = |message| Err(Error::new(ErrorKind::InvalidArgument, message));
     match decision {
         Decision::Close { status, json } => {
-            return close(store, id, expected, journal, status, &json).await;
+            return close(store, id, expected, journal, status, json).await;
         }
         Decision::StepResult { result } if journal.is_whole_run() => {
-            return close(store, id, expected, journal, StatusCode::OK, &result).await;
+            return close(store, id, expected, journal, StatusCode::OK, result).await;
         }
         Decision::NoEffect if journal.is_whole_run() => {
             let deleted = journals_of(store)?.swap(&id, expected, None, Duration::ZERO);
             return require_written(id, &deleted.await?);
         }
         Decision::StepResult { result } => {
-            if !journal.decide_result(result.to_string()) {
+            if !journal.decide_result(result) {
                 return invalid(format!(
                     "the journal {id} has no step, or its last step was skipped: cancel the workflow, or close the journal"
                 ));
@@ -161,7 +191,7 @@ async fn close(
     expected: EntryVersion,
     journal: Journal,
     status: StatusCode,
-    body: &Value,
+    body: String,
 ) -> Result<(), Error> {
     // The response is the result of a whole run, so that step is no longer in doubt.
     if let Some(step) = journal.step_in_doubt().filter(|_| !journal.is_whole_run()) {
@@ -179,13 +209,8 @@ async fn close(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/json"),
     )];
-    let mut record = Record::new(
-        journal.fingerprint,
-        status,
-        headers,
-        Some(body.to_string().into()),
-    )
-    .ending_now();
+    let mut record =
+        Record::new(journal.fingerprint, status, headers, Some(body.into())).ending_now();
     record.journal = Some(journal.to_closed());
     let token = Token::unique();
     let new = Entry::Record {

@@ -188,7 +188,7 @@ impl IdempotencyRuntime {
         caller: Option<&Subject>,
         route: &str,
         key: &str,
-    ) -> Result<[StorageKey; 4], Error> {
+    ) -> Result<[StorageKey; 2], Error> {
         let reject = |reason| Err(Error::new(ErrorKind::Configuration, reason));
         let Some((method, place)) = route.split_once(' ') else {
             return reject("a route needs a method, for example `POST /payments`");
@@ -203,19 +203,11 @@ impl IdempotencyRuntime {
         // `key` may be copied from a request header, where it has quotes.
         let header = parse_value(key.as_bytes()).unwrap_or_else(|_| key.as_bytes().into());
         let header = (Part::Key, &*header);
-        // Most storage keys contain the route. Some contain the path instead, for example those of
-        // a fallback handler, which has no route.
-        let possible = [
-            (header, Part::Route),
-            (header, Part::Path),
-            (argument, Part::Route),
-            (argument, Part::Path),
-        ];
-        Ok(possible.map(|((key_part, key), place_part)| {
+        Ok([header, argument].map(|(key_part, key)| {
             let mut scope = Scope::new();
             scope.push(Part::Method, method.as_bytes());
             scope.push_key(key_part, key);
-            scope.place(place_part, &without_names(place));
+            scope.place(&without_names(place));
             match caller {
                 Some(subject) => scope.set_subject(subject.as_str()),
                 None => scope.set_shared(),

@@ -6,8 +6,6 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use serde_json::Value;
-
 use crate::{
     clock::{self, UnixMillis},
     error::{Error, ErrorKind, StoreError},
@@ -88,8 +86,9 @@ pub struct RecordedStep {
     pub decidable_at: Option<SystemTime>,
     /// True if [`skip_after`](crate::workflow::Call::skip_after) has skipped the call.
     pub is_skipped: bool,
-    /// The result. `None` if the step is in doubt or was skipped.
-    pub result: Option<Value>,
+    /// The result as JSON text, exactly as it is stored. `None` if the step is in doubt or was
+    /// skipped.
+    pub result: Option<String>,
 }
 
 /// The version of a journal. It round-trips through `Display` and `FromStr`.
@@ -186,10 +185,7 @@ pub(super) fn recorded_steps(
             decidable_at: step.is_in_doubt().then(|| time(decidable_at)),
             is_skipped,
             result: match &step.state {
-                // JSON that is nested too deeply for `Value` is shown as a string.
-                StepState::Result(json) => {
-                    Some(json.parse().unwrap_or_else(|_| json.as_str().into()))
-                }
+                StepState::Result(json) => Some(json.clone()),
                 StepState::InDoubt | StepState::Skipped => None,
             },
         }

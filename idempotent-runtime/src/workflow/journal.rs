@@ -8,6 +8,7 @@ use sha2::{Digest, Sha256};
 use super::error::{Failure, FailureKind, StepErrorKind};
 use crate::{
     clock::{self, UnixMillis},
+    random,
     record::Token,
     storage_key::StorageKey,
     store::{
@@ -41,9 +42,9 @@ impl Step {
             .is_some_and(|first| (first..self.retry_deadline()).contains(&now))
     }
 
-    /// Returns the key of this call, as a UUID of version 8 (RFC 9562, section 5.8). The key does
-    /// not depend on the fingerprint, so a changed payload cannot cause a second charge after the
-    /// store has lost the journal.
+    /// Returns the key of this call. It has the form of a UUID of version 4, because some providers
+    /// accept no other version. The key does not depend on the fingerprint, so a changed payload
+    /// cannot cause a second charge after the store has lost the journal.
     pub(crate) fn provider_key(
         &self,
         namespace: &str,
@@ -60,7 +61,7 @@ impl Step {
             "idempotent step 1\n{namespace}\n{key}\n{salt}\n{position}\n{name}"
         ));
         let uuid =
-            uuid::Builder::from_custom_bytes(digest.first_chunk().copied().unwrap_or_default());
+            uuid::Builder::from_random_bytes(digest.first_chunk().copied().unwrap_or_default());
         uuid.into_uuid().to_string()
     }
 }
@@ -269,7 +270,7 @@ impl Journal {
 
     /// Makes the provider keys of new steps differ from all earlier ones.
     pub(crate) fn randomize_salt(&mut self) {
-        self.content.salt = Some(u128::from_be_bytes(*Token::unique().as_bytes()));
+        self.content.salt = Some(u128::from_be_bytes(random::bytes()));
     }
 
     /// Ends the backoff and the parking, but not a pause.

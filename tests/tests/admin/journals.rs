@@ -13,9 +13,9 @@ use idempotent_tests::{
     service::{Run, Service},
     wait::eventually,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::site::{FORM, Site, Stuck, assert_shows, json_of, next_page};
+use crate::site::{FORM, JSON, Site, Stuck, assert_shows, json_of, next_page};
 
 pub(crate) async fn a_retry_continues_with_the_decided_result(site: Site) {
     assert_shows(&site.get("overview").await, 200, &["No open journals"]);
@@ -188,6 +188,37 @@ async fn a_lost_run_without_a_workflow_can_be_closed_but_not_steered() {
         201,
         &["17"],
     );
+}
+
+/// As a `serde_json::Value`, the number would be rounded and the fields would be sorted.
+#[tokio::test(start_paused = true)]
+async fn json_stays_text_from_a_decision_to_the_journal_and_back() {
+    const TEXT: &str = r#"{"wei":25000000000000000001,"rate":0.10}"#;
+    let site = Site::new();
+    for is_form in [true, false] {
+        let customer = &is_form.to_string();
+        let decide = async |form_kind: &str, decision: Value| {
+            let stuck = site.stuck(customer).await;
+            let reply = if is_form {
+                let form = stuck.form(TEXT).replace("step_result", form_kind);
+                site.submit(&stuck.page(), &form).await
+            } else {
+                let body = stuck.json(&decision).to_string().replace("\"TEXT\"", TEXT);
+                site.post_as("olga", "api/request", JSON, &body).await
+            };
+            assert_shows(&reply, if is_form { 303 } else { 204 }, &[]);
+        };
+        let page = site.fail_payment(customer).await.page();
+        decide("step_result", json!({ "step_result": "TEXT" })).await;
+        assert_shows(&site.get(&page).await, 200, &[":25000000000000000001,"]);
+        let result = format!("\"result\":{TEXT}");
+        assert_shows(&site.get(&format!("api/{page}")).await, 200, &[&result]);
+
+        let close = json!({ "close": { "status": 201, "body": "TEXT" } });
+        decide("close&status=201", close).await;
+        assert_eq!(site.pay(customer).await.text(), TEXT);
+        assert_shows(&site.get(&format!("api/{page}")).await, 200, &[&result]);
+    }
 }
 
 #[tokio::test(start_paused = true)]

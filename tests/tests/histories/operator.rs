@@ -110,7 +110,7 @@ impl Operator {
         // Sometimes the operator overlooks a call in doubt. The library must reject that decision.
         let step = journal.step_in_doubt().filter(|_| !world.fault(10));
         let decision = match step.map(|step| &step.provider_key) {
-            Some(Some(key)) if providers.had_effect(key) => Decision::step_result(true.into()),
+            Some(Some(key)) if providers.had_effect(key) => Decision::step_result(true),
             Some(_) => Decision::NoEffect,
             None if world.fault(50) => Decision::close(StatusCode::GONE, Value::Null),
             None => return None,

@@ -10,7 +10,7 @@ use axum::{
     response::IntoResponse,
     routing::post,
 };
-use idempotent_runtime::{Caller, IdempotencyRuntime, Settings, Subject, idempotent};
+use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, Settings, Subject, idempotent};
 use idempotent_tests::{
     http::{InMemory, Outcome::Fresh, Reply, Runs, keyed, post as post_to, send},
     log::Log,
@@ -324,6 +324,82 @@ async fn scope_headers_separate_tenants() {
     );
     assert_eq!(send(&app, of("1")).await.body, one.body);
     assert_eq!(runs.count(), 4);
+}
+
+/// Each call is another release of a service on the same store.
+fn scoped_by(names: &[&str], store: &MemoryStore, runs: &Runs) -> Router {
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(store.clone())
+        .scope_headers(names.iter().copied())
+        .build()
+        .unwrap();
+    router(runs).layer(Extension(runtime))
+}
+
+fn with_all(headers: &[(&'static str, &str)]) -> Request {
+    let mut request = keyed("/orders", "k", "{}");
+    for (name, value) in headers {
+        request.headers_mut().append(*name, value.parse().unwrap());
+    }
+    request
+}
+
+#[tokio::test]
+async fn order_case_repeats_and_absent_scope_headers_do_not_change_a_key() {
+    let (store, runs) = (MemoryStore::new(), Runs::default());
+    for names in [
+        &["x-tenant", "api-version"][..],
+        &["api-version", "x-tenant"],
+        &["X-Tenant", "api-version"],
+        &["x-tenant", "api-version", "X-TENANT"],
+        &["a-new-header", "x-tenant", "host", "api-version"],
+    ] {
+        let request = with_all(&[("x-tenant", "1"), ("api-version", "2")]);
+        let reply = send(&scoped_by(names, &store, &runs), request).await;
+        assert_eq!((reply.status.as_u16(), runs.count()), (200, 1), "{names:?}");
+    }
+    for names in [&[][..], &["x-tenant"]] {
+        send(&scoped_by(names, &store, &runs), with_all(&[])).await;
+        assert_eq!(runs.count(), 2, "{names:?}");
+    }
+}
+
+#[tokio::test]
+async fn different_values_of_scope_headers_never_share_a_key() {
+    let app = scoped_by(&["a", "b"], &MemoryStore::new(), &Runs::default());
+    for headers in [
+        &[][..],
+        &[("a", "")],
+        &[("b", "")],
+        &[("a", ""), ("a", "")],
+        &[("a", ""), ("b", "")],
+        &[("a", "x")],
+        &[("a", "X")],
+        &[("b", "x")],
+        &[("a", "x"), ("a", "x")],
+        &[("a", "x"), ("a", "y")],
+        &[("a", "y"), ("a", "x")],
+        &[("a", "x"), ("b", "y")],
+        &[("a", "x"), ("a", "b"), ("a", "y")],
+        &[("a", "x, y")],
+        &[("a", "xy")],
+    ] {
+        let reply = send(&app, with_all(headers)).await;
+        assert_eq!(reply.outcome(), Fresh(200), "{headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_case_of_a_host_does_not_change_a_key() {
+    let app = scoped_by(&["host"], &MemoryStore::new(), &Runs::default());
+    let first = with_all(&[("host", "Shop.Example")]);
+    send(&app, first).await.assert_fresh(200);
+    for retry in [
+        with_all(&[("host", "shop.example")]),
+        keyed("https://SHOP.example/orders", "k", "{}"),
+    ] {
+        send(&app, retry).await.assert_replayed(200);
+    }
 }
 
 /// HTTP/2 has the host in the URI, and no `Host` header.

@@ -200,6 +200,25 @@ async fn json_null_is_no_key_and_no_subject_behind_any_pointer() {
     }
 }
 
+/// `Value` reads the first two as the same floating-point number.
+#[tokio::test]
+async fn a_json_number_that_may_be_rounded_is_no_key_and_no_subject() {
+    let app = app_with!(id: Value => id);
+    for (path, status) in [("/key", 400), ("/subject", 500)] {
+        for id in [
+            "25000000000000000001",
+            "25000000000000000002",
+            "0.5",
+            r#"{"id":[25000000000000000001]}"#,
+        ] {
+            assert_eq!(json(&app, path, id).await.status, status, "{id}");
+        }
+        for id in ["18446744073709551615", "18446744073709551614", "-1"] {
+            assert_eq!(json(&app, path, id).await.outcome(), Fresh(200), "{id}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn the_string_null_is_a_key_and_a_subject() {
     for app in [app_with!(id: String => id), app_with!(id: Value => id)] {

@@ -136,12 +136,50 @@ async fn a_route_keeps_its_keys_when_it_moves_into_a_nested_router() {
             Router::new().nest("/v1/orders", here("/")),
             "/v1/orders?a=b",
         ),
+        (
+            Router::new().nest_service("/v1", here("/orders")),
+            "/v1/orders?a=b",
+        ),
+        (
+            Router::new().nest_service("/v1/orders", here("/")),
+            "/v1/orders?a=b",
+        ),
+        (
+            Router::new().nest_service("/v1", post(create).with_state(runs.clone())),
+            "/v1/orders?a=b",
+        ),
+        (
+            Router::new().fallback(create).with_state(runs.clone()),
+            "/v1/orders?a=b",
+        ),
     ]
     .into_iter()
     .enumerate()
     {
         let router = router.layer(Extension(app.runtime.clone()));
         let reply = send(&router, keyed(path, "k", "x")).await;
+        assert_eq!(reply.outcome(), Outcome::new(200, n > 0), "{n}");
+    }
+}
+
+#[tokio::test]
+async fn a_route_with_parameters_keeps_its_keys_in_a_nested_router() {
+    let (in_memory, runs) = (InMemory::shared(), Runs::default());
+    let here = |path| {
+        Router::new()
+            .route(path, post(create))
+            .with_state(runs.clone())
+    };
+    let releases = [
+        here("/shops/{shop}/orders"),
+        Router::new().nest("/shops/{id}", here("/orders")),
+        Router::new().nest_service("/shops", here("/{id}/orders")),
+        Router::new().nest_service("/shops/{id}", here("/orders")),
+        Router::new().nest_service("/shops/{id}/orders", here("/")),
+        Router::new().fallback_service(here("/shops/{id}/orders")),
+    ];
+    for (n, release) in releases.into_iter().enumerate() {
+        let reply = send(&in_memory.on(release), keyed("/shops/7/orders", "k", "")).await;
         assert_eq!(reply.outcome(), Outcome::new(200, n > 0), "{n}");
     }
 }

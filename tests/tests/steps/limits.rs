@@ -133,7 +133,10 @@ pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(sh
     assert_eq!(small.pay().await, "409 workflow-parked");
     let journal = small.journal().await;
     let [charge] = journal.steps.try_into().unwrap();
-    assert_eq!(charge.result.unwrap(), "x".repeat(10_000));
+    assert_eq!(
+        charge.result.unwrap(),
+        format!("\"{}\"", "x".repeat(10_000))
+    );
     let workflow = journal.workflow.unwrap();
     assert_eq!(workflow.parked, Some(ParkReason::JournalFull));
     let error = workflow.last_error.unwrap();

@@ -47,6 +47,7 @@ stores! {
     [memory, leased, redis, postgres, sqlite] => {
         input::the_input_and_the_fingerprint_stay_even_without_steps,
         input::a_retry_does_not_run_the_handler,
+        results::a_large_number_keeps_its_digits_in_the_journal_and_in_a_decision,
         retries::concurrent_retries_continue_a_journal_once,
         retries::a_different_payload_never_takes_over_a_journal,
         retries::a_value_stays_if_the_first_call_had_no_effect,

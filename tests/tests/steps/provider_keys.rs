@@ -1,12 +1,16 @@
 //! Which calls get the same provider key.
 
+use axum::{Router, routing::post};
 use idempotent_runtime::{
-    Caller, MemoryStore, RedisStore,
+    Caller, MemoryStore, RedisStore, idempotent,
     operator::KeyState,
     store::{SqlStore, Store as _},
     testing::LeasedStore,
 };
-use idempotent_tests::redis::RedisServer;
+use idempotent_tests::{
+    http::{InMemory, keyed, send},
+    redis::RedisServer,
+};
 use sqlx::{Postgres, Sqlite};
 use tokio::time::advance;
 
@@ -25,6 +29,19 @@ pub(crate) async fn steps_with_the_same_name_get_different_keys(shop: Shop) {
     });
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.effects(), "instalment 5, instalment 5");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_provider_key_has_the_form_of_a_uuid_of_version_4() {
+    #[idempotent(shared_scope)]
+    async fn receiver() {}
+
+    let shop = Shop::on(MemoryStore::new());
+    assert_eq!(shop.replica().pay().await, "201");
+    let key = shop.provider.keys("charge").remove(0);
+    assert_eq!((key.len(), &key[14..15]), (36, "4"), "{key}");
+    let app = InMemory::shared().on(Router::new().route("/", post(receiver)));
+    send(&app, keyed("/", &key, "")).await.assert_fresh(200);
 }
 
 pub(crate) async fn each_caller_and_idempotency_key_gets_its_own_provider_keys(shop: Shop) {

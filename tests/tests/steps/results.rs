@@ -2,8 +2,10 @@
 
 use std::{collections::HashMap, io, time::Duration};
 
+use axum::http::StatusCode;
 use idempotent_runtime::{
-    OnLostRun, RedisStore, StepError, once::OnceError, operator::Decision, workflow::StepErrorKind,
+    ErrorKind, OnLostRun, RedisStore, StepError, once::OnceError, operator::Decision,
+    workflow::StepErrorKind,
 };
 use idempotent_tests::redis::RedisServer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -88,6 +90,36 @@ pub(crate) async fn an_unreadable_result_stays_stored_until_it_is_corrected(shop
         .await;
     assert_eq!(replica.pay().await, "201");
     assert_eq!(shop.provider.keys("charge").len(), 1);
+}
+
+pub(crate) async fn a_large_number_keeps_its_digits_in_the_journal_and_in_a_decision(shop: Shop) {
+    const WEI: u128 = 25_000_000_000_000_000_001;
+
+    let replica = shop.replica_with(async |attempt| {
+        let balance = attempt.steps.value("balance", async || io::Result::Ok(WEI));
+        assert_eq!(balance.await?, WEI);
+        match charge_returning(attempt, WEI).await? {
+            WEI => Err("the invoice cannot be rendered".into()),
+            decided => Ok(u16::try_from(decided - WEI)?),
+        }
+    });
+    assert_eq!(replica.pay().await, "502 workflow-failed");
+    assert_eq!(
+        replica.steps().await,
+        format!("balance: {WEI}, charge: {WEI}")
+    );
+    let journal = replica.decidable_journal().await;
+    for invalid in [
+        Decision::step_result("ch_1"),
+        Decision::close(StatusCode::OK, "1 2"),
+    ] {
+        let decided = replica.try_decide(&journal, invalid).await;
+        assert_eq!(decided, Err(ErrorKind::InvalidArgument));
+    }
+    replica.decide(Decision::step_result(WEI + 201)).await;
+    assert_eq!(replica.pay().await, "201");
+    let once = replica.runtime.once("balance", async { Ok::<_, ()>(WEI) });
+    assert_eq!(once.await, Ok(WEI));
 }
 
 pub(crate) async fn a_result_that_is_nan_fails_in_the_first_run(shop: Shop) {

@@ -108,10 +108,7 @@ async fn decide_says_that_it_needs_journals_and_does_not_free_the_key() {
     sleep(HOUR).await;
     let id = runtime.id_of(None, "POST /", "k").await.unwrap().unwrap();
     let journal = runtime.journal(id).await.unwrap().unwrap();
-    for decision in [
-        Decision::NoEffect,
-        Decision::close(StatusCode::CREATED, 7.into()),
-    ] {
+    for decision in [Decision::NoEffect, Decision::close(StatusCode::CREATED, 7)] {
         let decided = runtime.decide(id, journal.version.unwrap(), decision).await;
         let error = decided.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Store);

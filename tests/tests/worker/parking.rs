@@ -269,7 +269,7 @@ async fn a_long_loop_is_parked_until_the_limit_is_raised() {
     // An operator sees every charge, although all have the same name.
     let steps = replica.journal("a").await.steps;
     let results: Vec<_> = steps.into_iter().map(|step| step.result).collect();
-    assert_eq!(results, vec![Some(json!(5)); 64]);
+    assert_eq!(results, vec![Some("5".to_owned()); 64]);
     drop(replica);
 
     let raised = shop
