@@ -205,6 +205,7 @@ mod idempotency_key;
 mod storage_key;
 mod fingerprint;
 mod settings;
+mod background;
 mod metrics;
 mod error;
 mod clock;

@@ -513,7 +513,8 @@ impl RuntimeBuilder {
             self.settings.warn_of_short_leases(store.timeout());
         }
         metrics::describe();
-        let engine = Engine::new(store, self.transactions, &self.settings);
+        let has_workflows = !self.workflows.is_empty();
+        let engine = Engine::new(store, self.transactions, &self.settings, has_workflows);
         let workflows = Arc::new(self.workflows);
         workflows.start_worker(&engine);
         let mut scope_headers: Vec<_> = self

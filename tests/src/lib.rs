@@ -15,6 +15,7 @@ pub mod payments;
 pub mod work;
 pub mod replay;
 pub mod http;
+pub mod background;
 pub mod log;
 pub mod store;
 pub mod database;

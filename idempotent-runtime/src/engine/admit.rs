@@ -26,7 +26,7 @@ const MAX_CLAIM_BACKOFF: Duration = Duration::from_millis(250);
 /// is dropped and the handler does not run.
 pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     let engine = &request.engine;
-    engine.start_background_task();
+    engine.wake_background_tasks();
     let mut timer = WaitTimer::new(request);
     let mut saw_other_claim = false;
 
@@ -104,23 +104,18 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
 
 /// Like [`admit`], for the worker, which has slots of its own. It does not join the requests with
 /// this key, because a client could then keep it away. The store decides who runs.
-pub(crate) async fn try_admit(request: &Arc<Request>) -> Option<Lease> {
-    request.engine.start_background_task();
+pub(crate) async fn try_admit(request: &Arc<Request>) -> Result<Option<Lease>, StoreError> {
+    request.engine.wake_background_tasks();
     if request.engine.retry_queue.is_full() {
-        return None;
+        return Ok(None);
     }
     let mut lease = Lease::new(Arc::clone(request));
-    match lease.claim().await {
-        Ok(ClaimOutcome::Claimed) => {
-            lease.start(None, RunPermit::without_limit(&request.engine));
-            Some(lease)
-        }
-        Ok(_) => None,
-        Err(error) => {
-            events::store_failed(request, "claim", &error, "the worker tries again later");
-            None
-        }
+    let outcome = lease.claim().await;
+    if outcome.inspect_err(|_| request.policy.metrics.degraded("claim"))? != ClaimOutcome::Claimed {
+        return Ok(None);
     }
+    lease.start(None, RunPermit::without_limit(&request.engine));
+    Ok(Some(lease))
 }
 
 async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission {

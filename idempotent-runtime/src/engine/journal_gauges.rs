@@ -6,9 +6,12 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::{join_all, try_join_all};
 use tokio::time::sleep;
 
+use super::{Engine, activity::Activity};
 use crate::{
+    background::BackgroundTask,
     clock, metrics,
     store::{self, JournalSet, ListPosition, Store},
 };
@@ -38,19 +41,30 @@ impl JournalStats {
     };
 }
 
-/// Runs until the engine is dropped.
-pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
-    let errors = metrics::background_errors("gauges");
+/// Runs until the engine is dropped. An idle service stops counting when no journal is open.
+pub(super) async fn update_gauges(engine: Weak<Engine>) {
+    let task = BackgroundTask::new("gauges");
+    let mut activity = Activity::default();
     let mut counts = Counts::default();
+    let mut is_empty = false;
     loop {
         sleep(INTERVAL).await;
-        let Some(stores) = stores.upgrade() else {
+        let Some(engine) = engine.upgrade() else {
             return;
         };
-        if let Err(error) = counts.update(&stores).await {
-            errors.increment(1);
-            tracing::warn!(%error, "open journals were not counted in one of the stores, so the gauges keep its old values");
+        if activity.has_stayed_idle(&engine) && is_empty {
+            continue;
         }
+        let stores = Arc::clone(&engine.stores);
+        drop(engine);
+        let consequence =
+            "open journals were not counted, so the gauges keep the old values of this store";
+        let attempts = stores
+            .iter()
+            .map(|store| task.attempt(consequence, count(&**store)));
+        let answers = join_all(attempts).await;
+        is_empty = answers.iter().all(|count| matches!(count, Some((None, _))));
+        counts.update(answers);
         if let Some(stats) = counts.total() {
             metrics::journals(stats.open, stats.in_doubt, stats.parked, stats.oldest_age);
         }
@@ -58,10 +72,14 @@ pub(super) async fn update_gauges(stores: Weak<[Arc<dyn Store>]>) {
 }
 
 pub(crate) async fn count_journals(stores: &[Arc<dyn Store>]) -> store::Result<JournalStats> {
+    let answers = try_join_all(stores.iter().map(|store| count(&**store))).await?;
     let mut counts = Counts::default();
-    counts.update(stores).await?;
+    counts.update(answers.into_iter().map(Some));
     Ok(counts.total().unwrap_or(JournalStats::NONE))
 }
+
+/// The position of the oldest open journal of a store, and its numbers.
+type Count = (Option<ListPosition>, JournalStats);
 
 /// The last counts of each store, by its index. So a store that is down hides no other.
 #[derive(Default)]
@@ -72,28 +90,23 @@ struct Counts {
 }
 
 impl Counts {
-    /// Asks all stores, and returns the first error.
-    async fn update(&mut self, stores: &[Arc<dyn Store>]) -> store::Result<()> {
-        let mut result = Ok(());
+    /// `answers` has `None` for each store that has failed.
+    fn update(&mut self, answers: impl IntoIterator<Item = Option<Count>>) {
         let mut counted = Vec::new();
-        for (index, store) in stores.iter().enumerate() {
-            if self.duplicates.contains(&index) {
-                continue;
-            }
-            match count(&**store).await {
+        for (index, answer) in answers.into_iter().enumerate() {
+            match answer.filter(|_| !self.duplicates.contains(&index)) {
                 // `RuntimeBuilder::store` and `transactions` may have got the same table.
-                Ok((Some(oldest), _)) if counted.contains(&oldest) => {
+                Some((Some(oldest), _)) if counted.contains(&oldest) => {
                     self.duplicates.insert(index);
                     self.by_store.remove(&index);
                 }
-                Ok((oldest, stats)) => {
+                Some((oldest, stats)) => {
                     counted.extend(oldest);
                     self.by_store.insert(index, stats);
                 }
-                Err(error) => result = result.and(Err(error)),
+                None => {}
             }
         }
-        result
     }
 
     /// `None` until a store has answered.
@@ -110,8 +123,7 @@ impl Counts {
     }
 }
 
-/// Also returns the position of the oldest open journal.
-async fn count(store: &dyn Store) -> store::Result<(Option<ListPosition>, JournalStats)> {
+async fn count(store: &dyn Store) -> store::Result<Count> {
     let Some(journals) = store.journals() else {
         return Ok((None, JournalStats::NONE));
     };

@@ -33,6 +33,7 @@ mod response;
 pub(crate) mod journal_gauges;
 mod health;
 mod purge;
+mod activity;
 mod backend;
 mod circuit_breaker;
 mod events;
@@ -100,13 +101,23 @@ pub(crate) struct Engine {
     renewal_queue: RenewalQueue,
     /// The first is the store of the runtime. The others are databases that only transactions use.
     pub(crate) stores: Arc<[Arc<dyn Store>]>,
-    /// The task that starts renewals and removes expired entries. The first request starts the
-    /// task, in the Tokio runtime that serves requests. If that runtime ends, the next request
-    /// starts the task again.
-    background_task: Mutex<Option<JoinHandle<((), ())>>>,
+    /// With workflows the service is never idle, because its worker finishes the requests of other
+    /// replicas.
+    has_workflows: bool,
+    background: Mutex<Background>,
     /// Starts when the runtime is built, so that a replica without requests also reports the
     /// journals that a crash has left.
     gauge_task: Mutex<Option<JoinHandle<()>>>,
+}
+
+#[derive(Default)]
+struct Background {
+    /// The task that starts renewals and removes expired entries. The first request starts the
+    /// task, in the Tokio runtime that serves requests. If that runtime ends, the next request
+    /// starts the task again.
+    task: Option<JoinHandle<((), ())>>,
+    /// How many requests have begun.
+    requests: u64,
 }
 
 /// One request with an idempotency key.
@@ -216,6 +227,7 @@ impl Engine {
         store: Arc<dyn Store>,
         other_stores: Vec<Arc<dyn Store>>,
         settings: &Settings,
+        has_workflows: bool,
     ) -> Arc<Self> {
         let backend = Backend::new(store, settings);
         let other_stores = other_stores
@@ -236,29 +248,33 @@ impl Engine {
             retry_queue: RetryQueue::default(),
             renewal_queue: RenewalQueue::default(),
             stores,
-            background_task: Mutex::default(),
+            has_workflows,
+            background: Mutex::default(),
             gauge_task: Mutex::default(),
         });
         engine.restart_gauge_task();
         engine
     }
 
-    fn restart_gauge_task(&self) {
+    fn restart_gauge_task(self: &Arc<Self>) {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        let task = runtime.spawn(update_gauges(Arc::downgrade(&self.stores)));
+        let task = runtime.spawn(update_gauges(Arc::downgrade(self)));
         if let Some(earlier) = self.gauge_task.lock().replace(task) {
             earlier.abort();
         }
     }
 
-    fn start_background_task(self: &Arc<Self>) {
-        let mut task = self.background_task.lock();
-        if task.as_ref().is_none_or(JoinHandle::is_finished) {
+    /// Each request calls this.
+    fn wake_background_tasks(self: &Arc<Self>) {
+        let mut background = self.background.lock();
+        background.requests += 1;
+        if background.task.as_ref().is_none_or(JoinHandle::is_finished) {
             let engine = Arc::downgrade(self);
-            let work = join(purge(Weak::clone(&engine)), start_renewals(engine));
-            *task = Some(Handle::current().spawn(work));
+            let purge = purge(Weak::clone(&engine), self.stores.len());
+            let work = join(purge, start_renewals(engine));
+            background.task = Some(Handle::current().spawn(work));
             self.restart_gauge_task();
         }
     }

@@ -1,15 +1,12 @@
 //! Removes expired entries from the stores that do not remove them by themselves.
 
-use std::{
-    error::Error,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Weak, time::Duration};
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::Engine;
-use crate::{clock, error::StoreError, metrics};
+use super::{Engine, activity::Activity};
+use crate::{background::BackgroundTask, clock, error::StoreError};
 
 /// The usual interval between two purges.
 const INTERVAL: Duration = Duration::from_mins(1);
@@ -21,29 +18,38 @@ const SHORT_INTERVAL: Duration = Duration::from_millis(100);
 /// disappeared.
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// Removes expired entries from time to time, until the engine is dropped.
-pub(super) async fn purge(engine: Weak<Engine>) {
-    let errors = metrics::background_errors("purge");
+/// Purges each of the `stores` of the engine on its own schedule, until the engine is dropped.
+pub(super) async fn purge(engine: Weak<Engine>, stores: usize) {
+    join_all((0..stores).map(|index| purge_store(&engine, index))).await;
+}
+
+async fn purge_store(engine: &Weak<Engine>, index: usize) {
+    let task = BackgroundTask::new("purge");
+    let mut activity = Activity::default();
     let mut interval = INTERVAL;
+    let mut is_clean = false;
     loop {
         sleep(interval).await;
-        let Some(stores) = engine.upgrade().map(|engine| Arc::clone(&engine.stores)) else {
+        let Some(engine) = engine.upgrade() else {
             return;
         };
-        interval = INTERVAL;
-        for store in &*stores {
-            let purged = clock::within(PURGE_TIMEOUT, store.purge()).await;
-            match purged.unwrap_or_else(|| Err(StoreError::unavailable("no answer in time"))) {
-                Ok(purged) if purged < BACKLOG_THRESHOLD => {}
-                Ok(_) => interval = SHORT_INTERVAL,
-                Err(error) => {
-                    errors.increment(1);
-                    tracing::warn!(
-                        error = &error as &(dyn Error + 'static),
-                        "expired entries were not removed from the idempotency store, and stay until a later attempt succeeds"
-                    );
-                }
-            }
+        let is_idle = activity.has_stayed_idle(&engine);
+        let Some(store) = engine.stores.get(index).cloned() else {
+            return;
+        };
+        drop(engine);
+        if is_idle && is_clean && !store.is_in_process() {
+            continue;
         }
+        let purge = async {
+            let purged = clock::within(PURGE_TIMEOUT, store.purge()).await;
+            purged.unwrap_or_else(|| Err(StoreError::no_answer("no answer in time")))
+        };
+        let consequence = "expired entries were not removed from the idempotency store";
+        (is_clean, interval) = match task.attempt(consequence, purge).await {
+            Some(BACKLOG_THRESHOLD..) => (false, SHORT_INTERVAL),
+            Some(_) => (true, INTERVAL),
+            None => (false, INTERVAL),
+        };
     }
 }

@@ -71,6 +71,10 @@ pub(super) enum WaitOutcome {
 }
 
 impl SingleFlight {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
     pub(super) fn join(&self, request: &Arc<Request>) -> Role {
         match self.0.lock().entry(request.key) {
             Entry::Occupied(flight) => Role::Follower(Arc::clone(flight.get())),

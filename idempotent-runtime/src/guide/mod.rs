@@ -230,6 +230,7 @@ pub mod openapi {}
 
 /// The metrics, with their labels.
 ///
+/// [idle]: servers#an-idle-service
 /// [runbook]: runbook
 /// [decide]: recipes#unknown-outcomes
 /// [workflows]: workflows

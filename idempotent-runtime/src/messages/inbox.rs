@@ -11,6 +11,7 @@ use super::{
     outcome::{Failure, Outcome},
 };
 use crate::{
+    background::BackgroundTask,
     clock::{self, FOREVER, Instant},
     error::{Error, ErrorKind},
     settings::{MessageBusSettings, Transport, in_bounds},
@@ -41,6 +42,7 @@ const PURGE: Statement = Statement {
     sqlite: include_str!("sql/sqlite/inbox_purge.sql"),
 };
 const PURGE_INTERVAL: Duration = Duration::from_hours(1);
+const FAILED_PURGE_BACKOFF: Duration = Duration::from_mins(1);
 /// A handler may not run longer than this, because RabbitMQ waits only 30 minutes for an
 /// acknowledgement.
 const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
@@ -97,6 +99,7 @@ pub struct Inbox<DB: SqlDatabase> {
     pub(super) handler_timeout: Duration,
     pub(super) retention: Duration,
     next_purge: Arc<Mutex<Instant>>,
+    purge_task: Arc<BackgroundTask>,
 }
 
 impl<DB: SqlDatabase> Inbox<DB> {
@@ -167,6 +170,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
             handler_timeout: MAX_HANDLER_TIMEOUT,
             retention: Duration::from_hours(7 * 24),
             next_purge: Arc::new(Mutex::new(clock::now())),
+            purge_task: Arc::new(BackgroundTask::new("inbox_purge")),
         })
     }
 
@@ -281,12 +285,12 @@ impl<DB: SqlDatabase> Inbox<DB> {
             }
             *next_purge = now + PURGE_INTERVAL;
         }
-        match self.purge_batch().await {
-            Ok(0) => {}
-            Ok(_) => *self.next_purge.lock() = now,
-            Err(error) => tracing::warn!(
-                "expired message ids were not deleted from the inbox, and the consumer tries again in an hour: {error}"
-            ),
+        let purge = async { self.purge_batch().await.map_err(|error| error.to_string()) };
+        let consequence = "expired message ids were not deleted from the inbox";
+        match self.purge_task.attempt(consequence, purge).await {
+            Some(0) => {}
+            Some(_) => *self.next_purge.lock() = now,
+            None => *self.next_purge.lock() = now + FAILED_PURGE_BACKOFF,
         }
     }
 
@@ -315,6 +319,7 @@ impl<DB: SqlDatabase> Clone for Inbox<DB> {
             handler_timeout: self.handler_timeout,
             retention: self.retention,
             next_purge: Arc::clone(&self.next_purge),
+            purge_task: Arc::clone(&self.purge_task),
         }
     }
 }

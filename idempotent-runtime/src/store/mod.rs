@@ -205,8 +205,9 @@ pub trait Store: Any + Send + Sync {
     }
 
     /// Removes some of the expired entries, and returns their number. The engine calls this method
-    /// every minute, and again after 100 ms if it has removed 100 entries or more. Several
-    /// processes may call it at the same time.
+    /// every minute, and again after 100 ms if it has removed 100 entries or more. While the
+    /// service is idle, only a store [in this process](Self::is_in_process) is purged. Several
+    /// processes may call this method at the same time.
     async fn purge(&self) -> Result<u64> {
         Ok(0)
     }

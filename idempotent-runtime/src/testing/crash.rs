@@ -212,7 +212,7 @@ impl<W: Workflow> Round<W> {
         let mut scope = Scope::new();
         scope.push_key(Part::Key, Token::unique().as_bytes());
         Self {
-            engine: Engine::new(Arc::new(store), Vec::new(), &Settings::default()),
+            engine: Engine::new(Arc::new(store), Vec::new(), &Settings::default(), false),
             registry: Arc::new(registry),
             key: scope.digest(None),
             workflow,
@@ -234,7 +234,7 @@ impl<W: Workflow> Round<W> {
                         FINGERPRINT,
                         self.policy(),
                     );
-                    attempt.await.and_then(Result::err)
+                    attempt.await.ok().flatten()
                 }
                 _ => self.send_request().await?,
             };

@@ -3,7 +3,7 @@
 //! The worker is one more retry. It takes over a journal by the same compare-and-set as a request,
 //! so every replica runs it all the time.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{join, join_all};
 use tokio::{
@@ -18,9 +18,9 @@ use super::{
     attempt::{Attempt, Origin},
     error::Failure,
     registry::Registry,
-    run::Finished,
 };
 use crate::{
+    background::BackgroundTask,
     clock,
     engine::{Engine, HandlerKind, Policy, Request, try_admit},
     fingerprint::Fingerprint,
@@ -47,6 +47,7 @@ impl Registry {
                 engine: Arc::clone(engine),
                 registry: Arc::clone(self),
                 slots: Arc::new(Semaphore::new(engine.settings.worker_concurrency)),
+                takeovers: BackgroundTask::new("worker"),
             });
             *task = Some(runtime.spawn(worker.run()));
         }
@@ -63,6 +64,8 @@ struct Worker {
     registry: Arc<Registry>,
     /// One permit for each running attempt. The semaphore is fair, so workflows take turns.
     slots: Arc<Semaphore>,
+    /// Apart from the task that lists, so that damaged journals cannot hide its failures.
+    takeovers: BackgroundTask,
 }
 
 impl Worker {
@@ -82,19 +85,10 @@ impl Worker {
         if !settings.worker {
             return;
         }
-        let errors = metrics::background_errors("worker");
-        let mut is_failing = false;
+        let task = BackgroundTask::new("worker");
+        let consequence = format!("the worker cannot list the due journals of `{workflow}`");
         loop {
-            let result = self.start_due(workflow).await;
-            if let (Err(error), false) = (&result, is_failing) {
-                tracing::warn!(
-                    workflow,
-                    error = error as &(dyn Error + 'static),
-                    "the worker cannot list the due journals, and keeps trying"
-                );
-            }
-            is_failing = result.is_err();
-            errors.increment(u64::from(is_failing));
+            task.attempt(&consequence, self.start_due(workflow)).await;
             sleep(settings.worker_interval).await;
         }
     }
@@ -108,8 +102,14 @@ impl Worker {
             let page = journals.list_due(workflow, after, PAGE_SIZE).await?;
             for due in &page {
                 let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
-                let attempt = Arc::clone(self).attempt(workflow, due.key, slot);
-                drop(self.engine.uncounted_runs.spawn(attempt));
+                let (worker, key) = (Arc::clone(self), due.key);
+                drop(self.engine.uncounted_runs.spawn(async move {
+                    let consequence = format!(
+                        "the worker cannot take over the due journal {key} of `{workflow}`"
+                    );
+                    let attempt = worker.attempt(workflow, key, slot);
+                    worker.takeovers.attempt(&consequence, attempt).await;
+                }));
             }
             match page.last() {
                 Some(last) if page.len() == PAGE_SIZE => after = *last,
@@ -118,13 +118,14 @@ impl Worker {
         }
     }
 
+    /// Fails if the journal cannot be read or taken over. The attempt reports its own failures.
     async fn attempt(
-        self: Arc<Self>,
+        &self,
         workflow: &'static str,
         key: StorageKey,
         mut slots: Option<OwnedSemaphorePermit>,
-    ) {
-        let mut journal = self.read_due(workflow, &key).await;
+    ) -> store::Result<()> {
+        let mut journal = self.read_due(&key).await?;
         if journal.as_ref().is_some_and(Journal::keeps_crashing) {
             // It runs alone, so that its next crash is not counted against other journals.
             drop(slots);
@@ -135,7 +136,7 @@ impl Worker {
                 .try_into()
                 .unwrap_or(u32::MAX);
             slots = Arc::clone(&self.slots).acquire_many_owned(all).await.ok();
-            journal = self.read_due(workflow, &key).await;
+            journal = self.read_due(&key).await?;
         }
         if let Some(journal) = journal.filter(|_| !self.registry.shutdown.is_cancelled()) {
             let mut policy = Policy::for_workflow(&self.engine.settings, workflow);
@@ -153,52 +154,54 @@ impl Worker {
                 journal.fingerprint,
                 policy,
             )
-            .await;
+            .await?;
         }
         drop(slots);
+        Ok(())
     }
 
     /// Returns `None` if the journal is no longer due, because the list may be old.
-    async fn read_due(&self, workflow: &str, key: &StorageKey) -> Option<Journal> {
-        let journal = match self.engine.store().get(key).await {
-            Ok(Some(Entry::Journal(stored))) => Journal::read(&stored),
-            Ok(_) => return None,
-            Err(error) => Err(error),
+    async fn read_due(&self, key: &StorageKey) -> store::Result<Option<Journal>> {
+        let Some(Entry::Journal(stored)) = self.engine.store().get(key).await? else {
+            return Ok(None);
         };
-        let journal = journal.inspect_err(|error| {
-            let error = error as &(dyn Error + 'static);
-            tracing::warn!(%key, workflow, error, "the worker cannot read a due journal, and tries again later");
-        });
-        journal
-            .ok()
-            .filter(|journal| journal.due_at().is_some_and(|due| due <= journal.read_at))
+        let journal = Journal::read(&stored)?;
+        let is_due = journal.due_at().is_some_and(|due| due <= journal.read_at);
+        Ok(is_due.then_some(journal))
     }
 
     /// A replica without a worker also reports this, so that an alert notices if none has one.
     async fn report_lag(&self, workflow: &'static str) {
-        let Some(journals) = self.engine.store().journals() else {
-            return;
-        };
+        let task = BackgroundTask::new("gauges");
+        let consequence =
+            format!("the lag of `{workflow}` was not read, so its gauge keeps the old value");
         loop {
             sleep(LAG_INTERVAL).await;
-            if let Ok(oldest) = journals.list_due(workflow, ListPosition::START, 1).await {
-                let lag = oldest
-                    .first()
-                    .map_or(0, |due| clock::pausable_unix_millis() - due.time);
-                metrics::worker_lag(workflow, clock::from_millis(lag));
+            if let Some(lag) = task.attempt(&consequence, self.lag(workflow)).await {
+                metrics::worker_lag(workflow, lag);
             }
         }
     }
+
+    async fn lag(&self, workflow: &str) -> store::Result<Duration> {
+        let journals = journals_of(self.engine.store())?;
+        let oldest = journals.list_due(workflow, ListPosition::START, 1).await?;
+        let lag = oldest
+            .first()
+            .map_or(0, |due| clock::pausable_unix_millis() - due.time);
+        Ok(clock::from_millis(lag))
+    }
 }
 
-/// Takes over the journal under `key`, and runs one attempt. Returns `None` if no attempt began.
+/// Takes over the journal under `key`, and runs one attempt. Returns the failure of this attempt,
+/// if it has begun and failed. An error means that the store has failed before the attempt.
 pub(crate) async fn continue_journal(
     engine: &Arc<Engine>,
     registry: &Arc<Registry>,
     key: StorageKey,
     fingerprint: Fingerprint,
     policy: Policy,
-) -> Option<Result<Finished, Failure>> {
+) -> store::Result<Option<Failure>> {
     let attempt = Attempt::new(registry, Origin::Worker);
     let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
     let request = Request::new(
@@ -209,7 +212,9 @@ pub(crate) async fn continue_journal(
         policy,
         kind,
     );
-    let lease = try_admit(&request).await?;
+    let Some(lease) = try_admit(&request).await? else {
+        return Ok(None);
+    };
     let (workflow, reference) = (policy.handler, request.reference());
     tracing::info!(%key, workflow, reference, "the worker continues a workflow");
     let span = OutcomeSpan::workflow(&key, workflow);
@@ -219,5 +224,5 @@ pub(crate) async fn continue_journal(
         Ok(_) => span.record("finished"),
         Err(failure) => span.record_failure(tracing::field::debug(failure.kind)),
     }
-    Some(result)
+    Ok(result.err())
 }

@@ -17,6 +17,7 @@ mod unanswered_claims;
 mod outage;
 mod retry_queue;
 mod drain;
+mod background;
 mod protocol;
 mod random_faults;
 mod stress;

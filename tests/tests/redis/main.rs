@@ -20,6 +20,7 @@ mod unreadable;
 mod scripts;
 mod round_trips;
 mod wake_ups;
+mod background;
 mod cancel;
 mod lost_replies;
 mod outage;

@@ -14,5 +14,6 @@ mod outage;
 mod connections;
 mod serializable;
 mod purge;
+mod background;
 mod shop;
 mod stores;

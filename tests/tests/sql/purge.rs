@@ -170,9 +170,11 @@ async fn a_runtime_purges_by_itself_until_nothing_is_left() {
         asked, 21,
         "a purge is repeated at once until nothing is left"
     );
+    assert_eq!(replica.send("/", "x").await.status, 201);
     tokio::time::sleep(Duration::from_mins(1)).await;
     assert_eq!(store.asked.load(Ordering::SeqCst), asked + 1);
     // The purge does not delay a shutdown, and ends together with the runtime.
+    assert_eq!(replica.send("/", "x").await.status, 201);
     replica.runtime.drain(Duration::ZERO).await.unwrap();
     drop(replica);
     tokio::time::sleep(Duration::from_mins(10)).await;

@@ -207,12 +207,17 @@ impl RedisStore {
             &*self.key(&position.key),
             &*self.index(hash_tag(&position.key)),
         ];
-        let is_current: bool = self
+        let is_current: store::Result<bool> = self
             .connection
             .run(&CHECK_MEMBER, &keys, &[member.as_bytes()], None)
             .await
-            .map_err(|error| explain(keys[0], error))?;
-        Ok(is_current.then_some(position))
+            .map_err(|error| explain(keys[0], error));
+        match is_current {
+            Ok(is_current) => Ok(is_current.then_some(position)),
+            // The worker reports this entry when it reads it. An error would hide the whole list.
+            Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Some(position)),
+            Err(error) => Err(error),
+        }
     }
 
     async fn read_listed(
