@@ -12,9 +12,11 @@ use syn::{
 };
 
 /// Each option, and an example of it for the error messages.
-const OPTIONS: [(&str, &str); 17] = [
+const OPTIONS: [(&str, &str); 19] = [
     ("required", "required"),
     ("transaction", "transaction = tx"),
+    ("isolation", "isolation = \"serializable\""),
+    ("changes_role", "changes_role"),
     ("workflow", "workflow"),
     ("subject", "subject = user.id"),
     ("shared_scope", "shared_scope"),
@@ -190,17 +192,34 @@ impl AttributeOptions {
         let runtime = &self.runtime;
         let value = match name {
             "required" | "shared_scope" => return require_no_value(meta).map(|()| quote!(true)),
+            "changes_role" => {
+                self.require_transaction(meta)?;
+                return require_no_value(meta).map(|()| quote!(true));
+            }
+            "isolation" => {
+                self.require_transaction(meta)?;
+                let levels = [
+                    ("read_committed", "each statement sees the latest commits"),
+                    ("repeatable_read", "all statements see one snapshot"),
+                    (
+                        "serializable",
+                        "as if the transactions ran one after the other",
+                    ),
+                ];
+                let level = choice(meta, &levels)?;
+                quote!(#runtime::IsolationLevel::#level)
+            }
             "ignore" => return json_pointers(meta),
             "on_lost_run" => {
                 let why = "a transaction needs no `on_lost_run`, because a crash rolls it back";
                 self.reject_in_transaction(meta, why)?;
                 let retry = ("retry", "after a crash, a retry runs the handler again");
-                let choice = choice(meta, [retry, ("unknown", "a retry gets a 409")])?;
+                let choice = choice(meta, &[retry, ("unknown", "a retry gets a 409")])?;
                 return Ok(quote!(#runtime::OnLostRun::#choice));
             }
             "on_store_failure" => {
                 let open = ("open", "the handler fails open");
-                let choice = choice(meta, [open, ("closed", "the request gets a 503")])?;
+                let choice = choice(meta, &[open, ("closed", "the request gets a 503")])?;
                 if choice == "Open" {
                     let why = "a handler in a transaction can't run without the store";
                     self.reject_in_transaction(meta, why)?;
@@ -243,11 +262,26 @@ impl AttributeOptions {
                 "no transaction may stay open during a call to another service, so a workflow writes in `steps.transaction(..)`"
             }
             "verdict" => "the response of a workflow is stored whatever its status",
+            "isolation" => "a step of a workflow sends `SET TRANSACTION ISOLATION LEVEL` itself",
+            "changes_role" => "a step of a workflow may always change its role",
             "on_lost_run" => "a workflow continues by itself after a crash",
             "retention" => "the response of a workflow is always kept for a week",
             _ => return Ok(()),
         };
         error(option, format!("{why}: remove `{name}` or `workflow`"))
+    }
+
+    fn require_transaction(&self, option: &Meta) -> Result<()> {
+        let name = path_to_string(option.path());
+        match self.transaction {
+            Some(_) => Ok(()),
+            None => error(
+                option,
+                format!(
+                    "`{name}` is an option of a transaction: add `transaction`, or remove `{name}`"
+                ),
+            ),
+        }
     }
 
     fn reject_in_transaction(&self, option: &Meta, why: &str) -> Result<()> {
@@ -310,17 +344,21 @@ fn value<T: Parse>(meta: &Meta, kind: &str) -> Result<T> {
     })
 }
 
-/// Reads a string that names a variant of an enum: `"open"` becomes `Open`. `choices` has the two
-/// allowed texts and their meanings.
-fn choice(meta: &Meta, choices: [(&str, &str); 2]) -> Result<Ident> {
+/// Reads a string that names a variant of an enum: `"read_committed"` becomes `ReadCommitted`.
+/// `choices` has the allowed strings and their meanings.
+fn choice(meta: &Meta, choices: &[(&str, &str)]) -> Result<Ident> {
     let text: LitStr = value(meta, "a string")?;
     let chosen = text.value();
     if choices.iter().any(|(choice, _)| *choice == chosen) {
-        let (initial, rest) = chosen.split_at(1);
-        return Ok(format_ident!("{}{rest}", initial.to_uppercase()));
+        let words = chosen.split('_').map(|word| word.split_at(1));
+        let words = words.map(|(initial, rest)| initial.to_uppercase() + rest);
+        return Ok(Ident::new(&words.collect::<String>(), Span::call_site()));
     }
     let name = path_to_string(meta.path());
-    let choices = choices.map(|(choice, meaning)| format!("\"{choice}\" ({meaning})"));
+    let choices = choices
+        .iter()
+        .map(|(choice, meaning)| format!("\"{choice}\" ({meaning})"));
+    let choices: Vec<_> = choices.collect();
     error(&text, format!("`{name}` can be {}", choices.join(" or ")))
 }
 

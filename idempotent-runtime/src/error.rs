@@ -195,7 +195,7 @@ impl StoreError {
     }
 
     #[cfg(feature = "_sql")]
-    pub(crate) fn rolled_back(message: &'static str) -> Self {
+    pub(crate) fn rolled_back(message: impl Into<Cow<'static, str>>) -> Self {
         Self::of(StoreErrorKind::RolledBack, message)
     }
 
@@ -261,9 +261,29 @@ impl StoreError {
         }
     }
 
+    /// Takes the source of an error whose own message does not apply.
+    #[cfg(feature = "_sql")]
+    pub(crate) fn with_source_of(mut self, other: Self) -> Self {
+        self.source = other.source;
+        self
+    }
+
     /// What kind of failure this is.
     #[must_use]
     pub fn kind(&self) -> StoreErrorKind {
         self.kind
     }
+}
+
+/// Joins the messages of an error and its sources. Many errors already contain the message of their
+/// source, which is then not repeated.
+pub(crate) fn join_messages(chain: impl Iterator<Item = impl fmt::Display>) -> String {
+    chain.fold(String::new(), |joined, error| {
+        let message = error.to_string();
+        match joined.as_str() {
+            "" => message,
+            _ if joined.contains(&message) => joined,
+            _ => format!("{joined}: {message}"),
+        }
+    })
 }

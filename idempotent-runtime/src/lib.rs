@@ -248,7 +248,7 @@ pub use self::{
     http::{IdempotencyContext, IdempotencyLayer},
     idempotency_key::IdempotencyKey,
     runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
-    settings::{OnLostRun, OnStoreFailure, Settings},
+    settings::{IsolationLevel, OnLostRun, OnStoreFailure, Settings},
     store::MemoryStore,
     workflow::{KeyLifetime, StepError, Steps, Workflow},
 };

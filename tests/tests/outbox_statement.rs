@@ -116,7 +116,7 @@ async fn sqlite_publishes_only_committed_messages_unchanged_and_in_order() {
     let store = async |message| {
         let mut transaction = pool.begin().await.unwrap();
         let statement = outbox.statement(&message).unwrap();
-        let mut query = sqlx::query(statement.sql());
+        let mut query = sqlx::query(sqlx::AssertSqlSafe(statement.sql()));
         for value in statement.values() {
             query = query.bind(value);
         }

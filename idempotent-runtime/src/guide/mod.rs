@@ -9,6 +9,7 @@
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
 //! | [`transactions`] | How does a handler write exactly once? |
+//! | [`tenants`] | How do handlers change their schema, role or isolation level? How do I name the tables? |
 //! | [`sea_orm`] | How do I write with SeaORM in that transaction? Where does it go in a Loco application? |
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
 //! | [`workflows`] | How does a payment finish after an error or a crash, even without the client? |
@@ -55,6 +56,7 @@ pub mod existing_service {}
 /// [errors]: errors
 /// [recipes]: recipes
 /// [stores]: stores
+/// [tenants]: tenants
 /// [transactions]: transactions
 /// [workflows]: workflows
 #[doc = include_str!("settings.md")]
@@ -100,9 +102,18 @@ pub mod guarantees {}
 ///
 /// [guarantees]: guarantees
 /// [limits]: limits
+/// [tenants]: tenants
 /// [workflows]: workflows
 #[cfg_attr(any(not(doctest), feature = "sqlite"), doc = include_str!("transactions.md"))]
 pub mod transactions {}
+
+/// Schemas, roles and isolation levels in PostgreSQL, and the names of the tables.
+///
+/// [messages]: messages
+/// [transactions]: transactions
+/// [workflows]: workflows
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("tenants.md"))]
+pub mod tenants {}
 
 /// SeaORM 2 in the transaction of a handler, a step or a consumer, and the set-up for Loco.
 ///

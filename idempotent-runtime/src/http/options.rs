@@ -9,7 +9,7 @@ use crate::{
     metrics::RouteMetrics,
     protocol::Protocol,
     runtime::Runtime,
-    settings::{MAX_RETENTION, OnLostRun, OnStoreFailure},
+    settings::{IsolationLevel, MAX_RETENTION, OnLostRun, OnStoreFailure},
     store::journal::WEEK,
 };
 
@@ -39,6 +39,10 @@ pub struct Options<'a> {
     pub on_store_failure: Option<OnStoreFailure>,
     /// What a retry gets if the process crashed while the handler ran for the first attempt.
     pub on_lost_run: OnLostRun,
+    /// The isolation level of the handler's transaction. `None` is the default of the database.
+    pub isolation: Option<IsolationLevel>,
+    /// True if the handler may change the role of its transaction.
+    pub changes_role: bool,
 }
 
 impl Options<'_> {
@@ -57,6 +61,8 @@ impl Options<'_> {
             lease: None,
             on_store_failure: None,
             on_lost_run: OnLostRun::Retry,
+            isolation: None,
+            changes_role: false,
         }
     }
 

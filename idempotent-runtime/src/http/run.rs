@@ -40,7 +40,7 @@ use crate::{
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::{self, Runtime, Verdict},
     spans::OutcomeSpan,
-    transaction::TransactionStore,
+    transaction::{TransactionOptions, TransactionStore},
 };
 
 pin_project! {
@@ -237,6 +237,12 @@ impl Start {
             key: argument,
             compared,
         } = values;
+        if let Some(transaction) = &transaction {
+            transaction.store.configure(TransactionOptions {
+                isolation: options.isolation,
+                changes_role: options.changes_role,
+            });
+        }
         let Some(mut keyed) = key.resolve(options, argument, compared)? else {
             return Ok(transaction.map(|transaction| Self::Transaction {
                 transaction,

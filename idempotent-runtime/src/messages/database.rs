@@ -3,19 +3,20 @@
 use std::time::Duration;
 
 use scopeguard::{ScopeGuard, guard};
-use sqlx::{Pool, SqlSafeStr as _, SqlStr};
+use sqlx::{Pool, SqlStr};
 use tokio::time::sleep;
 
-use super::outcome::{Failure, describe};
+use super::outcome::Failure;
 pub(super) use crate::store::sql::{OutboxRow, TIMEOUT, Value, within};
 use crate::{
     clock::jittered,
     error::Error,
+    settings::IsolationLevel,
     store::{
         SqlDatabase,
         sql::{
-            COMMAND_QUEUE_TIMEOUT, SqlErrorKind, SqlPool, TRANSACTION_QUEUE_TIMEOUT, Table, close,
-            is_ready, migrate as migrate_table,
+            COMMAND_QUEUE_TIMEOUT, SqlErrorKind, SqlPool, SqlTable, TRANSACTION_QUEUE_TIMEOUT,
+            close, explain, is_ready,
         },
     },
     transaction::{HandlerTransaction, Tx, abandon},
@@ -49,14 +50,14 @@ impl Statement {
 #[derive(Debug)]
 pub(super) struct Database<DB: SqlDatabase> {
     pub(super) pool: SqlPool<DB>,
-    table: Table,
+    pub(super) table: SqlTable,
 }
 
 impl<DB: SqlDatabase> Database<DB> {
-    pub(super) fn new(pool: Pool<DB>, table: &'static str) -> Self {
+    pub(super) fn new(pool: Pool<DB>, table: SqlTable) -> Self {
         Self {
             pool: SqlPool::new(pool),
-            table: Table::named(table),
+            table,
         }
     }
 
@@ -69,8 +70,9 @@ impl<DB: SqlDatabase> Database<DB> {
     /// reached, this logs a warning and returns no error.
     pub(super) async fn check(&self, statement: &'static str) -> Result<(), Error> {
         let checked = async {
+            self.table.locate(&self.pool).await?;
             let (mut connection, _turn) = self.pool.writer(TRANSACTION_QUEUE_TIMEOUT).await?;
-            DB::execute(&mut connection.0, &statement.into_sql_str(), &[]).await?;
+            DB::execute(&mut connection.0, &self.table.statement(statement), &[]).await?;
             Ok(())
         };
         if is_ready(&self.table, checked).await? {
@@ -88,8 +90,9 @@ impl<DB: SqlDatabase> Database<DB> {
         values: &[Value<'_>],
         send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
     ) -> Result<T, Failure> {
-        let statement = statement.sql::<DB>().into_sql_str();
         let write = || async {
+            self.table.locate(&self.pool).await?;
+            let statement = self.table.statement(statement.sql::<DB>());
             let wait = if DB::ONE_WRITER {
                 TRANSACTION_QUEUE_TIMEOUT
             } else {
@@ -118,7 +121,7 @@ impl<DB: SqlDatabase> Database<DB> {
         values: &[Value<'_>],
         send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
     ) -> Result<T, Failure> {
-        let statement = statement.sql::<DB>().into_sql_str();
+        let statement = self.table.statement(statement.sql::<DB>());
         let select = || async {
             let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
             within(TIMEOUT, send(&mut connection.0, &statement, values)).await
@@ -135,17 +138,21 @@ impl<DB: SqlDatabase> Database<DB> {
     pub(super) async fn begin(
         &self,
         idle_timeout: Duration,
+        isolation: Option<IsolationLevel>,
         insert: Option<(&'static str, &[Value<'_>])>,
     ) -> Result<Option<(Tx<DB>, HandlerTransaction<DB>)>, Failure> {
         let begin_and_insert = || async {
             let connection = self.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-            let (transaction, permit) = self.pool.begin(connection, idle_timeout + TIMEOUT).await?;
+            let (transaction, permit) = self
+                .pool
+                .begin(connection, idle_timeout + TIMEOUT, isolation)
+                .await?;
             // If the insert fails or is cancelled, the database may not answer any more, and a
             // rollback could hang. So the connection is closed instead.
             let mut transaction = guard(transaction, close::<DB>);
             let inserted = match insert {
                 Some((statement, values)) => {
-                    let statement = statement.into_sql_str();
+                    let statement = self.table.statement(statement);
                     let inserted = DB::number(&mut transaction, &statement, values);
                     within(DUPLICATE_TIMEOUT, inserted).await
                 }
@@ -165,17 +172,6 @@ impl<DB: SqlDatabase> Database<DB> {
         };
         retry_on_conflict(begin_and_insert).await
     }
-}
-
-/// Creates the table if it is missing. Fails if an existing table lacks one of the `columns`.
-pub(super) async fn migrate<DB: SqlDatabase>(
-    pool: &Pool<DB>,
-    table: &'static str,
-    columns: &[&str],
-    schema: Statement,
-) -> Result<(), Error> {
-    let schema = schema.sql::<DB>().into_sql_str();
-    migrate_table(pool, &Table::named(table), columns, schema).await
 }
 
 async fn retry_on_conflict<T, F>(statement: impl Fn() -> F) -> Result<T, Failure>
@@ -198,9 +194,5 @@ fn is_conflict(error: &sqlx::Error) -> bool {
 }
 
 fn outage(error: &sqlx::Error) -> Failure {
-    Failure::outage(format!(
-        "{} ({})",
-        SqlErrorKind::of(error).advice(),
-        describe(error)
-    ))
+    Failure::outage(explain(error))
 }

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sqlx::Pool;
 
 use super::{
-    database::{Database, Statement, Value, migrate},
+    database::{Database, Statement, Value},
     message::{Message, check_name},
     outcome::{Failure, Outcome},
 };
@@ -14,8 +14,11 @@ use crate::{
     background::BackgroundTask,
     clock::{self, FOREVER, Instant},
     error::{Error, ErrorKind},
-    settings::{MessageBusSettings, Transport, in_bounds},
-    store::{SqlDatabase, sql::TIMEOUT},
+    settings::{IsolationLevel, MessageBusSettings, Transport, in_bounds},
+    store::{
+        SqlDatabase, Table,
+        sql::{SqlTable, TIMEOUT},
+    },
     transaction::{HandlerTransaction, Tx},
 };
 
@@ -97,6 +100,7 @@ pub struct Inbox<DB: SqlDatabase> {
     /// PostgreSQL rolls back a transaction that gets no statement for this time, because its
     /// process may have lost the connection. For a `Consumer` this is its `handler_timeout`.
     pub(super) handler_timeout: Duration,
+    isolation: Option<IsolationLevel>,
     pub(super) retention: Duration,
     next_purge: Arc<Mutex<Instant>>,
     purge_task: Arc<BackgroundTask>,
@@ -117,7 +121,17 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// [`Store`](ErrorKind::Store): the database cannot be reached, the table cannot be
     /// created, or the existing table lacks columns.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        migrate(pool, TABLE, COLUMNS, SCHEMA).await
+        Self::migrate_table(pool, &Table::named(TABLE)).await
+    }
+
+    /// Like [`migrate`](Self::migrate), for a custom table.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`migrate`](Self::migrate).
+    pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
+        let table = SqlTable::new::<DB>(TABLE, table.clone())?;
+        table.migrate(pool, Self::SCHEMA, COLUMNS).await
     }
 
     /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the
@@ -129,7 +143,16 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// [`Store`](ErrorKind::Store): the table is missing or cannot be used. If the database cannot
     /// be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, consumer: &str) -> Result<Self, Error> {
-        let inbox = Self::open(pool, consumer)?;
+        Self::with_table(pool, consumer, Table::named(TABLE)).await
+    }
+
+    /// Like [`new`](Self::new), with a custom table.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`new`](Self::new).
+    pub async fn with_table(pool: Pool<DB>, consumer: &str, table: Table) -> Result<Self, Error> {
+        let inbox = Self::open(pool, consumer, table)?;
         inbox.database.check(CHECK).await?;
         Ok(inbox)
     }
@@ -137,7 +160,8 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// Opens the inbox like [`new`](Self::new) if the setting
     /// [`enable_inbox`](MessageBusSettings::enable_inbox) is on. Otherwise creates an inbox that
     /// [skips no duplicates](NoopInbox). By default the setting is on with a broker, and off with
-    /// an [`InProcessBus`](super::InProcessBus).
+    /// an [`InProcessBus`](super::InProcessBus). For a custom table, call
+    /// [`with_table`](Self::with_table) if [`MessageBusSettings::is_inbox_enabled`] is true.
     ///
     /// # Errors
     ///
@@ -160,14 +184,15 @@ impl<DB: SqlDatabase> Inbox<DB> {
         NoopInbox::new(pool, consumer)
     }
 
-    fn open(pool: Pool<DB>, consumer: &str) -> Result<Self, Error> {
+    fn open(pool: Pool<DB>, consumer: &str, table: Table) -> Result<Self, Error> {
         check_name("name of the consumer", consumer)
             .map_err(|failure| Error::new(ErrorKind::Configuration, failure.to_string()))?;
         Ok(Self {
-            database: Arc::new(Database::new(pool, TABLE)),
+            database: Arc::new(Database::new(pool, SqlTable::new::<DB>(TABLE, table)?)),
             consumer: consumer.to_owned(),
             is_enabled: true,
             handler_timeout: MAX_HANDLER_TIMEOUT,
+            isolation: None,
             retention: Duration::from_hours(7 * 24),
             next_purge: Arc::new(Mutex::new(clock::now())),
             purge_task: Arc::new(BackgroundTask::new("inbox_purge")),
@@ -185,6 +210,15 @@ impl<DB: SqlDatabase> Inbox<DB> {
         let bounds = Duration::from_secs(1)..=FOREVER;
         self.retention = in_bounds("Inbox::retention", retention, bounds)?;
         Ok(self)
+    }
+
+    /// Sets the isolation level of the handlers' transactions. Default: that of the database.
+    ///
+    /// A handler cannot send `SET TRANSACTION` itself, because the message id is stored first.
+    #[must_use]
+    pub fn isolation(mut self, level: IsolationLevel) -> Self {
+        self.isolation = Some(level);
+        self
     }
 
     /// Runs the handler and returns its value. If this message was handled before, returns `None`
@@ -250,7 +284,10 @@ impl<DB: SqlDatabase> Inbox<DB> {
             Value::OptionalText(message.fact.as_deref()),
         ];
         let insert = self.is_enabled.then_some((INSERT, &values[..]));
-        let begun = self.database.begin(self.handler_timeout, insert).await?;
+        let begun = self
+            .database
+            .begin(self.handler_timeout, self.isolation, insert)
+            .await?;
         Ok(begun.map(|(tx, transaction)| InboxTransaction { tx, transaction }))
     }
 
@@ -317,6 +354,7 @@ impl<DB: SqlDatabase> Clone for Inbox<DB> {
             consumer: self.consumer.clone(),
             is_enabled: self.is_enabled,
             handler_timeout: self.handler_timeout,
+            isolation: self.isolation,
             retention: self.retention,
             next_purge: Arc::clone(&self.next_purge),
             purge_task: Arc::clone(&self.purge_task),
@@ -339,7 +377,7 @@ impl NoopInbox {
     pub fn new<DB: SqlDatabase>(pool: Pool<DB>, consumer: &str) -> Result<Inbox<DB>, Error> {
         Ok(Inbox {
             is_enabled: false,
-            ..Inbox::open(pool, consumer)?
+            ..Inbox::open(pool, consumer, Table::named(TABLE))?
         })
     }
 }

@@ -3,17 +3,20 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use serde::Serialize;
-use sqlx::{Connection as _, Pool, SqlSafeStr as _};
-use tokio::sync::Notify;
+use sqlx::{Connection as _, Pool, SqlSafeStr as _, SqlStr};
+use tokio::{runtime::Handle, sync::Notify};
 
 use super::{
-    database::{Database, Statement, TIMEOUT, Value, migrate, within},
+    database::{Database, Statement, TIMEOUT, Value, within},
     message::{Event, Message},
 };
 use crate::{
     error::{Error, ErrorKind},
     storage_key::Namespace,
-    store::SqlDatabase,
+    store::{
+        SqlDatabase, Table,
+        sql::{SqlTable, is_permission_denied, reason},
+    },
     transaction::depth,
 };
 
@@ -24,6 +27,8 @@ const SCHEMA: Statement = Statement {
 };
 const CHECK: &str = include_str!("sql/outbox_check.sql");
 const INSERT: &str = include_str!("sql/outbox_insert.sql");
+const PREPARE_INSERT: &str = include_str!("sql/postgres/prepare_insert.sql");
+const INSERT_AS_SERVICE: &str = include_str!("sql/postgres/insert_as_service.sql");
 /// Like [`INSERT`], but with the body in hex, so that all parameters have one type.
 const INSERT_FROM_TEXT: Statement = Statement {
     postgres: include_str!("sql/postgres/insert_from_text.sql"),
@@ -96,6 +101,7 @@ pub struct Outbox<DB: SqlDatabase> {
     /// Wakes the [`Relay`](super::Relay) in this process when a message is stored.
     pub(super) stored: Arc<Notify>,
     pub(super) max_retry_age: Duration,
+    handlers_change_role: bool,
 }
 
 impl<DB: SqlDatabase> Outbox<DB> {
@@ -113,7 +119,17 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, the table cannot be
     /// created, or the existing table lacks columns.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        migrate(pool, TABLE, COLUMNS, SCHEMA).await
+        Self::migrate_table(pool, &Table::named(TABLE)).await
+    }
+
+    /// Like [`migrate`](Self::migrate), for a custom table.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`migrate`](Self::migrate).
+    pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
+        let table = SqlTable::new::<DB>(TABLE, table.clone())?;
+        table.migrate(pool, Self::SCHEMA, COLUMNS).await
     }
 
     /// Opens the outbox of a service.
@@ -128,15 +144,36 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// [`Store`](crate::ErrorKind::Store): the table is missing, lacks a column or cannot be used.
     /// If the database cannot be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
+        Self::with_table(pool, namespace, Table::named(TABLE)).await
+    }
+
+    /// Like [`new`](Self::new), with a custom table.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`new`](Self::new).
+    pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
-        let database = Database::new(pool, TABLE);
+        let database = Database::new(pool, SqlTable::new::<DB>(TABLE, table)?);
         database.check(CHECK).await?;
         Ok(Self {
             database: Arc::new(database),
             namespace,
             stored: Arc::default(),
             max_retry_age: Duration::from_hours(6 * 24),
+            handlers_change_role: false,
         })
+    }
+
+    /// Lets this value publish in transactions that have changed their role with `SET LOCAL ROLE`.
+    /// Their role then needs no privilege on the table: the event is stored with the role of the
+    /// service, which costs a second round trip. Earlier clones are not changed.
+    ///
+    /// This has no effect on [`statement`](Self::statement), and none with SQLite.
+    #[must_use]
+    pub fn handlers_change_role(mut self) -> Self {
+        self.handlers_change_role = true;
+        self
     }
 
     /// Publishes the event if, and only if, this transaction commits. Returns the message id.
@@ -198,21 +235,42 @@ impl<DB: SqlDatabase> Outbox<DB> {
                 "an event can only be published in a transaction, and this connection has no open transaction".into(),
             ));
         }
-        within(
-            TIMEOUT,
-            DB::execute(transaction, &INSERT.into_sql_str(), &values),
-        )
-        .await?;
+        within(TIMEOUT, self.insert(transaction, &values)).await?;
         self.stored.notify_one();
         Ok(())
+    }
+
+    async fn insert(
+        &self,
+        transaction: &mut DB::Connection,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<()> {
+        let table = &self.database.table;
+        let location = table.locate(&self.database.pool).await?;
+        if self.handlers_change_role && DB::SET_ROLE.is_some() {
+            let values = [values, &[Value::Text(&location.role)]].concat();
+            DB::execute(transaction, &PREPARE_INSERT.into_sql_str(), &values).await?;
+            return DB::run(transaction, table.statement(INSERT_AS_SERVICE)).await;
+        }
+        let inserted = DB::execute(transaction, &table.statement(INSERT), values).await;
+        if let Err(error) = &inserted
+            && is_permission_denied(error)
+        {
+            tracing::error!(
+                "an event was not stored: {}. If the transaction has changed its role, call `Outbox::handlers_change_role`",
+                reason(error)
+            );
+        }
+        inserted.map(drop)
     }
 
     /// Returns the statement that stores this message, for a transaction of another database
     /// driver. [The guide](crate::guide::existing_service#the-outbox-with-any-driver) has an
     /// example with `tokio-postgres`.
     ///
-    /// Execute it **in the transaction of your other writes**, in the database and schema of this
-    /// outbox. Unlike [`send`](Self::send), this method cannot check that a transaction is open.
+    /// Execute it **in the transaction of your other writes**, in the database of this outbox, and
+    /// with a role that may insert into its table. Unlike [`send`](Self::send), this method cannot
+    /// check that a transaction is open.
     /// Messages with the same [ordering key](Message::ordered_by) are published in the order in
     /// which you execute their statements.
     ///
@@ -223,10 +281,20 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ///
     /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message id, the event type or the name
     /// of a header is empty, longer than 255 bytes or has control characters.
+    /// [`Store`](ErrorKind::Store): the database was down at start-up, so the schema of the table is
+    /// not known yet. This cannot happen if the [`Table`] has a schema.
     pub fn statement(&self, message: &Message) -> Result<OutboxStatement, Error> {
         message
             .check()
             .map_err(|failure| Error::new(ErrorKind::InvalidArgument, failure.to_string()))?;
+        if !self.database.table.is_located() {
+            // Without its schema, the statement could reach a table of a tenant, which has no relay.
+            let database = Arc::clone(&self.database);
+            let locate = async move { database.table.locate(&database.pool).await.map(drop) };
+            drop(Handle::try_current().map(|runtime| runtime.spawn(locate)));
+            let message = "the schema of the outbox is not known yet, because the database was down at start-up: try again";
+            return Err(Error::new(ErrorKind::Store, message));
+        }
         let values = vec![
             Some(self.namespace.as_str().to_owned()),
             Some(message.id.clone()),
@@ -237,7 +305,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         ];
         self.stored.notify_one();
         Ok(OutboxStatement {
-            sql: INSERT_FROM_TEXT.sql::<DB>(),
+            sql: self.database.table.statement(INSERT_FROM_TEXT.sql::<DB>()),
             values,
         })
     }
@@ -250,6 +318,7 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             namespace: self.namespace.clone(),
             stored: Arc::clone(&self.stored),
             max_retry_age: self.max_retry_age,
+            handlers_change_role: self.handlers_change_role,
         }
     }
 }
@@ -267,7 +336,7 @@ fn stored_headers(message: &Message) -> String {
 #[derive(Clone)]
 #[must_use = "the message is only stored if you execute this statement"]
 pub struct OutboxStatement {
-    sql: &'static str,
+    sql: SqlStr,
     values: Vec<Option<String>>,
 }
 
@@ -275,8 +344,8 @@ impl OutboxStatement {
     /// One statement with numbered parameters. It is the same for all messages, so a driver can
     /// prepare it once.
     #[must_use]
-    pub fn sql(&self) -> &'static str {
-        self.sql
+    pub fn sql(&self) -> &str {
+        self.sql.as_str()
     }
 
     /// The parameters, in order. Bind each one as text, and `None` as NULL. Their number and their
@@ -291,7 +360,7 @@ impl OutboxStatement {
 impl fmt::Debug for OutboxStatement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OutboxStatement")
-            .field("sql", &self.sql)
+            .field("sql", &self.sql())
             .finish_non_exhaustive()
     }
 }

@@ -4,7 +4,7 @@ use std::{error::Error, fmt, iter::successors};
 
 use sqlx::error::DatabaseError;
 
-use crate::store::sql::SqlErrorKind;
+use crate::{error::join_messages, store::sql::SqlErrorKind};
 
 /// The outcome of handling or publishing a message.
 ///
@@ -116,15 +116,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
 
 /// The error and its causes in one line.
 pub(super) fn describe(error: &(dyn Error + 'static)) -> String {
-    causes(error).fold(String::new(), |reason, cause| {
-        let cause = cause.to_string();
-        // Many errors already contain the text of their cause. This text is not repeated.
-        match reason.as_str() {
-            "" => cause,
-            _ if reason.contains(&cause) => reason,
-            _ => format!("{reason}: {cause}"),
-        }
-    })
+    join_messages(causes(error))
 }
 
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {

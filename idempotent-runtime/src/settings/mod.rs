@@ -102,6 +102,20 @@ pub enum OnLostRun {
     Unknown,
 }
 
+/// The isolation level of a transaction in PostgreSQL. SQLite is always serializable.
+///
+/// A handler chooses it with `#[idempotent(transaction, isolation = "serializable")]`, and a
+/// consumer with `Inbox::isolation`: see [the guide](crate::guide::tenants#isolation-levels).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IsolationLevel {
+    /// Each statement sees what was committed before it began.
+    ReadCommitted,
+    /// All statements see what was committed before the first statement.
+    RepeatableRead,
+    /// The result is the same as if the transactions had run one after the other.
+    Serializable,
+}
+
 const SECOND: Duration = Duration::from_secs(1);
 /// No client retries for longer than a week. Without this limit a wrong value could fill the store.
 pub(crate) const MAX_RETENTION: Duration = Duration::from_hours(7 * 24);

@@ -1,25 +1,26 @@
 //! Begins and ends the transaction of a handler.
 
-use std::{any::Any, time::Duration};
+use std::{any::Any, error::Error as _, time::Duration};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use sqlx::{SqlSafeStr as _, Transaction};
+use sqlx::{SqlSafeStr as _, Transaction, error::DatabaseError};
 use sqlx_core::transaction::TransactionManager as _;
 use tokio::time::sleep;
 
-use super::{TransactionStore, Tx, TxReceiver, tx::depth};
+use super::{TransactionOptions, TransactionStore, Tx, TxReceiver, tx::depth};
 use crate::{
     error::StoreError,
     record::Token,
+    settings::IsolationLevel,
     storage_key::StorageKey,
     store::{
         self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put,
         SqlDatabase, SqlStore, Store, Swap,
         sql::{
-            SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close, within,
-            within_or_close,
+            SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, Value, WritePermit, close,
+            is_permission_denied, reason, within, within_or_close,
         },
     },
 };
@@ -30,7 +31,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
 const LOCKED_ROW_INTERVAL: Duration = Duration::from_millis(5);
 
 const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still has the `Tx`: drop the `Tx` before the handler returns";
-const NOT_COMMITTED: &str = "the transaction of a handler cannot be committed: if a statement in it has failed, the handler must return an error; if the handler sends COMMIT or ROLLBACK itself, remove that, and check which of its writes the database has kept";
+const ENDED_EARLY: &str = "the transaction of a handler has ended too early: remove any COMMIT or ROLLBACK from the handler, return an error if a statement fails, and check which of its writes the database has kept";
 
 /// The transaction that a handler uses through its [`Tx`]. If this value is dropped, the
 /// transaction is rolled back.
@@ -50,9 +51,16 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         Ok((tx, Self { receiver, permit }))
     }
 
-    pub(crate) async fn begin(store: &SqlStore<DB>) -> Result<(Tx<DB>, Self), StoreError> {
+    pub(crate) async fn begin(
+        store: &SqlStore<DB>,
+        isolation: Option<IsolationLevel>,
+    ) -> Result<(Tx<DB>, Self), StoreError> {
+        store.table.locate(&store.pool).await?;
         let connection = store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-        let (transaction, permit) = store.pool.begin(connection, store.idle_timeout).await?;
+        let (transaction, permit) = store
+            .pool
+            .begin(connection, store.idle_timeout, isolation)
+            .await?;
         Ok(Self::new(transaction, permit).await?)
     }
 
@@ -100,10 +108,8 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         let mut transaction = guard(transaction, close::<DB>);
         let swap = async {
             check_savepoints::<DB>(&transaction)?;
-            DB::run(&mut transaction, DB::CHECK_OPEN.into_sql_str())
-                .await
-                .map_err(not_committed)?;
-            loop {
+            let role = HandlerRole::leave(store, &mut transaction).await?;
+            let swap = loop {
                 let swap = store.compare_and_set(
                     &mut transaction,
                     key,
@@ -112,11 +118,13 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
                     Duration::MAX,
                 );
                 match swap.await? {
-                    Some(swap) => return Ok(swap),
+                    Some(swap) => break swap,
                     // A renewal of the lease is writing the row.
                     None => sleep(LOCKED_ROW_INTERVAL).await,
                 }
-            }
+            };
+            role.restore::<DB>(&mut transaction).await?;
+            Ok(swap)
         };
         let swap = within(TIMEOUT + journal.transfer_time(), swap).await;
         let transaction = ScopeGuard::into_inner(transaction);
@@ -147,9 +155,39 @@ impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
     }
 }
 
+/// The role that a handler has set in its transaction. `None` if it is the role of the service.
+#[must_use = "deferred triggers must run with the role of the handler"]
+struct HandlerRole(Option<String>);
+
+impl HandlerRole {
+    /// Switches to the role of the service, which may write to the table of the store. Fails if the
+    /// handler has ended its transaction.
+    async fn leave<DB: SqlDatabase>(
+        store: &SqlStore<DB>,
+        transaction: &mut DB::Connection,
+    ) -> Result<Self, StoreError> {
+        let values = [Value::Text(&store.table.locate(&store.pool).await?.role)];
+        let roles = DB::text_pair(transaction, &DB::CHECK_OPEN.into_sql_str(), &values).await;
+        let changed = roles
+            .map_err(not_committed)?
+            .filter(|(previous, new)| previous != new);
+        Ok(Self(changed.map(|(previous, _)| previous)))
+    }
+
+    async fn restore<DB: SqlDatabase>(self, transaction: &mut DB::Connection) -> store::Result<()> {
+        if let (Some(role), Some(set_role)) = (self.0, DB::SET_ROLE) {
+            let restored =
+                DB::execute(transaction, &set_role.into_sql_str(), &[Value::Text(&role)]).await;
+            restored.map_err(not_committed)?;
+        }
+        Ok(())
+    }
+}
+
 /// The transaction that a request runs in.
 pub(crate) struct OpenTransaction<DB: SqlDatabase> {
     store: SqlStore<DB>,
+    options: Mutex<TransactionOptions>,
     /// The argument of the handler, until the handler takes it.
     tx: Mutex<Option<Tx<DB>>>,
     /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and
@@ -161,6 +199,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
     pub(crate) fn new(store: SqlStore<DB>) -> Self {
         Self {
             store,
+            options: Mutex::default(),
             tx: Mutex::default(),
             transaction: Mutex::default(),
         }
@@ -195,19 +234,8 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
 
     async fn commit_with_record(&self, key: &StorageKey, record: &Entry) -> store::Result<Put> {
         let (mut transaction, _permit) = self.take()?.take().await?;
-        let recorded = async {
-            check_savepoints::<DB>(&transaction)?;
-            tracing::trace!(%key, "recording in the transaction");
-            let completed = self.store.complete(&mut transaction, key, record);
-            let completed = within(TIMEOUT + record.transfer_time(), completed).await;
-            if completed.map_err(not_committed)? {
-                return Ok(());
-            }
-            // The handler has ended the transaction that has written the claim, for example with
-            // the statement `COMMIT`.
-            Err(StoreError::rolled_back(NOT_COMMITTED))
-        };
-        if let Err(error) = recorded.await {
+        let recorded = self.write_record(&mut transaction, key, record);
+        if let Err(error) = within(TIMEOUT + record.transfer_time(), recorded).await {
             roll_back(transaction).await;
             return Err(error);
         }
@@ -221,6 +249,35 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         })
     }
 
+    async fn write_record(
+        &self,
+        transaction: &mut DB::Connection,
+        key: &StorageKey,
+        record: &Entry,
+    ) -> store::Result<()> {
+        check_savepoints::<DB>(transaction)?;
+        tracing::trace!(%key, "recording in the transaction");
+        let changes_role = self.options.lock().changes_role;
+        let role = if changes_role {
+            HandlerRole::leave(&self.store, transaction).await?
+        } else {
+            HandlerRole(None)
+        };
+        match self.store.complete(transaction, key, record).await {
+            Ok(true) => role.restore::<DB>(transaction).await,
+            Ok(false) => Err(StoreError::rolled_back(ENDED_EARLY)),
+            // The claim was written with the role of the service, so that role has the privileges.
+            Err(error) => match source(&error).filter(|error| is_permission_denied(error)) {
+                Some(denied) if !changes_role => Err(StoreError::rolled_back(format!(
+                    "{}. The handler has changed its role: add `changes_role` to its attribute",
+                    reason(denied)
+                ))
+                .with_source_of(error)),
+                _ => Err(not_committed(error)),
+            },
+        }
+    }
+
     async fn begin_with_claim(
         &self,
         key: &StorageKey,
@@ -228,6 +285,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         lifetime: Duration,
     ) -> Result<Put, StoreError> {
         tracing::trace!(%key, "beginning a transaction");
+        self.store.table.locate(&self.store.pool).await?;
         let mut connection = self
             .store
             .pool
@@ -241,7 +299,11 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
                 return Ok(rejection);
             }
         }
-        let begun = self.store.pool.begin(connection, self.store.idle_timeout);
+        let isolation = self.options.lock().isolation;
+        let begun = self
+            .store
+            .pool
+            .begin(connection, self.store.idle_timeout, isolation);
         let (transaction, permit) = begun.await?;
         tracing::trace!(%key, "claiming in the transaction");
         // After an error, or if the client disconnects meanwhile, the connection is closed, because
@@ -343,8 +405,13 @@ impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
 
 #[async_trait]
 impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
+    fn configure(&self, options: TransactionOptions) {
+        *self.options.lock() = options;
+    }
+
     async fn begin(&self) -> Result<(), StoreError> {
-        self.lend(HandlerTransaction::begin(&self.store).await?);
+        let isolation = self.options.lock().isolation;
+        self.lend(HandlerTransaction::begin(&self.store, isolation).await?);
         Ok(())
     }
 
@@ -374,14 +441,29 @@ fn check_savepoints<DB: SqlDatabase>(connection: &DB::Connection) -> Result<(), 
 fn not_committed(error: impl Into<StoreError>) -> StoreError {
     use SqlErrorKind::{Busy, Conflict, NoFreeConnection, Outage};
     let error = error.into();
-    match SqlErrorKind::of_source(&error) {
-        Conflict => StoreError::busy(Conflict.advice()),
-        Outage | NoFreeConnection | Busy => {
-            StoreError::unavailable("the commit of a transaction failed or timed out")
+    let Some(source) = source(&error) else {
+        return StoreError::rolled_back(error.to_string());
+    };
+    let code = source.as_database_error().and_then(DatabaseError::code);
+    let reason = reason(source);
+    match SqlErrorKind::of(source) {
+        Conflict => return error,
+        Outage | NoFreeConnection | Busy => StoreError::unavailable(reason),
+        // The messages of `Dialect::CHECK_OPEN`.
+        _ if reason.contains("transaction has ended") || reason.contains("no such savepoint") => {
+            StoreError::rolled_back(ENDED_EARLY)
         }
-        _ => StoreError::rolled_back(NOT_COMMITTED),
+        _ if code.as_deref() == Some("25P02") => StoreError::rolled_back(format!(
+            "{reason}. If a statement fails outside of a savepoint, the handler must return an error"
+        )),
+        // A deferred constraint or trigger of the application can fail in any way.
+        _ => StoreError::rolled_back(reason),
     }
-    .with_source(error)
+    .with_source_of(error)
+}
+
+fn source(error: &StoreError) -> Option<&sqlx::Error> {
+    error.source()?.downcast_ref()
 }
 
 /// Rolls back a transaction and all its savepoints. `sqlx` alone would roll back only the last

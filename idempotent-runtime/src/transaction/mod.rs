@@ -29,7 +29,18 @@ pub(crate) use self::{
     commit::{HandlerTransaction, OpenTransaction, abandon},
     tx::depth,
 };
-use crate::{error::StoreError, store::Store};
+use crate::{error::StoreError, settings::IsolationLevel, store::Store};
+
+/// The options of `#[idempotent(transaction)]` that concern the database.
+#[derive(Debug, Default, Clone, Copy)]
+#[cfg_attr(
+    not(feature = "_sql"),
+    expect(dead_code, reason = "only SQL has transactions")
+)]
+pub(crate) struct TransactionOptions {
+    pub(crate) isolation: Option<IsolationLevel>,
+    pub(crate) changes_role: bool,
+}
 
 /// The transaction of one request. The engine uses it like a store: the claim begins the
 /// transaction, the record commits it, and the removal of the claim rolls it back.
@@ -39,6 +50,9 @@ use crate::{error::StoreError, store::Store};
 /// [`Busy`](crate::store::StoreErrorKind::Busy), a retry can succeed.
 #[async_trait]
 pub(crate) trait TransactionStore: Store {
+    /// Takes the options of the handler, before the transaction begins.
+    fn configure(&self, options: TransactionOptions);
+
     /// Begins the transaction of a request without a key.
     async fn begin(&self) -> Result<(), StoreError>;
 

@@ -24,7 +24,7 @@ use super::tx::{ENDED, Tx};
 use crate::store::SqlDatabase;
 
 const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its savepoints is open: use the savepoint instead, or end it first. Saving a model with its relations opens a savepoint, so do not run it concurrently with other queries";
-const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and set it on the connections of the store's pool";
+const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and choose the level for the whole transaction, for example with `#[idempotent(transaction, isolation = ..)]`";
 
 impl<DB: Database> Tx<DB> {
     /// Borrows this transaction as a SeaORM 2 connection (feature `sea-orm`). This sends nothing

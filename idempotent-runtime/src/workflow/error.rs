@@ -4,7 +4,7 @@ use std::{error::Error, iter::successors};
 
 use axum::BoxError;
 
-use crate::engine::Rejection;
+use crate::{engine::Rejection, error::join_messages};
 
 /// Why a [step](super::Steps) has no result. Return it with `?`, and the library tries again later.
 ///
@@ -96,6 +96,5 @@ impl Failure {
 
 /// Returns the messages of an error and of its sources.
 pub(super) fn with_sources(error: &(dyn Error + 'static)) -> String {
-    let messages = successors(Some(error), |&error| error.source()).map(ToString::to_string);
-    messages.collect::<Vec<_>>().join(": ")
+    join_messages(successors(Some(error), |&error| error.source()))
 }

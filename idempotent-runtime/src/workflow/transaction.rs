@@ -35,9 +35,11 @@ impl Steps {
     /// Do not call other services in `work`, and do not send `COMMIT` or `ROLLBACK`.
     ///
     /// PostgreSQL cannot commit after a failed statement, so handle an expected conflict with
-    /// `ON CONFLICT` or a [savepoint](Tx::savepoint). With an isolation level above
-    /// `READ COMMITTED`, a renewal of the lease makes the step fail, so `work` must take less than
-    /// a third of the `lease`.
+    /// `ON CONFLICT` or a [savepoint](Tx::savepoint).
+    ///
+    /// `work` may change its `search_path` and its role with `SET LOCAL`. Its first statement may
+    /// be `SET TRANSACTION ISOLATION LEVEL`. With a level above `READ COMMITTED`, a renewal of the
+    /// lease makes the step fail, so `work` must take less than a third of the `lease`.
     ///
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
@@ -86,7 +88,7 @@ impl Steps {
 
         step.notify(Point::BeforeEffect);
         // The futures of `sqlx` are boxed, so that they do not enlarge the future of the handler.
-        let begun = HandlerTransaction::begin(&store).boxed().await;
+        let begun = HandlerTransaction::begin(&store, None).boxed().await;
         let (tx, transaction) = begun.map_err(|error| step.store_failed(error))?;
         // If this future is dropped, `tx` must be dropped first, so that `transaction` gets the
         // connection back and closes it.

@@ -13,6 +13,7 @@ mod settings;
 mod consumer;
 mod inbox;
 mod outbox;
+mod table_names;
 mod relay;
 mod ordering;
 mod outage;

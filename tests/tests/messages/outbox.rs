@@ -253,7 +253,7 @@ async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDa
         (store, "idempotency_records", "replaced_token"),
     ] {
         for message in errors.map(|error| error.to_string()) {
-            for part in [table, column, "lacks columns", "`SCHEMA`"] {
+            for part in [table, column, "`SCHEMA`"] {
                 assert!(message.contains(part), "{message}");
             }
         }

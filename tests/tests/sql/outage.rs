@@ -278,7 +278,7 @@ async fn a_file_that_another_process_writes_to_is_busy() {
     // This must not be reported as an outage, because during an outage requests may run without a
     // claim.
     assert_eq!(error.kind(), StoreErrorKind::Busy);
-    assert!(error.to_string().contains("another transaction"), "{error}");
+    assert!(error.to_string().contains("database is locked"), "{error}");
     other.rollback().await.unwrap();
     store.claim(&key(1), claim(Token::unique())).await.unwrap();
 }

@@ -78,7 +78,7 @@ async fn a_table_of_another_version_is_an_error_in_postgres() {
         "ALTER TABLE idempotency_records ALTER token TYPE text",
     ] {
         pool.execute(change).await.unwrap();
-        must_advise(PostgresStore::new(pool.clone(), "tests").await, "`migrate`");
+        must_advise(PostgresStore::new(pool.clone(), "tests").await, "`SCHEMA`");
     }
 }
 
@@ -88,7 +88,7 @@ async fn a_table_of_another_version_is_an_error_in_sqlite() {
     SqliteStore::migrate(&file.pool()).await.unwrap();
     let change = "ALTER TABLE idempotency_records RENAME record TO response";
     file.pool().execute(change).await.unwrap();
-    must_advise(SqliteStore::new(file.pool(), "tests").await, "`migrate`");
+    must_advise(SqliteStore::new(file.pool(), "tests").await, "`SCHEMA`");
 }
 
 #[tokio::test]
@@ -98,7 +98,7 @@ async fn a_table_without_the_columns_of_journals_is_an_error_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
     pool.execute(change).await.unwrap();
-    must_advise(PostgresStore::new(pool, "tests").await, "`migrate`");
+    must_advise(PostgresStore::new(pool, "tests").await, "`SCHEMA`");
 }
 
 #[tokio::test]
@@ -107,7 +107,7 @@ async fn a_table_without_the_columns_of_journals_is_an_error_in_sqlite() {
     let file = SqliteFile::new();
     SqliteStore::migrate(&file.pool()).await.unwrap();
     file.pool().execute(change).await.unwrap();
-    must_advise(SqliteStore::new(file.pool(), "tests").await, "`migrate`");
+    must_advise(SqliteStore::new(file.pool(), "tests").await, "`SCHEMA`");
 }
 
 #[tokio::test]

@@ -87,7 +87,7 @@ impl Shop {
 
     async fn execute_statement(&self, message: &Message) {
         let insert = self.outbox.statement(message).unwrap();
-        let mut query = sqlx::query(insert.sql());
+        let mut query = sqlx::query(sqlx::AssertSqlSafe(insert.sql()));
         for value in insert.values() {
             query = query.bind(value);
         }

@@ -17,6 +17,7 @@ mod misuse;
 mod disconnect;
 mod pool;
 mod server;
+mod tenants;
 mod dead_connections;
 mod shop;
 

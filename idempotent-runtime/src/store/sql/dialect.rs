@@ -16,7 +16,7 @@ use sqlx::{
     Row as _, SqlSafeStr as _, SqlStr, Type, database::HasStatementCache, query::Query,
 };
 
-use crate::clock;
+use crate::{clock, settings::IsolationLevel};
 
 /// A database that can keep claims, records and messages: `Postgres` or `Sqlite`.
 #[diagnostic::on_unimplemented(
@@ -61,7 +61,13 @@ pub(crate) trait Dialect: Database {
     const DELETE: &'static str;
     const LIST_JOURNALS: &'static str;
     const LIST_DUE: &'static str;
+    /// Returns the schema of the table `$1`, and the role of the connection. `None` if the database
+    /// has neither schemas nor roles.
+    const LOCATE: Option<&'static str>;
+    /// Sets the role `$1` until the end of the transaction. Returns the previous and the new role.
+    const SET_ROLE: Option<&'static str>;
     /// Fails if the application has ended a transaction that was begun with [`begin`](Self::begin).
+    /// Otherwise does the same as `SET_ROLE`.
     const CHECK_OPEN: &'static str;
     const COMPLETE: &'static str;
     const RESTART_LEASE: &'static str;
@@ -82,7 +88,7 @@ pub(crate) trait Dialect: Database {
     /// Begins a transaction, and sets a mark that disappears when the transaction ends. So
     /// [`COMMIT`](Self::COMMIT) notices if the handler has ended the transaction itself. PostgreSQL
     /// also ends the transaction if no statement arrives for `idle_timeout`.
-    fn begin(idle_timeout: Duration) -> String;
+    fn begin(idle_timeout: Duration, isolation: Option<IsolationLevel>) -> String;
 
     /// After some errors, SQLite rolls back the whole transaction and returns to autocommit. If a
     /// handler ignored the error, its next write would be committed, and again by each retry.
@@ -136,7 +142,12 @@ impl Dialect for sqlx::Postgres {
     const DELETE: &'static str = include_str!("postgres/delete.sql");
     const LIST_JOURNALS: &'static str = include_str!("postgres/list.sql");
     const LIST_DUE: &'static str = include_str!("postgres/list_due.sql");
-    const CHECK_OPEN: &'static str = include_str!("postgres/check_open.sql");
+    const LOCATE: Option<&'static str> = Some(include_str!("postgres/locate.sql"));
+    const SET_ROLE: Option<&'static str> = Some(include_str!("postgres/set_role.sql"));
+    const CHECK_OPEN: &'static str = concat!(
+        include_str!("postgres/set_role.sql"),
+        include_str!("postgres/check_open.sql")
+    );
     const COMPLETE: &'static str = include_str!("postgres/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
     const PURGE: &'static str = include_str!("postgres/purge.sql");
@@ -144,11 +155,22 @@ impl Dialect for sqlx::Postgres {
     const COUNT_COLUMNS: &'static str = include_str!("postgres/count_columns.sql");
     const CHECK_CLIENT: Option<&'static str> =
         Some("SET LOCAL client_connection_check_interval = 2000");
-    const COMMIT: &'static str = include_str!("postgres/commit.sql");
+    const COMMIT: &'static str = concat!(
+        "SELECT 1\n",
+        include_str!("postgres/check_open.sql"),
+        ";\n",
+        include_str!("postgres/commit.sql")
+    );
 
-    fn begin(idle_timeout: Duration) -> String {
+    fn begin(idle_timeout: Duration, isolation: Option<IsolationLevel>) -> String {
         format!(
             include_str!("postgres/begin.sql"),
+            isolation = match isolation {
+                None => "",
+                Some(IsolationLevel::ReadCommitted) => "ISOLATION LEVEL READ COMMITTED",
+                Some(IsolationLevel::RepeatableRead) => "ISOLATION LEVEL REPEATABLE READ",
+                Some(IsolationLevel::Serializable) => "ISOLATION LEVEL SERIALIZABLE",
+            },
             idle_timeout_ms = idle_timeout.as_millis()
         )
     }
@@ -189,6 +211,8 @@ impl Dialect for sqlx::Sqlite {
     const DELETE: &'static str = include_str!("sqlite/delete.sql");
     const LIST_JOURNALS: &'static str = include_str!("sqlite/list.sql");
     const LIST_DUE: &'static str = include_str!("sqlite/list_due.sql");
+    const LOCATE: Option<&'static str> = None;
+    const SET_ROLE: Option<&'static str> = None;
     const CHECK_OPEN: &'static str = "RELEASE idempotent; SAVEPOINT idempotent";
     const COMPLETE: &'static str = include_str!("sqlite/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("sqlite/restart_lease.sql");
@@ -199,8 +223,8 @@ impl Dialect for sqlx::Sqlite {
     const COMMIT: &'static str = "RELEASE idempotent; COMMIT";
 
     /// `IMMEDIATE`, because a plain `BEGIN` can fail at its first write if another transaction
-    /// writes.
-    fn begin(_: Duration) -> String {
+    /// writes. Each transaction of SQLite is serializable.
+    fn begin(_: Duration, _: Option<IsolationLevel>) -> String {
         "BEGIN IMMEDIATE; SAVEPOINT idempotent".to_owned()
     }
 
@@ -312,6 +336,13 @@ pub(crate) trait Statements: Dialect {
         values: &[Value<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
 
+    /// Returns the two strings in the only row, if there is a row.
+    fn text_pair(
+        connection: &mut Self::Connection,
+        statement: &SqlStr,
+        values: &[Value<'_>],
+    ) -> impl Future<Output = sqlx::Result<Option<(String, String)>>> + Send;
+
     /// Returns the number in the only row, or zero if there is no row.
     fn number(
         connection: &mut Self::Connection,
@@ -359,6 +390,7 @@ where
     for<'r> String: Decode<'r, DB> + Type<DB>,
     for<'r> Vec<u8>: Decode<'r, DB> + Type<DB>,
     for<'r> (i64,): FromRow<'r, DB::Row>,
+    for<'r> (String, String): FromRow<'r, DB::Row>,
 {
     async fn entries(
         connection: &mut DB::Connection,
@@ -429,6 +461,15 @@ where
     ) -> sqlx::Result<Vec<String>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
         rows.iter().map(|row| row.try_get("json")).collect()
+    }
+
+    async fn text_pair(
+        connection: &mut DB::Connection,
+        statement: &SqlStr,
+        values: &[Value<'_>],
+    ) -> sqlx::Result<Option<(String, String)>> {
+        let rows = Self::query(statement, values).fetch_all(connection).await?;
+        rows.first().map(FromRow::from_row).transpose()
     }
 
     async fn number(

@@ -75,28 +75,82 @@ impl SqlErrorKind {
             _ => Self::Other,
         }
     }
+}
 
-    pub(crate) fn advice(self) -> &'static str {
-        match self {
-            Self::Outage => "the database cannot be reached",
-            Self::NoFreeConnection => {
-                "no connection became free in time: the database is down, `max_connections` is too low, or transactional handlers take a second connection instead of their `Tx`"
-            }
-            Self::Busy => {
-                "the database is busy or full: another transaction holds a lock that this command needs, the pool is exhausted, or the disk is full. Look for a handler that waits for something while it holds a transaction, raise `max_connections`, and with SQLite set `journal_mode` to WAL"
-            }
-            Self::Conflict => {
-                "the database has rolled back a transaction because of a serialization failure or a deadlock: a retry can succeed"
-            }
-            Self::ReadOnly => {
-                "the database is read-only: check that it is not a replica, or a file without write permission"
-            }
-            Self::Table => {
-                "the table is missing, lacks columns, or does not let this user SELECT, INSERT, UPDATE and DELETE: create a missing table with `migrate`, and compare an existing table with `SCHEMA`"
-            }
-            Self::Other => "the database has rejected a command",
-        }
+/// What the server or the network has reported, without the prefix that `sqlx` adds.
+pub(crate) fn reason(error: &sqlx::Error) -> String {
+    match error {
+        sqlx::Error::Database(error) => error.message().to_owned(),
+        sqlx::Error::Io(error) => match error.kind() {
+            io::ErrorKind::ResourceBusy => "the database is busy".to_owned(),
+            _ => format!("the database cannot be reached: {error}"),
+        },
+        sqlx::Error::PoolTimedOut => "no connection became free in time".to_owned(),
+        _ => error.to_string(),
     }
+}
+
+/// The reason why a statement of this library has failed, and then advice if the cause is known.
+pub(crate) fn explain(error: &sqlx::Error) -> String {
+    let reason = reason(error);
+    match advice(error, &reason) {
+        Some(advice) => format!("{reason}. {advice}"),
+        None => reason,
+    }
+}
+
+/// PostgreSQL has a code for each cause. SQLite has one code for most, so its message decides.
+fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
+    const MISSING_TABLE: &str = "Create the table with `migrate`";
+    const OTHER_COLUMNS: &str = "Compare the table with `SCHEMA`";
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    let says = |parts: &[&str]| parts.iter().any(|part| reason.contains(part));
+    Some(match (SqlErrorKind::of(error), code.as_deref()) {
+        (SqlErrorKind::Table, Some("42P01")) => MISSING_TABLE,
+        (SqlErrorKind::Table, Some("3F000")) => "Create the schema, and then call `migrate`",
+        (SqlErrorKind::Table, Some("42703" | "42804" | "42883" | "42P10")) => OTHER_COLUMNS,
+        (SqlErrorKind::Table, _) if says(&["no such table"]) => MISSING_TABLE,
+        (SqlErrorKind::Table, _) if says(&["no such column", "has no column", "ON CONFLICT"]) => {
+            OTHER_COLUMNS
+        }
+        _ if is_permission_denied(error) => {
+            "The role of the service needs USAGE on the schema, and SELECT, INSERT, UPDATE and DELETE on the table"
+        }
+        (SqlErrorKind::NoFreeConnection, None) => {
+            "The database is down, the pool's `max_connections` is too low, or a handler takes a second connection beside its `Tx`"
+        }
+        (SqlErrorKind::Busy, None) => {
+            "Other commands use the whole pool, or write to the SQLite file: look for a handler that waits while it holds a transaction"
+        }
+        (SqlErrorKind::Busy, Some("55P03")) => {
+            "Another transaction holds a lock that this command needs"
+        }
+        (SqlErrorKind::Busy, Some("5")) => {
+            "Another connection uses the file. With `journal_mode` WAL, only writers wait for each other"
+        }
+        (SqlErrorKind::Conflict, _) => {
+            "After a serialization failure or a deadlock, a retry can succeed"
+        }
+        (SqlErrorKind::ReadOnly, Some("25006")) => {
+            "Check that the server is not a replica, and that `default_transaction_read_only` is off"
+        }
+        (SqlErrorKind::ReadOnly, _) => {
+            "Check the `mode` in the URL, and the permissions of the file"
+        }
+        _ => return None,
+    })
+}
+
+/// True if the current role lacks a privilege. Row security has the same code, but another cure.
+pub(crate) fn is_permission_denied(error: &sqlx::Error) -> bool {
+    #[cfg(feature = "postgres")]
+    if let Some(error) = error.as_database_error()
+        && let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>()
+    {
+        return error.code() == "42501" && error.routine() == Some("aclcheck_error");
+    }
+    let _ = error;
+    false
 }
 
 /// Returns `true` if a statement got wrong values, or the wrong number of values. PostgreSQL
@@ -117,11 +171,11 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
 /// database may have the claim of another process.
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
-        let kind = SqlErrorKind::of(&error);
-        let store_error = match kind {
-            SqlErrorKind::Busy | SqlErrorKind::Conflict => Self::busy(kind.advice()),
-            SqlErrorKind::ReadOnly => Self::unavailable(kind.advice()).read_only(),
-            _ => Self::unavailable(kind.advice()),
+        let message = explain(&error);
+        let store_error = match SqlErrorKind::of(&error) {
+            SqlErrorKind::Busy | SqlErrorKind::Conflict => Self::busy(message),
+            SqlErrorKind::ReadOnly => Self::unavailable(message).read_only(),
+            _ => Self::unavailable(message),
         };
         store_error.with_source(error)
     }
@@ -138,9 +192,10 @@ pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
         (_, Some("57P02" | "57P03")) => {
             StoreError::unavailable("the database is starting or stopping")
         }
-        _ => StoreError::busy(
-            "the database rejects new connections: check its connection limit and the options of the pool",
-        ),
+        _ => StoreError::busy(format!(
+            "the database rejects new connections: {}",
+            reason(&error)
+        )),
     };
     failure.with_source(error)
 }

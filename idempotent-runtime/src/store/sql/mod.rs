@@ -20,13 +20,13 @@ use tokio::time::sleep;
 pub use self::{dialect::SqlDatabase, table::Table};
 pub(crate) use self::{
     dialect::{CommitGuard, OutboxRow, Value},
-    errors::SqlErrorKind,
+    errors::{SqlErrorKind, explain, is_permission_denied, reason},
     pool::{
         COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
         within, within_or_close,
     },
     startup::is_ready,
-    table::migrate,
+    table::SqlTable,
 };
 use self::{
     entries::{NewRow, Removal},
@@ -51,6 +51,7 @@ pub type PostgresStore = SqlStore<sqlx::Postgres>;
 #[cfg(feature = "sqlite")]
 pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 
+const TABLE: &str = "idempotency_records";
 const COLUMNS: &[&str] = &[
     "namespace",
     "key",
@@ -134,7 +135,7 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<SqlPool<DB>>,
-    table: Table,
+    pub(crate) table: Arc<SqlTable>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
@@ -204,7 +205,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, the table cannot be
     /// created, or the existing table lacks columns.
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        Self::migrate_table(pool, &Table::default()).await
+        Self::migrate_table(pool, &Table::named(TABLE)).await
     }
 
     /// Like [`migrate`](Self::migrate), for a custom table.
@@ -213,7 +214,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// Same as [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        migrate(pool, table, COLUMNS, table.statement(DB::SCHEMA)).await
+        let table = SqlTable::new::<DB>(TABLE, table.clone())?;
+        table.migrate(pool, DB::SCHEMA, COLUMNS).await
     }
 
     /// Creates a store that uses the table `idempotency_records`.
@@ -231,7 +233,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, the database
     /// rejects access to it, or TLS is misconfigured.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
-        Self::with_table(pool, namespace, Table::default()).await
+        Self::with_table(pool, namespace, Table::named(TABLE)).await
     }
 
     /// Like [`new`](Self::new), with a custom table.
@@ -242,11 +244,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let store = Self {
             pool: Arc::new(SqlPool::new(pool)),
-            table,
+            table: Arc::new(SqlTable::new::<DB>(TABLE, table)?),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };
         let check = async {
+            store.table.locate(&store.pool).await?;
             let mut connection = store.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
             store.check(&mut connection.0).await
         };
@@ -509,7 +512,7 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
     fn clone(&self) -> Self {
         Self {
             pool: Arc::clone(&self.pool),
-            table: self.table.clone(),
+            table: Arc::clone(&self.table),
             namespace: self.namespace.clone(),
             idle_timeout: self.idle_timeout,
         }

@@ -25,6 +25,7 @@ use tokio::{
 use super::{dialect::SqlDatabase, errors::SqlErrorKind};
 use crate::{
     clock::{self, Instant},
+    settings::IsolationLevel,
     store::probe,
 };
 
@@ -298,11 +299,12 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         &self,
         connection: PoolConnection<DB>,
         idle_timeout: Duration,
+        isolation: Option<IsolationLevel>,
     ) -> sqlx::Result<(Transaction<'static, DB>, WritePermit)> {
         let (connection, permit) = self
             .write_permit(connection, TRANSACTION_QUEUE_TIMEOUT)
             .await?;
-        let begin = DB::begin(idle_timeout);
+        let begin = DB::begin(idle_timeout, isolation);
         let check = self.checks_clients.get();
         let begin = AssertSqlSafe(format!("{begin}; {}", check.unwrap_or(&""))).into_sql_str();
         let transaction = Transaction::begin(connection, Some(begin));

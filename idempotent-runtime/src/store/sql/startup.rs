@@ -5,7 +5,7 @@ use std::error::Error as _;
 use super::{
     errors::SqlErrorKind,
     pool::{TIMEOUT, within},
-    table::Table,
+    table::SqlTable,
 };
 use crate::error::{Error, ErrorKind, StoreError};
 
@@ -16,34 +16,32 @@ use crate::error::{Error, ErrorKind, StoreError};
 ///
 /// The database can be reached, but TLS or the login fails, or the table cannot be used.
 pub(crate) async fn is_ready(
-    table: &Table,
+    table: &SqlTable,
     check: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<bool, Error> {
     // `Box::pin`, so that the future that starts the service stays small.
     let Err(error) = within(TIMEOUT, Box::pin(check)).await else {
         return Ok(true);
     };
-    let reason = error.source().map(ToString::to_string).unwrap_or_default();
     if let Some(sqlx::Error::Tls(_)) = error.source().and_then(|source| source.downcast_ref()) {
         let message = format!(
-            "the table {table} cannot be used: {reason}. Check `sslmode`, the certificate files, and the feature `postgres-rustls`"
+            "the table {table} cannot be used: {error}. Check `sslmode`, the certificate files, and the feature `postgres-rustls`"
         );
         return Err(Error::new(ErrorKind::Store, message));
     }
-    if is_rejected_login(&reason) {
+    if is_rejected_login(&error.to_string()) {
         let message = format!(
-            "the table {table} cannot be used: {reason}. Check the user, the password and the name of the database"
+            "the table {table} cannot be used: {error}. Check the user, the password and the name of the database"
         );
         return Err(Error::new(ErrorKind::Store, message));
     }
-    let reason = format!("{error} ({reason})");
     if let SqlErrorKind::Outage | SqlErrorKind::NoFreeConnection | SqlErrorKind::Busy =
         SqlErrorKind::of_source(&error)
     {
-        tracing::warn!("the service starts, but the table {table} cannot be reached yet: {reason}");
+        tracing::warn!("the service starts, but the table {table} cannot be reached yet: {error}");
         return Ok(false);
     }
-    let message = format!("the table {table} cannot be used: {reason}");
+    let message = format!("the table {table} cannot be used: {error}");
     Err(Error::new(ErrorKind::Store, message))
 }
 

@@ -1,33 +1,34 @@
-//! The table: its name, and how it is created.
+//! A table: its name, where it is, and how it is created.
 
-use std::{borrow::Cow, fmt};
+use std::{fmt, sync::OnceLock};
 
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr, SqlStr};
 
-use super::dialect::{SqlDatabase, Value};
+use super::{
+    dialect::{SqlDatabase, Value},
+    errors::reason,
+    pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, within},
+};
 use crate::error::{Error, ErrorKind};
 
-/// The default name of the table. The SQL files contain this name, and [`Table::statement`]
-/// replaces it if the application has chosen another name.
-const DEFAULT_NAME: &str = "idempotency_records";
-/// PostgreSQL truncates names after 63 bytes, and the name of the index is eleven bytes longer than
-/// the name of the table.
+/// PostgreSQL truncates names after 63 bytes, and the name of an index is up to 13 bytes longer
+/// than the name of its table.
 const MAX_NAME_LENGTH: usize = 50;
 
-/// The name of the table that a [`SqlStore`](super::SqlStore) uses. The default is
-/// `idempotency_records`.
+/// A custom name for the table of a [`SqlStore`](super::SqlStore), an
+/// [`Outbox`](crate::messages::Outbox) or an [`Inbox`](crate::messages::Inbox).
+///
+/// If the name has no schema, the `search_path` of the pool decides once where the table is. A
+/// handler that changes its `search_path` still reaches this table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Table(Cow<'static, str>);
-
-impl Default for Table {
-    fn default() -> Self {
-        Self::named(DEFAULT_NAME)
-    }
+pub struct Table {
+    schema: Option<String>,
+    name: String,
 }
 
 impl Table {
-    /// Creates a table name, such as `records`, or `billing.records` in the schema
-    /// `billing` of PostgreSQL.
+    /// Creates a table name, such as `records`, or `billing.records` in the schema `billing`. Only
+    /// PostgreSQL has schemas.
     ///
     /// # Errors
     ///
@@ -48,63 +49,165 @@ impl Table {
                 ),
             ));
         }
-        Ok(Self(name.to_owned().into()))
+        Ok(match name.split_once('.') {
+            Some((schema, name)) => Self {
+                schema: Some(schema.to_owned()),
+                name: name.to_owned(),
+            },
+            None => Self::named(name),
+        })
     }
 
     /// A table with a fixed name, which needs no check.
-    pub(crate) fn named(name: &'static str) -> Self {
-        Self(name.into())
-    }
-
-    /// Replaces the default table name in a statement with this name.
-    pub(super) fn statement(&self, text: &'static str) -> SqlStr {
-        if self.0 == DEFAULT_NAME {
-            return text.into_sql_str();
+    pub(crate) fn named(name: &str) -> Self {
+        Self {
+            schema: None,
+            name: name.to_owned(),
         }
-        // The name of an index has no schema: an index is always in the schema of its table.
-        let name = self.0.rsplit('.').next().unwrap_or_default();
-        let text = text.replace(&format!("\"{DEFAULT_NAME}_"), &format!("\"{name}_"));
-        let text = text.replace(&format!("\"{DEFAULT_NAME}\""), &self.to_string());
-        AssertSqlSafe(text).into_sql_str()
     }
 }
 
 /// The name of the table as it appears in SQL.
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\"", self.0.replace('.', "\".\""))
+        if let Some(schema) = &self.schema {
+            write!(f, "\"{schema}\".")?;
+        }
+        write!(f, "\"{}\"", self.name)
     }
 }
 
-/// Creates the table with `schema` if it is missing. Never changes or locks an existing table.
-///
-/// # Errors
-///
-/// The table cannot be created, or it exists and lacks one of the `columns`.
-pub(crate) async fn migrate<DB: SqlDatabase>(
-    pool: &Pool<DB>,
-    table: &Table,
-    columns: &[&str],
-    schema: SqlStr,
-) -> Result<(), Error> {
-    let failed = |error: sqlx::Error| {
-        let message = format!("the table {table} cannot be created: {error}");
-        Error::new(ErrorKind::Store, message)
-    };
-    create_if_missing(pool, table, schema)
-        .await
-        .map_err(failed)?;
-    let missing = missing_columns(pool, table, columns)
-        .await
-        .map_err(failed)?;
-    if missing.is_empty() {
-        return Ok(());
+/// How a connection of the pool reaches a table. A handler may change its `search_path` and its
+/// role, so statements in its transaction cannot rely on either.
+#[derive(Debug)]
+pub(crate) struct Location {
+    /// The name of the table with its schema, as it appears in SQL.
+    qualified_name: String,
+    /// The role of the service. Empty with SQLite.
+    pub(crate) role: String,
+}
+
+/// A table in one database.
+#[derive(Debug)]
+pub(crate) struct SqlTable {
+    /// The name of this table in the SQL files.
+    default_name: &'static str,
+    table: Table,
+    location: OnceLock<Location>,
+}
+
+impl SqlTable {
+    /// # Errors
+    ///
+    /// The table has a schema, but the database has no schemas.
+    pub(crate) fn new<DB: SqlDatabase>(
+        default_name: &'static str,
+        table: Table,
+    ) -> Result<Self, Error> {
+        if DB::LOCATE.is_none() && table.schema.is_some() {
+            let message = format!(
+                "the table {table} has a schema, but {} has no schemas: use a name without a dot",
+                DB::NAME
+            );
+            return Err(Error::new(ErrorKind::Configuration, message));
+        }
+        Ok(Self {
+            default_name,
+            table,
+            location: OnceLock::new(),
+        })
     }
-    let message = format!(
-        "the table {table} exists, but lacks columns ({}): `migrate` does not change an existing table. Change the table to match `SCHEMA`, or drop it if you no longer need its rows",
-        missing.join(", ")
-    );
-    Err(Error::new(ErrorKind::Store, message))
+
+    /// Asks the database where the table is. This happens once: at start-up, or at the first use if
+    /// the database was down then.
+    pub(crate) async fn locate<DB: SqlDatabase>(
+        &self,
+        pool: &SqlPool<DB>,
+    ) -> sqlx::Result<&Location> {
+        if let Some(location) = self.location.get() {
+            return Ok(location);
+        }
+        let mut location = Location {
+            qualified_name: self.table.to_string(),
+            role: String::new(),
+        };
+        if let Some(locate) = DB::LOCATE {
+            let found = async {
+                let mut connection = pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+                let values = [Value::Text(&location.qualified_name)];
+                let found = DB::text_pair(&mut connection.0, &locate.into_sql_str(), &values).await;
+                found?.ok_or(sqlx::Error::RowNotFound)
+            };
+            // `Box::pin`, because this future is large and rarely needed.
+            let (schema, role) = within(TIMEOUT, Box::pin(found)).await?;
+            location.qualified_name = format!("{schema}.\"{}\"", self.table.name);
+            location.role = role;
+        }
+        Ok(self.location.get_or_init(|| location))
+    }
+
+    /// True if [`statement`](Self::statement) does not depend on the `search_path`.
+    pub(crate) fn is_located(&self) -> bool {
+        self.location.get().is_some() || self.table.schema.is_some()
+    }
+
+    /// Replaces the default name in a statement with the name of this table. Call
+    /// [`locate`](Self::locate) first if the statement runs in a transaction of the application.
+    pub(crate) fn statement(&self, text: &str) -> SqlStr {
+        let table = self.to_string();
+        let text = text.replace(&format!("\"{}\"", self.default_name), self.default_name); // QUOTES
+        let mut parts = text.split(self.default_name);
+        let mut statement = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            // The name of an index has no schema: an index is always in the schema of its table.
+            let is_index = part.starts_with('_');
+            statement.push_str(if is_index { &self.table.name } else { &table });
+            statement.push_str(part);
+        }
+        AssertSqlSafe(statement).into_sql_str()
+    }
+
+    /// Creates the table with the statements `schema` if it is missing. Never changes or locks an
+    /// existing table.
+    ///
+    /// # Errors
+    ///
+    /// The table cannot be created, or it exists and lacks one of the `columns`.
+    pub(crate) async fn migrate<DB: SqlDatabase>(
+        &self,
+        pool: &Pool<DB>,
+        schema: &str,
+        columns: &[&str],
+    ) -> Result<(), Error> {
+        let failed = |error: sqlx::Error| {
+            let message = format!("the table {self} cannot be created: {}", reason(&error));
+            Error::new(ErrorKind::Store, message)
+        };
+        create_if_missing(pool, &self.table, self.statement(schema))
+            .await
+            .map_err(failed)?;
+        let missing = missing_columns(pool, &self.table, columns)
+            .await
+            .map_err(failed)?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "the table {self} exists, but lacks columns ({}): `migrate` does not change an existing table. Change the table to match `SCHEMA`",
+            missing.join(", ")
+        );
+        Err(Error::new(ErrorKind::Store, message))
+    }
+}
+
+/// The name of the table as it appears in SQL, with its schema if that is known.
+impl fmt::Display for SqlTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.location.get() {
+            Some(location) => f.write_str(&location.qualified_name),
+            None => self.table.fmt(f),
+        }
+    }
 }
 
 async fn create_if_missing<DB: SqlDatabase>(

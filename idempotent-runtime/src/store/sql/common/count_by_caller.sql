@@ -1,4 +1,4 @@
 -- Counts the open journals of the caller $2. The `IN` condition selects a partial index.
 SELECT count(*)
-FROM "idempotency_records"
+FROM idempotency_records
 WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') AND caller = $2

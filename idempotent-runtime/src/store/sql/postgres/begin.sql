@@ -1,3 +1,3 @@
-BEGIN;
+BEGIN {isolation};
 SET LOCAL idle_in_transaction_session_timeout = {idle_timeout_ms};
 SET LOCAL idempotent.open = 'yes'

@@ -1,2 +1,2 @@
--- Fails without the mark that `begin.sql` has set, because an empty string is not a boolean.
-SELECT coalesce(current_setting('idempotent.open', true), '')::bool
+-- Ends a `SELECT`. The cast fails without the mark that `begin.sql` has set.
+WHERE coalesce(nullif(current_setting('idempotent.open', true), ''), 'transaction has ended')::bool

@@ -7,7 +7,7 @@
 -- The retention counts from the claim, so PostgreSQL does not have to update the index of
 -- `expires_at`.
 WITH written AS (
-    INSERT INTO "idempotency_records" AS stored (namespace, key, token, fingerprint, expires_at)
+    INSERT INTO idempotency_records AS stored (namespace, key, token, fingerprint, expires_at)
     SELECT $1, $2, $3, '', 'epoch'
     WHERE current_setting('idempotent.open', true) = 'yes'
     ON CONFLICT (namespace, key) DO UPDATE SET record = $4 WHERE stored.token = $3

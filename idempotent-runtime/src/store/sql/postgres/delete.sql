@@ -1,6 +1,6 @@
 -- Deletes the entry of the kind $3 with the token $4, and returns the time. Takes the lock of
 -- `put.sql`, so that it never waits for an open transaction.
-DELETE FROM "idempotency_records"
+DELETE FROM idempotency_records
 WHERE namespace = $1 AND key = $2 AND expires_at > statement_timestamp()
     AND token = $4
     AND $3 = CASE

@@ -9,5 +9,5 @@ SELECT
     journal, journal_state, caller, opened_at, written_at,
     workflow, due_at - written_at AS due_in,
     FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
-FROM "idempotency_records"
+FROM idempotency_records
 WHERE namespace = $1 AND key = $2 AND expires_at > statement_timestamp()

@@ -2,13 +2,13 @@
 -- PostgreSQL find each row by the primary key. With a plain join it may read the whole table.
 WITH expired AS MATERIALIZED (
     SELECT namespace, key
-    FROM "idempotency_records"
+    FROM idempotency_records
     WHERE expires_at <= statement_timestamp()
     ORDER BY expires_at
     LIMIT 5000
     FOR UPDATE SKIP LOCKED
 )
-DELETE FROM "idempotency_records" AS stored
+DELETE FROM idempotency_records AS stored
 USING unnest(
     ARRAY (SELECT namespace FROM expired),
     ARRAY (SELECT key FROM expired)

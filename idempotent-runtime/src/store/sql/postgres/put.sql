@@ -3,7 +3,7 @@
 --
 -- An insert would wait for an open transaction that has claimed the same key. So each insert takes
 -- a lock first, and does not wait for it. The transaction holds this lock until it ends.
-INSERT INTO "idempotency_records" AS stored
+INSERT INTO idempotency_records AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
         journal, journal_state, caller, opened_at, written_at, workflow, due_at)
 SELECT

@@ -3,7 +3,7 @@
 --
 -- This is an upsert, because an `UPDATE` takes a predicate lock: see `claim.sql`. If the key has no
 -- row, the inserted row has already expired, and the statement returns zero.
-INSERT INTO "idempotency_records" AS stored (namespace, key, token, fingerprint, expires_at)
+INSERT INTO idempotency_records AS stored (namespace, key, token, fingerprint, expires_at)
 SELECT $1, $2, $3, $4, 'epoch'
 WHERE pg_try_advisory_xact_lock(hashtextextended($1, $8))
 ON CONFLICT (namespace, key) DO UPDATE SET

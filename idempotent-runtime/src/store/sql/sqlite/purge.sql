@@ -1,7 +1,7 @@
-DELETE FROM "idempotency_records"
+DELETE FROM idempotency_records
 WHERE (namespace, key) IN (
     SELECT namespace, key
-    FROM "idempotency_records"
+    FROM idempotency_records
     WHERE expires_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     ORDER BY expires_at
     LIMIT 500

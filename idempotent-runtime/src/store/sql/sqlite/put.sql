@@ -1,6 +1,6 @@
 -- Claims, renews and completes. Returns a row if the new entry was written, with the token of the
 -- claim of another request if it has replaced one.
-INSERT INTO "idempotency_records" AS stored
+INSERT INTO idempotency_records AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
         journal, journal_state, caller, opened_at, written_at, workflow, due_at)
 VALUES (

@@ -1,5 +1,5 @@
 -- Removes the claim of a request. Returns a row if there was one.
-DELETE FROM "idempotency_records"
+DELETE FROM idempotency_records
 WHERE namespace = $1 AND key = $2 AND expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
     AND token = $3 AND record IS NULL AND journal IS NULL
 RETURNING true AS is_written, NULL AS token

@@ -1,4 +1,4 @@
-CREATE TABLE IF NOT EXISTS "idempotency_records" (
+CREATE TABLE IF NOT EXISTS idempotency_records (
     namespace TEXT NOT NULL,
     key BLOB NOT NULL,
     token BLOB NOT NULL,
@@ -23,10 +23,10 @@ CREATE TABLE IF NOT EXISTS "idempotency_records" (
     due_at INTEGER,
     PRIMARY KEY (namespace, key)
 );
-CREATE INDEX IF NOT EXISTS "idempotency_records_expires_at" ON "idempotency_records" (expires_at);
-CREATE INDEX IF NOT EXISTS "idempotency_records_journals"
-    ON "idempotency_records" (namespace, opened_at, key) WHERE journal_state IN ('open', 'in_doubt');
-CREATE INDEX IF NOT EXISTS "idempotency_records_callers"
-    ON "idempotency_records" (namespace, caller) WHERE journal_state IN ('open', 'in_doubt');
-CREATE INDEX IF NOT EXISTS "idempotency_records_due"
-    ON "idempotency_records" (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS idempotency_records_expires_at ON idempotency_records (expires_at);
+CREATE INDEX IF NOT EXISTS idempotency_records_journals
+    ON idempotency_records (namespace, opened_at, key) WHERE journal_state IN ('open', 'in_doubt');
+CREATE INDEX IF NOT EXISTS idempotency_records_callers
+    ON idempotency_records (namespace, caller) WHERE journal_state IN ('open', 'in_doubt');
+CREATE INDEX IF NOT EXISTS idempotency_records_due
+    ON idempotency_records (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;

@@ -1,6 +1,6 @@
 -- Replaces the entry of the kind $15 with the token $16, and returns the time. The other values are
 -- those of `put.sql`.
-UPDATE "idempotency_records" SET
+UPDATE idempotency_records SET
     token = $3,
     replaced_token = $3,
     fingerprint = $4,
