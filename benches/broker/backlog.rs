@@ -118,4 +118,8 @@ impl Publisher for BatchIds {
             .send(messages.iter().map(|message| message.id.clone()).collect())?;
         Ok(vec![Ok(()); messages.len()])
     }
+
+    fn prefers_batches(&self) -> bool {
+        true
+    }
 }

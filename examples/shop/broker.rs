@@ -87,6 +87,10 @@ impl Publisher for Forgetful {
         Ok(outcomes)
     }
 
+    fn prefers_batches(&self) -> bool {
+        self.broker.prefers_batches()
+    }
+
     fn count_failure(&self, message: &mut Message, failure: &Failure) -> Option<Duration> {
         self.broker.count_failure(message, failure)
     }

@@ -65,7 +65,7 @@ pub struct FailedEvent {
     pub ordering_key: Option<String>,
     /// The time since the event was stored.
     pub age: Duration,
-    /// The number of failed attempts, including those during outages.
+    /// The number of failed attempts, including those that an outage or a crash has ended.
     pub attempts: u64,
     /// Why the last attempt failed. At most 1,000 characters.
     pub last_error: String,

@@ -10,7 +10,7 @@ use super::{
     consumer::Consumer,
     message::Message,
     outcome::{Failure, Outcome},
-    relay::Publisher,
+    publisher::Publisher,
 };
 use crate::{metrics, store::SqlDatabase};
 
@@ -23,6 +23,11 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 /// not lost if the process dies. If a handler fails, the event is redelivered after a backoff,
 /// and other events do not wait for it. After the last retry the event becomes a dead letter in the
 /// outbox. The [settings](crate::messages::MessageBusSettings) set the retry limit and the backoff.
+///
+/// An event that [crashes the process](super::Relay#crashes) also becomes a dead letter. A slow
+/// handler delays no other ordering key, until such handlers have reached the limit
+/// [`prefetch`](crate::messages::MessageBusSettings::prefetch) of their consumer. On SQLite it
+/// delays all events, because only one transaction at a time can write.
 ///
 /// An event without a handler in this process is also redelivered, because another replica may
 /// have a handler.
@@ -75,8 +80,8 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 ///
 /// - The process dies before the event is deleted from the outbox.
 /// - Another consumer of the event fails.
-/// - A handler on SQLite writes for longer than the [lease](super::Relay::lease) of the relay. The
-///   relay cannot renew the lease meanwhile.
+/// - A handler on SQLite writes for longer than the [lease](super::Relay::lease) of the relay, and
+///   a second relay takes the event over. The first relay cannot renew the lease meanwhile.
 ///
 /// If a second run would do harm, turn the inbox on with
 /// [`enable_inbox`](crate::messages::MessageBusSettings::enable_inbox), or create it with

@@ -41,6 +41,9 @@ mod nats;
 mod broker;
 mod in_process_bus;
 mod relay;
+mod relay_loop;
+mod lease;
+mod publisher;
 mod failed_event;
 mod outbox;
 mod consumer;
@@ -70,6 +73,7 @@ pub use self::{
     message::{Event, Message},
     outbox::{Outbox, OutboxStatement},
     outcome::{Failure, Outcome},
-    relay::{Publisher, Relay},
+    publisher::Publisher,
+    relay::Relay,
 };
 pub use crate::settings::{MessageBusSettings, Transport};

@@ -9,6 +9,7 @@ use tokio::{runtime::Handle, sync::Notify};
 use super::{
     database::{Database, Statement, TIMEOUT, Value, within},
     message::{Event, Message},
+    outcome::{Failure, Outcome},
 };
 use crate::{
     error::{Error, ErrorKind},
@@ -34,6 +35,8 @@ const INSERT_FROM_TEXT: Statement = Statement {
     postgres: include_str!("sql/postgres/insert_from_text.sql"),
     sqlite: include_str!("sql/sqlite/insert_from_text.sql"),
 };
+/// In bytes. The relay could not read a much larger row within the timeout of a statement.
+pub(super) const MAX_BODY_SIZE: u32 = 64 << 20;
 const COLUMNS: &[&str] = &[
     "id",
     "namespace",
@@ -45,6 +48,7 @@ const COLUMNS: &[&str] = &[
     "enqueued_at",
     "attempts",
     "failures",
+    "crashes",
     "due_at",
     "leased_by",
     "last_error",
@@ -184,8 +188,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// # Errors
     ///
     /// The database has failed. [`Encode`](sqlx::Error::Encode): the event cannot be serialized as
-    /// JSON, or `transaction` is a connection without an open transaction. After an error do not
-    /// commit, because the event is not stored.
+    /// JSON, is larger than 64 MiB, or `transaction` is a connection without an open transaction.
+    /// After an error do not commit, because the event is not stored.
     pub async fn publish<E: Event + Serialize>(
         &self,
         transaction: &mut DB::Connection,
@@ -211,9 +215,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ) -> sqlx::Result<()> {
         // The relay, which publishes the stored messages, checks them too. But it does so only
         // after the commit, when the caller cannot see the error any more.
-        message
-            .check()
-            .map_err(|failure| sqlx::Error::Encode(failure.to_string().into()))?;
+        check(message).map_err(|failure| sqlx::Error::Encode(failure.to_string().into()))?;
         let headers = stored_headers(message);
         let values = [
             Value::Text(self.namespace.as_str()),
@@ -280,12 +282,12 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// # Errors
     ///
     /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message id, the event type or the name
-    /// of a header is empty, longer than 255 bytes or has control characters.
+    /// of a header is empty, longer than 255 bytes or has control characters, or the body is larger
+    /// than 64 MiB.
     /// [`Store`](ErrorKind::Store): the database was down at start-up, so the schema of the table is
     /// not known yet. This cannot happen if the [`Table`] has a schema.
     pub fn statement(&self, message: &Message) -> Result<OutboxStatement, Error> {
-        message
-            .check()
+        check(message)
             .map_err(|failure| Error::new(ErrorKind::InvalidArgument, failure.to_string()))?;
         if !self.database.table.is_located() {
             // Without its schema, the statement could reach a table of a tenant, which has no relay.
@@ -321,6 +323,17 @@ impl<DB: SqlDatabase> Clone for Outbox<DB> {
             handlers_change_role: self.handlers_change_role,
         }
     }
+}
+
+fn check(message: &Message) -> Outcome {
+    if message.body.len() as u64 > MAX_BODY_SIZE.into() {
+        return Err(body_too_large());
+    }
+    message.check()
+}
+
+pub(super) fn body_too_large() -> Failure {
+    Failure::permanent("the body is larger than 64 MiB: publish a reference to the data instead")
 }
 
 /// The value of the column `headers`.

@@ -15,6 +15,7 @@ pub(crate) struct Broker {
     time: Duration,
     /// If this is set, only a batch with this message takes the time.
     slow_message: Option<&'static str>,
+    prefers_batches: bool,
     sent: Arc<Mutex<Vec<Message>>>,
     accepted: Arc<Mutex<Vec<Message>>>,
 }
@@ -32,6 +33,7 @@ impl Broker {
             rule: Arc::new(rule),
             time: Duration::ZERO,
             slow_message: None,
+            prefers_batches: false,
             sent: Arc::default(),
             accepted: Arc::default(),
         }
@@ -46,6 +48,11 @@ impl Broker {
     /// Only a batch with this message takes the time.
     pub(crate) fn only_for(mut self, body: &'static str) -> Self {
         self.slow_message = Some(body);
+        self
+    }
+
+    pub(crate) fn in_batches(mut self) -> Self {
+        self.prefers_batches = true;
         self
     }
 
@@ -95,5 +102,9 @@ impl Publisher for Broker {
             }
             _ => Ok(outcomes),
         }
+    }
+
+    fn prefers_batches(&self) -> bool {
+        self.prefers_batches
     }
 }

@@ -1,6 +1,7 @@
 //! The in-process bus delivers events to consumers in the same process.
 
 use std::{
+    future::pending,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -12,8 +13,9 @@ use idempotent_runtime::messages::{
     Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, MessageBusSettings,
     NoopInbox, Relay, Transport,
 };
+use idempotent_tests::{log::Log, wait::eventually};
 use serde::Deserialize;
-use sqlx::postgres::PgPoolOptions;
+use sqlx::{Postgres, postgres::PgPoolOptions};
 use tokio::time::sleep;
 
 use crate::{
@@ -28,6 +30,7 @@ on_both! {
     an_event_waits_for_a_replica_with_a_handler
     an_event_that_no_replica_handles_is_a_dead_letter
     a_consumer_whose_database_is_down_delays_only_its_events
+    a_handler_that_outlasts_the_lease_runs_once
     a_message_can_be_published_without_an_outbox
 }
 
@@ -200,6 +203,68 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
     relay.stop().await;
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type <> $1 AND dead_at IS NULL AND failures = 0";
     assert_eq!(shop.messages(waits).await, 100);
+}
+
+/// On SQLite the relay cannot renew its lease while the handler has its transaction.
+async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(shop: Shop<DB>) {
+    let inbox = NoopInbox::new(shop.pool.clone(), "mail").unwrap();
+    let consumer = Consumer::new(inbox, settings()).unwrap();
+    let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
+        DB::write(&mut tx, &placed.item).await?;
+        sleep(Duration::from_secs(1)).await;
+        Ok(())
+    });
+    place(&shop, "tea").await;
+    let relay = Relay::new(&shop.outbox, InProcessBus::new().subscribe(consumer));
+    let relay = start(relay.lease(Duration::from_millis(100)).unwrap());
+    shop.until_left(0).await;
+    relay.stop().await;
+    assert_eq!(shop.effects("tea").await, 1);
+}
+
+/// Not on SQLite, where the transaction of a handler makes all other writers wait.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_slow_handler_is_logged_and_delays_no_other_key() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::postgres().await;
+    let consumer = Consumer::new(shop.inbox().await, settings()).unwrap();
+    let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
+        if placed.item == "slow" {
+            pending::<()>().await;
+        }
+        Ok(Postgres::write(&mut tx, &placed.item).await?)
+    });
+    let event = |item| Message::from_event(&order(item)).unwrap().ordered_by(item);
+    let slow = event("slow");
+    let warning = format!("WARN the {slow:?}");
+    shop.enqueue([slow].into_iter().chain(["tea"; 20].map(event)))
+        .await;
+    let relay = Relay::new(&shop.outbox, InProcessBus::new().subscribe(consumer));
+    let relay = start(relay.lease(Duration::from_secs(1)).unwrap());
+    shop.until_left(1).await;
+    assert_eq!(shop.effects("tea").await, 20);
+    eventually("the slow event is logged", async || {
+        !log.with(&warning).is_empty()
+    })
+    .await;
+    relay.abort().await;
+}
+
+#[tokio::test]
+async fn a_consumer_without_its_table_is_logged() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::sqlite().await;
+    let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 0).await);
+    shop.run("DROP TABLE inbox_messages").await;
+    place(&shop, "tea").await;
+    let relay = start(Relay::new(&shop.outbox, bus));
+    let waits = "SELECT attempts FROM outbox_messages WHERE event_type = $1 AND failures = 0";
+    shop.until(waits, 2).await;
+    relay.stop().await;
+    let logged = log.with("no such table");
+    let warnings = logged.iter().filter(|line| line.starts_with("WARN the"));
+    assert_eq!(warnings.count(), 1, "{logged:#?}");
 }
 
 async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(shop: Shop<DB>) {

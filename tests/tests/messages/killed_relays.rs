@@ -43,7 +43,7 @@ impl Publisher for File {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         let mut file = OpenOptions::new().append(true).open(&self.0).unwrap();
         let ids: Vec<_> = messages.iter().map(|message| &*message.id).collect();
-        writeln!(file, "{}", ids.join("\n")).unwrap();
+        file.write_all((ids.join("\n") + "\n").as_bytes()).unwrap();
         Ok(vec![Ok(()); messages.len()])
     }
 }

@@ -18,6 +18,7 @@ mod relay;
 mod ordering;
 mod outage;
 mod killed_relays;
+mod deadly_event;
 mod in_process_bus;
 mod broker;
 mod shop;

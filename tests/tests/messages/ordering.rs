@@ -22,6 +22,7 @@ use crate::{
 on_both! {
     messages_of_a_key_keep_their_order
     a_failure_delays_only_the_messages_of_its_key
+    a_slow_confirmation_delays_only_the_messages_of_its_key
     a_dead_letter_delays_nothing
     a_backlog_slows_neither_its_key_nor_other_messages
     keys_behind_a_backlog_take_turns
@@ -77,6 +78,23 @@ async fn a_failure_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: S
     shop.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted()[3..], ["a1", "a2"]);
+}
+
+async fn a_slow_confirmation_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: Shop<DB>) {
+    let broker = Broker::new().slow(Duration::from_mins(10)).only_for("a1");
+    let ordered = |body: &str| message(body).ordered_by(&body[..1]);
+    let others: Vec<_> = (0..20).map(|number| format!("b{number}")).collect();
+    let (same_commit, later_commit) = others.split_at(10);
+    let first = ["a1", "a2"].into_iter();
+    let first = first.chain(same_commit.iter().map(String::as_str));
+    shop.enqueue(first.map(ordered)).await;
+    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    shop.until_left(2).await;
+    shop.enqueue(later_commit.iter().map(|body| ordered(body)))
+        .await;
+    shop.until_left(2).await;
+    relay.abort().await;
+    assert_eq!(broker.accepted(), others);
 }
 
 async fn a_dead_letter_delays_nothing<DB: TestDatabase>(shop: Shop<DB>) {

@@ -11,8 +11,10 @@ use std::{
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use idempotent_runtime::messages::{Failure, Message, Outbox, Outcome, Publisher, Relay};
-use idempotent_tests::{http::until, wait::eventually};
+use idempotent_runtime::messages::{
+    FailedEventFilter, Failure, Message, Outbox, Outcome, Publisher, Relay,
+};
+use idempotent_tests::{http::until, log::Log, wait::eventually};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use sqlx::{PgPool, Postgres};
 use tokio::time::{Instant, sleep};
@@ -28,9 +30,11 @@ on_both! {
     a_message_is_published_soon_after_its_commit
     a_relay_publishes_only_the_messages_of_its_namespace
     slow_messages_do_not_delay_the_others
+    a_slow_batch_does_not_delay_other_event_types
     a_message_that_no_queue_receives_is_published_again_later
     a_message_that_is_never_accepted_is_a_dead_letter
     a_row_that_cannot_be_read_is_a_dead_letter
+    a_message_above_the_size_limit_is_rejected
     a_publisher_that_panics_delays_only_the_message_that_it_panics_at
     large_messages_are_published_a_few_at_a_time
     a_lease_lasts_as_long_as_the_broker_needs
@@ -134,6 +138,15 @@ async fn slow_messages_do_not_delay_the_others<DB: TestDatabase>(shop: Shop<DB>)
     assert_eq!((broker.sent().len(), shop.left().await), (7, 0));
 }
 
+async fn a_slow_batch_does_not_delay_other_event_types<DB: TestDatabase>(shop: Shop<DB>) {
+    let broker = Broker::new().slow(Duration::from_mins(10)).only_for("slow");
+    let slow = Message::new("slow", "order.archived", "slow");
+    shop.enqueue([message("a"), slow, message("b")]).await;
+    let relay = start(Relay::new(&shop.outbox, broker.in_batches()));
+    shop.until_left(0).await;
+    relay.abort().await;
+}
+
 async fn a_message_that_no_queue_receives_is_published_again_later<DB: TestDatabase>(
     shop: Shop<DB>,
 ) {
@@ -194,6 +207,90 @@ async fn a_row_that_cannot_be_read_is_a_dead_letter<DB: TestDatabase>(shop: Shop
     assert_eq!(shop.messages(dead).await, 1);
 }
 
+/// SQLite stores any value in any column.
+#[tokio::test]
+async fn rows_with_wrong_types_are_dead_letters_that_can_be_discarded() {
+    let shop = Shop::sqlite().await;
+    shop.enqueue(["1", "2", "3", "good"].map(message)).await;
+    shop.run(
+        "UPDATE outbox_messages SET body = 17 WHERE id = 1;
+        UPDATE outbox_messages SET message_id = x'ff', ordering_key = x'ff' WHERE id = 2;
+        UPDATE outbox_messages SET message_id = CAST(x'ff' AS TEXT) WHERE id = 3",
+    )
+    .await;
+    let broker = Broker::new();
+    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    shop.until_left(3).await;
+    relay.stop().await;
+    assert_eq!(broker.sent(), ["good"]);
+    assert_eq!(shop.outbox.stats().await.unwrap().dead, 3);
+    let failed = shop.outbox.failed_events(&FailedEventFilter::new()).await;
+    let events = failed.unwrap().events;
+    let reasons = ["body", "message_id", "message_id"];
+    for (event, reason) in events.iter().zip(reasons) {
+        assert!(event.last_error.contains(reason), "{event:?}");
+    }
+    let ids: Vec<_> = events.iter().map(|event| event.id).collect();
+    assert_eq!(shop.outbox.discard(&ids).await.unwrap().len(), 3);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_row_above_the_size_limit_is_a_dead_letter() {
+    let shop = Shop::postgres().await;
+    shop.enqueue(["large", "good"].map(message)).await;
+    shop.run("UPDATE outbox_messages SET body = repeat('x', (64 << 20) + 1)::bytea WHERE id = 1")
+        .await;
+    let broker = Broker::new();
+    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    let dead = "SELECT count(dead_at) FROM outbox_messages WHERE event_type = $1 AND last_error LIKE '%64 MiB%'";
+    shop.until(dead, 1).await;
+    shop.until_left(1).await;
+    relay.stop().await;
+    assert_eq!(broker.sent(), ["good"]);
+}
+
+async fn a_message_above_the_size_limit_is_rejected<DB: TestDatabase>(shop: Shop<DB>) {
+    let large = Message::new("large", "order.placed", vec![0; (64 << 20) + 1]);
+    let mut transaction = shop.begin().await;
+    let sent = shop.outbox.send(&mut transaction, &large).await;
+    assert!(sent.unwrap_err().to_string().contains("64 MiB"));
+    assert!(shop.outbox.statement(&large).is_err());
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_backlog_needs_no_commit_for_each_message() {
+    let shop = Shop::postgres().await;
+    shop.enqueue(numbered(1000)).await;
+    shop.run(
+        "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO effects VALUES (TG_OP); RETURN NULL; END';
+        CREATE TRIGGER note AFTER DELETE ON outbox_messages EXECUTE FUNCTION note()",
+    )
+    .await;
+    let broker = Broker::new().slow(Duration::from_millis(5));
+    let relay = start(Relay::new(&shop.outbox, broker));
+    shop.until_left(0).await;
+    relay.stop().await;
+    let deletes = shop.effects("DELETE").await;
+    assert!(deletes < 30, "{deletes}");
+}
+
+/// A trigger or a policy of row security can skip rows without an error.
+#[tokio::test]
+async fn a_published_message_that_is_not_deleted_is_logged() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::sqlite().await;
+    shop.run(
+        "CREATE TRIGGER keep BEFORE DELETE ON outbox_messages BEGIN SELECT RAISE(IGNORE); END",
+    )
+    .await;
+    shop.enqueue([message("tea")]).await;
+    Relay::new(&shop.outbox, Broker::new()).run(async {}).await;
+    assert_eq!(log.with("were not deleted").len(), 1);
+}
+
 async fn a_publisher_that_panics_delays_only_the_message_that_it_panics_at<DB: TestDatabase>(
     shop: Shop<DB>,
 ) {
@@ -223,6 +320,10 @@ impl Publisher for LargestBatch {
         let size = messages.iter().map(|message| message.body.len()).sum();
         self.0.fetch_max(size, Ordering::Relaxed);
         Ok(vec![Ok(()); messages.len()])
+    }
+
+    fn prefers_batches(&self) -> bool {
+        true
     }
 }
 
@@ -394,6 +495,41 @@ fn a_relay_that_cannot_count_its_messages_reports_its_start() {
     });
     let mut seen = recorder.snapshotter().snapshot().into_vec().into_iter();
     assert!(seen.any(|(key, ..)| key.key().name() == "outbox.counted_at"));
+}
+
+#[test]
+fn a_wrong_set_up_is_logged_and_counted() {
+    let (log, _guard) = Log::begin();
+    let recorder = DebuggingRecorder::new();
+    let errors = || {
+        let seen = recorder.snapshotter().snapshot().into_vec();
+        seen.into_iter().any(|(key, .., value)| {
+            key.key().name() == "idempotency.background_errors"
+                && key.key().labels().any(|label| label.value() == "relay")
+                && value != DebugValue::Counter(0)
+        })
+    };
+    metrics::with_local_recorder(&recorder, || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_all().build().unwrap().block_on(async {
+            let shop = Shop::sqlite().await;
+            shop.enqueue([message("tea")]).await;
+            let broker = Broker::answering(|_| Err(Failure::outage("wrong password")));
+            Relay::new(&shop.outbox, broker).run(async {}).await;
+            assert!(errors());
+            assert!(log.with("wrong password")[0].starts_with("WARN"));
+
+            shop.run("DROP TABLE outbox_messages").await;
+            let is_logged = until(|| {
+                let logged = log.with("no such table");
+                let warnings = logged.iter().filter(|line| line.starts_with("WARN the"));
+                // One warning is about publishing, and one about the gauges.
+                warnings.count() == 2
+            });
+            Relay::new(&shop.outbox, Broker::new()).run(is_logged).await;
+            assert!(errors());
+        });
+    });
 }
 
 /// The handlers of the service may use the whole pool for a long time.

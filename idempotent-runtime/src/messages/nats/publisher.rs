@@ -19,7 +19,7 @@ use crate::{
         broker::{CONFIRM_TIMEOUT, EVENTS},
         message::Message,
         outcome::{Failure, Outcome},
-        relay::Publisher,
+        publisher::Publisher,
     },
 };
 

@@ -24,7 +24,7 @@ use crate::{
         broker::{CONFIRM_TIMEOUT, EVENTS},
         message::{MAX_NAME_LENGTH, Message},
         outcome::{Failure, Outcome},
-        relay::Publisher,
+        publisher::Publisher,
     },
 };
 
@@ -294,5 +294,11 @@ impl Publisher for RabbitPublisher {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         let events: Result<Vec<_>, _> = messages.iter().map(Publishing::event).collect();
         self.send(&events?).await
+    }
+
+    /// Each call needs a channel of its own. Events of one type go to the same queues, so RabbitMQ
+    /// confirms them at about the same time.
+    fn prefers_batches(&self) -> bool {
+        true
     }
 }

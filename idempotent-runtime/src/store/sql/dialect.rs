@@ -295,9 +295,17 @@ pub(crate) struct FoundRow {
 /// A row of the table `outbox_messages`.
 pub(crate) struct OutboxRow {
     pub(crate) id: i64,
+    /// How many relays in a row have crashed while they published the message.
+    pub(crate) crashes: i64,
+    /// An error if a column has a value of the wrong type, which SQLite allows.
+    pub(crate) message: sqlx::Result<StoredMessage>,
+}
+
+pub(crate) struct StoredMessage {
     pub(crate) message_id: String,
     pub(crate) event_type: String,
-    pub(crate) body: Vec<u8>,
+    /// `None` if the body is too large to be read.
+    pub(crate) body: Option<Vec<u8>>,
     /// A JSON list of pairs.
     pub(crate) headers: String,
     pub(crate) ordering_key: Option<String>,
@@ -429,9 +437,8 @@ where
         values: &[Value<'_>],
     ) -> sqlx::Result<Vec<OutboxRow>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
-        let read = |row: &DB::Row| {
-            Ok(OutboxRow {
-                id: row.try_get("id")?,
+        let read_message = |row: &DB::Row| {
+            Ok(StoredMessage {
                 message_id: row.try_get("message_id")?,
                 event_type: row.try_get("event_type")?,
                 body: row.try_get("body")?,
@@ -439,6 +446,13 @@ where
                 ordering_key: row.try_get("ordering_key")?,
                 failures: row.try_get("failures")?,
                 unhandled_ms: row.try_get("unhandled_ms")?,
+            })
+        };
+        let read = |row: &DB::Row| {
+            Ok(OutboxRow {
+                id: row.try_get("id")?,
+                crashes: row.try_get("crashes")?,
+                message: read_message(row),
             })
         };
         rows.iter().map(read).collect()
@@ -460,7 +474,12 @@ where
         values: &[Value<'_>],
     ) -> sqlx::Result<Vec<String>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
-        rows.iter().map(|row| row.try_get("json")).collect()
+        // SQLite does not check that a text is valid UTF-8.
+        let read = |row: &DB::Row| {
+            let json: Vec<u8> = row.try_get_unchecked("json")?;
+            Ok(String::from_utf8_lossy(&json).into_owned())
+        };
+        rows.iter().map(read).collect()
     }
 
     async fn text_pair(

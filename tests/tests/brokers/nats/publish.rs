@@ -1,8 +1,10 @@
 //! What a stream stores of a published message.
 
-use std::{slice, time::Duration};
+use std::{future::pending, slice, time::Duration};
 
-use idempotent_runtime::messages::{Failure, Message, Publisher as _};
+use idempotent_runtime::messages::{Failure, Message, Outbox, Publisher as _, Relay};
+use idempotent_tests::{sqlite::SqliteFile, wait::eventually};
+use tokio::select;
 
 use super::TestStream;
 use crate::{
@@ -70,4 +72,38 @@ async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
             "{outcomes:?}"
         );
     }
+}
+
+/// A subscriber that is no stream receives the first event, and never confirms it.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_missing_confirmation_delays_no_other_ordering_key() {
+    let mut broker = TestStream::new().await;
+    broker.bind("billing", PAID, None).await;
+    let client = broker.jetstream.client();
+    let subject = format!("{}.slow", broker.name());
+    let _subscriber = client.subscribe(subject).await.unwrap();
+    client.flush().await.unwrap();
+
+    let file = SqliteFile::new();
+    let pool = file.pool();
+    Outbox::migrate(&pool).await.unwrap();
+    let outbox = Outbox::new(pool.clone(), "shop").await.unwrap();
+    let mut transaction = pool.begin().await.unwrap();
+    for event_type in ["slow"].into_iter().chain([PAID; 20]) {
+        let message = new_message(event_type).ordered_by(event_type);
+        outbox.send(&mut transaction, &message).await.unwrap();
+    }
+    transaction.commit().await.unwrap();
+
+    let relay = Relay::new(&outbox, broker.publisher(broker.url(), Duration::MAX));
+    let others = eventually("the other events arrive", async || {
+        broker.len("billing").await == Some(20)
+    });
+    select! {
+        () = relay.run(pending::<()>()) => {}
+        () = others => {}
+    }
+    let stats = outbox.stats().await.unwrap();
+    assert_eq!(stats.stuck, 0, "the first event still waits for NATS");
 }

@@ -40,7 +40,12 @@ due AS MATERIALIZED (
     -- Skips the rows that another relay is leasing at this moment.
     ORDER BY due_at, id LIMIT $2 FOR UPDATE SKIP LOCKED)
 UPDATE outbox_messages
-SET leased_by = $3, waiting_since = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $4)
+SET leased_by = $3, waiting_since = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => $4),
+    -- The lease of another relay has expired.
+    crashes = CASE WHEN leased_by <> $3 AND crashes < $7 THEN crashes + 1 ELSE crashes END,
+    attempts = CASE WHEN leased_by <> $3 AND crashes < $7 THEN attempts + 1 ELSE attempts END,
+    last_error = CASE WHEN leased_by <> $3 AND crashes < $7 THEN $8 ELSE last_error END
 WHERE id = ANY (ARRAY (
     SELECT id FROM (SELECT id, sum(size) OVER (ORDER BY due_at, id) - size AS before FROM due) AS due WHERE before < $5))
-RETURNING id, message_id, event_type, body, headers, ordering_key, failures, unhandled_ms
+RETURNING id, message_id, event_type, headers, ordering_key, failures, crashes, unhandled_ms,
+    CASE WHEN octet_length(body) <= $9 THEN body END AS body

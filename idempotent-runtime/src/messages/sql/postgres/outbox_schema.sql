@@ -11,6 +11,8 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     -- `attempts` counts all failed attempts, `failures` only those that count for the retry limit.
     attempts bigint NOT NULL DEFAULT 0,
     failures bigint NOT NULL DEFAULT 0,
+    -- How many relays in a row have crashed while they published the message.
+    crashes bigint NOT NULL DEFAULT 0,
     due_at timestamptz NOT NULL DEFAULT statement_timestamp(),
     leased_by bytea,
     last_error text,

@@ -1,8 +1,8 @@
 UPDATE outbox_messages AS message
 SET leased_by = NULL, last_error = failure.reason, attempts = attempts + 1,
-    failures = failure.failures, unhandled_ms = failure.unhandled_ms,
+    failures = failure.failures, crashes = failure.crashes, unhandled_ms = failure.unhandled_ms,
     waiting_since = clock_timestamp(), due_at = clock_timestamp() + make_interval(secs => failure.backoff),
     dead_at = CASE WHEN failure.is_dead THEN clock_timestamp() END
 FROM json_to_recordset($2::json) AS failure (
-    id bigint, reason text, failures bigint, unhandled_ms bigint, backoff float8, is_dead boolean)
+    id bigint, reason text, failures bigint, crashes bigint, unhandled_ms bigint, backoff float8, is_dead boolean)
 WHERE message.id = failure.id AND message.leased_by = $1

@@ -1,7 +1,7 @@
 -- `$3` is 1 for dead events, 0 for stuck events, and NULL for both.
 SELECT json_object(
-    'id', id, 'message_id', message_id, 'event_type', event_type, 'ordering_key', ordering_key,
-    'attempts', attempts, 'last_error', last_error,
+    'id', id, 'message_id', CAST(message_id AS TEXT), 'event_type', CAST(event_type AS TEXT),
+    'ordering_key', CAST(ordering_key AS TEXT), 'attempts', attempts, 'last_error', last_error,
     'state', CASE WHEN dead_at IS NULL THEN 'stuck' ELSE 'dead' END,
     'age', CAST(unixepoch('subsec') * 1000 AS INTEGER) - enqueued_at
 ) AS json

@@ -10,6 +10,8 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
     -- `attempts` counts all failed attempts, `failures` only those that count for the retry limit.
     attempts INTEGER NOT NULL DEFAULT 0,
     failures INTEGER NOT NULL DEFAULT 0,
+    -- How many relays in a row have crashed while they published the message.
+    crashes INTEGER NOT NULL DEFAULT 0,
     due_at INTEGER NOT NULL DEFAULT (CAST(unixepoch('subsec') * 1000 AS INTEGER)),
     leased_by BLOB,
     last_error TEXT,

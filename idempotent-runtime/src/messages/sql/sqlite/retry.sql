@@ -7,4 +7,4 @@ WHERE namespace = $1 AND id IN (SELECT value FROM json_each($2))
     AND (dead_at IS NULL OR CAST(unixepoch('subsec') * 1000 AS INTEGER) - enqueued_at < $3)
     -- `due_at` is also the end of a lease. A second relay must not get a leased message.
     AND (leased_by IS NULL OR due_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER))
-RETURNING json_object('id', id, 'message_id', message_id, 'event_type', event_type) AS json
+RETURNING json_object('id', id, 'message_id', CAST(message_id AS TEXT), 'event_type', CAST(event_type AS TEXT)) AS json

@@ -1,6 +1,7 @@
 UPDATE outbox_messages
 SET leased_by = NULL, last_error = failure.value ->> 'reason', attempts = attempts + 1,
-    failures = failure.value ->> 'failures', unhandled_ms = failure.value ->> 'unhandled_ms',
+    failures = failure.value ->> 'failures', crashes = failure.value ->> 'crashes',
+    unhandled_ms = failure.value ->> 'unhandled_ms',
     waiting_since = CAST(unixepoch('subsec') * 1000 AS INTEGER),
     due_at = CAST((unixepoch('subsec') + (failure.value ->> 'backoff')) * 1000 AS INTEGER),
     dead_at = CASE WHEN failure.value ->> 'is_dead' THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END
