@@ -35,6 +35,60 @@ jobs:
           rustup toolchain install "$version" --profile minimal
           cargo "+$version" check --locked -p idempotent-runtime --all-features
 
+  postgres-versions:
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        # The guide names these versions in `servers.md`.
+        include:
+          - { version: 14, address: "postgres:5432" }
+          - { version: 18, address: "postgres:5432" }
+          - { version: 18, address: "127.0.0.1:6432", pgbouncer: true }
+    container:
+      # Debian 13 has PgBouncer 1.24.
+      image: rust:1.95-trixie
+      options: --init
+    services:
+      postgres:
+        image: postgres:${{ matrix.version }}
+        env:
+          POSTGRES_PASSWORD: secret
+        options: --health-cmd "pg_isready -h 127.0.0.1" --health-interval 2s --health-retries 30
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: Swatinem/rust-cache@v2
+      # Tests that kill a server start their own.
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends postgresql pgbouncer
+      - if: matrix.pgbouncer
+        name: Start PgBouncer in transaction mode
+        run: |
+          echo '"postgres" "secret"' >/tmp/users
+          cat >/tmp/pgbouncer.ini <<END
+          [databases]
+          * = host=postgres
+          [pgbouncer]
+          listen_addr = 127.0.0.1
+          auth_type = scram-sha-256
+          auth_file = /tmp/users
+          auth_user = postgres
+          pool_mode = transaction
+          server_round_robin = 1
+          default_pool_size = 50
+          max_client_conn = 500
+          max_prepared_statements = 200
+          ignore_startup_parameters = extra_float_digits
+          logfile = /tmp/pgbouncer.log
+          pidfile = /tmp/pgbouncer.pid
+          END
+          pgbouncer --daemon --user postgres /tmp/pgbouncer.ini
+      - run: scripts/test-postgres
+        env:
+          TEST_POSTGRES_URL: postgres://postgres:secret@${{ matrix.address }}/postgres
+          # The server in this image allows 100 connections.
+          RUST_TEST_THREADS: 2
+
   deny:
     runs-on: ubuntu-24.04
     steps:

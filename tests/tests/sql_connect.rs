@@ -63,10 +63,11 @@ async fn an_existing_table_needs_no_right_to_create_tables() {
     let owner = PostgresStore::connect(database.url(), "shop")
         .await
         .unwrap();
-    let grant =
-        "CREATE ROLE app LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON idempotency_records TO app";
-    sqlx::raw_sql(grant).execute(owner.pool()).await.unwrap();
-    let url = database.url().replace("postgres@", "app:secret@");
+    let role = database.create_role("LOGIN").await;
+    let grant = format!("GRANT SELECT, INSERT, UPDATE, DELETE ON idempotency_records TO {role}");
+    let grant = sqlx::raw_sql(sqlx::AssertSqlSafe(grant));
+    grant.execute(owner.pool()).await.unwrap();
+    let url = database.url_as(&role);
     let store = PostgresStore::connect(&url, "shop").await.unwrap();
     assert!(!format!("{store:?}").contains("secret"));
     assert_shared_records([store, owner]).await;
@@ -76,8 +77,8 @@ async fn an_existing_table_needs_no_right_to_create_tables() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn errors_name_the_cause_but_not_the_password() {
     use ErrorKind::{Configuration, Store};
-    let database = PostgresDatabase::new().await;
-    let stranger = database.url().replace("postgres@", "stranger:secret@");
+    let server = PostgresServer::start();
+    let stranger = server.url().replace("postgres@", "stranger:secret@");
     for (url, kind, cause) in [
         ("postgres://u:secret@127.0.0.1:1/d", Store, "refused"),
         (&stranger, Store, "does not exist"),

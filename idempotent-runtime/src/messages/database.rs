@@ -75,7 +75,7 @@ impl<DB: SqlDatabase> Database<DB> {
             DB::execute(&mut connection.0, &self.table.statement(statement), &[]).await?;
             Ok(())
         };
-        if is_ready(&self.table, checked).await? {
+        if is_ready(&self.pool, &self.table, checked).await? {
             self.pool.prepare_transactions().await;
         }
         Ok(())

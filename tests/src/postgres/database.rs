@@ -1,13 +1,21 @@
 //! Databases of single tests, on one server.
 
-use std::sync::{
-    Arc, Weak,
-    atomic::{AtomicU32, Ordering},
+use std::{
+    env,
+    net::{SocketAddr, ToSocketAddrs as _},
+    process,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU32, Ordering},
+    },
+    thread,
 };
 
 use idempotent_runtime::PostgresStore;
 use parking_lot::Mutex;
+use reqwest::Url;
 use sqlx::{AssertSqlSafe, PgPool, postgres::PgPoolOptions};
+use tokio::runtime::Builder;
 
 use super::PostgresServer;
 use crate::{proxy::Proxy, wait::eventually};
@@ -24,21 +32,50 @@ pub const PARTITIONS: [[&str; 3]; 2] = [
 ];
 
 /// An empty database for one test. All tests of this process use the same server, because a new one
-/// takes a second.
+/// takes a second. If `TEST_POSTGRES_URL` is set, they use that server.
 #[derive(Debug)]
 pub struct PostgresDatabase {
     name: String,
-    url: String,
+    url: Url,
     server: Arc<SharedServer>,
 }
 
 /// The server ends with the last test that uses it.
 #[derive(Debug)]
 struct SharedServer {
-    server: PostgresServer,
+    url: Url,
+    /// `None` for the server at `TEST_POSTGRES_URL`.
+    started: Option<PostgresServer>,
     /// The databases of tests that have ended. Other tests use them, because a new one consists of
     /// 300 files.
     used: Mutex<Vec<String>>,
+    roles: Mutex<Vec<String>>,
+}
+
+impl Drop for SharedServer {
+    fn drop(&mut self) {
+        if self.started.is_some() {
+            return;
+        }
+        let clean_up = async {
+            let admin = pool(&self.url, 1);
+            for name in self.used.get_mut().drain(..) {
+                run(&admin, format!("DROP DATABASE IF EXISTS {name} (FORCE)")).await?;
+            }
+            for name in self.roles.get_mut().drain(..) {
+                run(&admin, format!("DROP ROLE IF EXISTS {name}")).await?;
+            }
+            Ok::<_, sqlx::Error>(())
+        };
+        // This thread may be running a Tokio runtime, which must not block on another one.
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let runtime = Builder::new_current_thread().enable_all().build();
+                let cleaned = runtime.expect("a runtime").block_on(clean_up);
+                cleaned.expect("the server drops the databases and roles of the tests");
+            });
+        });
+    }
 }
 
 impl Drop for PostgresDatabase {
@@ -54,49 +91,39 @@ impl PostgresDatabase {
     ///
     /// PostgreSQL is not installed or does not start.
     pub async fn new() -> Self {
-        static DATABASES: AtomicU32 = AtomicU32::new(0);
-        let server = server();
-        let name = format!("test_{}", DATABASES.fetch_add(1, Ordering::Relaxed));
-        let url = format!(
-            "postgres://postgres@127.0.0.1:{}/{name}",
-            server.server.port()
-        );
-        let used = server.used.lock().pop();
-        let database = Self { name, url, server };
-        if let Some(used) = used {
-            database.rename(&used).await;
-            run(&database.pool(1), EMPTY.to_owned())
-                .await
-                .expect("the server deletes all tables");
-        } else {
-            let create = format!("CREATE DATABASE {}", database.name);
-            let created = run(&database.server.server.pool(1), create).await;
-            created.expect("the server creates a database");
-        }
-        database
+        Self::with(&[]).await
     }
 
-    /// Takes the database of another test. The test may still have connections, but finds no
-    /// database with the old name.
-    async fn rename(&self, used: &str) {
-        let admin = self.server.server.pool(1);
-        eventually("no other test uses the database", async || {
-            let disconnect = format!(
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{used}'"
-            );
-            run(&admin, disconnect)
-                .await
-                .expect("an administrator ends connections");
-            run(
-                &admin,
-                format!("ALTER DATABASE {used} RENAME TO {}", self.name),
-            )
-            .await
-            .is_ok()
-        })
-        .await;
-        let reset = run(&admin, format!("ALTER DATABASE {} RESET ALL", self.name)).await;
-        reset.expect("an administrator resets the settings");
+    /// Creates a database with settings such as `lock_timeout = '1s'`.
+    ///
+    /// # Panics
+    ///
+    /// As [`new`](Self::new).
+    pub async fn with(settings: &[&str]) -> Self {
+        static DATABASES: AtomicU32 = AtomicU32::new(0);
+        let server = server();
+        let number = DATABASES.fetch_add(1, Ordering::Relaxed);
+        let name = format!("test_{}_{number}", process::id());
+        let mut url = server.url.clone();
+        url.set_path(&name);
+        let admin = pool(&server.url, 1);
+        let used = server.used.lock().pop();
+        if let Some(used) = &used {
+            rename(&admin, used, &name).await;
+        } else {
+            let created = run(&admin, format!("CREATE DATABASE {name}")).await;
+            created.expect("the server creates a database");
+        }
+        // Before the first connection, which a pooler would keep with the old settings.
+        for setting in settings {
+            let set = run(&admin, format!("ALTER DATABASE {name} SET {setting}")).await;
+            set.expect("the setting is valid");
+        }
+        if used.is_some() {
+            let emptied = run(&pool(&url, 1), EMPTY.to_owned()).await;
+            emptied.expect("the server deletes all tables");
+        }
+        Self { name, url, server }
     }
 
     /// Creates a database whose transactions have this isolation level.
@@ -105,13 +132,7 @@ impl PostgresDatabase {
     ///
     /// As [`new`](Self::new).
     pub async fn isolated(level: &str) -> Self {
-        let mut database = Self::new().await;
-        let level = level.replace(' ', "%5C%20");
-        database.url = format!(
-            "{}?options=-c%20default_transaction_isolation%3D{level}",
-            database.url
-        );
-        database
+        Self::with(&[&format!("default_transaction_isolation = '{level}'")]).await
     }
 
     /// Creates a database with a partitioned table of claims and records: one of [`PARTITIONS`].
@@ -137,21 +158,67 @@ impl PostgresDatabase {
     /// The address of the database.
     #[must_use]
     pub fn url(&self) -> &str {
-        &self.url
+        self.url.as_str()
     }
 
     /// A pool with at most this many connections.
+    #[must_use]
+    pub fn pool(&self, connections: u32) -> PgPool {
+        pool(&self.url, connections)
+    }
+
+    /// Creates a role with the password `secret` and with `options` such as `LOGIN`, and returns
+    /// its name. The name is unique, because all databases of a server share their roles.
     ///
     /// # Panics
     ///
-    /// Never, because the address is valid.
-    #[must_use]
-    pub fn pool(&self, connections: u32) -> PgPool {
-        let options = PgPoolOptions::new().max_connections(connections);
-        options
-            .connect_lazy(&self.url)
-            .expect("the address is valid")
+    /// The server rejects the options.
+    pub async fn create_role(&self, options: &str) -> String {
+        static ROLES: AtomicU32 = AtomicU32::new(0);
+        let name = format!("{}_{}", self.name, ROLES.fetch_add(1, Ordering::Relaxed));
+        let create = format!("CREATE ROLE {name} PASSWORD 'secret' {options}");
+        let created = run(&self.pool(1), create).await;
+        created.expect("the server creates a role");
+        self.server.roles.lock().push(name.clone());
+        name
     }
+
+    /// The address of the database for a role of [`create_role`](Self::create_role).
+    ///
+    /// # Panics
+    ///
+    /// The address has no host.
+    #[must_use]
+    pub fn url_as(&self, role: &str) -> String {
+        let mut url = self.url.clone();
+        url.set_username(role).expect("the address has a host");
+        let changed = url.set_password(Some("secret"));
+        changed.expect("the address has a host");
+        url.into()
+    }
+}
+
+/// Takes the database of another test. The test may still have connections, but finds no database
+/// with the old name.
+async fn rename(admin: &PgPool, used: &str, name: &str) {
+    eventually("no other test uses the database", async || {
+        let disconnect = format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{used}'"
+        );
+        let disconnected = run(admin, disconnect).await;
+        disconnected.expect("an administrator ends connections");
+        let rename = format!("ALTER DATABASE {used} RENAME TO {name}");
+        run(admin, rename).await.is_ok()
+    })
+    .await;
+    let reset = run(admin, format!("ALTER DATABASE {name} RESET ALL")).await;
+    reset.expect("an administrator resets the settings");
+}
+
+fn pool(url: &Url, connections: u32) -> PgPool {
+    let options = PgPoolOptions::new().max_connections(connections);
+    let pool = options.connect_lazy(url.as_str());
+    pool.expect("the address is valid")
 }
 
 /// Deletes everything that a test has created.
@@ -177,10 +244,17 @@ fn server() -> Arc<SharedServer> {
     if let Some(server) = shared.upgrade() {
         return server;
     }
-    let server = PostgresServer::with(&["fsync = off", "max_connections = 500"]);
+    let (url, started) = if let Ok(url) = env::var("TEST_POSTGRES_URL") {
+        (url, None)
+    } else {
+        let server = PostgresServer::with(&["fsync = off", "max_connections = 500"]);
+        (server.url(), Some(server))
+    };
     let server = Arc::new(SharedServer {
-        server,
+        url: url.parse().expect("the address of the server is a URL"),
+        started,
         used: Mutex::default(),
+        roles: Mutex::default(),
     });
     *shared = Arc::downgrade(&server);
     server
@@ -191,15 +265,20 @@ fn server() -> Arc<SharedServer> {
 ///
 /// # Panics
 ///
-/// The address has another form than that of a [`PostgresServer`].
+/// The address has no host, or the host is unknown.
 #[must_use]
 pub fn proxied(url: &str, connections: u32) -> (Proxy, PgPool) {
-    let (_, address) = url.split_once('@').expect("an address with a user");
-    let (address, _) = address.split_once('/').expect("an address with a database");
-    let proxy = Proxy::to(address.parse().expect("the address of a socket"));
-    let url = url.replace(address, &proxy.address().to_string());
-    let pool = PgPoolOptions::new()
-        .max_connections(connections)
-        .connect_lazy(&url);
-    (proxy, pool.expect("the address is valid"))
+    let mut url: Url = url.parse().expect("the address is a URL");
+    let host = url.host_str().expect("the address has a host");
+    let sockets = (host, url.port().unwrap_or(5432)).to_socket_addrs();
+    // A server in a container may listen only on IPv4.
+    let socket = sockets
+        .expect("a known host")
+        .min_by_key(SocketAddr::is_ipv6);
+    let proxy = Proxy::to(socket.expect("the host has an address"));
+    let address = proxy.address();
+    url.set_ip_host(address.ip())
+        .and_then(|()| url.set_port(Some(address.port())))
+        .expect("the address has a host");
+    (proxy, pool(&url, connections))
 }

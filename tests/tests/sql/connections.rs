@@ -9,7 +9,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::Outcome::{Fresh, Replayed},
-    postgres::{PostgresDatabase, proxied},
+    postgres::{PostgresDatabase, PostgresServer, proxied},
     service::{Replica, Service},
     store::{Commands as _, claim, key},
     wait::eventually,
@@ -57,13 +57,13 @@ async fn a_pool_with_a_hook_recovers_from_an_outage_and_a_full_pooler_is_no_outa
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_rejects_logins_is_not_down() {
-    let database = PostgresDatabase::new().await;
-    let admin = stores::migrated(database.pool(1)).await;
+    let server = PostgresServer::start();
+    let admin = stores::migrated(server.pool(1)).await;
     admin
         .execute("CREATE ROLE limited LOGIN; GRANT ALL ON idempotency_records TO limited")
         .await
         .unwrap();
-    let pool = PgPool::connect_lazy(&database.url().replace("postgres@", "limited@")).unwrap();
+    let pool = PgPool::connect_lazy(&server.url().replace("postgres@", "limited@")).unwrap();
     let store = PostgresStore::new(pool, "tests").await.unwrap();
     drop(with_record(store.clone()).await);
     for change in [

@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod startup;
+mod privileges;
+mod postgres_settings;
 mod stored;
 mod journals;
 mod round_trips;
@@ -17,3 +19,4 @@ mod purge;
 mod background;
 mod shop;
 mod stores;
+mod tables;

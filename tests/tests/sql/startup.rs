@@ -1,4 +1,4 @@
-//! What a store checks at its start: the database, the table and the permissions.
+//! What a store checks at its start: the database and the table.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -108,21 +108,6 @@ async fn a_table_without_the_columns_of_journals_is_an_error_in_sqlite() {
     SqliteStore::migrate(&file.pool()).await.unwrap();
     file.pool().execute(change).await.unwrap();
     must_advise(SqliteStore::new(file.pool(), "tests").await, "`SCHEMA`");
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_missing_permission_is_an_error_that_names_it() {
-    let database = PostgresDatabase::new().await;
-    let pool = stores::migrated(database.pool(1)).await;
-    let reader = "CREATE ROLE reader LOGIN; GRANT SELECT ON idempotency_records TO reader";
-    pool.execute(reader).await.unwrap();
-    let url = database.url().replace("postgres@", "reader@");
-    let reading = PgPool::connect(&url).await.unwrap();
-    must_advise(PostgresStore::new(reading.clone(), "tests").await, "INSERT");
-    let grant = "GRANT INSERT, UPDATE ON idempotency_records TO reader";
-    pool.execute(grant).await.unwrap();
-    must_advise(PostgresStore::new(reading, "tests").await, "DELETE");
 }
 
 #[tokio::test]
@@ -274,6 +259,7 @@ async fn a_login_that_a_pooler_always_rejects_is_an_error() {
         ("SASL authentication failed", true),
         ("no such database: shop", true),
         ("no such user", true),
+        ("unsupported startup parameter: extra_float_digits", true),
         ("no more connections allowed (max_client_conn)", false),
     ] {
         let pooler = TcpListener::bind("127.0.0.1:0").await.unwrap();

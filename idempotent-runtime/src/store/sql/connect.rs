@@ -5,6 +5,7 @@ use sqlx::{Connection, Pool, pool::PoolOptions};
 use super::{
     dialect::SqlDatabase,
     pool::{TIMEOUT, within},
+    startup::login_advice,
 };
 use crate::error::{Error, ErrorKind};
 
@@ -21,7 +22,8 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
             sqlx::Error::Tls(_) if !cfg!(feature = "postgres-rustls") => {
                 "For TLS, turn on the feature `postgres-rustls` of `idempotent-runtime`"
             }
-            _ => "Check the URL, and that the server is running",
+            _ => login_advice(&error.to_string())
+                .unwrap_or("Check the URL, and that the server is running"),
         };
         let message = format!(
             "the idempotency store cannot connect to {}: {error}. {advice}",

@@ -72,6 +72,8 @@ pub(crate) trait Dialect: Database {
     const COMPLETE: &'static str;
     const RESTART_LEASE: &'static str;
     const PURGE: &'static str;
+    /// Returns what is wrong with the table `$1` and with the server, as JSON.
+    const INSPECT: Option<&'static str> = None;
 
     /// Begins a transaction that creates a table. Only one such transaction runs at a time.
     const BEGIN_TO_MIGRATE: &'static str;
@@ -151,6 +153,7 @@ impl Dialect for sqlx::Postgres {
     const COMPLETE: &'static str = include_str!("postgres/complete.sql");
     const RESTART_LEASE: &'static str = include_str!("postgres/restart_lease.sql");
     const PURGE: &'static str = include_str!("postgres/purge.sql");
+    const INSPECT: Option<&'static str> = Some(include_str!("postgres/inspect.sql"));
     const BEGIN_TO_MIGRATE: &'static str = include_str!("postgres/begin_migration.sql");
     const COUNT_COLUMNS: &'static str = include_str!("postgres/count_columns.sql");
     const CHECK_CLIENT: Option<&'static str> =
@@ -509,8 +512,9 @@ where
     ) -> sqlx::Result<()> {
         let explain = AssertSqlSafe(format!("EXPLAIN {statement}")).into_sql_str();
         // SQLite does not prepare a cached `EXPLAIN` again after the schema has changed. It reads
-        // freed memory instead, which can crash the process.
-        let query = Self::query(&explain, values).persistent(false);
+        // freed memory instead, which can crash the process. PostgreSQL needs the cache: a pooler
+        // may prepare an unnamed statement on one connection, and run it on another.
+        let query = Self::query(&explain, values).persistent(!DB::ONE_WRITER);
         query.execute(connection).await.map(drop)
     }
 

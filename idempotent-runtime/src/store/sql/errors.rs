@@ -85,6 +85,7 @@ pub(crate) fn reason(error: &sqlx::Error) -> String {
             io::ErrorKind::ResourceBusy => "the database is busy".to_owned(),
             _ => format!("the database cannot be reached: {error}"),
         },
+        sqlx::Error::Configuration(error) => error.to_string(),
         sqlx::Error::PoolTimedOut => "no connection became free in time".to_owned(),
         _ => error.to_string(),
     }
@@ -115,6 +116,9 @@ fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
         }
         _ if is_permission_denied(error) => {
             "The role of the service needs USAGE on the schema, and SELECT, INSERT, UPDATE and DELETE on the table"
+        }
+        (_, Some("26000" | "42P05")) => {
+            "Do not run `DISCARD ALL`, and set `max_prepared_statements` of PgBouncer above 0"
         }
         (SqlErrorKind::NoFreeConnection, None) => {
             "The database is down, the pool's `max_connections` is too low, or a handler takes a second connection beside its `Tx`"
@@ -175,6 +179,8 @@ impl From<sqlx::Error> for StoreError {
         let store_error = match SqlErrorKind::of(&error) {
             SqlErrorKind::Busy | SqlErrorKind::Conflict => Self::busy(message),
             SqlErrorKind::ReadOnly => Self::unavailable(message).read_only(),
+            // The table has failed its inspection, so the server has answered.
+            _ if matches!(error, sqlx::Error::Configuration(_)) => Self::busy(message),
             _ => Self::unavailable(message),
         };
         store_error.with_source(error)

@@ -8,6 +8,7 @@ mod entries;
 mod startup;
 mod table;
 mod pool;
+mod inspection;
 mod errors;
 mod dialect;
 
@@ -114,10 +115,8 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 ///
 /// # PostgreSQL
 ///
-/// PostgreSQL 14 or later. The table may be partitioned by `namespace` or by `key`. The clock of
-/// the server measures the leases. With `synchronous_commit = off`, or after a failover to a
-/// replica that lags behind, the database can lose a claim or a record. Then a retry runs the
-/// handler again.
+/// The clock of the server measures the leases. [Server settings](crate::guide::servers) lists the
+/// supported versions, and the privileges and settings that are checked at start-up.
 ///
 /// While a backend process waits for a lock, it does not notice that its client has
 /// disconnected. So the number of such processes grows while the table is locked, for example by
@@ -231,7 +230,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
     /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, the database
-    /// rejects access to it, or TLS is misconfigured.
+    /// rejects access to it, a [setting](crate::guide::servers) is unsafe, or TLS is misconfigured.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         Self::with_table(pool, namespace, Table::named(TABLE)).await
     }
@@ -253,7 +252,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             let mut connection = store.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
             store.check(&mut connection.0).await
         };
-        if is_ready(&store.table, check).await? {
+        if is_ready(&store.pool, &store.table, check).await? {
             store.pool.prepare_transactions().await;
         }
         Ok(store)

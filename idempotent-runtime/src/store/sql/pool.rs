@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::FutureExt as _;
 use once_cell::sync::Lazy;
-use scopeguard::guard;
+use scopeguard::{ScopeGuard, guard};
 use sqlx::{AssertSqlSafe, Connection as _, Pool, SqlSafeStr, Transaction, pool::PoolConnection};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -22,7 +22,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{dialect::SqlDatabase, errors::SqlErrorKind};
+use super::{dialect::SqlDatabase, errors::SqlErrorKind, inspection::inspect};
 use crate::{
     clock::{self, Instant},
     settings::IsolationLevel,
@@ -64,6 +64,8 @@ pub(crate) struct SqlPool<DB: SqlDatabase> {
     /// The statement that makes the server end a transaction whose client has disconnected, if the
     /// server supports this.
     checks_clients: OnceLock<&'static str>,
+    /// The name of a table that no command may use before it has passed its inspection.
+    uninspected: parking_lot::Mutex<Option<String>>,
 }
 
 /// The permit to write to SQLite, until this is dropped. `None` with PostgreSQL, which allows many
@@ -78,6 +80,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             last_acquired: parking_lot::Mutex::default(),
             spare: OnceLock::new(),
             checks_clients: OnceLock::new(),
+            uninspected: parking_lot::Mutex::default(),
         }
     }
 
@@ -108,7 +111,11 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             Ok(connection) => {
                 let connection = connection.map_err(|error| self.identify_tls_error(error))?;
                 *self.last_acquired.lock() = Some(clock::now());
-                return Ok(connection);
+                let Some(table) = self.uninspected.lock().clone() else {
+                    return Ok(connection);
+                };
+                // `Box::pin`, because this future is large and rarely needed.
+                return Box::pin(self.inspect(connection, &table)).await;
             }
         }
         // This command got no connection in time. If another one got a connection in the last
@@ -119,6 +126,29 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             return Err(io::Error::from(io::ErrorKind::ResourceBusy).into());
         }
         Err(sqlx::Error::PoolTimedOut)
+    }
+
+    /// Inspects the table on the next connection, and again until it passes. So a database that is
+    /// down at start-up is checked before its first use.
+    pub(super) fn require_inspection(&self, table: String) {
+        *self.uninspected.lock() = Some(table);
+    }
+
+    async fn inspect(
+        &self,
+        connection: PoolConnection<DB>,
+        table: &str,
+    ) -> sqlx::Result<PoolConnection<DB>> {
+        let mut connection = guard(connection, |failed| drop(ConnectionGuard(failed)));
+        // Several commands may inspect the table at the same time. Only the first one logs.
+        if let Some(warnings) = within(TIMEOUT, inspect::<DB>(&mut connection, table)).await?
+            && self.uninspected.lock().take().is_some()
+        {
+            for warning in warnings {
+                tracing::warn!("the table {table} is used, but {warning}");
+            }
+        }
+        Ok(ScopeGuard::into_inner(connection))
     }
 
     /// A connection for commands that wait too long for the pool. Handlers can use the whole pool

@@ -3,22 +3,26 @@
 use std::error::Error as _;
 
 use super::{
+    dialect::SqlDatabase,
     errors::SqlErrorKind,
-    pool::{TIMEOUT, within},
+    pool::{SqlPool, TIMEOUT, within},
     table::SqlTable,
 };
 use crate::error::{Error, ErrorKind, StoreError};
 
 /// Checks the table when a service starts. Returns false if the database cannot be reached. This is
-/// not an error, so that the service can start.
+/// not an error, so that the service can start. `check` must take a connection from `pool`, which
+/// inspects the table first.
 ///
 /// # Errors
 ///
 /// The database can be reached, but TLS or the login fails, or the table cannot be used.
-pub(crate) async fn is_ready(
+pub(crate) async fn is_ready<DB: SqlDatabase>(
+    pool: &SqlPool<DB>,
     table: &SqlTable,
     check: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<bool, Error> {
+    pool.require_inspection(table.to_string());
     // `Box::pin`, so that the future that starts the service stays small.
     let Err(error) = within(TIMEOUT, Box::pin(check)).await else {
         return Ok(true);
@@ -29,10 +33,8 @@ pub(crate) async fn is_ready(
         );
         return Err(Error::new(ErrorKind::Store, message));
     }
-    if is_rejected_login(&error.to_string()) {
-        let message = format!(
-            "the table {table} cannot be used: {error}. Check the user, the password and the name of the database"
-        );
+    if let Some(advice) = login_advice(&error.to_string()) {
+        let message = format!("the table {table} cannot be used: {error}. {advice}");
         return Err(Error::new(ErrorKind::Store, message));
     }
     if let SqlErrorKind::Outage | SqlErrorKind::NoFreeConnection | SqlErrorKind::Busy =
@@ -45,9 +47,13 @@ pub(crate) async fn is_ready(
     Err(Error::new(ErrorKind::Store, message))
 }
 
-/// `PgBouncer` has one error code for a wrong login and for an outage, so only its message tells
-/// them apart.
-fn is_rejected_login(reason: &str) -> bool {
+/// The advice for a login that can never succeed. `PgBouncer` has one error code for such a login
+/// and for an outage, so only its message tells them apart.
+pub(super) fn login_advice(reason: &str) -> Option<&'static str> {
+    if reason.contains("unsupported startup parameter") {
+        return Some("Add this parameter to `ignore_startup_parameters` of PgBouncer");
+    }
     let messages = ["authentication failed", "no such database", "no such user"];
-    messages.iter().any(|message| reason.contains(message))
+    let is_rejected = messages.iter().any(|message| reason.contains(message));
+    is_rejected.then_some("Check the user, the password and the name of the database")
 }

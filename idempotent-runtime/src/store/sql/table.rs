@@ -6,7 +6,7 @@ use sqlx::{AssertSqlSafe, Pool, SqlSafeStr, SqlStr};
 
 use super::{
     dialect::{SqlDatabase, Value},
-    errors::reason,
+    errors::{explain, is_permission_denied, reason},
     pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, within},
 };
 use crate::error::{Error, ErrorKind};
@@ -180,7 +180,14 @@ impl SqlTable {
         columns: &[&str],
     ) -> Result<(), Error> {
         let failed = |error: sqlx::Error| {
-            let message = format!("the table {self} cannot be created: {}", reason(&error));
+            let cause = if is_permission_denied(&error) {
+                let cure =
+                    "Grant USAGE and CREATE on the schema, or let another role run `migrate`";
+                format!("{}. {cure}", reason(&error))
+            } else {
+                explain(&error)
+            };
+            let message = format!("the table {self} cannot be created: {cause}");
             Error::new(ErrorKind::Store, message)
         };
         create_if_missing(pool, &self.table, self.statement(schema))

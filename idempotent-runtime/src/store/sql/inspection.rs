@@ -1,0 +1,154 @@
+//! Looks for privileges, policies and settings with which a table is not safe to use.
+
+use serde::Deserialize;
+use sqlx::SqlSafeStr as _;
+
+use super::{
+    dialect::{SqlDatabase, Value},
+    errors::{is_permission_denied, reason},
+};
+
+/// The row that `inspect.sql` returns. All names are quoted for SQL.
+#[derive(Deserialize)]
+struct Report {
+    table: String,
+    role: String,
+    findings: Vec<Finding>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Finding {
+    OldVersion(String),
+    ForbiddenSchema(String),
+    MissingPrivileges(String),
+    ForbiddenSequence(String),
+    CachedSequence(String),
+    /// Contains a name for the new policy.
+    MissingPolicy(String),
+    RestrictivePolicy(String),
+    /// Contains the table itself or a partition.
+    UnloggedTable(String),
+    /// Contains the columns.
+    MissingUniqueIndex(String),
+    NarrowEncoding(String),
+    OtherRoles {
+        tables: String,
+        roles: String,
+    },
+    /// Contains the role that has logged in.
+    AsynchronousCommit(String),
+    ReadOnly {
+        is_replica: bool,
+    },
+}
+
+impl Finding {
+    /// An operator may have chosen these, and a read-only server can become the primary again.
+    fn is_warning(&self) -> bool {
+        matches!(
+            self,
+            Self::OtherRoles { .. } | Self::AsynchronousCommit(_) | Self::ReadOnly { .. }
+        )
+    }
+
+    /// The cause, and then the cure.
+    fn describe(&self, Report { table, role, .. }: &Report) -> String {
+        match self {
+            Self::OldVersion(version) => {
+                format!("the server is PostgreSQL {version}. Upgrade it to version 14 or later")
+            }
+            Self::ForbiddenSchema(schema) => format!(
+                "permission denied for schema {schema}. \
+                Run `GRANT USAGE ON SCHEMA {schema} TO {role}`"
+            ),
+            Self::MissingPrivileges(privileges) => {
+                format!(
+                    "permission denied for table {table}. Run `GRANT {privileges} ON {table} TO {role}`"
+                )
+            }
+            Self::ForbiddenSequence(sequence) => format!(
+                "permission denied for sequence {sequence}. \
+                Run `GRANT USAGE ON SEQUENCE {sequence} TO {role}`"
+            ),
+            Self::CachedSequence(sequence) => format!(
+                "each connection reserves its own ids, so events would lose their order. \
+                Run `ALTER SEQUENCE {sequence} CACHE 1`"
+            ),
+            Self::MissingPolicy(policy) => format!(
+                "row-level security is on, and no policy lets the service read and write all rows. \
+                Run `CREATE POLICY {policy} ON {table} TO {role} USING (true)`"
+            ),
+            Self::RestrictivePolicy(policy) => format!(
+                "a restrictive policy of row-level security filters the rows of the role {role}. \
+                Limit the policy to other roles, or run `DROP POLICY {policy} ON {table}`"
+            ),
+            Self::UnloggedTable(table) => format!(
+                "a crash or a failover empties an unlogged table. \
+                Run `ALTER TABLE {table} SET LOGGED`"
+            ),
+            Self::MissingUniqueIndex(columns) => format!(
+                "a unique index is missing, so duplicates would be handled again. \
+                Run `CREATE UNIQUE INDEX ON {table} ({columns})`"
+            ),
+            Self::NarrowEncoding(encoding) => format!(
+                "the encoding {encoding} lacks characters that a message or its error can contain. \
+                Use a database with the encoding UTF8"
+            ),
+            Self::OtherRoles { tables, roles } => format!(
+                "other roles can read or change its rows. Unless a service needs these \
+                privileges, run `REVOKE ALL ON {tables} FROM {roles}`"
+            ),
+            Self::AsynchronousCommit(role) => format!(
+                "`synchronous_commit` is off, so a crash of the server loses the last commits. \
+                Run `ALTER ROLE {role} SET synchronous_commit = on`"
+            ),
+            Self::ReadOnly { is_replica: true } => {
+                "the server is a read-only replica. Connect to the primary server".to_owned()
+            }
+            Self::ReadOnly { is_replica: false } => {
+                "the database is read-only. Turn `default_transaction_read_only` off".to_owned()
+            }
+        }
+    }
+}
+
+/// Returns the warnings about the table, or `None` if the table does not exist yet.
+///
+/// # Errors
+///
+/// [`Configuration`](sqlx::Error::Configuration): the table must not be used, and the text says
+/// why. Any other error: the database has failed.
+pub(super) async fn inspect<DB: SqlDatabase>(
+    connection: &mut DB::Connection,
+    table: &str,
+) -> sqlx::Result<Option<Vec<String>>> {
+    let Some(inspect) = DB::INSPECT else {
+        return Ok(Some(Vec::new()));
+    };
+    let rows = DB::json_rows(connection, &inspect.into_sql_str(), &[Value::Text(table)]).await;
+    let json = match rows.map(|mut rows| rows.pop()) {
+        Ok(Some(json)) => json,
+        Ok(None) => return Ok(None),
+        Err(error) if is_permission_denied(&error) => {
+            let warning = format!("its settings cannot be checked: {}", reason(&error));
+            return Ok(Some(vec![warning]));
+        }
+        Err(error) => return Err(error),
+    };
+    let report: Report =
+        serde_json::from_str(&json).map_err(|error| sqlx::Error::Decode(error.into()))?;
+    let (mut warnings, mut errors) = (Vec::new(), Vec::new());
+    for finding in &report.findings {
+        let list = if finding.is_warning() {
+            &mut warnings
+        } else {
+            &mut errors
+        };
+        list.push(finding.describe(&report));
+    }
+    if errors.is_empty() {
+        return Ok(Some(warnings));
+    }
+    Err(sqlx::Error::Configuration(errors.join(". Also, ").into()))
+}
