@@ -34,7 +34,10 @@ const COLUMNS: &[&str] = &[
     "fact",
     "processed_at",
 ];
-const CHECK: &str = include_str!("sql/inbox_check.sql");
+const CHECK: Statement = Statement {
+    postgres: include_str!("sql/postgres/inbox_check.sql"),
+    sqlite: include_str!("sql/sqlite/inbox_check.sql"),
+};
 /// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
 /// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
 const INSERT: &str = include_str!("sql/inbox_insert.sql");
@@ -153,7 +156,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// Same as [`new`](Self::new).
     pub async fn with_table(pool: Pool<DB>, consumer: &str, table: Table) -> Result<Self, Error> {
         let inbox = Self::open(pool, consumer, table)?;
-        inbox.database.check(CHECK).await?;
+        inbox.database.check(CHECK.sql::<DB>()).await?;
         Ok(inbox)
     }
 

@@ -4,6 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     Caller, Error, ErrorKind, IdempotencyRuntime, PostgresStore, Settings, SqliteStore,
+    messages::Inbox,
     store::{Store as _, StoreErrorKind, Table, Token, claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
@@ -12,7 +13,7 @@ use idempotent_tests::{
     sqlite::SqliteFile,
     store::{Commands as _, claim, key},
 };
-use sqlx::{AssertSqlSafe, Executor as _, PgPool, postgres::PgPoolOptions};
+use sqlx::{AssertSqlSafe, Executor as _, PgPool, Sqlite, postgres::PgPoolOptions};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
@@ -108,6 +109,22 @@ async fn a_table_without_the_columns_of_journals_is_an_error_in_sqlite() {
     SqliteStore::migrate(&file.pool()).await.unwrap();
     file.pool().execute(change).await.unwrap();
     must_advise(SqliteStore::new(file.pool(), "tests").await, "`SCHEMA`");
+}
+
+#[tokio::test]
+async fn an_inbox_that_cannot_find_duplicates_is_an_error_in_sqlite() {
+    for (unique, plain) in [
+        (
+            "PRIMARY KEY (consumer, message_id)",
+            "id integer PRIMARY KEY",
+        ),
+        ("UNIQUE INDEX", "INDEX"),
+    ] {
+        let file = SqliteFile::new();
+        let schema = Inbox::<Sqlite>::SCHEMA.replace(unique, plain);
+        file.pool().execute(AssertSqlSafe(schema)).await.unwrap();
+        must_advise(Inbox::new(file.pool(), "tests").await, "`SCHEMA`");
+    }
 }
 
 #[tokio::test]
