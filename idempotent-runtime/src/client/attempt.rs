@@ -2,13 +2,14 @@
 
 use std::{
     error::Error as _,
+    io,
     iter::successors,
     mem,
     time::{Duration, SystemTime},
 };
 
 use axum::http::{self, HeaderName, StatusCode, header};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use http_body::Frame;
 use http_body_util::{BodyStream, StreamBody};
@@ -132,6 +133,26 @@ impl Attempt {
     pub(super) fn is_error(&self) -> bool {
         let error = self.result.as_ref().err();
         error.is_some_and(|error| !error.is_middleware() && !error.is_status())
+    }
+
+    pub(super) fn is_timeout(&self) -> bool {
+        self.result.as_ref().is_err_and(Error::is_timeout)
+    }
+
+    /// Returns this attempt if it has a response. A body that was not read to its end is replaced
+    /// with an error, because it would keep its connection open during the next attempt.
+    pub(super) fn keep_response(self) -> Option<Self> {
+        let mut response = self.result.ok()?;
+        let length = response.content_length();
+        if length.is_none_or(|length| length > MAX_BODY_BYTES as u64) {
+            let error = io::Error::other("the body was dropped, because the request was retried");
+            let frames = stream::iter([Err::<Frame<Bytes>, _>(error)]);
+            response = map_body(response, |_| Body::wrap(StreamBody::new(frames)));
+        }
+        Some(Self {
+            result: Ok(response),
+            decision: self.decision,
+        })
     }
 
     /// The delay that the server asks for in `Retry-After`. `None` if the header is missing or
@@ -365,20 +386,24 @@ async fn read_body(
     } else {
         None
     };
-    // The new response must keep the URL. `reqwest` reads the URL from an extension that only this
-    // builder can make.
-    let mut builder = http::Response::builder().url(response.url().clone());
-    response
-        .extensions_mut()
-        .extend(builder.extensions_mut().map(mem::take).unwrap_or_default());
-    let response = http::Response::from(response).map(|rest| {
+    let response = map_body(response, |rest| {
         if is_complete {
             return Body::from(body);
         }
         let read = stream::iter((!body.is_empty()).then(|| Ok(Frame::data(body))));
         Body::wrap(StreamBody::new(read.chain(BodyStream::new(rest))))
     });
-    Ok((response.into(), problem))
+    Ok((response, problem))
+}
+
+fn map_body(mut response: Response, map: impl FnOnce(Body) -> Body) -> Response {
+    // The new response must keep the URL. `reqwest` reads the URL from an extension that only this
+    // builder can make.
+    let mut builder = http::Response::builder().url(response.url().clone());
+    response
+        .extensions_mut()
+        .extend(builder.extensions_mut().map(mem::take).unwrap_or_default());
+    http::Response::from(response).map(map).into()
 }
 
 fn has_media_type(response: &Response, media_type: &str) -> bool {

@@ -96,9 +96,9 @@ impl Retry {
 
     /// How long all attempts may take together, including the backoffs between them. Default 2 min.
     ///
-    /// An attempt that still runs at the deadline is stopped. The client does not retry if the
-    /// backoff would end after the deadline. After a 5xx it also does not retry if the last attempt
-    /// took longer than the time that is left: you get this response, and not a timeout later. If
+    /// An attempt that still runs at the deadline is stopped. If the attempt before it had a
+    /// response, such as a 503, you get this response instead of a timeout. The stopped attempt may
+    /// still take effect. The client does not retry if the backoff would end after the deadline. If
     /// another middleware of the client waits, the call can end after the deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = deadline;
@@ -211,9 +211,9 @@ impl Middleware for Retry {
         let start = clock::now();
         let mut may_be_received = lost_at.lock().is_some();
         let mut attempts = 0;
+        let mut previous = None;
         loop {
             attempts += 1;
-            let attempt_start = clock::now();
             let mut copy = copy(&request).map_err(Error::middleware)?;
             let time_left = self.deadline.saturating_sub(start.elapsed());
             *copy.timeout_mut() = Some(timeout.min(time_left));
@@ -235,27 +235,18 @@ impl Middleware for Retry {
             may_be_received |= attempt.may_be_received(request.url());
 
             let backoff = self.next_backoff(attempts, &attempt);
-            let mut time_needed = start.elapsed().saturating_add(backoff);
-            if attempt
-                .result
-                .as_ref()
-                .is_ok_and(|response| response.status().is_server_error())
-            {
-                // The next attempt may take as long as this one. If there is not enough time for
-                // it, the caller gets this 5xx now, and not a timeout later.
-                time_needed = time_needed.saturating_add(attempt_start.elapsed());
-            }
+            let time_needed = start.elapsed().saturating_add(backoff);
             let is_over = attempts >= self.attempts || time_needed >= self.deadline;
             if attempt.decision != Decision::Retry || is_over {
                 if attempt.decision == Decision::Retry || attempt.is_error() {
                     log_end(&request, key_end, &attempt, attempts, may_be_received);
                 }
-                return attempt.finish(attempts, &self.replay_header);
+                let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
+                let last = previous.filter(|_| is_stopped).unwrap_or(attempt);
+                return last.finish(attempts, &self.replay_header);
             }
             log_retry(&request, key_end, &attempt, attempts, backoff);
-            // The body may not have been read to its end. Then dropping the response closes its
-            // connection, which would otherwise stay open during the backoff.
-            drop(attempt);
+            previous = attempt.keep_response();
             sleep(backoff).await;
         }
     }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use axum::{Router, http::StatusCode, routing::post};
+use axum::Router;
 use idempotent_runtime::client::ResponseExt;
 use idempotent_tests::proxy::Proxy;
 use tokio::time::Instant;
 
 use crate::{
     client, millis, quick,
-    server::{Act, Server, listen, run, status, with},
+    server::{Act, Server, listen, status, with},
 };
 
 #[tokio::test]
@@ -29,35 +29,41 @@ async fn the_answer_to_the_last_attempt_is_returned() {
 async fn the_deadline_is_for_all_attempts_together() {
     let server = Server::new([status(503)]).await;
     let start = Instant::now();
-    let patient = client(quick().deadline(millis(300)));
-    match patient.post(server.url()).send().await {
-        Ok(response) => assert!(!response.is_final()),
-        // The last attempt had too little time.
-        Err(error) => assert!(error.is_timeout(), "{error:?}"),
-    }
-    assert!(start.elapsed() < Duration::from_secs(2));
-    let attempts = server.seen().len();
-    assert!(attempts > 3, "{attempts} attempts");
-
-    server.follow([status(503), Act::Silence]);
-    let error = patient.post(server.url()).send().await.unwrap_err();
-    assert!(error.is_timeout(), "{error:?}");
-    assert!(start.elapsed() < Duration::from_secs(4));
-}
-
-/// If the client stopped waiting for the next attempt, its error would hide the answer that is
-/// there.
-#[tokio::test]
-async fn the_last_answer_is_returned_if_another_attempt_has_no_time() {
-    let busy = || async {
-        tokio::time::sleep(millis(300)).await;
-        StatusCode::SERVICE_UNAVAILABLE
-    };
-    let url = run(Router::new().route("/", post(busy))).await;
-    let client = client(quick().deadline(millis(1150)));
-    let response = client.post(url).send().await.unwrap();
+    let client = client(quick().deadline(millis(1000)));
+    let response = client.post(server.url()).send().await.unwrap();
     assert_eq!(response.status().as_u16(), 503);
     assert!(response.attempts() > 1 && !response.is_final());
+    assert!(start.elapsed() < Duration::from_secs(5));
+}
+
+#[tokio::test]
+async fn an_attempt_that_the_deadline_stops_does_not_hide_the_response_before_it() {
+    let busy = Act::Answer(503, String::new(), "busy".to_owned());
+    let server = Server::new([status(500), busy, Act::Silence]).await;
+    let client = client(quick().deadline(millis(1000)));
+    let response = client.post(server.url()).send().await.unwrap();
+    assert_eq!((response.status().as_u16(), response.attempts()), (503, 3));
+    assert!(!response.is_final());
+    assert_eq!(response.url().as_str(), server.url());
+    assert_eq!(response.text().await.unwrap(), "busy");
+}
+
+#[tokio::test]
+async fn a_body_that_was_not_read_before_the_retry_is_an_error() {
+    let long = Act::Answer(503, String::new(), "x".repeat(2 << 20));
+    let server = Server::new([long, Act::Silence]).await;
+    let client = client(quick().deadline(millis(1000)));
+    let response = client.post(server.url()).send().await.unwrap();
+    assert_eq!(response.status().as_u16(), 503);
+    assert!(response.text().await.is_err());
+}
+
+#[tokio::test]
+async fn a_timeout_is_returned_if_the_attempt_before_it_had_no_response() {
+    let server = Server::new([status(503), Act::Close, Act::Silence]).await;
+    let client = client(quick().deadline(millis(1000)));
+    let error = client.post(server.url()).send().await.unwrap_err();
+    assert!(error.is_timeout(), "{error:?}");
 }
 
 #[tokio::test]
