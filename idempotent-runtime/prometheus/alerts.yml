@@ -109,6 +109,20 @@ groups:
           summary: The memory store drops records before the end of their retention.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyrecordsevicted
 
+      - alert: IdempotencyResponsesDropped
+        expr: |
+          group by (job) (
+            increase(idempotency_unreplayable{reason="full"}[15m]) > 0
+            or (last_over_time(idempotency_unreplayable{reason="full"}[15m]) > 0
+              unless last_over_time(idempotency_unreplayable{reason="full"}[15m])
+                == last_over_time(idempotency_unreplayable{reason="full"}[1h] offset 15m))
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: The memory store drops responses, so their retries get a 409.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyresponsesdropped
+
       - alert: OutboxLagging
         expr: max by (job) (outbox_lag) > 300
         for: 5m

@@ -272,6 +272,25 @@ tests:
         eval_time: 60m
         exp_samples: []
 
+  - name: IdempotencyResponsesDropped
+    interval: 1m
+    input_series:
+      - series: idempotency_unreplayable{job="full", instance="a", reason="full"}
+        values: 0x39 1x30
+      - series: idempotency_unreplayable{job="appears-at-1", instance="a", reason="full"}
+        values: _x40 1x30
+      - series: idempotency_unreplayable{job="other-reason", instance="a", reason="too_large"}
+        values: 0x39 1x30
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyResponsesDropped", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="full"}', value: 1 }
+          - { labels: '{job="appears-at-1"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyResponsesDropped", alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+
   - name: OutboxLagging
     interval: 1m
     input_series:

@@ -95,6 +95,7 @@ pub(crate) fn describe() {
         "Age of the oldest open journal"
     );
     RouteMetrics::unknown().begin();
+    drop(counter!("idempotency.unreplayable", "reason" => "full", "route" => ""));
 }
 
 /// Describes counters, and registers them with the value 0. An alert on an increase would not

@@ -88,7 +88,8 @@ pub enum WhenFull {
     ///
     /// Records above 4 KiB get at most half of a full store, so a few large responses cannot evict
     /// all other records. Beyond that, the oldest of them lose their response. A retry of such a
-    /// request gets a 409, and the handler does not run.
+    /// request gets a 409, and the handler does not run. The metric `idempotency.unreplayable`
+    /// counts these responses with the reason `full`.
     #[default]
     Evict,
     /// Requests with new keys get a 503 until records have expired, even with
@@ -704,6 +705,6 @@ fn fit_into(room: usize, record: Arc<Record>) -> Arc<Record> {
 }
 
 fn without_response(record: &Record) -> Arc<Record> {
-    RouteMetrics::unknown().unreplayable("too_large");
+    RouteMetrics::unknown().unreplayable("full");
     Arc::new(record.without_response())
 }

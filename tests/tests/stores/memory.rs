@@ -254,6 +254,31 @@ async fn metrics_show_how_full_the_store_is_and_how_long_it_keeps_records() {
     assert!((age - seconds).abs() < 1.0, "{age} s, expected {seconds} s");
 }
 
+#[tokio::test(start_paused = true)]
+async fn responses_that_a_full_store_drops_are_counted() {
+    for when_full in [WhenFull::Evict, WhenFull::Reject] {
+        let recorder = DebuggingRecorder::new();
+        let _recorder = metrics::set_default_local_recorder(&recorder);
+        let store = MemoryStore::new().max_bytes(MIB).when_full(when_full);
+        for n in 0..200 {
+            put_record(&store, n, 10_000, HOUR).await;
+        }
+        let mut dropped = 0;
+        for n in 0..200 {
+            let record = read(&store, n).await.unwrap();
+            dropped += u64::from(record.response().unwrap().body.is_none());
+        }
+        let metrics = recorder.snapshotter().snapshot().into_vec();
+        let (key, .., value) = metrics
+            .iter()
+            .find(|(key, ..)| key.key().name() == "idempotency.unreplayable")
+            .unwrap();
+        let reason = key.key().labels().find(|label| label.key() == "reason");
+        assert_eq!(reason.unwrap().value(), "full", "{when_full:?}");
+        assert_eq!(*value, DebugValue::Counter(dropped), "{when_full:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_store_may_have_no_limit() {
     let store = MemoryStore::new()
