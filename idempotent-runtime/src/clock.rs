@@ -50,6 +50,12 @@ pub(crate) fn from_millis(millis: i64) -> Duration {
     Duration::from_millis(millis.try_into().unwrap_or_default())
 }
 
+/// Limits the time to the years 1970 to 9999, which RFC 3339 can show.
+pub(crate) fn to_system_time(millis: UnixMillis) -> SystemTime {
+    const LATEST: UnixMillis = 253_402_300_799_000;
+    UNIX_EPOCH + from_millis(millis.min(LATEST))
+}
+
 pub(crate) fn unix_millis() -> UnixMillis {
     to_millis(system_time().duration_since(UNIX_EPOCH).unwrap_or_default())
 }

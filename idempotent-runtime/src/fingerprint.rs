@@ -69,8 +69,9 @@ impl Fingerprint {
         &self.digest
     }
 
-    /// Computes the fingerprint of a request. `target` is its path and query. `ignored` has the
-    /// JSON pointers (RFC 6901) of the fields that a retry may change.
+    /// Computes the fingerprint of a request. `target` is its path and query. `content_type` is
+    /// `None` unless the body is a multipart form. `ignored` has the JSON pointers (RFC 6901) of
+    /// the fields that a retry may change.
     pub(crate) fn of(
         target: &[u8],
         content_type: Option<&[u8]>,
@@ -79,6 +80,10 @@ impl Fingerprint {
         comparison: Comparison,
     ) -> Self {
         let mut hasher = Sha256::new();
+        if content_type.is_some() {
+            // No length begins with these bytes, so no other body can imitate a form.
+            hasher.update(b"form");
+        }
         update_with_length(&mut hasher, target);
         let with_target = hasher.clone();
         if let Some(delimiter) = content_type.and_then(|it| delimiter(it, body)) {
@@ -152,9 +157,10 @@ pub(crate) enum Payloads {
     Incomparable,
 }
 
-/// A digest of JSON that does not depend on the order of the keys in its objects.
+/// A digest of JSON that depends neither on the order of fields nor on the spelling of numbers.
+/// Both change with the version and the features of `serde_json`.
 pub(crate) fn json_digest(json: &[u8]) -> [u8; 32] {
-    let canonical = CanonicalJson::of(json, &[], Comparison::Literal);
+    let canonical = CanonicalJson::of(json, &[], Comparison::JsonValues);
     Sha256::digest(canonical.as_deref().unwrap_or(json)).into()
 }
 
@@ -214,16 +220,30 @@ fn update_with_form(hasher: &mut Sha256, body: &[u8], delimiter: &[u8]) {
     let mut start = 0;
     for end in memmem::find_iter(body, delimiter) {
         let part = body.get(start..end).unwrap_or_default();
-        if part.is_empty() || part.ends_with(b"\r\n") {
+        if part.is_empty() || part.ends_with(b"\n") {
             update_with_length(hasher, part);
-            // Directly after the headers of a field, some parsers read a delimiter as the value.
-            if start > 0 && memmem::find(part, b"\r\n\r\n").is_some_and(|at| at + 4 == part.len()) {
+            let is_first = start == 0;
+            start = end + delimiter.len();
+            if may_be_data(part, body.get(start..).unwrap_or_default(), is_first) {
                 update_with_length(hasher, delimiter);
             }
-            start = end + delimiter.len();
         }
     }
     update_with_length(hasher, body.get(start..).unwrap_or_default());
+}
+
+/// True if some parsers read the delimiter between `part` and `rest` as data: it is not a line of
+/// its own, or it comes within or directly after the headers of a field.
+fn may_be_data(part: &[u8], rest: &[u8], is_first: bool) -> bool {
+    let begins_line = part.ends_with(b"\r\n") || is_first;
+    let ends_line = match rest.strip_prefix(b"--") {
+        Some(epilogue) => epilogue.starts_with(b"\r\n") || matches!(epilogue, b"" | b"\n"),
+        None => rest.starts_with(b"\r\n"),
+    };
+    // The first two bytes end the line of the previous delimiter.
+    let field = part.get(2..).unwrap_or_default();
+    let has_value = memmem::find(field, b"\r\n\r\n").is_some_and(|at| at + 4 < field.len());
+    !(begins_line && ends_line && (is_first || has_value))
 }
 
 /// Rewrites JSON, so that two bodies with the same content have the same bytes. It sorts the fields
@@ -380,8 +400,8 @@ enum Child {
     Ignored,
 }
 
-/// Writes a JSON number so that `1`, `1.0` and `10e-1` have the same text. Returns `None` for other
-/// values.
+/// Writes a JSON number so that `1`, `1.0` and `10e-1` have the same text. It keeps all digits,
+/// which a float would round. Returns `None` for other values.
 fn decimal(text: &str) -> Option<String> {
     let (sign, text) = text
         .strip_prefix('-')
@@ -495,7 +515,7 @@ mod tests {
     fn fingerprints_never_change() {
         let form = (
             Some(&b"multipart/form-data; boundary=x"[..]),
-            "--x\r\na\r\n--x--\r\n",
+            "--x\r\na: b\r\n\r\nc\r\n--x--\r\n",
         );
         let json = r#"{"a":[1,{"b":"x"}],"sentAt":1,"long":"a text that makes the object longer than 64 bytes"}"#;
         for (target, (content_type, body), ignored, digest) in [
@@ -509,7 +529,7 @@ mod tests {
                 "/",
                 form,
                 &[],
-                "1:7a1bc2eed35029ed8977a998cb078f2c62f60a94eaba7dc68dd8ff48e73a6f99",
+                "1:a4189e4594d295d1589df2f0f3c2aaa5a4254f4bfee1682d6a7b2bd1b44aec17",
             ),
             (
                 "/",

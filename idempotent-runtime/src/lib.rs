@@ -171,6 +171,8 @@ extern crate self as idempotent_runtime;
 ))]
 compile_error!("`_sql` is internal: turn on the feature `postgres` or `sqlite` instead");
 
+#[cfg(test)]
+mod parser_tests;
 pub mod guide;
 #[cfg(feature = "testing")]
 pub mod testing;

@@ -111,7 +111,8 @@ impl Record {
 
     /// When the request has ended.
     pub(crate) fn time(&self) -> SystemTime {
-        UNIX_EPOCH + Duration::from_secs(self.completed_at_secs)
+        let since_epoch = Duration::from_secs(self.completed_at_secs);
+        clock::to_system_time(clock::to_millis(since_epoch))
     }
 
     /// The length of the headers, the body and the closed journal.

@@ -3,7 +3,7 @@
 use std::{
     fmt,
     str::FromStr,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use crate::{
@@ -194,9 +194,7 @@ pub(super) fn recorded_steps(
 }
 
 pub(super) fn time(millis: Option<UnixMillis>) -> SystemTime {
-    /// The end of the year 9999, for a key lifetime that stands for "for ever".
-    const LATEST: UnixMillis = 253_402_300_799_000;
-    UNIX_EPOCH + clock::from_millis(millis.unwrap_or_default().min(LATEST))
+    clock::to_system_time(millis.unwrap_or_default())
 }
 
 /// Returns the open journal in an entry. The claim of a transaction that was committed by hand,

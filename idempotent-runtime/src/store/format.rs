@@ -36,7 +36,7 @@ struct Response<'a> {
     #[serde(deserialize_with = "Option::deserialize")]
     status: Option<u16>,
     #[serde(borrow)]
-    headers: Vec<(&'a str, Cow<'a, str>)>,
+    headers: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// The positions of the headers whose value is not UTF-8. JSON cannot contain such a value, so
     /// each byte is written as the Unicode character with the same number.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -89,7 +89,7 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
             },
             Cow::Borrowed,
         );
-        response.headers.push((name.as_str(), text));
+        response.headers.push((name.as_str().into(), text));
     }
     let mut bytes = first_line(RECORD, token, record.fingerprint);
     // Most headers need less than 256 bytes, so the bytes are rarely copied.
@@ -162,7 +162,8 @@ fn parse(value: &Bytes, lease_left: Duration) -> Option<Entry> {
         };
         let mut header = HeaderValue::from_maybe_shared(Bytes::from(bytes)).ok()?;
         header.set_sensitive(response.sensitive.contains(&position));
-        headers.push((HeaderName::from_bytes(name.as_bytes()).ok()?, header));
+        // `from_bytes` would reject a quote, which a name from HTTP/2 can contain.
+        headers.push((HeaderName::from_lowercase(name.as_bytes()).ok()?, header));
     }
     let outcome = match response.status {
         Some(status) => RecordedOutcome::Response(RecordedResponse {

@@ -31,6 +31,7 @@ pub(crate) const MAX_CONFLICTS: usize = 8;
 const MAX_LABEL_CHARS: usize = 256;
 
 #[derive(Clone)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct Journal {
     pub(crate) version: Token,
     pub(crate) fingerprint: Fingerprint,
@@ -43,6 +44,7 @@ pub(crate) struct Journal {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct Content {
     format: u32,
     pub(crate) owner: Option<Owner>,
@@ -58,6 +60,7 @@ pub(crate) struct Content {
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct Owner {
     token: u128,
     /// Counts from the last write.
@@ -109,6 +112,7 @@ pub(crate) fn shorten(text: &str, max_chars: usize) -> String {
 
 /// A workflow, and how its attempts have ended.
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct StoredWorkflow {
     pub(crate) name: String,
     /// JSON in a string, so that no input can make the journal unreadable.
@@ -168,6 +172,7 @@ pub enum StepKind {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) struct Step {
     pub(crate) kind: StepKind,
     pub(crate) name: String,
@@ -186,6 +191,7 @@ pub(crate) struct Step {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(test, derive(Debug))]
 pub(crate) enum StepState {
     InDoubt,
     Skipped,
@@ -267,7 +273,19 @@ impl Journal {
         };
         journal.stamp(entry.written_at);
         journal.read_at = entry.read_at;
+        if journal.has_negative_time() {
+            return Err(unreadable());
+        }
         Ok(journal)
+    }
+
+    /// Only a damaged journal has a negative time. Subtractions with it could overflow.
+    fn has_negative_time(&self) -> bool {
+        let lease = self.content.owner.map(|owner| owner.lease_ms);
+        let steps = self.content.steps.iter();
+        let tries = steps.flat_map(|step| [step.first_try, step.last_try]);
+        let times = tries.chain([self.opened_at, Some(self.written_at), lease]);
+        times.flatten().any(i64::is_negative)
     }
 
     /// Returns the journal in `stored`, if it is one and has this owner.

@@ -107,7 +107,7 @@ mod cache_and_lock;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub(crate) mod sql;
 mod memory;
-mod format;
+pub(crate) mod format;
 pub mod claim_rules;
 pub(crate) mod journal;
 mod journal_entry;

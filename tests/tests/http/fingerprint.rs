@@ -315,6 +315,27 @@ async fn a_value_that_looks_like_the_delimiter_is_part_of_the_payload() {
     assert_eq!(send(&app, form("dear")).await.status, 422);
 }
 
+/// Some parsers end a line at a single line feed, or take only a whole line as a delimiter.
+#[tokio::test]
+async fn a_delimiter_that_parsers_may_disagree_on_is_part_of_the_payload() {
+    for value in ["a\n--one\r\nb", "a\r\n--? b", "a\r\n--?--b"] {
+        let (app, _) = app();
+        for (boundary, expected) in [
+            ("one", Fresh(200)),
+            ("one", Replayed(200)),
+            ("two", Fresh(422)),
+        ] {
+            let body = format!("--?\r\nname: a\r\n\r\n{value}\r\n--?--\r\n").replace('?', boundary);
+            let content_type = format!("multipart/form-data; boundary={boundary}");
+            let mut request = keyed("/", "k", body);
+            request
+                .headers_mut()
+                .insert("content-type", content_type.parse().unwrap());
+            assert_eq!(send(&app, request).await.outcome(), expected, "{value:?}");
+        }
+    }
+}
+
 #[idempotent]
 async fn raw(State(runs): State<Runs>, request: Request) -> String {
     let encoding = request.headers()["content-encoding"]

@@ -102,6 +102,7 @@ stores! {
         retries::a_retry_with_a_different_input_runs_no_step,
         retries::a_retry_with_steps_in_a_different_order_runs_no_step,
         retries::the_order_of_object_keys_in_an_input_does_not_matter,
+        retries::a_number_in_an_input_counts_by_its_exact_value,
         retries::a_release_may_append_steps,
         retries::a_retry_ships_the_cart_that_was_charged,
         retries::a_retry_cannot_use_the_price_of_another_item,

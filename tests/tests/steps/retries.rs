@@ -154,6 +154,29 @@ pub(crate) async fn the_order_of_object_keys_in_an_input_does_not_matter(shop: S
     assert_eq!(shop.provider.effects(), "charge 5");
 }
 
+/// The spelling of a number depends on the version and the features of `serde_json`.
+pub(crate) async fn a_number_in_an_input_counts_by_its_exact_value(shop: Shop) {
+    fn replica_sending(
+        shop: &Shop,
+        amount: impl Serialize + Copy + Send + Sync + 'static,
+    ) -> Replica {
+        shop.replica_with(async move |attempt| {
+            let provider = &attempt.shop.provider;
+            let charge = |key| provider.send("charge", key, 5);
+            attempt.steps.call("charge", &amount, KEYS, charge).await?;
+            Ok(201)
+        })
+    }
+    let amount = 25_000_000_000_000_000_000_u128;
+    replica_sending(&shop, amount)
+        .fail_at("charge", Plan::LoseReply)
+        .await;
+    let other = replica_sending(&shop, amount + 1);
+    assert_eq!(other.pay().await, "409 steps-diverged");
+    assert_eq!(replica_sending(&shop, 2.5e19).pay().await, "201");
+    assert_eq!(shop.provider.effects(), "charge 5");
+}
+
 pub(crate) async fn a_release_may_append_steps(shop: Shop) {
     shop.replica().fail_at("ship", Plan::LoseReply).await;
     let replica = shop.replica_with(async |mut attempt| {

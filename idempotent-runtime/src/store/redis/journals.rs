@@ -378,3 +378,60 @@ pub(super) fn read_journal(value: &Bytes, now: UnixMillis) -> Option<JournalEntr
         read_at: now,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::{option, prelude::*, sample::select};
+
+    use super::*;
+    use crate::parser_tests::{damaged, fingerprint, token};
+
+    prop_compose! {
+        fn journal()(
+            version in token(),
+            fingerprint in fingerprint(),
+            state in select(&[JournalState::Empty, JournalState::Open, JournalState::InDoubt][..]),
+            caller: Option<[u8; 16]>,
+            schedule in option::of(("none|[!-~]{1,9}", any::<Option<u64>>())),
+            content: Vec<u8>,
+            opened_at in 0..UnixMillis::MAX,
+        ) -> JournalEntry {
+            JournalEntry {
+                version,
+                fingerprint,
+                state,
+                caller,
+                schedule: schedule.map(|(workflow, millis)| Schedule {
+                    workflow,
+                    due_in: millis.map(Duration::from_millis),
+                }),
+                content: content.into(),
+                opened_at: Some(opened_at),
+                written_at: 123,
+                read_at: 456,
+            }
+        }
+    }
+
+    /// Sets the time of the write, as `swap.lua` does.
+    fn stored(journal: &JournalEntry) -> Vec<u8> {
+        let mut value = write_journal(journal).to_vec();
+        let now = memchr::memmem::find(&value, b"now").unwrap();
+        value[now..now + 3].copy_from_slice(b"123");
+        value
+    }
+
+    proptest! {
+        #[test]
+        fn a_journal_is_read_as_it_was_written(journal in journal()) {
+            prop_assert_eq!(read_journal(&stored(&journal).into(), 456), Some(journal));
+        }
+
+        #[test]
+        fn a_damaged_journal_causes_no_panic(
+            value in damaged(journal().prop_map(|journal| stored(&journal))),
+        ) {
+            drop(read_journal(&value.into(), 456));
+        }
+    }
+}
