@@ -38,6 +38,7 @@ use crate::transaction::Tx;
 use crate::{
     caller::Subject,
     error::{Error, ErrorKind},
+    fingerprint::json_digest,
     runtime::Verdict,
     workflow::{IntoWorkflow, Steps},
 };
@@ -406,7 +407,8 @@ impl<T: JsonValue> ReadText for &TextValue<'_, T> {
         Some(sorted_json(value))
     }
     fn __idempotent_compared(&self) -> Self::Text {
-        sorted_json(self.0.non_null().unwrap_or(&Value::Null))
+        let json = self.0.non_null().unwrap_or(&Value::Null).to_string();
+        const_hex::encode(json_digest(json.as_bytes()))
     }
 }
 impl<'a, T: ?Sized> ReadText for TextValue<'a, T> {

@@ -251,6 +251,25 @@ async fn the_path_the_query_and_the_compared_values_must_be_equal() {
     assert_eq!(json(&app, "/payment", &paid(123, "EUR")).await.status, 422);
 }
 
+/// Features of `serde_json` decide how a `Value` orders its fields and writes its numbers.
+#[tokio::test]
+async fn compared_json_is_compared_by_its_value_and_a_string_by_its_text() {
+    #[idempotent(key = event["id"], subject = "stripe", compare = (event["data"], event["code"].as_str().unwrap()))]
+    async fn compare(Json(event): Json<Value>) {}
+
+    let app = InMemory::shared().on(Router::new().route("/", on_post(compare)));
+    for (data, code, expected) in [
+        (r#"{"a":100,"b":null}"#, "100", Fresh(200)),
+        (r#"{"b":null,"a":1e2}"#, "100", Replayed(200)),
+        (r#"{"a":"100","b":null}"#, "100", Fresh(422)),
+        (r#"{"a":100}"#, "100", Fresh(422)),
+        (r#"{"a":100,"b":null}"#, "1e2", Fresh(422)),
+    ] {
+        let event = format!(r#"{{"id":1,"data":{data},"code":"{code}"}}"#);
+        assert_eq!(json(&app, "/", &event).await.outcome(), expected, "{event}");
+    }
+}
+
 /// The body is much larger than the limit for requests with a key in their header.
 #[tokio::test]
 async fn the_body_is_not_buffered() {
