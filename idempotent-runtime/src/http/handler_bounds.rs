@@ -32,13 +32,14 @@ use axum::{
 };
 use serde_json::Value;
 
-use super::{judge::Judge, request::ArgumentKey};
+use super::judge::Judge;
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
 use crate::{
     caller::Subject,
     error::{Error, ErrorKind},
     fingerprint::json_digest,
+    idempotency_key::ArgumentKey,
     runtime::Verdict,
     workflow::{IntoWorkflow, Steps},
 };

@@ -16,17 +16,13 @@ use crate::{
     body::has_content_type,
     caller::{Identity, Subject},
     engine::{HandlerKind, Request},
-    error::Error,
     fingerprint::{Comparison, Fingerprint},
-    idempotency_key::{self, IdempotencyKey, KeySource},
+    idempotency_key::{self, ArgumentKey, KeySource},
     metrics::RouteMetrics,
     runtime::Runtime,
     settings::OnLostRun,
     storage_key::{Part, Scope, without_names},
 };
-
-/// The value of the option `key`, or why it cannot be a key.
-pub(super) type ArgumentKey = Result<IdempotencyKey, Error>;
 
 /// A request with an idempotency key, before its handler is called.
 pub(super) struct KeyedRequest {

@@ -25,7 +25,7 @@ use super::{
     extract::Key,
     problem::{Problem, reject, rejection_name},
     replay::replay,
-    request::{ArgumentKey, KeyedRequest},
+    request::KeyedRequest,
 };
 use crate::{
     caller::Subject,
@@ -34,7 +34,7 @@ use crate::{
         recorded_headers,
     },
     error::StoreErrorKind,
-    idempotency_key::{IdempotencyKey, KeySource},
+    idempotency_key::{ArgumentKey, IdempotencyKey, KeySource},
     metrics::RouteMetrics,
     openapi::OptionalKey,
     protocol::{UNFINISHED_HEADER, remove_own_headers},
