@@ -25,6 +25,28 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: scripts/test
 
+  redis-versions:
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        # The guide names these versions in `servers.md`.
+        image: ["redis:7.0", "redis:8.8", "valkey/valkey:9.1"]
+    services:
+      redis:
+        image: ${{ matrix.image }}
+        ports: ["6379:6379"]
+        # The image of Valkey has `redis-cli` too.
+        options: --health-cmd "redis-cli ping" --health-interval 2s --health-retries 15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --all-features --test redis any_server
+        env:
+          TEST_REDIS_URL: redis://127.0.0.1:6379
+
   msrv:
     runs-on: ubuntu-24.04
     steps:

@@ -91,8 +91,8 @@ pub struct StoreError {
     source: Option<Box<dyn StdError + Send + Sync>>,
     /// True if the command was not sent, because the store is known to be down.
     never_sent: bool,
-    /// True if the store rejects all writes, but can be read.
-    read_only: bool,
+    /// True if only a part of the store is down, and entries can still be read.
+    is_readable: bool,
     /// True after a timeout or a closed connection.
     no_answer: bool,
 }
@@ -107,8 +107,8 @@ pub enum StoreErrorKind {
     /// `on_store_failure = "open"`, because the store may have the claim of another request with
     /// the same key.
     Full,
-    /// The store works, but is too slow or too busy for this command, or the entry is locked. The
-    /// request is rejected, as with `Full`.
+    /// The store answers, but is too slow or too busy for this command, is read-only, or has locked
+    /// the entry. The request is rejected, as with `Full`.
     Busy,
     /// The store does not implement this optional method.
     Unsupported,
@@ -184,7 +184,8 @@ impl StoreError {
         }
     }
 
-    /// The store works, but is too slow or too busy for this command, or the entry is locked.
+    /// The store answers, but is too slow or too busy for this command, is read-only, or has locked
+    /// the entry.
     pub fn busy(message: impl Into<Cow<'static, str>>) -> Self {
         Self::of(StoreErrorKind::Busy, message)
     }
@@ -215,7 +216,7 @@ impl StoreError {
             message: message.into(),
             source: None,
             never_sent: false,
-            read_only: false,
+            is_readable: false,
             no_answer: false,
         }
     }
@@ -237,9 +238,9 @@ impl StoreError {
         self.never_sent
     }
 
-    /// Notes that the store can be read, but rejects all writes.
-    pub(crate) fn read_only(mut self) -> Self {
-        self.read_only = true;
+    /// Notes whether entries can still be read, as in a cache whose lock is down.
+    pub(crate) fn readable(mut self, is_readable: bool) -> Self {
+        self.is_readable = is_readable;
         self
     }
 
@@ -247,15 +248,15 @@ impl StoreError {
         self.no_answer
     }
 
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.read_only
+    pub(crate) fn is_readable(&self) -> bool {
+        self.is_readable
     }
 
     /// Returns an error of the same kind with another message. The old error becomes the source of
     /// the new error.
     pub(crate) fn with_message(self, message: impl Into<Cow<'static, str>>) -> Self {
         Self {
-            read_only: self.read_only,
+            is_readable: self.is_readable,
             no_answer: self.no_answer,
             ..Self::of(self.kind, message).with_source(self)
         }

@@ -72,6 +72,7 @@ enum Loss {
 
 #[derive(Debug, Clone)]
 struct Rules {
+    server: SocketAddr,
     network: Network,
     /// Connections up to this number carry nothing any more.
     stranded: usize,
@@ -97,6 +98,7 @@ impl Proxy {
         let (changes, received) = tokio_mpsc::unbounded_channel();
         let (ready, address) = mpsc::channel();
         let rules = Rules {
+            server,
             network: Network::Working,
             stranded: 0,
             loss: None,
@@ -104,7 +106,6 @@ impl Proxy {
         };
         let connection = Connection {
             number: 0,
-            server,
             rules: Arc::new(watch::Sender::new(rules)),
             connections: Arc::default(),
             round_trips: Arc::default(),
@@ -147,6 +148,11 @@ impl Proxy {
             rules.network = Network::Working;
             rules.loss = None;
         });
+    }
+
+    /// Leads new connections to another server, like a changed DNS name.
+    pub fn redirect(&self, server: SocketAddr) {
+        self.change(move |rules| rules.server = server);
     }
 
     /// Delays everything that clients send, until [`pass`](Self::pass).
@@ -309,7 +315,6 @@ async fn accept(listener: Option<&TcpListener>) -> TcpStream {
 #[derive(Debug, Clone)]
 struct Connection {
     number: usize,
-    server: SocketAddr,
     rules: Arc<watch::Sender<Rules>>,
     connections: Arc<AtomicUsize>,
     round_trips: Arc<AtomicUsize>,
@@ -325,7 +330,8 @@ struct Dialogue {
 
 impl Connection {
     async fn run(self, client: TcpStream) {
-        let Ok(server) = TcpStream::connect(self.server).await else {
+        let server = self.rules.borrow().server;
+        let Ok(server) = TcpStream::connect(server).await else {
             return;
         };
         for stream in [&client, &server] {

@@ -144,7 +144,9 @@ impl CircuitBreaker {
             }
         }
         match circuit {
-            Circuit::Open { error, .. } => Err(StoreError::of(error, "the store does not answer")),
+            Circuit::Open {
+                error, is_readable, ..
+            } => Err(StoreError::of(error, "the store does not answer").readable(is_readable)),
             _ => Ok(()),
         }
     }
@@ -169,7 +171,7 @@ impl CircuitBreaker {
                 None => Failure::Timeout,
             };
             let error = match answer {
-                Some(Err(error)) if is_outage(&error) => error,
+                Some(Err(error)) if error.kind() == StoreErrorKind::Unavailable => error,
                 Some(answer) => {
                     self.answers.fetch_add(1, Ordering::Relaxed);
                     return answer;
@@ -204,17 +206,8 @@ impl CircuitBreaker {
     }
 
     /// Reads an entry from a store that is down but can still be read, such as a cache without its
-    /// lock. Returns `None` for any other store.
+    /// lock.
     async fn read_while_down(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        if !matches!(
-            *self.circuit.borrow(),
-            Circuit::Open {
-                is_readable: true,
-                ..
-            }
-        ) {
-            return Ok(None);
-        }
         let stored = clock::within(self.timeout, self.store.get(key)).await;
         let stored = stored.unwrap_or_else(|| Err(StoreError::no_answer("the read timed out")));
         stored.map_err(|error| match error.kind() {
@@ -285,12 +278,6 @@ impl CircuitBreaker {
     }
 }
 
-/// True if the store cannot be reached. A store that can be read but not written is not down,
-/// because it still returns records.
-fn is_outage(error: &StoreError) -> bool {
-    error.kind() == StoreErrorKind::Unavailable && !error.is_read_only()
-}
-
 /// Probes the store until it answers, and keeps the circuit open while the store is down. `answers`
 /// is the number of answers before the first probe.
 async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval: Duration) {
@@ -345,7 +332,7 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
             this.circuit.send_replace(Circuit::Open {
                 since,
                 error: StoreErrorKind::Unavailable,
-                is_readable: error.is_read_only(),
+                is_readable: error.is_readable(),
             });
         }
     };
@@ -372,7 +359,7 @@ impl Store for CircuitBreaker {
         let put = put.await;
         tracing::trace!(%key, "{operation}: answered by the store");
         if kind == CommandKind::Claim
-            && put.as_ref().is_err_and(is_outage)
+            && put.as_ref().is_err_and(StoreError::is_readable)
             && let Some(stored) = self.read_while_down(key).await?
             && !entry.may_replace(&stored)
         {

@@ -40,9 +40,9 @@ pub struct Health {
 pub enum StoreHealth {
     /// The store has accepted a claim.
     Up,
-    /// The store has not accepted a claim. If the store cannot be reached or is read-only,
-    /// `on_store_failure` decides whether requests fail open or get a 503. If the store is full or
-    /// busy, requests get a 503.
+    /// The store has not accepted a claim. If the store cannot be reached, `on_store_failure`
+    /// decides whether requests fail open or get a 503. If the store is full, busy or read-only,
+    /// requests get a 503.
     #[non_exhaustive]
     Down {
         /// The time since the store stopped answering. Zero if the store answers, but accepts no

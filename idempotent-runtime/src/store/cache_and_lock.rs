@@ -49,7 +49,7 @@ pub trait Cache: Send + Sync + 'static {
     /// The cache has failed. Never return `None` then, because the request would run again. Choose
     /// the error as in [`Store::probe`]: a cache with too many connections is
     /// [`busy`](StoreError::busy). With [`unavailable`](StoreError::unavailable), handlers may fail
-    /// open.
+    /// open. A replica that may lack the latest writes must not return `None` either.
     fn get(&self, key: &str) -> impl Future<Output = Result<Option<Bytes>, StoreError>> + Send;
 
     /// Writes the value of `key`, and replaces an earlier value. The value expires after `expiry`.
@@ -277,16 +277,7 @@ async fn finish(
         Err(StoreError::unavailable("a write to the cache did not finish").with_source(error))
     };
     let changed = async { change.await.unwrap_or_else(ended) };
-    let changed = counted("write", "the cache could not be written", changed).await;
-    // The cache was read without an error just before, so only writes fail. Retries still get their
-    // records. A write without a reply does not show that the cache is read-only.
-    changed.map_err(|error| {
-        if error.is_no_answer() {
-            error
-        } else {
-            error.read_only()
-        }
-    })
+    counted("write", "the cache could not be written", changed).await
 }
 
 /// Runs a command. If the command fails, counts the failure and returns an error with the message

@@ -194,12 +194,11 @@ pub trait Store: Any + Send + Sync {
     /// The error decides whether handlers may fail open. [`StoreError::from_io`] chooses it for a
     /// network error.
     ///
-    /// * [`unavailable`](StoreError::unavailable): the store cannot be reached, or says that it is
-    ///   starting or stopping. It is down.
+    /// * [`unavailable`](StoreError::unavailable): the store cannot be reached. It is down.
     /// * [`no_answer`](StoreError::no_answer): the store is down if this lasts for the grace
     ///   period.
-    /// * [`busy`](StoreError::busy): any other failure, such as too many connections or a wrong
-    ///   password. The store is not down.
+    /// * [`busy`](StoreError::busy): any other failure, such as too many connections, a wrong
+    ///   password, or a server that is starting or is a replica. A store that answers is not down.
     async fn probe(&self) -> Result<()> {
         Ok(())
     }

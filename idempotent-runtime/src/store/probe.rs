@@ -15,6 +15,7 @@ const MAX_EXECUTOR_DELAY: Duration = Duration::from_millis(250);
 tokio::task_local! {
     /// A task-local value also reaches a store that is wrapped in other stores.
     static PROGRESS: Cell<Progress>;
+    static LIMIT: Duration;
 }
 
 /// What the running probe has found out so far.
@@ -58,14 +59,19 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
             None => Err(too_slow()),
         }
     };
-    let probe = probe.map_err(|error| {
-        if PROGRESS.with(Cell::get).is_readable {
-            error.read_only()
-        } else {
-            error
-        }
-    });
-    PROGRESS.scope(Cell::default(), probe).await
+    let probe = probe.map_err(|error| error.readable(PROGRESS.with(Cell::get).is_readable));
+    LIMIT
+        .scope(limit, PROGRESS.scope(Cell::default(), probe))
+        .await
+}
+
+/// Returns after a quarter of the time that the running probe has. Never returns outside a probe.
+#[cfg(feature = "redis")]
+pub(super) async fn until_slow() {
+    match LIMIT.try_get() {
+        Ok(limit) => tokio::time::sleep(limit / 4).await,
+        Err(_) => std::future::pending().await,
+    }
 }
 
 fn too_slow() -> StoreError {

@@ -10,6 +10,8 @@
 )]
 
 mod startup;
+mod any_server;
+mod settings;
 mod permissions;
 mod tls;
 mod cluster;
@@ -28,7 +30,7 @@ mod busy;
 mod service;
 mod disturbances;
 mod full;
-mod read_only;
+mod rejections;
 mod wrong_answers;
 mod cache;
 mod lock;

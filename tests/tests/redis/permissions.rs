@@ -15,7 +15,7 @@ use super::{
 /// The store needs these permissions.
 const NEEDED: &str = "user app on >secret resetkeys ~tests:* resetchannels -@all +set +get +pttl +pexpire +rename +del +unlink +evalsha +eval +time +zadd +zrem +zrange +zlexcount";
 /// With these permissions, too, the server denies nothing.
-const WANTED: &str = "+info +getrange +client|info +client|kill +client|tracking +client|caching";
+const WANTED: &str = "+info +config|get +exists +getrange +client|info +client|kill +client|tracking +client|caching";
 
 async fn works_with(rules: &str) {
     let server = RedisServer::with(&[rules]);
@@ -63,6 +63,8 @@ async fn with_all_listed_permissions_nothing_is_denied() {
     let rules = format!("{NEEDED} {WANTED}");
     works_with(&rules).await;
     let server = RedisServer::with(&[&rules]);
+    // Redis 7.0 does not know this command, and rejects the rule.
+    server.cli(&["ACL", "SETUSER", "app", "+client|setinfo"]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;
     let client = Client {
         store: &store,

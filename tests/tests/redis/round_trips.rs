@@ -131,3 +131,16 @@ async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
     let _with_worker = Payments::with_worker(store);
     eventually("the worker asks", async || proxy.round_trips() > before + 3).await;
 }
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_idle_worker_needs_one_command_to_look_for_due_journals() {
+    let server = RedisServer::start();
+    let (proxy, url) = proxied(&server);
+    let store = store_at(&url).await;
+    let before = proxy.round_trips();
+    let _worker = Payments::with_worker(store);
+    eventually("the worker asks", async || proxy.round_trips() > before + 3).await;
+    let commands = server.cli(&["INFO", "commandstats"]);
+    assert!(!commands.contains("cmdstat_zrange:"), "{commands}");
+}

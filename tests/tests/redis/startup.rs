@@ -173,7 +173,8 @@ async fn a_server_that_is_too_old_is_logged_once_if_it_was_down_at_the_start() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_replica_cannot_be_used_until_it_is_a_master() {
+async fn a_replica_accepts_no_claim_until_it_is_a_master() {
+    let (log, _guard) = Log::begin();
     let master = RedisServer::start();
     let replica = RedisServer::with(&[&format!("replicaof 127.0.0.1 {}", master.port())]);
     let store = store(&replica).await;
@@ -182,8 +183,9 @@ async fn a_replica_cannot_be_used_until_it_is_a_master() {
         key: key(1),
     };
     let error = client.claim(claim(Token::unique())).await.unwrap_err();
-    assert_eq!(error.kind(), StoreErrorKind::Unavailable);
-    assert!(error.to_string().contains("not a master"), "{error}");
+    assert_eq!(error.kind(), StoreErrorKind::Busy);
+    assert!(error.to_string().contains("is a replica"), "{error}");
+    assert_eq!(log.with("is a replica").len(), 1);
     replica.cli(&["REPLICAOF", "NO", "ONE"]);
     client.claim(claim(Token::unique())).await.unwrap();
 }
@@ -205,18 +207,6 @@ async fn the_application_can_pass_a_connection_of_its_own() {
     let link = client.get_multiplexed_async_connection().await.unwrap();
     let rejected = RedisStore::from_connection(link, "a b").await;
     assert_eq!(rejected.unwrap_err().kind(), ErrorKind::Configuration);
-}
-
-/// A server with much data loads it for minutes after a restart.
-#[tokio::test]
-async fn a_server_that_is_loading_its_data_is_down() {
-    let server = Fake::start(|command| match &*command[0] {
-        "INFO" => Some(bulk("redis_version:7.0.0\r\nrole:master\r\nloading:1\r\n")),
-        "SET" | "EVAL" | "EVALSHA" => Some("-LOADING Redis is loading\r\n".to_owned()),
-        _ => None,
-    });
-    let replica = Service::on([store_at(&server.url()).await]).replica();
-    replica.send("/", "x").await.assert_fresh(201);
 }
 
 #[tokio::test]

@@ -60,7 +60,7 @@ fn is_command_of_the_store(command: &[String]) -> bool {
     )
 }
 
-/// Requests run without the store or are rejected, and use the store again when the server works.
+/// Requests are rejected, and use the store again when the server works.
 #[tokio::test]
 async fn a_service_survives_every_answer_of_its_server() {
     join_all(ANSWERS.map(check_service)).await;
@@ -107,8 +107,7 @@ async fn check_service(wrong: &str) {
     assert!(!runtime.health().await.is_guarded(), "{wrong}");
     for n in 0..12 {
         let reply = send(&app, keyed("/open", &format!("k{n}"), "x")).await;
-        assert!(matches!(reply.status.as_u16(), 200 | 503), "{wrong}");
-        assert!(!reply.is_replay(), "{wrong}");
+        assert_eq!(reply.status, 503, "{wrong}");
     }
     is_wrong.store(false, Ordering::SeqCst);
     eventually("the store is used again", async || {

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use idempotent_runtime::{
     Settings, SqliteStore,
     messages::{Failure, Inbox, Message},
-    store::{Store as _, StoreErrorKind, Token},
+    store::{Store, StoreErrorKind, Token},
 };
 use idempotent_tests::{
     http::until,
@@ -149,8 +149,7 @@ async fn a_response_does_not_wait_for_a_busy_file() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_read_only_server_still_replays() {
     let database = PostgresDatabase::new().await;
-    let service = Service::on([stores::postgres(database.pool(5)).await]);
-    service.replica().send("/", "x").await.assert_fresh(201);
+    finish_a_request(stores::postgres(database.pool(5)).await).await;
     let read_only = "DO $$ BEGIN EXECUTE format(
         'ALTER DATABASE %I SET default_transaction_read_only = on', current_database());
         END $$";
@@ -162,11 +161,63 @@ async fn a_read_only_server_still_replays() {
     let store = idempotent_runtime::PostgresStore::new(database.pool(5), "tests")
         .await
         .unwrap();
+    replays_and_rejects_new_keys(store).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_hot_standby_still_replays() {
+    let mut server = PostgresServer::start();
+    let store = stores::postgres(server.pool(5)).await;
+    finish_a_request(store.clone()).await;
+    let demote = sqlx::raw_sql("COPY (SELECT) TO PROGRAM 'cat > standby.signal'");
+    demote.execute(&server.pool(1)).await.unwrap();
+    server.restart();
+    replays_and_rejects_new_keys(store).await;
+}
+
+#[tokio::test]
+async fn a_read_only_file_still_replays() {
+    let file = SqliteFile::new();
+    finish_a_request(stores::sqlite(&file).await).await;
+    let options = file.options().create_if_missing(false).read_only(true);
+    let pool = SqlitePoolOptions::new().connect_lazy_with(options);
+    replays_and_rejects_new_keys(SqliteStore::new(pool, "tests").await.unwrap()).await;
+}
+
+/// A server that starts, recovers or is a standby without `hot_standby` gives the same answer.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_server_that_shuts_down_is_not_down_while_it_answers() {
+    let server = PostgresServer::start();
+    let store = stores::postgres(server.pool(5)).await;
+    finish_a_request(store.clone()).await;
+    // The server waits for the end of this session.
+    let mut session = server.pool(1).acquire().await.unwrap().detach();
+    let shut_down = "COPY (SELECT WHERE false) TO PROGRAM 'kill -TERM $(head -1 postmaster.pid)';
+        SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    sqlx::raw_sql(shut_down)
+        .execute(&mut session)
+        .await
+        .unwrap();
+    eventually("logins fail", async || store.probe().await.is_err()).await;
+    let retry = Service::on([store]).replica().send("/", "x").await;
+    assert!(retry.status == 503 || retry.is_replay(), "{}", retry.status);
+}
+
+async fn finish_a_request(store: impl Store) {
     let replica = Service::on([store]).replica();
-    for n in 0..10 {
-        // Requests with new keys run without the store, as in every outage.
+    replica.send("/", "x").await.assert_fresh(201);
+    replica.runtime.drain(SECOND * 60).await.unwrap();
+}
+
+/// The primary may have the claim or the record of a key that is new to this store.
+async fn replays_and_rejects_new_keys(store: impl Store) {
+    let replica = Service::on([store]).replica();
+    for n in 0..5 {
         let new = replica.spawn_with("/", &n.to_string(), "x").await.unwrap();
-        new.assert_fresh(201);
+        assert_eq!(new.status, 503);
         replica.send("/", "x").await.assert_replayed(201);
     }
     assert_eq!(

@@ -158,6 +158,11 @@ struct Expected {
     runs: usize,
 }
 
+const REJECTED: Expected = Expected {
+    status: 503,
+    runs: 0,
+};
+
 /// Counts the failures by operation while one kind of call fails.
 fn degraded(
     on_store_failure: OnStoreFailure,
@@ -209,15 +214,15 @@ fn failures_of_the_cache_and_of_the_lock_are_counted_separately() {
                 runs: 1,
             },
         ),
-        (
-            OnStoreFailure::Closed,
-            Expected {
-                status: 503,
-                runs: 0,
-            },
-        ),
+        (OnStoreFailure::Closed, REJECTED),
     ] {
         for (operation, fail) in failures {
+            // A cache that can be read is not down.
+            let outcome = if operation == "write" {
+                REJECTED
+            } else {
+                outcome
+            };
             let counted = degraded(policy, fail, outcome);
             assert!(counted.contains_key("claim"), "{operation}: {counted:?}");
             for other in ["read", "lock", "write"] {

@@ -5,9 +5,9 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use redis::{Cmd, FromRedisValue};
+use redis::Cmd;
 
-use super::{RedisLock, RedisStore, errors::explain, milliseconds};
+use super::{GET, RedisLock, RedisStore, Stored, errors::explain, milliseconds};
 use crate::{
     error::{Error, StoreError},
     lock::DistributedLock,
@@ -21,7 +21,8 @@ use crate::{
 /// a first request. If its lock expires too early, a request can run twice. A `RedisStore` needs
 /// two round trips and no lock. Both need one round trip for a replay.
 ///
-/// The keys in Redis are `<namespace>:cache:<key>`.
+/// The keys in Redis are `<namespace>:cache:<key>`. While the server rejects writes, for example
+/// as a replica, reading a missing key is an error: the master may have this key.
 ///
 /// ```no_run
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, store::{LockedStore, RedisCache}};
@@ -54,14 +55,13 @@ impl RedisCache {
         RedisStore::connect(url, namespace).await.map(Self)
     }
 
-    /// Adds the namespace to `key`. Then sends the command that `command` returns for this full
-    /// key.
-    async fn send<T: FromRedisValue>(
-        &self,
-        key: &str,
-        command: impl FnOnce(&str) -> Cmd,
-    ) -> Result<T, StoreError> {
-        let key = format!("{}:cache:{key}", self.0.namespace.as_str());
+    fn key(&self, key: &str) -> String {
+        format!("{}:cache:{key}", self.0.namespace.as_str())
+    }
+
+    /// Sends the command that `command` returns for the full key.
+    async fn send(&self, key: &str, command: impl FnOnce(&str) -> Cmd) -> Result<(), StoreError> {
+        let key = self.key(key);
         let reply = self.0.connection.send(&command(&key)).await;
         reply.map_err(|error| explain(&key, error))
     }
@@ -69,7 +69,9 @@ impl RedisCache {
 
 impl Cache for RedisCache {
     async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
-        let value: Option<Vec<u8>> = self.send(key, |key| Cmd::get(key)).await?;
+        let key = self.key(key);
+        let stored = self.0.connection.run(&GET, &[&key], &[], None).await;
+        let (value, _): Stored = stored.map_err(|error| explain(&key, error))?;
         Ok(value.map(Bytes::from))
     }
 

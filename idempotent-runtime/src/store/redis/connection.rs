@@ -9,6 +9,7 @@
 //!   loads a script on all nodes.
 
 use std::{
+    collections::HashMap,
     io,
     sync::{
         Arc,
@@ -17,19 +18,29 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::try_join;
 use parking_lot::Mutex;
-use redis::{Cmd, ErrorKind, FromRedisValue, RedisResult, ServerErrorKind, cmd, from_redis_value};
-use tokio::time::timeout;
+use redis::{
+    Cmd, ErrorKind, FromRedisValue, RedisError, RedisResult, ServerErrorKind, cmd, from_redis_value,
+};
+use tokio::{select, time::timeout};
 
 use super::{
-    errors::{is_connection_lost, is_rejection, unusable},
+    errors::{is_connection_lost, is_rejection, may_be_demoted, unusable},
     server::{Link, Server},
+    startup_check::WRITABLE_REPLICA,
     wake_waiters::Waiters,
+};
+use crate::{
+    clock::{self, Instant},
+    store::probe,
 };
 
 /// The time for opening a connection and checking its server, except in a probe.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// If the permission check takes longer, it is skipped. The server may have paused its writes.
+/// While the address does not lead to a master, commands open a new connection at this interval.
+const FIND_MASTER_INTERVAL: Duration = Duration::from_millis(250);
+/// If a check of the server takes longer, it is skipped. The server may have paused its writes.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Connection {
@@ -43,6 +54,8 @@ pub(super) struct Connection {
     reconnecting: tokio::sync::Mutex<()>,
     /// The same for probes. A probe must not spend the grace period waiting behind requests.
     probing: tokio::sync::Mutex<()>,
+    /// When a new connection has last led to a server that rejects writes.
+    missed_master_at: Mutex<Option<Instant>>,
     /// True if the server rejected the last attempt to connect. Of several rejections in a row,
     /// only the first is logged.
     is_rejection_logged: AtomicBool,
@@ -57,25 +70,39 @@ impl Connection {
             link: Mutex::default(),
             reconnecting: tokio::sync::Mutex::default(),
             probing: tokio::sync::Mutex::default(),
+            missed_master_at: Mutex::default(),
             // If the server rejects the first connection, `RedisStore::connect` returns an error,
             // so this need not be logged.
             is_rejection_logged: AtomicBool::new(true),
         }
     }
 
-    /// Sends a command. If the connection is lost, sends the command once more on a new connection.
+    /// Sends a command. If the connection is lost, or may lead to a former master, sends the
+    /// command once more on a new connection.
     pub(super) async fn send<T: FromRedisValue>(&self, command: &Cmd) -> RedisResult<T> {
         let link = self.link.lock().clone();
         if let Some(link) = &link {
             let reply = link.send(command).await;
-            if !reply.as_ref().is_err_and(is_connection_lost) {
+            if !reply
+                .as_ref()
+                .is_err_and(|error| self.needs_new_connection(error))
+            {
                 return Ok(from_redis_value(reply?)?);
             }
         }
         // This future is large and rarely needed. On the heap, it does not enlarge the future of
         // every `send`.
-        let reply = Box::pin(async { self.replace(link).await?.send(command).await });
-        Ok(from_redis_value(reply.await?)?)
+        let reply = Box::pin(async { self.replace(link).await?.send(command).await }).await;
+        if reply.as_ref().is_err_and(may_be_demoted) {
+            *self.missed_master_at.lock() = Some(clock::now());
+        }
+        Ok(from_redis_value(reply?)?)
+    }
+
+    fn needs_new_connection(&self, error: &RedisError) -> bool {
+        let is_due = |missed: Instant| missed.elapsed() >= FIND_MASTER_INTERVAL;
+        is_connection_lost(error)
+            || (may_be_demoted(error) && self.missed_master_at.lock().is_none_or(is_due))
     }
 
     pub(super) async fn run<T: FromRedisValue>(
@@ -138,7 +165,12 @@ impl Connection {
     /// Like [`reconnect`](Self::reconnect), but the caller sets the timeout.
     pub(super) async fn probe(&self) -> RedisResult<()> {
         let link = self.link.lock().clone();
-        let _probing = self.probing.lock().await;
+        // If the probe of another runtime is slow, this one must find out by itself whether the
+        // server is reachable.
+        let _probing = select! {
+            probing = self.probing.lock() => Some(probing),
+            () = probe::until_slow() => None,
+        };
         self.open(link).await.map(drop)
     }
 
@@ -157,7 +189,8 @@ impl Connection {
         }
         let mut opened = Box::pin(self.server.open(old.as_deref())).await;
         if let (None, Ok(first)) = (&old, &opened) {
-            opened = self.check_permissions(first).await.and(opened);
+            let checks = try_join(check_replica_setting(first), self.check_permissions(first));
+            opened = Box::pin(checks).await.and(opened);
         }
         let is_rejected = opened.as_ref().is_err_and(is_rejection);
         let is_logged = self
@@ -192,7 +225,7 @@ impl Connection {
         let advice = match (error.code(), &self.server) {
             (Some("MOVED"), Server::Single(_)) => "use `connect_cluster`",
             _ if is_rejection(&error) => {
-                "allow `EVAL` and `EVALSHA`, and grant the user the permissions in the documentation of `RedisStore`"
+                "grant the user the commands that the documentation of `RedisStore` lists, under their usual names"
             }
             _ => return Ok(()),
         };
@@ -200,6 +233,24 @@ impl Connection {
             "the server cannot keep records ({error}): {advice}"
         )))
     }
+}
+
+/// Fails if the server would still accept writes after a failover. An open connection would never
+/// notice that failover.
+async fn check_replica_setting(link: &Link) -> RedisResult<()> {
+    // A cluster redirects writes to the master, and a proxy may not know `CONFIG`.
+    if !matches!(link, Link::Single { .. }) {
+        return Ok(());
+    }
+    let mut get = cmd("CONFIG");
+    get.arg("GET").arg("replica-read-only");
+    if let Ok(Ok(reply)) = timeout(CHECK_TIMEOUT, link.send(&get)).await
+        && let Ok(settings) = from_redis_value::<HashMap<String, String>>(reply)
+        && settings.values().any(|value| value == "no")
+    {
+        return Err(unusable(WRITABLE_REPLICA));
+    }
+    Ok(())
 }
 
 /// A Lua script. Usually only its digest is sent. A server that does not know the digest gets the

@@ -2,18 +2,20 @@
 
 use std::{error::Error, io, sync::Arc};
 
-use redis::{ErrorKind, RedisError, RetryMethod, ServerErrorKind};
+use redis::{ErrorKind, RedisError, RetryMethod};
 
 use crate::error::{StoreError, StoreErrorKind};
 
-/// True if the connection is lost, or if it leads to a server that is not the master any more.
 pub(super) fn is_connection_lost(error: &RedisError) -> bool {
-    error.is_connection_dropped()
-        || error.is_unrecoverable_error()
-        || matches!(
-            error.kind(),
-            ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown)
-        )
+    error.is_connection_dropped() || error.is_unrecoverable_error()
+}
+
+/// True if another server may be the master now, so that the address may lead somewhere else.
+pub(super) fn may_be_demoted(error: &RedisError) -> bool {
+    matches!(
+        error.code(),
+        Some("READONLY" | "MASTERDOWN" | "NOREPLICAS" | "MISCONF" | "LOADING")
+    )
 }
 
 /// True if the server can be reached but rejects this client, and a later attempt would fail too.
@@ -32,18 +34,16 @@ pub(super) fn is_rejection(error: &RedisError) -> bool {
         ),
     };
     let message = error.to_string().to_lowercase();
-    let reasons = [
-        "certificate",
-        "db index",
-        "unknown command",
-        "unsupported command",
-    ];
+    let reasons = ["certificate", "unknown command", "unsupported command"];
     is_permanent || reasons.iter().any(|reason| message.contains(reason))
 }
 
 /// True if the server currently rejects writes, but serves reads.
 pub(super) fn is_read_only(error: &RedisError) -> bool {
-    matches!(error.code(), Some("OOM" | "NOREPLICAS" | "MISCONF"))
+    matches!(
+        error.code(),
+        Some("READONLY" | "OOM" | "NOREPLICAS" | "MISCONF")
+    )
 }
 
 /// Adds advice for the operator to the error of a command. `location` is the key or the server of
@@ -56,7 +56,9 @@ pub(super) fn explain(location: &str, error: RedisError) -> StoreError {
         Some("OOM") => " (raise `maxmemory`, or shorten the retention)",
         Some("NOREPLICAS") => " (the server has fewer replicas than `min-replicas-to-write`)",
         Some("MISCONF") => " (the server cannot save its data to disk)",
-        Some("READONLY") => " (this server is a replica: connect to the master, or use Sentinel)",
+        Some("READONLY" | "MASTERDOWN") => {
+            " (this server is a replica: connect to the master, or use Sentinel)"
+        }
         Some("MOVED" | "ASK") => " (this server belongs to a cluster: use `connect_cluster`)",
         Some("NOPERM") => " (grant the user the permissions in the documentation of `RedisStore`)",
         _ => "",
@@ -65,11 +67,28 @@ pub(super) fn explain(location: &str, error: RedisError) -> StoreError {
     let explained = match error.code() {
         Some("WRONGTYPE") => StoreError::unreadable(message),
         Some("OOM") => StoreError::full(message),
-        _ if is_read_only(&error) => StoreError::unavailable(message).read_only(),
+        _ if may_be_demoted(&error) => StoreError::busy(message),
         _ if error.is_timeout() || is_closed(&error) => StoreError::no_answer(message),
         _ => StoreError::unavailable(message),
     };
     explained.with_source(error)
+}
+
+/// Adds the cure to an error of a handshake, if the URL or the function does not fit the server.
+pub(super) fn explain_handshake(error: RedisError) -> RedisError {
+    let message = error.to_string().to_lowercase();
+    let has = |words: &[&str]| words.iter().any(|words| message.contains(words));
+    let is_unknown = has(&["unknown command"]) || error.kind() == ErrorKind::RESP3NotSupported;
+    let cure = if has(&["db index", "'select'", "select is not allowed"]) {
+        "remove the database from the URL, because the namespace already separates the keys"
+    } else if is_unknown && has(&["hello"]) {
+        "enable `HELLO`, or use `RedisStore::from_connection`, which needs no RESP3"
+    } else if has(&["cluster support disabled"]) || (is_unknown && has(&["'sentinel'"])) {
+        "use `connect` for a single server"
+    } else {
+        return error;
+    };
+    unusable(&format!("{error}: {cure}"))
 }
 
 /// True if an established connection was closed.
@@ -77,8 +96,7 @@ pub(super) fn is_closed(error: &RedisError) -> bool {
     error.is_connection_dropped() && !error.is_connection_refusal()
 }
 
-/// The error of a probe. A server that answers is only down if it is loading its data, or is not a
-/// master.
+/// The error of a probe. A server that answers is not down, because it may have the record.
 pub(super) fn connect_failed(error: &RedisError) -> StoreError {
     let message = error.to_string();
     // redis-rs wraps the source of its error in an `Arc`.
@@ -88,10 +106,10 @@ pub(super) fn connect_failed(error: &RedisError) -> StoreError {
     if let Some(source) = source.and_then(|source| source.downcast_ref::<io::Error>()) {
         return StoreError::from_io(source, message);
     }
-    match error.code() {
-        Some("LOADING" | "READONLY" | "MASTERDOWN") => StoreError::unavailable(message),
-        _ if is_closed(error) => StoreError::no_answer(message),
-        _ => StoreError::busy(message),
+    if is_closed(error) {
+        StoreError::no_answer(message)
+    } else {
+        StoreError::busy(message)
     }
 }
 

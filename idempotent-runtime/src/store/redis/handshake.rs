@@ -1,15 +1,15 @@
 //! Logs in to a server. After a failure, the error shows whether the server is reachable.
 
-use std::{io, time::Duration};
+use std::{future::pending, io, pin::pin, time::Duration};
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::select, stream::FuturesUnordered};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError,
     RedisResult, aio::MultiplexedConnection, cmd,
 };
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::errors::{busy, connect_failed, is_closed, is_rejection, unusable};
+use super::errors::{busy, connect_failed, explain_handshake, is_closed, is_rejection, unusable};
 use crate::{error::StoreErrorKind, store::probe};
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -17,6 +17,48 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const NEXT_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn handshake(
+    server: ConnectionInfo,
+    config: &AsyncConnectionConfig,
+) -> RedisResult<MultiplexedConnection> {
+    let login = pin!(log_in(server.clone(), config));
+    let look_for_pause = pin!(async {
+        probe::until_slow().await;
+        if answers_invalid_command(server).await {
+            probe::mark_reachable();
+        }
+        pending().await
+    });
+    let (connection, _) = select(login, look_for_pause).await.factor_first();
+    connection.map_err(explain_handshake)
+}
+
+/// After `CLIENT PAUSE`, a server delays even `HELLO` and `PING`, like a server that hangs. But it
+/// rejects an invalid command at once.
+async fn answers_invalid_command(server: ConnectionInfo) -> bool {
+    let reply = async {
+        let client = client_without_handshake(server)?;
+        let config = without_timeouts();
+        let mut connection = client
+            .get_multiplexed_async_connection_with_config(&config)
+            .await?;
+        cmd("ECHO").exec_async(&mut connection).await
+    };
+    reply.await.is_err_and(|error| error.code().is_some())
+}
+
+fn client_without_handshake(server: ConnectionInfo) -> RedisResult<Client> {
+    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
+    Client::open(server.set_redis_settings(settings))
+}
+
+/// The callers set the timeouts. With those of redis-rs, a slow server would count as silent.
+pub(super) fn without_timeouts() -> AsyncConnectionConfig {
+    AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+}
+
+async fn log_in(
     server: ConnectionInfo,
     config: &AsyncConnectionConfig,
 ) -> RedisResult<MultiplexedConnection> {
@@ -52,8 +94,7 @@ pub(super) async fn handshake(
 /// Sends `PING` without a handshake. This uses the blocking client, because the asynchronous client
 /// drops the error that a full server sends before the first command.
 async fn ping(server: ConnectionInfo) -> RedisResult<()> {
-    let settings = RedisConnectionInfo::default().set_skip_set_lib_name();
-    let client = Client::open(server.set_redis_settings(settings))?;
+    let client = client_without_handshake(server)?;
     let reply = spawn_blocking(move || {
         let mut connection = client.get_connection_with_timeout(PING_TIMEOUT)?;
         connection.set_read_timeout(Some(PING_TIMEOUT))?;

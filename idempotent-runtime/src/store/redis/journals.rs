@@ -26,9 +26,12 @@ use bytes::Bytes;
 use const_hex::{decode_to_array, encode};
 use futures_util::future::try_join_all;
 use once_cell::sync::Lazy;
-use redis::{RedisResult, cmd};
+use redis::{Cmd, RedisResult, cmd};
 
-use super::{RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, write};
+use super::{
+    RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, server::Server,
+    write,
+};
 use crate::store::{
     self, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, JournalState, Journals,
     ListPosition, Schedule, StorageKey, Store, StoreError, StoreErrorKind, Swap, Token, UnixMillis,
@@ -69,6 +72,17 @@ enum List<'a> {
 impl RedisStore {
     fn index(&self, tag: u8) -> String {
         format!("{}:{{{tag}}}:journals", self.namespace.as_str())
+    }
+
+    /// False if no journal is open. Redis removes an empty index, so one command shows this.
+    async fn may_have_journals(&self) -> bool {
+        // A proxy may close the connection after a command with several keys.
+        if let Server::Given(_) = self.connection.server {
+            return true;
+        }
+        let indexes: Vec<_> = (0..HASH_TAGS).map(|tag| self.index(tag)).collect();
+        let found = self.connection.send::<usize>(&Cmd::exists(indexes)).await;
+        !matches!(found, Ok(0))
     }
 
     /// Like [`Journals::swap`]. If `expected` is `None`, the key must be free.
@@ -278,6 +292,9 @@ impl Journals for RedisStore {
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
+        if !self.may_have_journals().await {
+            return Ok(Vec::new());
+        }
         let check = |position, member| self.check_member(position, member);
         self.page(List::Due { workflow }, after, limit, check).await
     }

@@ -36,7 +36,7 @@ use crate::{
 };
 
 static GET: Lazy<Script> =
-    Lazy::new(|| Script::new(concat!(include_str!("find.lua"), "return found")));
+    Lazy::new(|| Script::new(concat!(include_str!("find.lua"), include_str!("get.lua"))));
 static PUT: Lazy<Script> =
     Lazy::new(|| Script::new(concat!(include_str!("find.lua"), include_str!("put.lua"))));
 static REMOVE: Lazy<Script> = Lazy::new(|| {
@@ -92,6 +92,7 @@ type Stored = (Option<Vec<u8>>, i64);
 ///   `appendonly yes` with `appendfsync always`, and `min-replicas-to-write`, make this less
 ///   likely, but not impossible. If it must not happen, keep the record in the database that the
 ///   handler writes to.
+/// * **Other settings.** See [Server settings](crate::guide::servers#redis).
 /// * **Leases.** The clock of the Redis server measures leases. Leases also expire while this
 ///   server hangs. If its clock is set back, claims and locks last longer by the same time.
 ///
@@ -103,6 +104,9 @@ type Stored = (Option<Vec<u8>>, i64);
 /// The store replaces a connection that is lost or unresponsive. The server
 /// closes the old connection first. Otherwise it could execute an old command after a newer one.
 ///
+/// * **Replicas.** After a failover, the address may still lead to the old master. The store then
+///   replays the records of this server, and requests with new keys get a 503. Up to four times a
+///   second, a rejected write opens a new connection, until the address leads to a master.
 /// * **Sentinel.** The store asks all sentinels at once. It uses a server only if this server says
 ///   that it is the master.
 /// * **Cluster.** All keys of a request are on one node. A cluster does not wake waiting requests,
@@ -136,9 +140,10 @@ type Stored = (Option<Vec<u8>>, i64);
 ///
 /// A database in the URL also needs `+select`, and a cluster needs `+cluster|slots +ping`.
 ///
-/// Also grant `+info +getrange +client|info +client|kill +client|tracking
+/// Also grant `+info +config|get +exists +getrange +client|info +client|kill +client|tracking
 /// +client|caching`, and `+client|setinfo` from version 7.2. Without these permissions, the store
-/// cannot check the version and the memory policy, close old connections, or wake waiting requests.
+/// cannot check the version and the settings, close old connections, or wake waiting requests, and
+/// an idle worker sends more commands.
 #[derive(Clone)]
 pub struct RedisStore {
     connection: Arc<Connection>,
@@ -159,7 +164,8 @@ impl RedisStore {
     ///
     /// [`Configuration`](ErrorKind::Configuration): the URL or the namespace is malformed.
     /// [`Store`](ErrorKind::Store): the server is older than version 7.0, does not speak RESP3,
-    /// rejects the password, or does not allow the scripts and commands that records need.
+    /// rejects the password, does not allow the scripts and commands of the store, is a sentinel or
+    /// a node of a cluster, or has the setting `replica-read-only no`.
     pub async fn connect(url: &str, namespace: &str) -> Result<Self, Error> {
         let server = Server::Single(Box::new(parse(url)?));
         Self::open(server, namespace).await

@@ -4,8 +4,8 @@ use std::{fmt, future::pending, io, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::select;
 use redis::{
-    AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo,
-    ProtocolVersion, PushInfo, RedisConnectionInfo, RedisResult, Value,
+    Cmd, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion, PushInfo,
+    RedisConnectionInfo, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection, SendError},
     cluster::ClusterClient,
     cluster_async::ClusterConnection,
@@ -17,9 +17,9 @@ use redis::{
 use tokio::time::{sleep, timeout};
 
 use super::{
-    errors::{busy, is_rejection},
+    errors::{busy, explain_handshake, is_rejection, unusable},
     given_connection::GivenConnection,
-    handshake::{first_success, handshake},
+    handshake::{first_success, handshake, without_timeouts},
     startup_check::{CheckReason, check},
     wake_waiters::Waiters,
 };
@@ -102,14 +102,18 @@ async fn ask_masters(
 
 impl Server {
     /// Opens a connection that replaces `old`, and tells the server to close `old`. If this fails
-    /// or hangs, keeps `old` if it still works: for example, only DNS or the sentinels may be down.
+    /// or hangs, keeps `old` if its server still answers: for example, only DNS may be down.
     pub(super) async fn open(&self, old: Option<&Link>) -> RedisResult<Link> {
         let new = pin!(self.open_new(old));
         let Some(old) = old else {
             return new.await;
         };
-        let old_works =
-            || async { check(self, old.info().await, CheckReason::Reconnection).is_ok() };
+        let old_works = || async {
+            old.info()
+                .await
+                .err()
+                .is_none_or(|error| error.code().is_some())
+        };
         let keep_old = pin!(async {
             let deadline = sleep(REPLACE_TIMEOUT);
             if !old_works().await {
@@ -189,7 +193,19 @@ impl Server {
             ))
         })?;
         let (server_info, info): (RedisResult<Value>, RedisResult<String>) = replies;
-        check(self, server_info, check_reason(old))?;
+        let role = check(self, server_info, check_reason(old))?;
+        if role.is_cluster_node {
+            return Err(unusable(
+                "this server belongs to a cluster: use `connect_cluster`",
+            ));
+        }
+        // A single address may lead to a replica, which still replays its records. But another
+        // sentinel may know the new master.
+        if role.is_replica && matches!(self, Self::Sentinel { .. }) {
+            return Err(busy(
+                "the server that a sentinel names is a replica".to_owned(),
+            ));
+        }
         Ok(Link::Single {
             connection,
             info: info.unwrap_or_default().into(),
@@ -231,9 +247,9 @@ impl Server {
                 // single node does, so connect to each node.
                 let nodes = nodes.iter().map(|node| Box::pin(connect(node.clone())));
                 first_success(nodes.collect()).await?;
-                return Err(busy(format!(
+                return Err(explain_handshake(busy(format!(
                     "a node answers, but the cluster cannot be used: {error}"
-                )));
+                ))));
             }
         };
         probe::mark_reachable();
@@ -258,7 +274,8 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
     };
     let mut ask = cmd("SENTINEL");
     ask.arg("GET-MASTER-ADDR-BY-NAME").arg(master);
-    let Some((host, port)) = ask.query_async(&mut connection).await? else {
+    let address = ask.query_async(&mut connection).await;
+    let Some((host, port)) = address.map_err(explain_handshake)? else {
         let reason = format!(
             "the sentinel at {} knows no master `{master}`",
             sentinel.addr()
@@ -283,13 +300,6 @@ async fn find_master(sentinel: &ConnectionInfo, master: &str) -> RedisResult<Con
 
 async fn connect(server: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
     Box::pin(handshake(server, &without_timeouts())).await
-}
-
-/// The callers set the timeouts. With those of redis-rs, a slow server would count as silent.
-fn without_timeouts() -> AsyncConnectionConfig {
-    AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None)
 }
 
 pub(super) fn parse_all<U: AsRef<str>>(

@@ -2,12 +2,14 @@
 
 use std::fmt::Display;
 
-use redis::{ErrorKind, InfoDict, RedisResult, ServerErrorKind, Value, from_redis_value};
+use redis::{InfoDict, RedisResult, Value, from_redis_value};
 
 use super::errors::unusable;
 
 /// The first version whose command `SET` can have the options `NX` and `GET` together.
 const MIN_MAJOR_VERSION: u32 = 7;
+
+pub(super) const WRITABLE_REPLICA: &str = "as a replica, this server accepts claims that the master never gets: set `replica-read-only yes`";
 
 /// When a server is checked. Only the first connection logs warnings.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -16,23 +18,32 @@ pub(super) enum CheckReason {
     Reconnection,
 }
 
+/// What a server says about itself. A field is false if the server does not tell.
+#[derive(Default)]
+pub(super) struct Role {
+    pub(super) is_replica: bool,
+    pub(super) is_cluster_node: bool,
+}
+
 /// Checks the reply to `INFO`. Skips each check whose value is missing in the reply.
 pub(super) fn check(
     server: &impl Display,
     info: RedisResult<Value>,
     reason: CheckReason,
-) -> RedisResult<()> {
+) -> RedisResult<Role> {
     let info = match info {
         // The Redis user may not run `INFO`, or the server does not know this command. So nothing
         // can be checked.
-        Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => return Ok(()),
+        Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => return Ok(Role::default()),
         info => info?,
     };
     let Ok(info) = from_redis_value::<InfoDict>(info) else {
-        return Ok(());
+        return Ok(Role::default());
     };
     let field = |name: &str| info.get::<String>(name);
-    if field("redis_mode").as_deref() == Some("sentinel") {
+    // Valkey has renamed this field.
+    let mode = field("redis_mode").or_else(|| field("server_mode"));
+    if mode.as_deref() == Some("sentinel") {
         return Err(unusable(
             "this server is a sentinel: use `connect_sentinel`",
         ));
@@ -46,18 +57,17 @@ pub(super) fn check(
             "this server runs Redis {version}: {needed}"
         )));
     }
-    if let Some(role) = field("role")
-        && role != "master"
-    {
-        let message = format!("{server} is a {role}, not a master");
-        let kind = ErrorKind::Server(ServerErrorKind::ReadOnly);
-        return Err((kind, "only a master accepts writes", message).into());
+    let role = Role {
+        is_replica: field("role").is_some_and(|role| role != "master"),
+        is_cluster_node: mode.as_deref() == Some("cluster"),
+    };
+    if field("slave_read_only").as_deref() == Some("0") && !role.is_cluster_node {
+        return Err(unusable(WRITABLE_REPLICA));
     }
-    let is_cluster = field("redis_mode").as_deref() == Some("cluster");
-    if !is_cluster && field("loading").as_deref() == Some("1") {
-        // A server answers `INFO` while it loads its data, but rejects the other commands.
-        let kind = ErrorKind::Server(ServerErrorKind::BusyLoading);
-        return Err((kind, "the server is still loading its data").into());
+    if role.is_replica && reason == CheckReason::FirstConnection {
+        tracing::warn!(
+            "{server} is a replica, so requests with new keys get a 503 until its address leads to a master"
+        );
     }
     if let Some(policy) = field("maxmemory_policy")
         && policy != "noeviction"
@@ -67,5 +77,5 @@ pub(super) fn check(
             "{server} deletes claims and records when its memory is full, so requests can run a second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"
         );
     }
-    Ok(())
+    Ok(role)
 }

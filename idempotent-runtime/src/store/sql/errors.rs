@@ -177,8 +177,9 @@ impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
         let message = explain(&error);
         let store_error = match SqlErrorKind::of(&error) {
-            SqlErrorKind::Busy | SqlErrorKind::Conflict => Self::busy(message),
-            SqlErrorKind::ReadOnly => Self::unavailable(message).read_only(),
+            SqlErrorKind::Busy | SqlErrorKind::Conflict | SqlErrorKind::ReadOnly => {
+                Self::busy(message)
+            }
             // The table has failed its inspection, so the server has answered.
             _ if matches!(error, sqlx::Error::Configuration(_)) => Self::busy(message),
             _ => Self::unavailable(message),
@@ -187,16 +188,11 @@ impl From<sqlx::Error> for StoreError {
     }
 }
 
-/// The error of a probe. A server that rejects the login is only down if it says that it is
-/// starting or stopping.
+/// The error of a probe. A server that rejects the login is not down.
 pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
-    let code = error.as_database_error().and_then(DatabaseError::code);
-    let failure = match (&error, code.as_deref()) {
-        (sqlx::Error::Io(error), _) => {
+    let failure = match &error {
+        sqlx::Error::Io(error) => {
             StoreError::from_io(error, "no connection to the database can be opened")
-        }
-        (_, Some("57P02" | "57P03")) => {
-            StoreError::unavailable("the database is starting or stopping")
         }
         _ => StoreError::busy(format!(
             "the database rejects new connections: {}",
