@@ -5,6 +5,7 @@
 mod startup;
 mod privileges;
 mod postgres_settings;
+mod pragmas;
 mod stored;
 mod journals;
 mod round_trips;

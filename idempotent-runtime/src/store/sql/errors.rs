@@ -139,7 +139,7 @@ fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
             "Check that the server is not a replica, and that `default_transaction_read_only` is off"
         }
         (SqlErrorKind::ReadOnly, _) => {
-            "Check the `mode` in the URL, and the permissions of the file"
+            "Check `mode`, `immutable` and `query_only`, and the permissions of the file"
         }
         _ => return None,
     })

@@ -7,6 +7,8 @@ mod connect;
 mod entries;
 mod startup;
 mod table;
+#[cfg(feature = "sqlite")]
+mod pragmas;
 mod pool;
 mod inspection;
 mod errors;
@@ -15,7 +17,7 @@ mod dialect;
 use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use sqlx::Pool;
+use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 use tokio::time::sleep;
 
 pub use self::{dialect::SqlDatabase, table::Table};
@@ -130,7 +132,7 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 /// SQLite 3.42 or later, which `sqlx` includes. Only one transaction at a time can write to a file.
 /// In one process, the transactions that this library begins wait for each other. They wait for
 /// other processes for up to `busy_timeout`. Set `journal_mode` to WAL, so that replays do
-/// not wait for writers.
+/// not wait for writers. `migrate` and `new` reject [some settings](crate::guide::servers#sqlite).
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<SqlPool<DB>>,
@@ -249,7 +251,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         let check = async {
             store.table.locate(&store.pool).await?;
-            let mut connection = store.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+            let (mut connection, _permit) = store.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
             store.check(&mut connection.0).await
         };
         if is_ready(&store.pool, &store.table, check).await? {
@@ -288,7 +290,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let row = NewRow::of(&claim)?;
         let values = row.values("", &key, Duration::ZERO);
         DB::explain(connection, insert, &values).await?;
-        DB::explain(connection, &format!("DELETE FROM {}", self.table), &[]).await?;
+        let delete = format!("DELETE FROM {} WHERE false", self.table);
+        DB::explain(connection, &delete, &[]).await?;
+        if DB::ONE_WRITER {
+            // Only a write shows that the file is read-only. Then handlers would always fail open.
+            DB::run(connection, AssertSqlSafe(delete).into_sql_str()).await?;
+        }
         Ok(())
     }
 

@@ -22,6 +22,8 @@ pub(crate) async fn is_ready<DB: SqlDatabase>(
     table: &SqlTable,
     check: impl Future<Output = Result<(), StoreError>>,
 ) -> Result<bool, Error> {
+    #[cfg(feature = "sqlite")]
+    super::pragmas::check(&pool.pool).await?;
     pool.require_inspection(table.to_string());
     // `Box::pin`, so that the future that starts the service stays small.
     let Err(error) = within(TIMEOUT, Box::pin(check)).await else {

@@ -179,6 +179,8 @@ impl SqlTable {
         schema: &str,
         columns: &[&str],
     ) -> Result<(), Error> {
+        #[cfg(feature = "sqlite")]
+        super::pragmas::check(pool).await?;
         let failed = |error: sqlx::Error| {
             let cause = if is_permission_denied(&error) {
                 let cure =
