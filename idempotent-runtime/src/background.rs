@@ -1,6 +1,6 @@
 //! Reports the failures of work that no request waits for.
 
-use std::{error::Error, iter::successors, panic::AssertUnwindSafe, time::Duration};
+use std::{panic::AssertUnwindSafe, time::Duration};
 
 use axum::BoxError;
 use futures_util::FutureExt as _;
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{
     clock::{self, Instant},
-    error::panic_message,
+    error::{panic_message, with_sources},
     metrics,
 };
 
@@ -42,7 +42,7 @@ impl BackgroundTask {
     ) -> Option<T> {
         let reason = match AssertUnwindSafe(work).catch_unwind().await {
             Ok(Ok(value)) => return Some(value),
-            Ok(Err(error)) => with_causes(&*error.into()),
+            Ok(Err(error)) => with_sources(&*error.into()),
             Err(panic) => format!("a panic: {}", panic_message(&*panic)),
         };
         self.report(format!("{consequence}: {reason}"));
@@ -58,16 +58,4 @@ impl BackgroundTask {
             logged.push((line, clock::now()));
         }
     }
-}
-
-/// The message of `error`, followed by the causes that it does not quote.
-fn with_causes(error: &(dyn Error + 'static)) -> String {
-    let mut text = error.to_string();
-    for cause in successors(error.source(), |&cause| cause.source()) {
-        let cause = cause.to_string();
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    text
 }

@@ -5,6 +5,7 @@ use std::{
     borrow::Cow,
     error::Error as StdError,
     fmt, io,
+    iter::successors,
     net::{Ipv4Addr, UdpSocket},
 };
 
@@ -274,6 +275,11 @@ impl StoreError {
     pub fn kind(&self) -> StoreErrorKind {
         self.kind
     }
+}
+
+/// The message of `error`, followed by those of its sources.
+pub(crate) fn with_sources(error: &(dyn StdError + 'static)) -> String {
+    join_messages(successors(Some(error), |&error| error.source()))
 }
 
 /// Joins the messages of an error and its sources. Many errors already contain the message of their

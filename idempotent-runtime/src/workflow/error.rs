@@ -1,10 +1,8 @@
 //! Why a step has no result, and why an attempt has no response.
 
-use std::{error::Error, iter::successors};
-
 use axum::BoxError;
 
-use crate::{engine::Rejection, error::join_messages};
+use crate::engine::Rejection;
 
 /// Why a [step](super::Steps) has no result. Return it with `?`, and the library tries again later.
 ///
@@ -23,7 +21,7 @@ pub struct StepError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StepErrorKind {
-    /// Your function has returned an error, which is the [`source`](Error::source). 502.
+    /// Your function has returned an error, which is the [`source`](std::error::Error::source). 502.
     Failed,
     /// The call took longer than the [`call_timeout`](crate::Settings::call_timeout). 502.
     Timeout,
@@ -92,9 +90,4 @@ impl Failure {
             message: message.into(),
         }
     }
-}
-
-/// Returns the messages of an error and of its sources.
-pub(super) fn with_sources(error: &(dyn Error + 'static)) -> String {
-    join_messages(successors(Some(error), |&error| error.source()))
 }

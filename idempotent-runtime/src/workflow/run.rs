@@ -9,14 +9,14 @@ use tokio::{select, time::timeout};
 use super::{
     Steps, Workflow,
     attempt::Attempt,
-    error::{Failure, FailureKind, StepErrorKind, with_sources},
+    error::{Failure, FailureKind, StepErrorKind},
     input,
     registry::Registered,
 };
 use crate::{
     clock,
     engine::{Lease, Request, read_body, recorded_headers},
-    error::panic_message,
+    error::{panic_message, with_sources},
     metrics,
     protocol::remove_own_headers,
     record::Record,

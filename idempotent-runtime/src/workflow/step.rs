@@ -6,10 +6,11 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     Steps,
     attempt::Origin,
-    error::{StepError, StepErrorKind, with_sources},
+    error::{StepError, StepErrorKind},
     registry::Point,
 };
 use crate::{
+    error::with_sources,
     spans::OutcomeSpan,
     store::{
         self, StoreError, StoreErrorKind, Swap,

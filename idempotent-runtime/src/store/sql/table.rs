@@ -155,7 +155,6 @@ impl SqlTable {
     /// [`locate`](Self::locate) first if the statement runs in a transaction of the application.
     pub(crate) fn statement(&self, text: &str) -> SqlStr {
         let table = self.to_string();
-        let text = text.replace(&format!("\"{}\"", self.default_name), self.default_name); // QUOTES
         let mut parts = text.split(self.default_name);
         let mut statement = parts.next().unwrap_or_default().to_owned();
         for part in parts {
