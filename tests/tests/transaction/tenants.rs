@@ -389,9 +389,10 @@ async fn only_a_change_of_the_role_costs_round_trips() {
     let plain = Service::start(pool.clone(), |outbox| outbox).await;
     let declared = Service::start(pool, Outbox::handlers_change_role).await;
     let cost = async |service: &Service, path: &str, first: &str| {
-        // Preparing a statement adds a round trip, so the cheapest request counts.
+        // Preparing a statement adds a round trip, and so does background work. So the cheapest
+        // request counts.
         let mut least = usize::MAX;
-        for key in 0..4 {
+        for key in 0..12 {
             let before = proxy.round_trips();
             let key = format!("{key}-{}", first.len());
             service.send(path, &key, first).await.assert_fresh(201);
