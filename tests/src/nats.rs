@@ -2,6 +2,7 @@
 
 use std::{
     env,
+    ffi::OsString,
     fs::{self, File},
     process::{Child, Command, Stdio},
 };
@@ -17,7 +18,7 @@ pub struct NatsServer {
     child: Option<Child>,
     dir: TempDir,
     port: u16,
-    arguments: &'static [&'static str],
+    arguments: Vec<OsString>,
 }
 
 impl NatsServer {
@@ -27,10 +28,29 @@ impl NatsServer {
     ///
     /// NATS is not installed or does not start.
     #[must_use]
-    pub fn start(arguments: &'static [&'static str]) -> Self {
+    pub fn start(arguments: &[&str]) -> Self {
+        Self::start_with("jetstream {}", arguments)
+    }
+
+    /// Starts a server with this configuration file, which decides whether JetStream is on.
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    #[must_use]
+    pub fn with_config(config: &str) -> Self {
+        Self::start_with(config, &[])
+    }
+
+    fn start_with(config: &str, arguments: &[&str]) -> Self {
+        let dir = tempfile::tempdir().expect("a directory for the server");
+        let path = dir.path().join("nats.conf");
+        fs::write(&path, config).expect("the configuration can be written");
+        let mut arguments: Vec<_> = arguments.iter().map(OsString::from).collect();
+        arguments.extend(["--config".into(), path.into()]);
         let mut server = Self {
             child: None,
-            dir: tempfile::tempdir().expect("a directory for the server"),
+            dir,
             port: 0,
             arguments,
         };
@@ -49,9 +69,9 @@ impl NatsServer {
             // Debian installs the program in a directory that only root has in its path.
             .env("PATH", env::var("PATH").unwrap_or_default() + ":/usr/sbin")
             .args(["--addr", "127.0.0.1", "--port", &self.port.to_string()])
-            .args(["--jetstream", "--store_dir"])
+            .arg("--store_dir")
             .arg(self.dir.path())
-            .args(self.arguments)
+            .args(&self.arguments)
             .stdin(Stdio::null())
             .stderr(File::create(&path).expect("the log can be written"));
         let mut child = spawn(&mut command, "nats-server");

@@ -1,6 +1,7 @@
 //! RabbitMQ servers on free ports.
 
 use std::{
+    env,
     fs::{self, File},
     io::{self, Read as _, Write as _},
     net::TcpStream,
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 use crate::server::{free_port, kill, signal, spawn, wait_until};
 
 /// The program on Debian and Ubuntu. The one in `PATH` is a script that runs it as another user.
+/// To test another version, put it first in `PATH` and set `RABBITMQ_FROM_PATH`.
 const PROGRAM: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 /// A server that ends with this value, or with this process. It keeps its data when it is killed.
@@ -86,7 +88,7 @@ impl RabbitServer {
             path
         };
         let program = Path::new(PROGRAM);
-        let program = if program.exists() {
+        let program = if program.exists() && env::var_os("RABBITMQ_FROM_PATH").is_none() {
             program
         } else {
             Path::new("rabbitmq-server")
@@ -219,20 +221,43 @@ impl RabbitServer {
     /// The server is not running.
     #[must_use]
     pub fn url_of_a_user(&self) -> String {
-        self.evaluate(
-            r#"rabbit_auth_backend_internal:add_user(<<"user">>, <<"user">>, <<"test">>)."#,
-        );
-        self.evaluate(
-            r#"rabbit_auth_backend_internal:set_permissions(<<"user">>, <<"/">>, <<"^$">>, <<".*">>, <<".*">>, <<"test">>)."#,
-        );
-        self.url().replace("guest:guest", "user:user")
+        self.url_with_permissions("user", ["^$", ".*", ".*"])
     }
 
-    /// Evaluates an Erlang expression in the server. It does not wait for the result.
-    fn evaluate(&self, expression: &str) {
+    /// Creates a user with these patterns for `configure`, `write` and `read`. Returns the address
+    /// for this user.
+    ///
+    /// # Panics
+    ///
+    /// The server is not running.
+    #[must_use]
+    pub fn url_with_permissions(&self, user: &str, [configure, write, read]: [&str; 3]) -> String {
+        self.evaluate(&format!(
+            r#"rabbit_auth_backend_internal:add_user(<<"{user}">>, <<"{user}">>, <<"test">>)."#
+        ));
+        self.evaluate(&format!(
+            r#"rabbit_auth_backend_internal:set_permissions(<<"{user}">>, <<"/">>, <<"{configure}">>, <<"{write}">>, <<"{read}">>, <<"test">>)."#
+        ));
+        self.url().replace("guest:guest", &format!("{user}:{user}"))
+    }
+
+    /// Evaluates an Erlang expression in the server, and waits for its end. The result is ignored.
+    ///
+    /// # Panics
+    ///
+    /// The server is not running.
+    pub fn evaluate(&self, expression: &str) {
         let child = self.child.as_ref().expect("the server is running");
         let mut shell = child.stdin.as_ref().expect("the input is a pipe");
-        writeln!(shell, "{expression}").expect("the shell reads its input");
+        let marker = tempfile::NamedTempFile::new_in(&self.dir).expect("a temporary file");
+        let path = marker.path().display();
+        // One write, because several tests share the shell.
+        let input = format!("{expression}\nfile:delete(\"{path}\").\n");
+        let written = shell.write_all(input.as_bytes());
+        written.expect("the shell reads its input");
+        wait_until("RabbitMQ has evaluated the expression", || {
+            !marker.path().exists()
+        });
     }
 }
 

@@ -189,6 +189,8 @@ pub mod workflows {}
     doc = "Reference: the module [`messages`](crate::messages)."
 )]
 ///
+/// [nats-settings]: servers#nats
+/// [rabbitmq-settings]: servers#rabbitmq
 #[cfg_attr(any(not(doctest), all(feature = "nats", feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
 

@@ -2,10 +2,11 @@
 //!
 //! A broker counts deliveries, but cannot tell a failed handler from a restart. So a consumer
 //! publishes a copy of a failed message with the counts in its headers, and then acknowledges the
-//! original.
+//! original. A consumer that keeps the order holds the message instead, and retries it in place.
 
 use std::time::Duration;
 
+use ::metrics::Counter;
 use futures_util::future::Either;
 use tokio::{
     sync::RwLock,
@@ -14,7 +15,12 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{consumer::Consumer, message::Message, outcome::Failure};
-use crate::{metrics, store::SqlDatabase};
+use crate::{
+    clock,
+    error::{Error, ErrorKind},
+    metrics,
+    store::SqlDatabase,
+};
 
 /// The exchange or the subject prefix that events are published to by default.
 pub(super) const EVENTS: &str = "events";
@@ -22,7 +28,10 @@ pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest and the longest backoff before a lost connection is opened again.
 pub(super) const MIN_BACKOFF: Duration = Duration::from_millis(500);
-pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// A consumer ends when the broker has rejected its start this many times. One rejection can be
+/// a race with another replica that creates the same things.
+const MAX_REJECTIONS: u32 = 2;
 /// After this many deliveries without an acknowledgement, a message becomes a dead letter. Without
 /// this limit, a message that crashes the process would be delivered forever.
 pub(super) const DELIVERY_LIMIT: i32 = 20;
@@ -40,6 +49,58 @@ const UNHANDLED_MS: &str = "x-idempotent-unhandled-ms";
 /// This header says why a message is a dead letter.
 const REASON: &str = "x-idempotent-reason";
 
+/// Whether later messages may overtake a message that is being handled, or that has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Order {
+    Any,
+    Strict,
+}
+
+/// The attempts to subscribe to a broker.
+#[derive(Default)]
+pub(super) struct Attempts {
+    /// True if a subscription has worked at least once.
+    pub(super) has_started: bool,
+    /// The failures since the last subscription that lasted.
+    pub(super) failures: u32,
+    rejections: u32,
+}
+
+impl Attempts {
+    /// Logs that a subscription has failed after `duration`, and returns the backoff. A
+    /// [`Failure::Permanent`] means that the set-up is wrong.
+    ///
+    /// # Errors
+    ///
+    /// The set-up is wrong at start-up. Later, it is retried like an outage, because it has worked
+    /// before. For example, a broker may have restarted, and not have imported its users yet.
+    pub(super) fn count_failure(
+        &mut self,
+        subscriber: &str,
+        failure: &Failure,
+        duration: Duration,
+    ) -> Result<Duration, Error> {
+        if !self.has_started && matches!(failure, Failure::Permanent { .. }) {
+            self.rejections += 1;
+        }
+        if self.rejections == MAX_REJECTIONS {
+            let reason = format!("{subscriber} cannot start: {failure}");
+            // Also logged, because nobody may wait for the result of a spawned consumer.
+            tracing::error!("{reason}");
+            return Err(Error::new(ErrorKind::Configuration, reason));
+        }
+        if self.has_started && duration > MAX_BACKOFF {
+            self.failures = 0;
+        }
+        self.failures += 1;
+        let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, self.failures);
+        tracing::warn!(
+            "{subscriber} receives no messages, and tries again in {backoff:.1?}: {failure}"
+        );
+        Ok(backoff)
+    }
+}
+
 /// Passes the messages of a broker to a consumer, until the shutdown.
 pub(super) struct Dispatcher<DB: SqlDatabase> {
     pub(super) consumer: Consumer<DB>,
@@ -47,6 +108,9 @@ pub(super) struct Dispatcher<DB: SqlDatabase> {
     pub(super) tasks: TaskTracker,
     /// Cancelled when the shutdown begins.
     pub(super) stop: CancellationToken,
+    /// Counts the failures of the broker and the outages of the database.
+    pub(super) errors: Counter,
+    order: Order,
     /// The handler of a suspect holds this lock exclusively. All other handlers share it.
     running: RwLock<()>,
 }
@@ -59,20 +123,22 @@ pub(super) struct FailedDelivery {
 }
 
 impl<DB: SqlDatabase> Dispatcher<DB> {
-    pub(super) fn new(consumer: Consumer<DB>) -> Self {
+    pub(super) fn new(consumer: Consumer<DB>, order: Order) -> Self {
         Self {
             consumer,
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
+            errors: metrics::background_errors("consumer"),
+            order,
             running: RwLock::new(()),
         }
     }
 
     /// Handles the message, and then acknowledges it.
     ///
-    /// While the database is down, the message waits here. If the shutdown begins meanwhile, or
-    /// `can_acknowledge` returns false, this returns `Ok` without an acknowledgement. Then the
-    /// broker delivers the message again.
+    /// The message waits here while the database is down, and with [`Order::Strict`] during each
+    /// backoff. If the shutdown begins meanwhile, or `can_acknowledge` returns false, this returns
+    /// `Ok` without an acknowledgement. Then the broker delivers the message again.
     pub(super) async fn dispatch(
         &self,
         message: &mut Message,
@@ -80,6 +146,15 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         acknowledge: impl Future<Output = ()>,
         can_acknowledge: impl Fn() -> bool,
     ) -> Result<(), FailedDelivery> {
+        if earlier_deliveries >= DELIVERY_LIMIT {
+            let failure = Failure::permanent(format!(
+                "the message was delivered {earlier_deliveries} times without an acknowledgement: its handler may crash the process"
+            ));
+            return Err(FailedDelivery {
+                failure,
+                backoff: None,
+            });
+        }
         let mut is_waiting = false;
         loop {
             // A replica that is already running receives the suspects of a crashed replica
@@ -99,13 +174,19 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
             // deliveries the message is copied, and the broker counts from 0 again.
             let can_wait = earlier_deliveries < DELIVERY_LIMIT / 2;
             let is_outage = matches!(failure, Failure::Outage { .. });
-            let Some(backoff) = backoff.filter(|_| is_outage && can_wait) else {
+            let stays = self.order == Order::Strict || is_outage && can_wait;
+            let Some(backoff) = backoff.filter(|_| stays) else {
                 return Err(FailedDelivery { failure, backoff });
             };
-            if !is_waiting {
-                tracing::warn!("the {message:?} waits for the database: {failure}");
-                is_waiting = true;
+            if is_outage {
+                self.errors.increment(1);
+                if !is_waiting {
+                    tracing::warn!("the {message:?} waits for the database: {failure}");
+                }
+            } else {
+                self.report_retry(message, &failure, backoff);
             }
+            is_waiting = is_outage;
             if !self.wait(backoff).await || !can_acknowledge() {
                 return Ok(());
             }
@@ -120,6 +201,10 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
             tracing::error!("the {message:?} is now a dead letter: {failure}");
             return;
         };
+        self.report_retry(message, failure, backoff);
+    }
+
+    fn report_retry(&self, message: &Message, failure: &Failure, backoff: Duration) {
         // A message without a handler is redelivered until a replica has one, so only
         // the first time is logged.
         if self.consumer.handles(&message.event_type) || message.unhandled_for == backoff {

@@ -114,6 +114,10 @@ impl Message {
     ///
     /// The messages of two transactions that run at the same time have no order. If you need an
     /// order, lock the same row in both transactions before you publish.
+    ///
+    /// **The key orders the publishing, not the handling.** A broker does not receive the key. Its
+    /// consumers handle several messages at a time, and later messages overtake a failed one,
+    /// unless you [keep the order](crate::guide::messages#order) there too.
     #[must_use]
     pub fn ordered_by(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());

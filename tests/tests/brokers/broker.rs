@@ -3,14 +3,18 @@
 use std::{collections::HashMap, time::Duration};
 
 use idempotent_runtime::{
-    Error,
+    Error, ErrorKind,
     messages::{Consumer, Failure, Message, Outbox, Outcome, Publisher, Relay},
     store::SqlDatabase,
 };
 use idempotent_tests::proxy::Proxy;
-use tokio::{sync::oneshot, task::JoinHandle, time::timeout};
+use tokio::{
+    sync::oneshot,
+    task::JoinHandle,
+    time::{sleep, timeout},
+};
 
-use crate::payments::{PAID, Paid};
+use crate::payments::{PAID, Paid, Payments, settings};
 
 /// The limit for everything that must happen some time.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -88,6 +92,7 @@ pub(crate) trait Broker: Sized {
 pub(crate) trait Source: Sized {
     fn new(url: &str, name: &str) -> Result<Self, Error>;
     fn bind_all(self, origin: &str) -> Self;
+    fn in_order(self) -> Self;
     fn drain_timeout(self, limit: Duration) -> Self;
     /// Finds the message id in the headers.
     fn message_id(self, find: fn(Headers) -> Option<String>) -> Self;
@@ -154,6 +159,21 @@ impl Running {
     pub(crate) fn is_running(&self) -> bool {
         !self.task.is_finished()
     }
+}
+
+/// Runs a consumer whose set-up is wrong, and checks that its error contains these texts.
+pub(crate) async fn assert_rejected(source: impl Source, parts: &[&str]) {
+    let payments = Payments::new().await;
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let Err(error) = source.run(consumer, sleep(TIMEOUT)).await else {
+        panic!("the consumer has not ended with {parts:?}");
+    };
+    assert_eq!(error.kind(), ErrorKind::Configuration);
+    let error = error.to_string();
+    assert!(
+        parts.iter().all(|part| error.contains(part)),
+        "{parts:?}: {error}"
+    );
 }
 
 /// A message with a new id.

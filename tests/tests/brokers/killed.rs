@@ -21,6 +21,7 @@ use crate::{
     broker::{Broker, Ending, Running, Source},
     nats::TestStream,
     payments::{Paid, Payments},
+    rabbitmq::TestExchange,
 };
 
 on_each_broker! {
@@ -184,8 +185,20 @@ async fn a_message_that_ends_its_consumer_does_not_stop_the_others<B: Broker>() 
 
 /// The broker counts a delivery for all messages that the process had when it ended.
 async fn a_message_that_ends_its_consumer_is_the_only_dead_letter<B: Broker>() {
+    assert_only_the_fatal_message_is_a_dead_letter(B::new().await).await;
+}
+
+/// A classic queue does not count deliveries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_message_that_ends_its_consumer_leaves_a_classic_queue() {
+    let mut exchange = TestExchange::new().await;
+    exchange.bind("billing", "#", None).await;
+    Box::pin(assert_only_the_fatal_message_is_a_dead_letter(exchange)).await;
+}
+
+async fn assert_only_the_fatal_message_is_a_dead_letter(mut broker: impl Broker) {
     let database = PostgresDatabase::new().await;
-    let mut broker = B::new().await;
     let payments = Payments::on(database.pool(5)).await;
     let arguments = Arguments::new(&database, &mut broker, &payments.pool).await;
     let consumer = payments
@@ -200,6 +213,7 @@ async fn a_message_that_ends_its_consumer_is_the_only_dead_letter<B: Broker>() {
     let is_finished = async || payments.handled().await + dead().await >= 4;
     while !is_finished().await {
         let deaths = fatal(&payments.pool).await;
+        assert!(deaths <= 30, "the message is delivered for ever");
         let running = arguments.start_consumer().await;
         eventually("the process has ended, or no message is left", async || {
             fatal(&payments.pool).await > deaths || is_finished().await

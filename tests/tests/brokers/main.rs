@@ -28,8 +28,10 @@ macro_rules! on_each_broker {
 
 mod consume;
 mod killed;
+mod order;
 mod outage;
 mod publish;
+mod setup;
 mod shutdown;
 mod unhandled;
 mod rabbitmq;

@@ -91,6 +91,12 @@ impl Payments<Sqlite> {
         Self::open(file.pool(), Some(file)).await
     }
 
+    /// All stored payments, in the order of their commits.
+    pub(crate) async fn history(&self) -> Vec<String> {
+        let items = sqlx::query_scalar("SELECT item FROM payments ORDER BY rowid");
+        items.fetch_all(&self.pool).await.unwrap()
+    }
+
     pub(crate) async fn until_handled(&self, count: usize) {
         eventually("the messages are handled", async || {
             self.handled().await == count

@@ -1,9 +1,9 @@
 //! A connection to NATS that is opened at its first use, and again after a failure.
 
-use std::fmt;
+use std::{fmt, future::ready, sync::Arc};
 
 use async_nats::{
-    ConnectOptions, ServerAddr,
+    ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError,
     connection::State,
     jetstream::{self, Context},
 };
@@ -18,6 +18,8 @@ pub(super) struct Connection {
     servers: Vec<ServerAddr>,
     pub(super) options: ConnectOptions,
     open: Mutex<Option<Context>>,
+    /// The last permission that NATS has denied since the connection was opened.
+    denial: Arc<parking_lot::Mutex<Option<String>>>,
 }
 
 impl Connection {
@@ -35,11 +37,16 @@ impl Connection {
             servers: servers.ok_or_else(|| Error::new(ErrorKind::Configuration, reason))?,
             options: ConnectOptions::new(),
             open: Mutex::default(),
+            denial: Arc::default(),
         })
     }
 
     /// Returns the open connection, or opens a new one. A disconnected client is not used, because
     /// it would buffer messages instead of reporting the outage.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Permanent`] if NATS rejects the credentials, otherwise [`Failure::Outage`].
     pub(super) async fn jetstream(&self) -> Result<Context, Failure> {
         let mut open = self.open.lock().await;
         if let Some(open) = &*open
@@ -50,10 +57,27 @@ impl Connection {
         // rustls panics if the program contains two providers and has installed neither. This call
         // fails, and changes nothing, if the application has installed one.
         drop(rustls::crypto::ring::default_provider().install_default());
-        let client = Box::pin(self.options.clone().connect(self.servers.clone()))
+        let denial = Arc::clone(&self.denial);
+        *denial.lock() = None;
+        let options = self.options.clone().event_callback(move |event| {
+            if let Event::ServerError(ServerError::Other(reason)) = event
+                && reason.contains("Permissions Violation")
+            {
+                *denial.lock() = Some(reason);
+            }
+            ready(())
+        });
+        let client = Box::pin(options.connect(self.servers.clone()))
             .await
-            .map_err(|error| Failure::outage(format!("NATS cannot be reached: {error}")))?;
+            .map_err(|error| connect_failure(&error))?;
         Ok(open.insert(jetstream::new(client)).clone())
+    }
+
+    /// Returns the permission that the user lacks, if NATS has reported one. NATS does not answer a
+    /// denied request, so the request itself only times out.
+    pub(super) fn denial(&self) -> Option<String> {
+        let reason = self.denial.lock().clone()?;
+        Some(format!("{reason}: give the NATS user this permission"))
     }
 
     /// Makes the next use open a new connection. The client needs minutes to detect a dead one.
@@ -62,6 +86,17 @@ impl Connection {
         if let Ok(mut open) = self.open.try_lock() {
             *open = None;
         }
+    }
+}
+
+fn connect_failure(error: &ConnectError) -> Failure {
+    match error.kind() {
+        ConnectErrorKind::Authentication | ConnectErrorKind::AuthorizationViolation => {
+            Failure::permanent(format!(
+                "{error}: pass valid credentials for NATS to `options`"
+            ))
+        }
+        _ => Failure::outage(format!("NATS cannot be reached: {error}")),
     }
 }
 

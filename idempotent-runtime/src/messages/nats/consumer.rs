@@ -20,6 +20,7 @@ use tokio::{select, sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    check::PULL_EXPIRY,
     connection::Connection,
     message::Received,
     publisher::send,
@@ -29,10 +30,7 @@ use crate::{
     clock,
     error::{Error, ErrorKind},
     messages::{
-        broker::{
-            DELIVERY_LIMIT, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_BACKOFF,
-            MIN_BACKOFF,
-        },
+        broker::{Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order},
         consumer::Consumer,
         outcome::{Failure, Outcome},
     },
@@ -40,8 +38,6 @@ use crate::{
     store::SqlDatabase,
 };
 
-/// NATS answers a pull request within this time, even if it has no messages.
-const PULL_EXPIRY: Duration = Duration::from_secs(2);
 /// Without an answer after this time, the connection or the durable consumer is gone.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6);
 const MALFORMED_HEADER_ADVICE: &str =
@@ -76,8 +72,8 @@ const MALFORMED_HEADER_ADVICE: &str =
 /// in all names.
 ///
 /// Missing streams are created on disk, with one replica and no limits. Existing streams and
-/// durable consumers are not changed. [The guide](crate::guide::messages#nats) says what to set in
-/// production.
+/// durable consumers are not changed, but [checked](crate::guide::servers#nats).
+/// [The guide](crate::guide::messages#nats) says what to set in production.
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
 /// counted (`x-idempotent-attempts`), and which message it was (`x-idempotent-id`,
@@ -111,6 +107,7 @@ pub struct Nats {
     connection: Connection,
     name: String,
     bindings: BTreeSet<Binding>,
+    order: Order,
     find_id: Box<FindId>,
     ack_wait: Duration,
     drain: Duration,
@@ -139,6 +136,7 @@ impl Nats {
             connection: Connection::new(url)?,
             name: name.into(),
             bindings: BTreeSet::new(),
+            order: Order::Any,
             find_id: Box::new(|delivery| {
                 Some(delivery.headers.as_ref()?.get(NATS_MESSAGE_ID)?.to_string())
             }),
@@ -147,7 +145,8 @@ impl Nats {
         })
     }
 
-    /// Connects with these options of `async-nats`, such as credentials and certificates.
+    /// Connects with these options of `async-nats`, such as credentials and certificates. Their
+    /// `event_callback` is replaced, because only that callback learns of a denied permission.
     ///
     /// ```
     /// # fn login(nats: idempotent_runtime::messages::Nats, token: String) -> idempotent_runtime::messages::Nats {
@@ -172,6 +171,18 @@ impl Nats {
             prefix: prefix.into(),
             pattern: pattern.into(),
         });
+        self
+    }
+
+    /// Handles one message at a time across all replicas, in the order of the stream. Later
+    /// messages wait for a failed one until it succeeds or is a dead letter. Default: no order.
+    /// [The guide](crate::guide::messages#order) has the details.
+    ///
+    /// This needs a single [binding](Self::bind), such as `.bind("events", "order.>")`. Its durable
+    /// consumer is created with `max_ack_pending: 1`, and an existing one must have this setting.
+    #[must_use]
+    pub fn in_order(mut self) -> Self {
+        self.order = Order::Strict;
         self
     }
 
@@ -220,8 +231,9 @@ impl Nats {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the consumer has two handlers for one event
-    /// type, NATS would not accept the name or a binding, or an existing stream or durable consumer
-    /// could lose messages.
+    /// type, NATS would not accept the name or a binding, or the
+    /// [set-up of NATS](crate::guide::servers#nats) is wrong at start-up. Outages and later
+    /// failures are logged, counted in `idempotency.background_errors`, and retried for ever.
     pub async fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
@@ -235,6 +247,13 @@ impl Nats {
                 .event_types()
                 .fold(self, |nats, event| nats.bind(EVENTS, event));
         }
+        if self.order == Order::Strict && self.bindings.len() > 1 {
+            let reason = format!(
+                "the consumer `{}` has several bindings, but `in_order` needs one binding: call `bind` once, with a pattern for all its event types",
+                self.name
+            );
+            return Err(Error::new(ErrorKind::Configuration, reason));
+        }
         let mut subscriptions = vec![Subscription::retries(&self.name)];
         for Binding { prefix, pattern } in &self.bindings {
             subscriptions.push(Subscription::events(
@@ -242,12 +261,13 @@ impl Nats {
                 prefix,
                 pattern,
                 consumer.inbox.retention,
+                self.order,
             )?);
         }
         let worker = Arc::new(Worker {
-            nats: self,
             handlers: Semaphore::new(consumer.settings.prefetch.into()),
-            dispatcher: Dispatcher::new(consumer),
+            dispatcher: Dispatcher::new(consumer, self.order),
+            nats: self,
             abort: CancellationToken::new(),
         });
         let _abort = worker.abort.clone().drop_guard();
@@ -283,24 +303,16 @@ impl<DB: SqlDatabase> Worker<DB> {
         let filter = &subscription.filter;
         let prefetch = self.dispatcher.consumer.settings.prefetch;
         let permits = Arc::new(Semaphore::new(prefetch.into()));
-        let mut failures = 0;
+        let subscriber = format!("the NATS consumer `{name}` of `{filter}`");
+        let mut attempts = Attempts::default();
         loop {
             let begun = clock::now();
-            let Err(error) = self.consume(subscription, &permits, failures).await;
-            if let Failure::Permanent { reason } = error {
-                return Err(Error::new(ErrorKind::Configuration, reason));
-            }
-            self.nats.connection.discard();
-            failures = if begun.elapsed() > MAX_BACKOFF {
-                1
-            } else {
-                failures + 1
-            };
-            let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, failures);
-            tracing::warn!(
-                "the consumer `{name}` cannot receive `{filter}` from NATS JetStream, and tries again in {backoff:.1?}: {error}"
-            );
-            sleep(backoff).await;
+            let Err(failure) = self.consume(subscription, &permits, &mut attempts).await;
+            let connection = &self.nats.connection;
+            let failure = connection.denial().map_or(failure, Failure::permanent);
+            connection.discard();
+            self.dispatcher.errors.increment(1);
+            sleep(attempts.count_failure(&subscriber, &failure, begun.elapsed())?).await;
         }
     }
 
@@ -308,7 +320,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         self: &Arc<Self>,
         subscription: &Subscription,
         permits: &Arc<Semaphore>,
-        failures: u32,
+        attempts: &mut Attempts,
     ) -> Result<Infallible, Failure> {
         let name = &self.nats.name;
         let filter = &subscription.filter;
@@ -319,16 +331,21 @@ impl<DB: SqlDatabase> Worker<DB> {
         let statistics = jetstream.client().statistics();
         let begun = clock::now();
         let connects = statistics.connects.load(Relaxed);
-        let ack_wait = durable.cached_info().config.ack_wait;
+        let config = &durable.cached_info().config;
+        let max_batch = usize::try_from(config.max_batch)
+            .ok()
+            .filter(|max| *max > 0);
         loop {
             // Waits until the process has room for a message.
             drop(permits.acquire().await);
             // An unreadable message closes the connection, and the rest of its batch never arrives.
             // So after a failure, the redeliveries are pulled one at a time.
-            let count = if failures > 0 && begun.elapsed() < ack_wait * 2 {
+            let count = if attempts.failures > 0 && begun.elapsed() < config.ack_wait * 2 {
                 1
             } else {
-                permits.available_permits()
+                permits
+                    .available_permits()
+                    .min(max_batch.unwrap_or(usize::MAX))
             };
             let pull = pin!(self.pull(&durable, subscription.prefix.as_deref(), permits, count));
             let pulled = clock::within(PULL_TIMEOUT, pull).await;
@@ -338,6 +355,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                 );
             }
             pulled.ok_or("NATS has not answered a pull request")??;
+            attempts.has_started = true;
         }
     }
 
@@ -367,7 +385,7 @@ impl<DB: SqlDatabase> Worker<DB> {
             self.dispatcher.tasks.spawn(async move {
                 if let Some(backoff) = received.backoff {
                     // A progress report after this answer would replace the backoff.
-                    return answer(&delivery, AckKind::Nak(Some(backoff))).await;
+                    return worker.answer(&delivery, AckKind::Nak(Some(backoff))).await;
                 }
                 select! {
                     () = worker.handle(&delivery, received) => {}
@@ -395,12 +413,15 @@ impl<DB: SqlDatabase> Worker<DB> {
         match self.store_copy(&received, &failed).await {
             Ok(()) => {
                 self.dispatcher.report_copy(message, &failed);
-                answer(delivery, AckKind::Ack).await;
+                self.answer(delivery, AckKind::Ack).await;
             }
-            Err(error) => tracing::error!(
-                "the {message:?} has failed ({}), and is delivered again because NATS has not stored its retry or dead letter: {error}",
-                failed.failure
-            ),
+            Err(error) => {
+                self.dispatcher.errors.increment(1);
+                tracing::error!(
+                    "the {message:?} has failed ({}), and is delivered again because NATS has not stored its retry or dead letter: {error}",
+                    failed.failure
+                );
+            }
         }
     }
 
@@ -410,16 +431,6 @@ impl<DB: SqlDatabase> Worker<DB> {
         received: &mut Received,
     ) -> Result<(), FailedDelivery> {
         let deliveries = received.earlier_deliveries;
-        // The setting `max_deliver` of NATS would skip the message without making a dead letter.
-        if deliveries >= DELIVERY_LIMIT {
-            let failure = Failure::permanent(format!(
-                "the message was delivered {deliveries} times without an acknowledgement: its handler may crash the process"
-            ));
-            return Err(FailedDelivery {
-                failure,
-                backoff: None,
-            });
-        }
         // After a crash NATS delivers several messages again, and one of them may have caused the
         // crash. A random order lets the others finish before they reach the limit with it.
         if deliveries > 0 {
@@ -429,12 +440,12 @@ impl<DB: SqlDatabase> Worker<DB> {
             biased;
             () = self.dispatcher.stop.cancelled() => {
                 // The delay outlasts the pull requests of this process.
-                answer(delivery, AckKind::Nak(Some(PULL_EXPIRY))).await;
+                self.answer(delivery, AckKind::Nak(Some(PULL_EXPIRY))).await;
                 return Ok(());
             }
             turn = self.handlers.acquire() => turn,
         };
-        let acknowledge = answer(delivery, AckKind::Ack);
+        let acknowledge = self.answer(delivery, AckKind::Ack);
         // NATS also accepts an acknowledgement after the client has reconnected.
         self.dispatcher
             .dispatch(&mut received.message, deliveries, acknowledge, || true)
@@ -453,13 +464,16 @@ impl<DB: SqlDatabase> Worker<DB> {
         }
         stored
     }
-}
 
-/// Waits until NATS has received the answer, so that a shutdown does not lose it. If the answer is
-/// lost, NATS delivers the message again, and the inbox skips a duplicate.
-async fn answer(delivery: &Delivery, kind: AckKind) {
-    if let Err(error) = delivery.double_ack_with(kind).await {
-        tracing::debug!("a message was not acknowledged, and is delivered again: {error}");
+    /// Waits until NATS has received the answer, so that a shutdown does not lose it. If the answer
+    /// is lost, NATS delivers the message again, and the inbox skips a duplicate.
+    async fn answer(&self, delivery: &Delivery, kind: AckKind) {
+        if let Err(error) = delivery.double_ack_with(kind).await {
+            let reason = self.nats.connection.denial();
+            let reason = reason.unwrap_or_else(|| error.to_string());
+            self.dispatcher.errors.increment(1);
+            tracing::warn!("a message was not acknowledged, and is delivered again: {reason}");
+        }
     }
 }
 

@@ -5,6 +5,7 @@ mod consumer;
 mod publisher;
 mod message;
 mod topology;
+mod check;
 mod connection;
 
 pub use self::{consumer::Nats, publisher::NatsPublisher};

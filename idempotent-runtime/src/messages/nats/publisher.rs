@@ -12,7 +12,9 @@ use async_nats::{
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
-use super::{connection::Connection, message::Publishing, topology::check_name};
+use super::{
+    check::ENABLE_JETSTREAM, connection::Connection, message::Publishing, topology::check_name,
+};
 use crate::{
     error::Error,
     messages::{
@@ -71,7 +73,8 @@ impl NatsPublisher {
         })
     }
 
-    /// Connects with these options of `async-nats`, such as credentials and certificates.
+    /// Connects with these options of `async-nats`, such as credentials and certificates. Their
+    /// `event_callback` is replaced, because only that callback learns of a denied permission.
     #[must_use]
     pub fn options(mut self, options: ConnectOptions) -> Self {
         self.connection.options = options;
@@ -102,7 +105,9 @@ impl NatsPublisher {
 #[async_trait]
 impl Publisher for NatsPublisher {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
-        let mut jetstream = self.connection.jetstream().await?;
+        // Wrong credentials must not make dead letters.
+        let jetstream = self.connection.jetstream().await;
+        let mut jetstream = jetstream.map_err(|failure| Failure::outage(failure.to_string()))?;
         jetstream.set_timeout(self.confirm_timeout);
         let outcomes = messages.iter().map(|message| async {
             let event = Publishing::event(&self.prefix, message)?;
@@ -134,14 +139,18 @@ pub(super) async fn send(
         Err(error) => error,
     };
     Err(match error.kind() {
+        PublishErrorKind::StreamNotFound if !jetstream.client().server_info().jetstream => {
+            Failure::temporary(format!("NATS has no JetStream: {ENABLE_JETSTREAM}"))
+        }
         PublishErrorKind::StreamNotFound => Failure::temporary(format!(
             "NATS has no stream for the subject `{subject}`: start a consumer, or create the stream"
         )),
         PublishErrorKind::TimedOut => {
+            let denial = connection.denial();
             connection.discard();
-            Failure::temporary(format!(
-                "NATS has not confirmed the message in time: the connection may be lost, or this user may not publish to `{subject}`"
-            ))
+            Failure::temporary(denial.unwrap_or_else(|| {
+                format!("NATS has not confirmed the message for `{subject}` in time")
+            }))
         }
         PublishErrorKind::BrokenPipe => {
             Failure::outage(format!("the connection to NATS is closed: {error}"))

@@ -5,16 +5,18 @@ use std::time::{Duration, UNIX_EPOCH};
 use async_nats::jetstream::{
     Context,
     consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull},
+    context::{CreateStreamErrorKind, RequestErrorKind},
     response::Response,
-    stream::{Config, RetentionPolicy},
+    stream::{Config, ConsumerErrorKind, RetentionPolicy, Stream},
 };
 use serde::Deserialize;
 use serde_json::json;
 
+use super::check::{Contents, ENABLE_JETSTREAM, api_failure, check_durable, check_stream};
 use crate::{
     clock,
     error::{Error, ErrorKind},
-    messages::{message::MAX_NAME_LENGTH, outcome::Failure},
+    messages::{broker::Order, message::MAX_NAME_LENGTH, outcome::Failure},
 };
 
 /// The subjects that one durable consumer of JetStream receives. NATS 2.9 allows only one filter
@@ -26,6 +28,8 @@ pub(super) struct Subscription {
     durable_name: String,
     /// A new durable consumer skips older messages. `None` for retries.
     max_age: Option<Duration>,
+    order: Order,
+    contents: Contents,
     /// Created if no stream stores the subjects.
     stream: Config,
 }
@@ -36,6 +40,7 @@ impl Subscription {
         prefix: &str,
         pattern: &str,
         inbox_retention: Duration,
+        order: Order,
     ) -> Result<Self, Error> {
         check_name("subject prefix", prefix)?;
         let filter = format!("{prefix}.{pattern}");
@@ -56,6 +61,8 @@ impl Subscription {
             max_age: Some(inbox_retention / 10 * 9),
             prefix: Some(format!("{prefix}.")),
             durable_name,
+            order,
+            contents: Contents::Events,
             // With the policy `Interest`, NATS would confirm and drop an event that has no durable
             // consumer yet.
             stream: stream(prefix, format!("{prefix}.>"), RetentionPolicy::Limits),
@@ -68,6 +75,8 @@ impl Subscription {
             prefix: None,
             durable_name: escape(name),
             max_age: None,
+            order: Order::Any,
+            contents: Contents::Retries,
             stream: retry_stream(name),
         }
     }
@@ -83,42 +92,48 @@ impl Subscription {
             durable_name,
             ..
         } = self;
-        let stream = match self.find_streams(jetstream).await?.as_slice() {
-            [] => jetstream.create_stream(&self.stream).await?,
-            [name] => jetstream.get_stream(name).await?,
-            several => {
-                return Err(Failure::permanent(format!(
-                    "the streams {several:?} all store subjects of `{filter}`: call `bind` once for each stream"
-                )));
-            }
-        };
+        let stream = declare_stream(jetstream, filter, &self.stream, self.contents).await?;
+        let retention = stream.cached_info().config.retention;
+        if retention == RetentionPolicy::Interest
+            && stream.consumer_info(durable_name).await.is_err()
+        {
+            tracing::warn!(
+                "the stream for `{filter}` has the retention policy `interest`, so the new durable consumer `{durable_name}` may miss the events that were published before now"
+            );
+        }
         let config = pull::Config {
             durable_name: Some(durable_name.clone()),
             filter_subject: filter.clone(),
-            deliver_policy: self.start(),
+            deliver_policy: self.start(retention),
             ack_policy: AckPolicy::Explicit,
             ack_wait,
-            // Messages count as pending during their backoff. A limit would block the others.
-            max_ack_pending: -1,
+            max_ack_pending: match self.order {
+                // Messages count as pending during their backoff. A limit would block the others.
+                Order::Any => -1,
+                Order::Strict => 1,
+            },
             ..Default::default()
         };
-        let durable = stream.get_or_create_consumer(durable_name, config).await?;
-        let found = &durable.cached_info().config;
-        if found.filter_subject != *filter
-            || found.ack_policy != AckPolicy::Explicit
-            || found.max_deliver > 0
-        {
-            return Err(Failure::permanent(format!(
-                "the durable consumer `{durable_name}` could lose messages: give it the filter `{filter}`, explicit acknowledgements and no `max_deliver`"
-            )));
-        }
+        let durable = stream.get_or_create_consumer(durable_name, config).await;
+        let durable = durable.map_err(|error| match error.kind() {
+            ConsumerErrorKind::JetStream(error) => {
+                api_failure(&format!("create the durable consumer `{durable_name}`"), &error)
+            }
+            ConsumerErrorKind::InvalidConsumerType => Failure::permanent(format!(
+                "the durable consumer `{durable_name}` pushes its messages: create it again as a pull consumer"
+            )),
+            _ => error.into(),
+        })?;
+        check_durable(durable.cached_info(), filter, self.order, retention)?;
         Ok(durable)
     }
 
     /// Where a durable consumer begins if it is created now.
-    fn start(&self) -> DeliverPolicy {
+    fn start(&self, retention: RetentionPolicy) -> DeliverPolicy {
+        // A work queue contains only unhandled messages, and allows no other start.
         let oldest = self
             .max_age
+            .filter(|_| retention != RetentionPolicy::WorkQueue)
             .and_then(|age| clock::system_time().checked_sub(age));
         match oldest {
             Some(time) if time > UNIX_EPOCH => DeliverPolicy::ByStartTime {
@@ -127,18 +142,56 @@ impl Subscription {
             _ => DeliverPolicy::All,
         }
     }
+}
 
-    /// `Context::stream_by_subject` would return only the first of several streams.
-    async fn find_streams(&self, jetstream: &Context) -> Result<Vec<String>, Failure> {
-        #[derive(Deserialize)]
-        struct Names {
-            streams: Option<Vec<String>>,
+/// Returns the stream that stores the subjects of `filter`. If there is none, creates `missing`.
+async fn declare_stream(
+    jetstream: &Context,
+    filter: &str,
+    missing: &Config,
+    contents: Contents,
+) -> Result<Stream, Failure> {
+    let stream = match find_streams(jetstream, filter).await?.as_slice() {
+        [] => jetstream.create_stream(missing).await.map_err(|error| {
+            let Config { name, subjects, .. } = missing;
+            match error.kind() {
+                CreateStreamErrorKind::JetStream(error) => api_failure(
+                    &format!("create the stream `{name}` for {subjects:?}"),
+                    &error,
+                ),
+                _ => error.into(),
+            }
+        })?,
+        [name] => jetstream.get_stream(name).await?,
+        several => {
+            return Err(Failure::permanent(format!(
+                "the streams {several:?} all store subjects of `{filter}`: call `bind` once for each stream"
+            )));
         }
-        let request = json!({ "subject": self.filter });
-        match jetstream.request("STREAM.NAMES", &request).await? {
-            Response::Ok(Names { streams }) => Ok(streams.unwrap_or_default()),
-            Response::Err { error } => Err(error.into()),
+    };
+    check_stream(&stream.cached_info().config, contents)?;
+    Ok(stream)
+}
+
+/// `Context::stream_by_subject` would return only the first of several streams.
+async fn find_streams(jetstream: &Context, filter: &str) -> Result<Vec<String>, Failure> {
+    #[derive(Deserialize)]
+    struct Names {
+        streams: Option<Vec<String>>,
+    }
+    let request = json!({ "subject": filter });
+    match jetstream.request("STREAM.NAMES", &request).await {
+        Ok(Response::Err { error }) => Err(api_failure("list its streams", &error)),
+        Ok(Response::Ok(Names { streams })) => Ok(streams.unwrap_or_default()),
+        Err(error)
+            if error.kind() == RequestErrorKind::NoResponders
+                && !jetstream.client().server_info().jetstream =>
+        {
+            Err(Failure::permanent(format!(
+                "NATS has no JetStream: {ENABLE_JETSTREAM}"
+            )))
         }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -160,8 +213,20 @@ pub(super) async fn declare_failure_streams(
         dead_letter_subject(name),
         RetentionPolicy::Limits,
     );
-    jetstream.get_or_create_stream(dead).await?;
-    jetstream.get_or_create_stream(retry_stream(name)).await?;
+    declare_stream(
+        jetstream,
+        &dead_letter_subject(name),
+        &dead,
+        Contents::DeadLetters,
+    )
+    .await?;
+    declare_stream(
+        jetstream,
+        &retry_subject(name),
+        &retry_stream(name),
+        Contents::Retries,
+    )
+    .await?;
     Ok(())
 }
 

@@ -28,17 +28,20 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     connect,
-    message::{Received, earlier_deliveries},
+    message::{Received, earlier_deliveries, is_uncounted},
     parse,
     publisher::RabbitPublisher,
-    topology::{Binding, QueueType, dead_letter_queue, declare, retry_queue, unhandled_queue},
+    topology::{
+        Binding, QueueType, dead_letter_queue, declare, declare_failure_queues, retry_queue,
+        setup_failure, unhandled_queue,
+    },
 };
 use crate::{
     clock,
     error::{self, Error},
     messages::{
         broker::{
-            DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MAX_BACKOFF, MIN_BACKOFF,
+            Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order,
             SUSPECT_DELIVERIES,
         },
         consumer::Consumer,
@@ -82,7 +85,8 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 ///                 └────────── after a backoff ─────────────────────┘
 /// ```
 ///
-/// Missing queues are created, and existing queues are not changed. All names begin with the
+/// Missing queues are created. Existing queues are not changed, but
+/// [checked](crate::guide::servers#rabbitmq). All names begin with the
 /// [`endpoint_prefix`](crate::messages::MessageBusSettings::endpoint_prefix).
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
@@ -96,7 +100,7 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 /// [`prefetch`](crate::messages::MessageBusSettings::prefetch) says how many messages are handled
 /// at the same time. A small connection pool reduces this number: each message needs a connection,
 /// and one connection stays free. RabbitMQ lists up to two consumers for each process, which share
-/// this limit. So a queue with a single active consumer delivers one message at a time.
+/// this limit.
 ///
 /// * **The handler fails:** the message is redelivered with exponential backoff, and other
 ///   messages do not wait for it. After the
@@ -111,12 +115,12 @@ const MIN_STUCK_SIZE: u32 = MAX_STUCK_SIZE / 1000;
 ///   [`unhandled_timeout`](crate::messages::MessageBusSettings::unhandled_timeout) it becomes a
 ///   dead letter. To ignore an event type, do not bind the queue to it, or add a handler that does
 ///   nothing.
-/// * **The message crashes the process, or closes the connection** because its id is not UTF-8:
-///   after 20 deliveries RabbitMQ makes the message a dead letter, without the header
-///   `x-idempotent-reason`. A message that was delivered twice without an acknowledgement is
-///   handled alone, so the other messages wait and do not become dead letters with it.
-///   Classic queues do not count deliveries: they deliver such a message again until somebody
-///   removes it.
+/// * **The message crashes the process:** after 20 deliveries it becomes a dead letter. A message
+///   that was delivered twice without an acknowledgement is handled alone, so the other messages
+///   wait and do not become dead letters with it.
+/// * **The message closes the connection,** because its id is not UTF-8: after 20 deliveries
+///   RabbitMQ makes it a dead letter, without the header `x-idempotent-reason`. A classic queue
+///   delivers such a message again until somebody removes it.
 /// * **RabbitMQ is short of memory or disk:** it accepts no messages for the retry queues. Failed
 ///   messages wait in this process without an acknowledgement, and the consumer continues with the
 ///   other messages. It stops receiving when 1,000 failed messages or 64 MiB are waiting.
@@ -131,6 +135,7 @@ pub struct RabbitMq {
     queue: String,
     bindings: Vec<Binding>,
     queue_type: QueueType,
+    order: Order,
     find_id: Box<FindId>,
     drain: Duration,
 }
@@ -151,6 +156,7 @@ impl RabbitMq {
             queue: queue.into(),
             bindings: Vec::new(),
             queue_type: QueueType::Quorum,
+            order: Order::Any,
             find_id: Box::new(|delivery| {
                 delivery
                     .properties
@@ -178,10 +184,22 @@ impl RabbitMq {
     }
 
     /// Creates classic queues for messages and dead letters, instead of quorum queues. They are
-    /// faster, but a message that kills its process is then delivered forever.
+    /// faster, but only one node of a cluster stores their messages.
     #[must_use]
     pub fn classic(mut self) -> Self {
         self.queue_type = QueueType::Classic;
+        self
+    }
+
+    /// Handles one message at a time across all replicas, in the order of the queue. Later messages
+    /// wait for a failed one until it succeeds or is a dead letter. Default: no order.
+    /// [The guide](crate::guide::messages#order) has the details.
+    ///
+    /// The queue is created as a quorum queue with a single active consumer. RabbitMQ cannot add
+    /// this to an existing queue, so [`run`](Self::run) rejects a queue with other properties.
+    #[must_use]
+    pub fn in_order(mut self) -> Self {
+        self.order = Order::Strict;
         self
     }
 
@@ -221,8 +239,10 @@ impl RabbitMq {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration), before any message is handled: the
-    /// consumer has two handlers for one event type, or RabbitMQ would not accept the name of
-    /// the queue or of a binding.
+    /// consumer has two handlers for one event type, RabbitMQ would not accept the name of the
+    /// queue or of a binding, or the [set-up of RabbitMQ](crate::guide::servers#rabbitmq) is wrong.
+    /// Outages and later failures are logged, counted in `idempotency.background_errors`, and
+    /// retried for ever.
     pub async fn run<DB: SqlDatabase>(
         mut self,
         consumer: Consumer<DB>,
@@ -241,18 +261,22 @@ impl RabbitMq {
                 .collect();
         }
         self.check_names()?;
+        if self.order == Order::Strict && self.queue_type == QueueType::Classic {
+            let reason = "`in_order` needs a quorum queue, which counts the deliveries of a message that crashes the process: remove `classic`";
+            return Err(Error::new(error::ErrorKind::Configuration, reason));
+        }
         let worker = Arc::new(Worker {
             publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
-            dispatcher: Dispatcher::new(consumer),
+            dispatcher: Dispatcher::new(consumer, self.order),
             rabbit: self,
             stuck_bytes: Semaphore::new(MAX_STUCK_SIZE as usize),
         });
         let stopping = async {
             shutdown.await;
             worker.dispatcher.stop.cancel();
+            Ok(())
         };
-        tokio::join!(worker.run(), stopping);
-        Ok(())
+        tokio::try_join!(worker.run(), stopping).map(drop)
     }
 
     fn check_names(&self) -> Result<(), Error> {
@@ -286,65 +310,101 @@ struct Worker<DB: SqlDatabase> {
     stuck_bytes: Semaphore,
 }
 
+/// What the running handlers need to acknowledge their messages.
+struct Session {
+    connection: Connection,
+    _channels: [Channel; 2],
+    /// lapin cancels a subscription when it is dropped.
+    _subscription: lapin::Consumer,
+}
+
 impl<DB: SqlDatabase> Worker<DB> {
-    async fn run(self: &Arc<Self>) {
+    async fn run(self: &Arc<Self>) -> Result<(), Error> {
         let queue = &*self.rabbit.queue;
-        let mut failures = 0;
-        let connection = loop {
+        let subscriber = format!("the RabbitMQ consumer `{queue}`");
+        let mut attempts = Attempts::default();
+        let session = loop {
             if self.dispatcher.stop.is_cancelled() {
                 break None;
             }
             let begun = clock::now();
-            let error = match self.consume().await {
-                Ok(connection) => break Some(connection),
-                Err(error) => error,
+            let failure = match self.consume(&mut attempts).await {
+                Ok(session) => break Some(session),
+                Err(failure) => failure,
             };
-            failures = match error.kind() {
-                // The client library lapin cannot read one of the messages, and closes the
-                // connection each time this message arrives. A short backoff lets the message reach
-                // the `DELIVERY_LIMIT` soon.
-                ErrorKind::ParsingError(_) => 1,
-                _ if begun.elapsed() > MAX_BACKOFF => 1,
-                _ => failures + 1,
-            };
-            let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, failures);
-            tracing::warn!(
-                "the connection to RabbitMQ has failed and is opened again in {backoff:.1?}, and until then the messages of the queue `{queue}` wait: {error}"
-            );
+            self.dispatcher.errors.increment(1);
+            let backoff = attempts.count_failure(&subscriber, &failure, begun.elapsed())?;
             self.dispatcher.wait(backoff).await;
         };
         self.dispatcher.drain(queue, self.rabbit.drain).await;
-        if let Some((connection, _channels)) = connection {
-            drop(timeout(CLOSE_TIMEOUT, connection.close(200, "OK".into())).await);
+        if let Some(session) = &session {
+            drop(timeout(CLOSE_TIMEOUT, session.connection.close(200, "OK".into())).await);
         }
+        Ok(())
     }
 
-    /// Handles messages until the shutdown begins. Then returns the connection and its channels,
-    /// because the running handlers need them to acknowledge their messages.
-    async fn consume(self: &Arc<Self>) -> lapin::Result<(Connection, [Channel; 2])> {
-        let queue = &*self.rabbit.queue;
-        let prefetch = self.dispatcher.consumer.settings.prefetch;
-        let connection = connect(&self.rabbit.uri, queue).await?;
-        self.declare(&connection).await?;
-        let first = connection.create_channel().await?;
-        let second = connection.create_channel().await?;
-        tracing::info!(
-            "this process handles the messages of the queue `{queue}`, up to {prefetch} at the same time"
-        );
+    /// Handles messages until the shutdown begins.
+    async fn consume(self: &Arc<Self>, attempts: &mut Attempts) -> Result<Session, Failure> {
+        let RabbitMq {
+            uri,
+            queue,
+            queue_type,
+            order,
+            bindings,
+            ..
+        } = &self.rabbit;
+        let settings = &self.dispatcher.consumer.settings;
+        let prefetch = match order {
+            Order::Any => settings.prefetch,
+            Order::Strict => 1,
+        };
+        let connection = connect(uri, queue).await.map_err(setup_failure)?;
+        declare(
+            &connection,
+            queue,
+            *queue_type,
+            *order,
+            settings.retry_limit,
+            bindings,
+        )
+        .await?;
+        let first = connection.create_channel().await.map_err(setup_failure)?;
+        let second = connection.create_channel().await.map_err(setup_failure)?;
         // After a crash RabbitMQ counts a delivery for every unacknowledged message, and delivers
         // these messages first. They would all reach the `DELIVERY_LIMIT` together. So a new
         // connection receives one message at a time, until a message is not a suspect. Then a
         // second subscription adds the rest of the prefetch limit.
+        let mut subscription = self.subscribe(&first, 1).await.map_err(setup_failure)?;
+        attempts.has_started = true;
+        tracing::info!(
+            "this process handles the messages of the queue `{queue}`, up to {prefetch} at the same time"
+        );
         let isolation = self.dispatcher.stop.child_token();
         let rest = async {
             isolation.cancelled().await;
-            match prefetch - 1 {
-                0 => Ok(()),
-                rest => self.receive(&second, rest, &isolation).await,
+            if prefetch == 1 || self.dispatcher.stop.is_cancelled() {
+                return Ok(());
             }
+            let mut subscription = self.subscribe(&second, prefetch - 1).await?;
+            self.receive(&second, &mut subscription, prefetch - 1, &isolation)
+                .await
         };
-        tokio::try_join!(self.receive(&first, 1, &isolation), rest)?;
-        Ok((connection, [first, second]))
+        let received =
+            tokio::try_join!(self.receive(&first, &mut subscription, 1, &isolation), rest);
+        if let Err(error) = received {
+            // The client library lapin cannot read one of the messages, and closes the connection
+            // each time this message arrives. A short backoff lets the message reach the
+            // `DELIVERY_LIMIT` soon.
+            if matches!(error.kind(), ErrorKind::ParsingError(_)) {
+                attempts.failures = 0;
+            }
+            return Err(error.into());
+        }
+        Ok(Session {
+            connection,
+            _channels: [first, second],
+            _subscription: subscription,
+        })
     }
 
     /// Handles up to `prefetch` messages at a time, until the shutdown begins. Cancels `isolation`
@@ -352,13 +412,14 @@ impl<DB: SqlDatabase> Worker<DB> {
     async fn receive(
         self: &Arc<Self>,
         channel: &Channel,
+        deliveries: &mut lapin::Consumer,
         prefetch: u16,
         isolation: &CancellationToken,
     ) -> lapin::Result<()> {
         // RabbitMQ applies the prefetch limit to each subscription. So if stuck messages fill the
         // limit, a new subscription receives the next messages.
-        while !self.dispatcher.stop.is_cancelled() {
-            let mut deliveries = self.subscribe(channel, prefetch).await?;
+        let can_overtake = self.rabbit.order == Order::Any;
+        loop {
             let (stuck, mut stuck_count) = watch::channel(0);
             let spawn = |delivery| {
                 if earlier_deliveries(&delivery) < SUSPECT_DELIVERIES {
@@ -376,11 +437,16 @@ impl<DB: SqlDatabase> Worker<DB> {
                     biased;
                     () = self.dispatcher.stop.cancelled() => break,
                     delivery = deliveries.next() => delivery,
-                    _ = stuck_count.wait_for(|count| *count >= prefetch) => break,
+                    _ = stuck_count.wait_for(|count| *count >= prefetch), if can_overtake => break,
                 };
                 let cancelled =
                     "RabbitMQ has cancelled the consumer: somebody may have deleted the queue";
                 spawn(delivery.ok_or_else(|| io::Error::other(cancelled))??);
+            }
+            // After a cancellation, RabbitMQ would give the next message to another replica while
+            // a handler still runs here.
+            if !can_overtake {
+                return Ok(());
             }
             channel
                 .basic_cancel(deliveries.tag(), BasicCancelOptions::default())
@@ -390,25 +456,11 @@ impl<DB: SqlDatabase> Worker<DB> {
             {
                 spawn(late?);
             }
+            if self.dispatcher.stop.is_cancelled() {
+                return Ok(());
+            }
+            *deliveries = self.subscribe(channel, prefetch).await?;
         }
-        Ok(())
-    }
-
-    async fn declare(&self, connection: &Connection) -> lapin::Result<()> {
-        let RabbitMq {
-            queue,
-            queue_type,
-            bindings,
-            ..
-        } = &self.rabbit;
-        declare(
-            connection,
-            queue,
-            *queue_type,
-            self.dispatcher.consumer.settings.retry_limit,
-            bindings,
-        )
-        .await
     }
 
     async fn subscribe(&self, channel: &Channel, prefetch: u16) -> lapin::Result<lapin::Consumer> {
@@ -434,7 +486,8 @@ impl<DB: SqlDatabase> Worker<DB> {
         // After a crash RabbitMQ delivers several messages again, and one of them may have caused
         // the crash. A random delay lets some of the others finish before the process crashes
         // again.
-        if delivery.redelivered && !is_alone {
+        let needs_count = is_uncounted(&delivery) && self.rabbit.order == Order::Any;
+        if delivery.redelivered && !is_alone && !needs_count {
             self.dispatcher.wait(clock::jittered(MIN_BACKOFF)).await;
         }
         let deliveries = earlier_deliveries(&delivery);
@@ -443,11 +496,20 @@ impl<DB: SqlDatabase> Worker<DB> {
         let id = catch_unwind(find_id).ok().flatten();
         let has_handler = |event_type: &str| self.dispatcher.consumer.handles(event_type);
         let mut received = Received::new(id, delivery, &self.rabbit.queue, has_handler);
-        let message = &mut received.message;
-        let handling = self
-            .dispatcher
-            .dispatch(message, deliveries, acknowledge(&acker), || acker.usable());
-        if let Err(failed) = handling.await {
+        let handled = if needs_count {
+            // A copy carries the count, which must be stored before the handler can crash again.
+            received.set_deliveries(deliveries);
+            Err(FailedDelivery {
+                failure: Failure::outage("its last delivery was not acknowledged"),
+                backoff: Some(clock::jittered(MIN_BACKOFF)),
+            })
+        } else {
+            let message = &mut received.message;
+            self.dispatcher
+                .dispatch(message, deliveries, acknowledge(&acker), || acker.usable())
+                .await
+        };
+        if let Err(failed) = handled {
             let size = received.message.body.len();
             select! {
                 () = self.move_to_other_queue(received, &acker, failed) => {}
@@ -507,6 +569,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                     failed.backoff = None;
                 }
                 Err(error) => {
+                    self.dispatcher.errors.increment(1);
                     if last_error.as_ref() != Some(&error) {
                         tracing::warn!(
                             "the {message:?} has failed, but could not be moved to the queue `{other_queue}`, and this is tried again: {error}"
@@ -517,7 +580,9 @@ impl<DB: SqlDatabase> Worker<DB> {
                     if !matches!(error, Failure::Outage { .. })
                         && let Ok(connection) = self.publisher.connection().await
                     {
-                        drop(self.declare(&connection).await);
+                        let queue_type = self.rabbit.queue_type;
+                        let retries = self.dispatcher.consumer.settings.retry_limit;
+                        drop(declare_failure_queues(&connection, queue, queue_type, retries).await);
                     }
                     last_error = Some(error);
                 }

@@ -19,6 +19,10 @@ use crate::messages::{
 /// queue is published with a different exchange and routing key.
 const EXCHANGE: &str = "x-idempotent-exchange";
 const ROUTING_KEY: &str = "x-idempotent-routing-key";
+/// This header says how many deliveries from a classic queue got no acknowledgement.
+const DELIVERIES: &str = "x-idempotent-deliveries";
+/// A quorum queue counts them in this header.
+const DELIVERY_COUNT: &str = "x-delivery-count";
 /// This delivery mode tells RabbitMQ to store a message on disk.
 const PERSISTENT: u8 = 2;
 
@@ -125,6 +129,12 @@ impl Received {
         }
     }
 
+    /// Lets the next copy say how many deliveries got no acknowledgement.
+    pub(super) fn set_deliveries(&mut self, count: i32) {
+        self.headers
+            .insert(DELIVERIES.into(), AMQPValue::LongInt(count));
+    }
+
     /// Removes the headers of the producer. This is necessary if they are so large that RabbitMQ
     /// does not store the message in another queue.
     pub(super) fn remove_headers(&mut self) {
@@ -133,17 +143,23 @@ impl Received {
     }
 }
 
-/// How often RabbitMQ has delivered a message before. 0 for classic queues, which do not count
-/// deliveries.
+/// How many earlier deliveries of a message got no acknowledgement.
 pub(super) fn earlier_deliveries(delivery: &Delivery) -> i32 {
-    if !delivery.redelivered {
-        return 0;
-    }
-    let headers = delivery.properties.headers().as_ref();
-    let count = headers.and_then(|headers| read_text(headers.inner().get("x-delivery-count")?));
-    count
-        .and_then(|count| count.parse().ok())
-        .unwrap_or_default()
+    let counted = number(delivery, DELIVERY_COUNT).filter(|_| delivery.redelivered);
+    counted.unwrap_or_else(|| {
+        let copied = number(delivery, DELIVERIES).unwrap_or_default();
+        copied.saturating_add(delivery.redelivered.into())
+    })
+}
+
+/// True if a classic queue has delivered the message again. Such a queue does not count this.
+pub(super) fn is_uncounted(delivery: &Delivery) -> bool {
+    delivery.redelivered && number(delivery, DELIVERY_COUNT).is_none()
+}
+
+fn number(delivery: &Delivery, header: &str) -> Option<i32> {
+    let headers = delivery.properties.headers().as_ref()?;
+    read_text(headers.inner().get(header)?)?.parse().ok()
 }
 
 /// Copies all properties except the headers, `user_id` and `expiration`. RabbitMQ rejects a message
@@ -197,7 +213,7 @@ fn is_about_delivery(name: &str) -> bool {
         "x-death",
         "x-first-death-",
         "x-last-death-",
-        "x-delivery-count",
+        DELIVERY_COUNT,
     ];
     ["CC", "BCC"].contains(&name) || prefixes.iter().any(|prefix| name.starts_with(prefix))
 }

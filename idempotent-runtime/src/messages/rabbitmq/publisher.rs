@@ -16,7 +16,12 @@ use lapin::{
 use parking_lot::Mutex;
 use tokio::time::{error::Elapsed, timeout_at};
 
-use super::{connect, message::Publishing, parse, topology::declare_exchange};
+use super::{
+    connect,
+    message::Publishing,
+    parse,
+    topology::{declare_exchange, setup_failure},
+};
 use crate::{
     clock,
     error::{self, Error},
@@ -248,7 +253,7 @@ impl RabbitPublisher {
                 .await?;
             Ok(channel)
         };
-        open.await.map_err(|error: lapin::Error| outage(&error))
+        open.await.map_err(|error| outage(setup_failure(error)))
     }
 
     /// Returns the open connection. If there is none, opens a new one.
@@ -262,7 +267,7 @@ impl RabbitPublisher {
         let name = format!("publisher to `{}`", self.exchange);
         let open = connect(&self.uri, &name)
             .await
-            .map_err(|error| outage(&error))?;
+            .map_err(|error| outage(setup_failure(error)))?;
         Ok(Arc::clone(connection.insert(Arc::new(open))))
     }
 }

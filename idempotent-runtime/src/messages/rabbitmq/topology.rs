@@ -3,12 +3,28 @@
 use lapin::{
     Connection, ErrorKind, ExchangeKind,
     options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions},
-    protocol::{AMQPErrorKind, AMQPSoftError},
+    protocol::{
+        AMQPErrorKind::{Hard, Soft},
+        AMQPHardError::NOTALLOWED,
+        AMQPSoftError::{self, ACCESSREFUSED, NOTFOUND, PRECONDITIONFAILED, RESOURCELOCKED},
+    },
     types::{AMQPValue, FieldTable},
 };
 
 use super::message::text;
-use crate::messages::broker::DELIVERY_LIMIT;
+use crate::messages::{
+    broker::{DELIVERY_LIMIT, Order},
+    outcome::{Failure, Outcome},
+};
+
+/// A queue with one of these properties loses its messages while no consumer runs. RabbitMQ deletes
+/// such a queue. A stream delivers only the messages that arrive after the subscription.
+const UNSAFE_PROPERTIES: [&str; 4] = [
+    "arg 'durable'",
+    "arg 'auto_delete'",
+    "arg 'x-expires'",
+    "current is 'stream'",
+];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum QueueType {
@@ -26,6 +42,14 @@ enum DeclareMode {
     Create,
     /// Only checks whether the queue or the exchange exists.
     Passive,
+}
+
+/// The result of a declaration.
+pub(super) enum Declared {
+    /// Also if the user may not compare the properties.
+    AsRequested,
+    /// The queue or exchange exists with other properties. RabbitMQ names only one of them.
+    Different { reason: String },
 }
 
 pub(super) fn dead_letter_queue(queue: &str) -> String {
@@ -55,51 +79,99 @@ pub(super) async fn declare(
     connection: &Connection,
     queue: &str,
     queue_type: QueueType,
+    order: Order,
     retries: u32,
     bindings: &[Binding],
-) -> lapin::Result<()> {
+) -> Outcome {
+    declare_failure_queues(connection, queue, queue_type, retries).await?;
     let dead = dead_letter_queue(queue);
-    declare_queue(
-        connection,
-        &dead,
-        &arguments(queue_type, None, Some(i32::MAX)),
-    )
-    .await?;
-    let arguments_of_queue = arguments(queue_type, Some(&dead), Some(DELIVERY_LIMIT));
-    declare_queue(connection, queue, &arguments_of_queue).await?;
-    let retries = (1..=retries).map(|failures| retry_queue(queue, failures));
-    for waiting in retries.chain([unhandled_queue(queue)]) {
-        declare_queue(
-            connection,
-            &waiting,
-            &arguments(QueueType::Quorum, Some(queue), None),
-        )
-        .await?;
+    let mut arguments = arguments(queue_type, Some(&dead), Some(DELIVERY_LIMIT));
+    if order == Order::Strict {
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    }
+    let declared = declare_queue(connection, queue, &arguments).await;
+    let declared = declared.map_err(setup_failure)?;
+    check_properties(&declared)?;
+    if let Declared::Different { reason } = declared {
+        if order == Order::Strict {
+            return Err(Failure::permanent(format!(
+                "{reason}: `in_order` needs a queue that it has created, so use a new name, or empty this queue and delete it"
+            )));
+        }
+        tracing::warn!(
+            "the queue `{queue}` exists with other properties, and is used as it is: {reason}"
+        );
     }
     for Binding {
         exchange,
         routing_key,
     } in bindings
     {
-        declare_exchange(connection, exchange).await?;
+        let declared = declare_exchange(connection, exchange).await;
+        if let Declared::Different { reason } = declared.map_err(setup_failure)? {
+            tracing::warn!(
+                "the exchange `{exchange}` is not a durable exchange of the type `topic`, and is used as it is: {reason}"
+            );
+        }
         let options = QueueBindOptions::default();
         let none = FieldTable::default();
         let exchange = exchange.as_str().into();
         let key = routing_key.as_str().into();
-        let channel = connection.create_channel().await?;
+        let channel = connection.create_channel().await.map_err(setup_failure)?;
         match channel
             .queue_bind(queue.into(), exchange, key, options, none)
             .await
         {
-            Err(error) if soft_error(&error) == Some(AMQPSoftError::ACCESSREFUSED) => {
+            Err(error) if soft_error(&error) == Some(ACCESSREFUSED) => {
                 tracing::warn!(
                     "the RabbitMQ user of this process may not bind the queue `{queue}` to `{routing_key}`: give it this permission or bind the queue yourself, otherwise these events do not arrive: {error}"
                 );
             }
-            bound => bound?,
+            bound => bound.map_err(setup_failure)?,
         }
     }
     Ok(())
+}
+
+/// Creates the queues for dead letters and for backoffs, unless they exist.
+pub(super) async fn declare_failure_queues(
+    connection: &Connection,
+    queue: &str,
+    queue_type: QueueType,
+    retries: u32,
+) -> Outcome {
+    let dead = dead_letter_queue(queue);
+    let declared = declare_queue(
+        connection,
+        &dead,
+        &arguments(queue_type, None, Some(i32::MAX)),
+    )
+    .await;
+    check_properties(&declared.map_err(setup_failure)?)?;
+    let arguments = arguments(QueueType::Quorum, Some(queue), None);
+    let retries = (1..=retries).map(|failures| retry_queue(queue, failures));
+    for waiting in retries.chain([unhandled_queue(queue)]) {
+        let declared = declare_queue(connection, &waiting, &arguments).await;
+        if let Declared::Different { reason } = declared.map_err(setup_failure)? {
+            return Err(Failure::permanent(format!(
+                "{reason}: this queue could drop a message after its backoff, so delete it, and the consumer creates it again"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_properties(declared: &Declared) -> Outcome {
+    match declared {
+        Declared::Different { reason }
+            if UNSAFE_PROPERTIES.iter().any(|name| reason.contains(name)) =>
+        {
+            Err(Failure::permanent(format!(
+                "{reason}: this queue could lose messages while no consumer runs, so delete it, and the consumer creates it again"
+            )))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The arguments for creating a queue. Messages that expire or are rejected in this queue move to
@@ -119,15 +191,15 @@ fn arguments(queue_type: QueueType, next: Option<&str>, limit: Option<i32>) -> F
         "x-queue-type",
         if is_classic { "classic" } else { "quorum" },
     );
+    // If a policy limits the length, a full queue rejects new messages and keeps the old ones.
+    insert("x-overflow", "reject-publish");
     if let Some(next) = next {
         insert("x-dead-letter-exchange", "");
         insert("x-dead-letter-routing-key", next);
         if !is_classic {
             // With `at-least-once`, RabbitMQ removes a message only after the queue `next` has
-            // stored it. This works only together with `reject-publish`, which lets a full queue
-            // reject new messages and keep the old ones.
+            // stored it. This works only together with `reject-publish`.
             insert("x-dead-letter-strategy", "at-least-once");
-            insert("x-overflow", "reject-publish");
         }
     }
     arguments
@@ -138,7 +210,7 @@ async fn declare_queue(
     connection: &Connection,
     name: &str,
     arguments: &FieldTable,
-) -> lapin::Result<()> {
+) -> lapin::Result<Declared> {
     create_or_find(|mode| async move {
         let options = QueueDeclareOptions {
             passive: mode == DeclareMode::Passive,
@@ -154,7 +226,10 @@ async fn declare_queue(
 }
 
 /// Creates a durable exchange of the type `topic`, unless there is an exchange with this name.
-pub(super) async fn declare_exchange(connection: &Connection, name: &str) -> lapin::Result<()> {
+pub(super) async fn declare_exchange(
+    connection: &Connection,
+    name: &str,
+) -> lapin::Result<Declared> {
     create_or_find(|mode| async move {
         let options = ExchangeDeclareOptions {
             passive: mode == DeclareMode::Passive,
@@ -173,33 +248,78 @@ pub(super) async fn declare_exchange(connection: &Connection, name: &str) -> lap
 /// Creates a queue or an exchange if it does not exist. lapin logs an error if a passive
 /// declaration finds nothing. So that mode is used only if the RabbitMQ user may not create
 /// anything.
-async fn create_or_find<F>(declare: impl Fn(DeclareMode) -> F) -> lapin::Result<()>
+async fn create_or_find<F>(declare: impl Fn(DeclareMode) -> F) -> lapin::Result<Declared>
 where
     F: Future<Output = lapin::Result<()>>,
 {
-    let is_rejected = |result: &lapin::Result<()>| {
-        let error = result.as_ref().err().and_then(soft_error);
-        error == Some(AMQPSoftError::ACCESSREFUSED)
+    let Err(error) = declare(DeclareMode::Create).await else {
+        return Ok(Declared::AsRequested);
     };
-    let mut result = declare(DeclareMode::Create).await;
-    if is_rejected(&result) {
-        result = declare(DeclareMode::Passive).await;
+    let reason = server_reason(&error);
+    match soft_error(&error) {
+        Some(PRECONDITIONFAILED) if reason.contains("inequivalent") => {
+            Ok(Declared::Different { reason })
+        }
+        Some(ACCESSREFUSED) => match declare(DeclareMode::Passive).await {
+            Err(missing) if is_missing(&missing) => Err(error),
+            // Since version 4.2.6, RabbitMQ may also forbid this user to check whether the queue
+            // exists. Then the queue is assumed to exist.
+            Err(other) if soft_error(&other) != Some(ACCESSREFUSED) => Err(other),
+            _ => Ok(Declared::AsRequested),
+        },
+        _ => Err(error),
     }
-    match result.as_ref().map_err(soft_error) {
-        // The queue or exchange exists with other properties. It is used without changes.
-        Err(Some(AMQPSoftError::PRECONDITIONFAILED)) => Ok(()),
-        // Since version 4.2.6, RabbitMQ may also forbid this user to check whether the queue
-        // exists. Then the queue is assumed to exist.
-        _ if is_rejected(&result) => Ok(()),
-        _ => result,
+}
+
+/// Converts an error of connecting, declaring or subscribing. The failure is permanent if only an
+/// operator can fix it.
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+pub(super) fn setup_failure(error: lapin::Error) -> Failure {
+    let reason = server_reason(&error);
+    let rejection = match error.kind() {
+        ErrorKind::ProtocolError(rejection) => rejection,
+        _ if reason.contains("requires a TLS backend") => {
+            return Failure::permanent(format!(
+                "{reason}: add `lapin` to your dependencies, with a feature such as `rustls`"
+            ));
+        }
+        _ => return Failure::outage(reason),
+    };
+    let advice = match rejection.kind() {
+        Soft(ACCESSREFUSED) if reason.contains("Login") => {
+            "check the user and the password in the address"
+        }
+        Soft(ACCESSREFUSED) if reason.contains("for user") => "give the user this permission",
+        Soft(NOTFOUND) if is_missing(&error) => "create it",
+        Soft(ACCESSREFUSED | PRECONDITIONFAILED | RESOURCELOCKED) => {
+            return Failure::permanent(reason);
+        }
+        // A limit of connections or channels is not listed, because other clients may disconnect.
+        Hard(NOTALLOWED) if reason.contains("vhost") && !reason.contains("limit") => {
+            "check the virtual host in the address, and the permissions of the user for it"
+        }
+        _ => return Failure::outage(reason),
+    };
+    Failure::permanent(format!("{reason}: {advice}"))
+}
+
+/// RabbitMQ also answers `NOT_FOUND`, with another text, while the node of a queue is down.
+fn is_missing(error: &lapin::Error) -> bool {
+    server_reason(error).starts_with("NOT_FOUND - no ")
+}
+
+fn server_reason(error: &lapin::Error) -> String {
+    match error.kind() {
+        ErrorKind::ProtocolError(error) => error.get_message().to_string(),
+        _ => error.to_string(),
     }
 }
 
 /// Returns the error if it is a soft error of AMQP. After a soft error RabbitMQ closes the channel,
 /// but not the connection.
-pub(super) fn soft_error(error: &lapin::Error) -> Option<AMQPSoftError> {
+fn soft_error(error: &lapin::Error) -> Option<AMQPSoftError> {
     if let ErrorKind::ProtocolError(error) = error.kind()
-        && let AMQPErrorKind::Soft(error) = error.kind()
+        && let Soft(error) = error.kind()
     {
         return Some(error.clone());
     }

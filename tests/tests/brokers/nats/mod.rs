@@ -2,6 +2,7 @@
 
 mod consume;
 mod publish;
+mod setup;
 mod stream;
 
 pub(crate) use self::stream::TestStream;

@@ -214,6 +214,10 @@ impl Source for Nats {
         self.bind(origin, ">")
     }
 
+    fn in_order(self) -> Self {
+        self.in_order()
+    }
+
     fn drain_timeout(self, limit: Duration) -> Self {
         self.drain_timeout(limit)
     }

@@ -12,7 +12,7 @@ use lapin::{
     options::{BasicPublishOptions, QueueDeclareOptions},
     types::{AMQPValue, FieldArray, FieldTable},
 };
-use tokio::{task::block_in_place, time::sleep};
+use tokio::task::block_in_place;
 
 use super::exchange::{TestExchange, header, headers, text};
 use crate::{
@@ -146,49 +146,6 @@ async fn existing_queues_are_used_as_they_are() {
         assert_eq!(payments.calls.of(id).len(), 3);
         exchange.delete("billing").await;
     }
-}
-
-/// Without the queue for retries, a failed message would run again at once, for ever.
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn nothing_is_consumed_while_a_queue_is_missing_that_the_user_cannot_create() {
-    let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
-    let settings = || MessageBusSettings::default().min_backoff(Duration::from_millis(50));
-    let before = payments
-        .consumer("billing", settings().retry_limit(1))
-        .await;
-    exchange.create_queues("billing", before).await;
-    let user = exchange.server.as_ref().unwrap().url_of_a_user();
-    let consumer = payments
-        .consumer("billing", settings().retry_limit(2))
-        .await;
-    let running = Running::start(exchange.source_at(&user, "billing"), consumer);
-    exchange
-        .publish("one", r#"{"item": "tea", "fails": 2}"#)
-        .await;
-    sleep(Duration::from_secs(1)).await;
-    assert_eq!(payments.calls.of("tea").len(), 0);
-
-    let (name, options) = (
-        exchange.queue("billing.retry.2"),
-        QueueDeclareOptions::durable(),
-    );
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-dead-letter-exchange".into(), text(""));
-    arguments.insert(
-        "x-dead-letter-routing-key".into(),
-        text(&exchange.queue("billing")),
-    );
-    let created = exchange
-        .channel()
-        .queue_declare(name.into(), options, arguments);
-    created.await.unwrap();
-    eventually("the message is handled", async || {
-        payments.handled().await == 1
-    })
-    .await;
-    running.end().await;
-    assert_eq!(payments.calls.of("tea").len(), 3);
 }
 
 /// RabbitMQ does not accept messages then. A consumer publishes a failed message again, so this

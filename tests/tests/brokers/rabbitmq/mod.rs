@@ -2,6 +2,7 @@
 
 mod consume;
 mod publish;
+mod setup;
 mod unreadable;
 mod exchange;
 
