@@ -17,7 +17,6 @@ use tempfile::TempDir;
 use crate::server::{free_port, kill, signal, spawn, wait_until};
 
 /// The program on Debian and Ubuntu. The one in `PATH` is a script that runs it as another user.
-/// To test another version, put it first in `PATH` and set `RABBITMQ_FROM_PATH`.
 const PROGRAM: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 
 /// A server that ends with this value, or with this process. It keeps its data when it is killed.
