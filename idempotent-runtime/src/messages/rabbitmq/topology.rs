@@ -83,7 +83,6 @@ pub(super) async fn declare(
     retries: u32,
     bindings: &[Binding],
 ) -> Outcome {
-    declare_failure_queues(connection, queue, queue_type, retries).await?;
     let dead = dead_letter_queue(queue);
     let mut arguments = arguments(queue_type, Some(&dead), Some(DELIVERY_LIMIT));
     if order == Order::Strict {
@@ -102,6 +101,7 @@ pub(super) async fn declare(
             "the queue `{queue}` exists with other properties, and is used as it is: {reason}"
         );
     }
+    declare_failure_queues(connection, queue, queue_type, retries).await?;
     for Binding {
         exchange,
         routing_key,
