@@ -51,10 +51,10 @@ impl DecisionForm {
             return Err(Problem::unconfirmed());
         }
         let decision = match self.kind {
-            DecisionKind::StepResult => Decision::step_result(&self.json),
+            DecisionKind::StepResult => Decision::step_result_json(&self.json),
             DecisionKind::NoEffect => Decision::NoEffect,
             DecisionKind::Close => {
-                Decision::close(final_status(self.status.parse().ok())?, &self.json)
+                Decision::close_json(final_status(self.status.parse().ok())?, &self.json)
             }
         };
         decide(
@@ -93,9 +93,11 @@ pub(super) async fn json(
 ) -> Result<StatusCode, Problem> {
     let Json(body) = body?;
     let decision = match body.decision {
-        JsonDecision::StepResult(result) => Decision::step_result(result),
+        JsonDecision::StepResult(result) => Decision::step_result_json(result.get()),
         JsonDecision::NoEffect => Decision::NoEffect,
-        JsonDecision::Close { status, body } => Decision::close(final_status(Some(status))?, body),
+        JsonDecision::Close { status, body } => {
+            Decision::close_json(final_status(Some(status))?, body.get())
+        }
     };
     let id = body.id.parse()?;
     let version = body.version.parse()?;

@@ -139,10 +139,14 @@ impl Attempt {
         self.result.as_ref().is_err_and(Error::is_timeout)
     }
 
-    /// Returns this attempt if it has a response. A body that was not read to its end is replaced
-    /// with an error, because it would keep its connection open during the next attempt.
-    pub(super) fn keep_response(self) -> Option<Self> {
-        let mut response = self.result.ok()?;
+    /// Returns this attempt if it has a 5xx, which leaves the outcome as open as a timeout does. A
+    /// body that was not read to its end is replaced with an error, because it would keep its
+    /// connection open during the next attempt.
+    pub(super) fn keep_server_error(self) -> Option<Self> {
+        let mut response = self
+            .result
+            .ok()
+            .filter(|response| response.status().is_server_error())?;
         let length = response.content_length();
         if length.is_none_or(|length| length > MAX_BODY_BYTES as u64) {
             let error = io::Error::other("the body was dropped, because the request was retried");

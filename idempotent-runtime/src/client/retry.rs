@@ -97,7 +97,7 @@ impl Retry {
     /// How long all attempts may take together, including the backoffs between them. Default 2 min.
     ///
     /// An attempt that still runs at the deadline is stopped. If the attempt before it had a
-    /// response, such as a 503, you get this response instead of a timeout. The stopped attempt may
+    /// 5xx, such as a 503, you get this response instead of a timeout. The stopped attempt may
     /// still take effect. The client does not retry if the backoff would end after the deadline. If
     /// another middleware of the client waits, the call can end after the deadline.
     pub fn deadline(mut self, deadline: Duration) -> Self {
@@ -246,7 +246,7 @@ impl Middleware for Retry {
                 return last.finish(attempts, &self.replay_header);
             }
             log_retry(&request, key_end, &attempt, attempts, backoff);
-            previous = attempt.keep_response();
+            previous = attempt.keep_server_error();
             sleep(backoff).await;
         }
     }

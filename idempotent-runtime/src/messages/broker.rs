@@ -95,6 +95,7 @@ impl Attempts {
         self.failures += 1;
         let backoff = clock::backoff(MIN_BACKOFF, MAX_BACKOFF, self.failures);
         tracing::warn!(
+            task = "consumer",
             "{subscriber} receives no messages, and tries again in {backoff:.1?}: {failure}"
         );
         Ok(backoff)
@@ -181,7 +182,10 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
             if is_outage {
                 self.errors.increment(1);
                 if !is_waiting {
-                    tracing::warn!("the {message:?} waits for the database: {failure}");
+                    tracing::warn!(
+                        task = "consumer",
+                        "the {message:?} waits for the database: {failure}"
+                    );
                 }
             } else {
                 self.report_retry(message, &failure, backoff);

@@ -16,7 +16,7 @@ use crate::{
     storage_key::Namespace,
     store::{
         SqlDatabase, Table,
-        sql::{SqlTable, is_permission_denied, reason},
+        sql::{SqlTable, is_access_denied, reason},
     },
     transaction::depth,
 };
@@ -256,7 +256,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         }
         let inserted = DB::execute(transaction, &table.statement(INSERT), values).await;
         if let Err(error) = &inserted
-            && is_permission_denied(error)
+            && is_access_denied(error)
         {
             tracing::error!(
                 "an event was not stored: {}. If the transaction has changed its role, call `Outbox::handlers_change_role`",

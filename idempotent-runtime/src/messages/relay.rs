@@ -12,7 +12,10 @@ use super::{
     publisher::Publisher,
     relay_loop::{MIN_POLL_INTERVAL, RelayLoop, RelaySettings},
 };
-use crate::{clock, error::Error, metrics, settings::in_bounds, store::SqlDatabase};
+use crate::{
+    background::BackgroundTask, clock, error::Error, metrics, settings::in_bounds,
+    store::SqlDatabase,
+};
 
 /// A failed message waits from `waiting_since` to `due_at` before it is published again. If
 /// somebody sets the clock of the database back, a stored backoff seems to begin in the future, and
@@ -191,20 +194,17 @@ impl<DB: SqlDatabase> Relay<DB> {
     }
 
     async fn maintain(&self) -> Infallible {
-        let errors = metrics::background_errors("relay");
-        let mut is_failing = false;
+        let task = BackgroundTask::new("relay");
+        let consequence =
+            "the relay cannot count the waiting messages or delete expired dead letters";
         loop {
             let begun = clock::now();
-            let maintained = self.maintain_once().await;
-            if let Err(failure) = &maintained {
-                errors.increment(1);
-                if !is_failing {
-                    tracing::warn!(
-                        "the relay cannot count the waiting messages or delete expired dead letters: {failure}"
-                    );
-                }
-            }
-            is_failing = maintained.is_err();
+            let maintained = async {
+                self.maintain_once()
+                    .await
+                    .map_err(|error| error.to_string())
+            };
+            task.attempt(consequence, maintained).await;
             // The metrics need the number of waiting messages, and counting reads all of them. If
             // this takes long, the interval is longer too, to limit the load on the database.
             sleep(MAINTENANCE_INTERVAL.max(begun.elapsed() * 20)).await;

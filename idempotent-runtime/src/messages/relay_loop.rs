@@ -303,7 +303,7 @@ impl Warning {
             .logged
             .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
         {
-            tracing::warn!("{problem}");
+            tracing::warn!(task = "relay", "{problem}");
             self.logged = Some(clock::now());
         }
     }

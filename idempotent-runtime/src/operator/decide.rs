@@ -1,9 +1,10 @@
 //! The decisions of an operator.
 
-use std::{fmt::Display, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use axum::http::{HeaderValue, StatusCode, header};
 use serde::de::IgnoredAny;
+use serde_json::Value;
 
 use super::{
     conflict,
@@ -63,30 +64,39 @@ pub enum Decision {
 }
 
 impl Decision {
-    /// Returns the decision that the last step had this [result](Self::StepResult). `json` is
-    /// JSON text, or a value that is displayed as JSON:
+    /// Returns the decision that the last step had this [result](Self::StepResult).
+    #[must_use]
+    pub fn step_result(result: impl Into<Value>) -> Self {
+        Self::step_result_json(result.into().to_string())
+    }
+
+    /// Like [`step_result`](Self::step_result), with JSON text. A [`Value`] would round a number
+    /// that does not fit into 64 bits.
     ///
     /// ```
     /// # use idempotent_runtime::operator::Decision;
-    /// # use serde_json::json;
-    /// let paid = Decision::step_result(r#"{"Paid":"ch_1"}"#);
-    /// assert_eq!(paid, Decision::step_result(json!({ "Paid": "ch_1" })));
-    /// let balance = Decision::step_result(25_000_000_000_000_000_001_u128);
+    /// assert_eq!(Decision::step_result_json(r#""ch_1""#), Decision::step_result("ch_1"));
+    /// let balance = Decision::step_result_json("25000000000000000001");
     /// ```
     #[must_use]
-    pub fn step_result(json: impl Display) -> Self {
+    pub fn step_result_json(json: impl Into<String>) -> Self {
         Self::StepResult {
-            result: json.to_string(),
+            result: json.into(),
         }
     }
 
-    /// Returns a decision to [close](Self::Close) the journal with this response. `json` is the
-    /// body, written as for [`step_result`](Self::step_result).
+    /// Returns a decision to [close](Self::Close) the journal with this response.
     #[must_use]
-    pub fn close(status: StatusCode, json: impl Display) -> Self {
+    pub fn close(status: StatusCode, body: impl Into<Value>) -> Self {
+        Self::close_json(status, body.into().to_string())
+    }
+
+    /// Like [`close`](Self::close), with the body as JSON text.
+    #[must_use]
+    pub fn close_json(status: StatusCode, json: impl Into<String>) -> Self {
         Self::Close {
             status,
-            json: json.to_string(),
+            json: json.into(),
         }
     }
 

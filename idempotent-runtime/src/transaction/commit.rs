@@ -20,7 +20,7 @@ use crate::{
         SqlDatabase, SqlStore, Store, Swap,
         sql::{
             SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, Value, WritePermit, close,
-            is_permission_denied, reason, within, within_or_close,
+            is_access_denied, reason, within, within_or_close,
         },
     },
 };
@@ -266,15 +266,17 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         match self.store.complete(transaction, key, record).await {
             Ok(true) => role.restore::<DB>(transaction).await,
             Ok(false) => Err(StoreError::rolled_back(ENDED_EARLY)),
-            // The claim was written with the role of the service, so that role has the privileges.
-            Err(error) => match source(&error).filter(|error| is_permission_denied(error)) {
-                Some(denied) if !changes_role => Err(StoreError::rolled_back(format!(
-                    "{}. The handler has changed its role: add `changes_role` to its attribute",
-                    reason(denied)
-                ))
-                .with_source_of(error)),
-                _ => Err(not_committed(error)),
-            },
+            Err(error) => Err(match source(&error) {
+                // The service has written the claim, so its own role is not denied.
+                Some(denied) if !changes_role && is_access_denied(denied) => {
+                    let message = format!(
+                        "{}. The handler has changed its role: add `changes_role` to its attribute",
+                        reason(denied)
+                    );
+                    StoreError::rolled_back(message).with_source_of(error)
+                }
+                _ => not_committed(error),
+            }),
         }
     }
 

@@ -64,7 +64,7 @@ struct Worker {
     registry: Arc<Registry>,
     /// One permit for each running attempt. The semaphore is fair, so workflows take turns.
     slots: Arc<Semaphore>,
-    /// Apart from the task that lists, so that damaged journals cannot hide its failures.
+    /// Separate from the listing task, so that damaged journals do not use up its log limit.
     takeovers: BackgroundTask,
 }
 

@@ -58,6 +58,15 @@ async fn a_body_that_was_not_read_before_the_retry_is_an_error() {
     assert!(response.text().await.is_err());
 }
 
+/// A 429 says that nothing has happened, but the stopped attempt may take effect.
+#[tokio::test]
+async fn a_rejection_does_not_hide_the_timeout_of_a_later_attempt() {
+    let server = Server::new([status(429), Act::Silence]).await;
+    let client = client(quick().deadline(millis(1000)));
+    let error = client.post(server.url()).send().await.unwrap_err();
+    assert!(error.is_timeout(), "{error:?}");
+}
+
 #[tokio::test]
 async fn a_timeout_is_returned_if_the_attempt_before_it_had_no_response() {
     let server = Server::new([status(503), Act::Close, Act::Silence]).await;

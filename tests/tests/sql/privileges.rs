@@ -167,7 +167,7 @@ async fn a_role_that_may_not_create_the_table_is_told_so() {
         .run("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
         .await;
     let error = PostgresStore::migrate(&roles.service).await.unwrap_err();
-    let cure = "permission denied for schema public. Grant USAGE and CREATE";
+    let cure = "permission denied for schema public. Grant USAGE on the schema";
     assert!(error.to_string().contains(cure), "{error}");
 }
 
@@ -229,6 +229,18 @@ async fn row_security_applies_to_an_owner_only_if_it_is_forced() {
     roles.run(force).await;
     let error = rejection(&roles.service, INBOX).await;
     assert!(error.contains("CREATE POLICY"), "{error}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_server_that_lacks_a_function_of_the_check_is_not_rejected() {
+    let roles = Roles::migrated().await;
+    roles.run("ALTER FUNCTION row_security_active(oid) RENAME TO hidden; ALTER FUNCTION row_security_active(text) RENAME TO hidden").await;
+    let started = start(&roles.service, STORE).await;
+    // Other tests use this database later.
+    roles.run("ALTER FUNCTION hidden(oid) RENAME TO row_security_active; ALTER FUNCTION hidden(text) RENAME TO row_security_active").await;
+    let warnings = started.unwrap().concat();
+    assert!(warnings.contains("row_security_active"), "{warnings}");
 }
 
 /// A setting that cannot be read is no reason to reject.

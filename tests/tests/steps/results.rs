@@ -110,13 +110,15 @@ pub(crate) async fn a_large_number_keeps_its_digits_in_the_journal_and_in_a_deci
     );
     let journal = replica.decidable_journal().await;
     for invalid in [
-        Decision::step_result("ch_1"),
-        Decision::close(StatusCode::OK, "1 2"),
+        Decision::step_result_json("ch_1"),
+        Decision::close_json(StatusCode::OK, "1 2"),
     ] {
         let decided = replica.try_decide(&journal, invalid).await;
         assert_eq!(decided, Err(ErrorKind::InvalidArgument));
     }
-    replica.decide(Decision::step_result(WEI + 201)).await;
+    replica
+        .decide(Decision::step_result_json((WEI + 201).to_string()))
+        .await;
     assert_eq!(replica.pay().await, "201");
     let once = replica.runtime.once("balance", async { Ok::<_, ()>(WEI) });
     assert_eq!(once.await, Ok(WEI));

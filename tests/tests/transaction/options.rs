@@ -116,7 +116,7 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
         version().await.is_some()
     })
     .await;
-    let paid = Decision::step_result("{}");
+    let paid = Decision::step_result_json("{}");
     shop.runtime
         .decide(id, version().await.unwrap(), paid)
         .await

@@ -313,6 +313,14 @@ async fn an_undeclared_role_is_rolled_back_and_the_log_names_the_cure() {
         "permission denied for schema public. The handler has changed its role: add `changes_role`";
     assert_eq!(log.with(cure).len(), 1);
 
+    let privileges = "GRANT USAGE ON SCHEMA public TO PUBLIC;
+        GRANT ALL ON idempotency_records TO \"Tenant A\";
+        ALTER TABLE idempotency_records ENABLE ROW LEVEL SECURITY";
+    service.pool.execute(privileges).await.unwrap();
+    assert_eq!(service.send("/plain", "k", ROLE).await.status, 500);
+    let cure = "row-level security policy for table \"idempotency_records\". The handler has";
+    assert_eq!(log.with(cure).len(), 1);
+
     let service = Service::start(service.pool, |outbox| outbox).await;
     assert_eq!(service.send("/role", "k", ROLE).await.status, 502);
     assert_eq!(log.with("call `Outbox::handlers_change_role`").len(), 1);

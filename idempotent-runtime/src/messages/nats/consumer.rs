@@ -309,7 +309,10 @@ impl<DB: SqlDatabase> Worker<DB> {
             let begun = clock::now();
             let Err(failure) = self.consume(subscription, &permits, &mut attempts).await;
             let connection = &self.nats.connection;
-            let failure = connection.denial().map_or(failure, Failure::permanent);
+            let failure = match connection.denial() {
+                Some(denial) => Failure::permanent(format!("{denial} ({failure})")),
+                None => failure,
+            };
             connection.discard();
             self.dispatcher.errors.increment(1);
             sleep(attempts.count_failure(&subscriber, &failure, begun.elapsed())?).await;
@@ -418,6 +421,7 @@ impl<DB: SqlDatabase> Worker<DB> {
             Err(error) => {
                 self.dispatcher.errors.increment(1);
                 tracing::error!(
+                    task = "consumer",
                     "the {message:?} has failed ({}), and is delivered again because NATS has not stored its retry or dead letter: {error}",
                     failed.failure
                 );
@@ -472,7 +476,10 @@ impl<DB: SqlDatabase> Worker<DB> {
             let reason = self.nats.connection.denial();
             let reason = reason.unwrap_or_else(|| error.to_string());
             self.dispatcher.errors.increment(1);
-            tracing::warn!("a message was not acknowledged, and is delivered again: {reason}");
+            tracing::warn!(
+                task = "consumer",
+                "a message was not acknowledged, and is delivered again: {reason}"
+            );
         }
     }
 }

@@ -196,7 +196,8 @@ impl RabbitMq {
     /// [The guide](crate::guide::messages#order) has the details.
     ///
     /// The queue is created as a quorum queue with a single active consumer. RabbitMQ cannot add
-    /// this to an existing queue, so [`run`](Self::run) rejects a queue with other properties.
+    /// this to an existing queue, so [`run`](Self::run) rejects a queue with other properties. For
+    /// this check the user needs the permission `configure` on the queue.
     #[must_use]
     pub fn in_order(mut self) -> Self {
         self.order = Order::Strict;
@@ -572,6 +573,7 @@ impl<DB: SqlDatabase> Worker<DB> {
                     self.dispatcher.errors.increment(1);
                     if last_error.as_ref() != Some(&error) {
                         tracing::warn!(
+                            task = "consumer",
                             "the {message:?} has failed, but could not be moved to the queue `{other_queue}`, and this is tried again: {error}"
                         );
                     }

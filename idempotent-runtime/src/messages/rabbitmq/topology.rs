@@ -46,10 +46,13 @@ enum DeclareMode {
 
 /// The result of a declaration.
 pub(super) enum Declared {
-    /// Also if the user may not compare the properties.
     AsRequested,
+    /// The user lacks the permission `configure`, so RabbitMQ has not compared the properties.
+    Unchecked,
     /// The queue or exchange exists with other properties. RabbitMQ names only one of them.
-    Different { reason: String },
+    Different {
+        reason: String,
+    },
 }
 
 pub(super) fn dead_letter_queue(queue: &str) -> String {
@@ -91,6 +94,11 @@ pub(super) async fn declare(
     let declared = declare_queue(connection, queue, &arguments).await;
     let declared = declared.map_err(setup_failure)?;
     check_properties(&declared)?;
+    if order == Order::Strict && matches!(declared, Declared::Unchecked) {
+        return Err(Failure::permanent(format!(
+            "the user may not configure the queue `{queue}`, so `in_order` cannot check that it has a single active consumer: give the user this permission"
+        )));
+    }
     if let Declared::Different { reason } = declared {
         if order == Order::Strict {
             return Err(Failure::permanent(format!(
@@ -265,7 +273,7 @@ where
             // Since version 4.2.6, RabbitMQ may also forbid this user to check whether the queue
             // exists. Then the queue is assumed to exist.
             Err(other) if soft_error(&other) != Some(ACCESSREFUSED) => Err(other),
-            _ => Ok(Declared::AsRequested),
+            _ => Ok(Declared::Unchecked),
         },
         _ => Err(error),
     }

@@ -102,20 +102,22 @@ pub(crate) fn explain(error: &sqlx::Error) -> String {
 
 /// PostgreSQL has a code for each cause. SQLite has one code for most, so its message decides.
 fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
-    const MISSING_TABLE: &str = "Create the table with `migrate`";
+    const MISSING_TABLE: &str = "If the table has another name or schema, pass it to `with_table`. Otherwise create it with `migrate` or `migrate_table`";
     const OTHER_COLUMNS: &str = "Compare the table with `SCHEMA`";
     let code = error.as_database_error().and_then(DatabaseError::code);
     let says = |parts: &[&str]| parts.iter().any(|part| reason.contains(part));
     Some(match (SqlErrorKind::of(error), code.as_deref()) {
         (SqlErrorKind::Table, Some("42P01")) => MISSING_TABLE,
-        (SqlErrorKind::Table, Some("3F000")) => "Create the schema, and then call `migrate`",
+        (SqlErrorKind::Table, Some("3F000")) => {
+            "Create the schema, because `migrate_table` creates only the table"
+        }
         (SqlErrorKind::Table, Some("42703" | "42804" | "42883" | "42P10")) => OTHER_COLUMNS,
         (SqlErrorKind::Table, _) if says(&["no such table"]) => MISSING_TABLE,
         (SqlErrorKind::Table, _) if says(&["no such column", "has no column", "ON CONFLICT"]) => {
             OTHER_COLUMNS
         }
         _ if is_permission_denied(error) => {
-            "The role of the service needs USAGE on the schema, and SELECT, INSERT, UPDATE and DELETE on the table"
+            "Either the service has lost this privilege, or a handler has left its role on the connection with `SET ROLE` instead of `SET LOCAL ROLE`"
         }
         (_, Some("26000" | "42P05")) => {
             "Do not run `DISCARD ALL`, and set `max_prepared_statements` of PgBouncer above 0"
@@ -145,8 +147,17 @@ fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
     })
 }
 
+/// True if the current role lacks a privilege, or row security rejects its row.
+pub(crate) fn is_access_denied(error: &sqlx::Error) -> bool {
+    error
+        .as_database_error()
+        .and_then(DatabaseError::code)
+        .as_deref()
+        == Some("42501")
+}
+
 /// True if the current role lacks a privilege. Row security has the same code, but another cure.
-pub(crate) fn is_permission_denied(error: &sqlx::Error) -> bool {
+pub(super) fn is_permission_denied(error: &sqlx::Error) -> bool {
     #[cfg(feature = "postgres")]
     if let Some(error) = error.as_database_error()
         && let Some(error) = error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>()

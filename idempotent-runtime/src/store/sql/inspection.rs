@@ -1,11 +1,11 @@
 //! Looks for privileges, policies and settings with which a table is not safe to use.
 
 use serde::Deserialize;
-use sqlx::SqlSafeStr as _;
+use sqlx::{SqlSafeStr as _, error::DatabaseError};
 
 use super::{
     dialect::{SqlDatabase, Value},
-    errors::{is_permission_denied, reason},
+    errors::reason,
 };
 
 /// The row that `inspect.sql` returns. All names are quoted for SQL.
@@ -130,7 +130,7 @@ pub(super) async fn inspect<DB: SqlDatabase>(
     let json = match rows.map(|mut rows| rows.pop()) {
         Ok(Some(json)) => json,
         Ok(None) => return Ok(None),
-        Err(error) if is_permission_denied(&error) => {
+        Err(error) if is_unreadable(&error) => {
             let warning = format!("its settings cannot be checked: {}", reason(&error));
             return Ok(Some(vec![warning]));
         }
@@ -151,4 +151,13 @@ pub(super) async fn inspect<DB: SqlDatabase>(
         return Ok(Some(warnings));
     }
     Err(sqlx::Error::Configuration(errors.join(". Also, ").into()))
+}
+
+/// True if the server denies or lacks a catalog, a column or a function that `inspect.sql` uses.
+fn is_unreadable(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    matches!(
+        code.as_deref(),
+        Some("42501" | "42P01" | "42703" | "42883" | "0A000")
+    )
 }

@@ -23,7 +23,7 @@ use tokio::time::sleep;
 pub use self::{dialect::SqlDatabase, table::Table};
 pub(crate) use self::{
     dialect::{CommitGuard, OutboxRow, Value},
-    errors::{SqlErrorKind, explain, is_permission_denied, reason},
+    errors::{SqlErrorKind, explain, is_access_denied, reason},
     pool::{
         COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
         within, within_or_close,
@@ -293,7 +293,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let delete = format!("DELETE FROM {} WHERE false", self.table);
         DB::explain(connection, &delete, &[]).await?;
         if DB::ONE_WRITER {
-            // Only a write shows that the file is read-only. Then handlers would always fail open.
+            // Only a write shows that the file is read-only. Then all new keys would get a 503.
             DB::run(connection, AssertSqlSafe(delete).into_sql_str()).await?;
         }
         Ok(())

@@ -145,7 +145,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             && self.uninspected.lock().take().is_some()
         {
             for warning in warnings {
-                tracing::warn!("the table {table} is used, but {warning}");
+                tracing::warn!("check the table {table}: {warning}");
             }
         }
         Ok(ScopeGuard::into_inner(connection))

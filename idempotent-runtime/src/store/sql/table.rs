@@ -182,8 +182,7 @@ impl SqlTable {
         super::pragmas::check(pool).await?;
         let failed = |error: sqlx::Error| {
             let cause = if is_permission_denied(&error) {
-                let cure =
-                    "Grant USAGE and CREATE on the schema, or let another role run `migrate`";
+                let cure = "Grant USAGE on the schema. If the table is missing, also grant CREATE, or let another role run `migrate`";
                 format!("{}. {cure}", reason(&error))
             } else {
                 explain(&error)

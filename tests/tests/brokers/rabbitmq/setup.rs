@@ -72,6 +72,9 @@ async fn a_user_who_cannot_create_queues_needs_all_of_them() {
     payments.until_handled(1).await;
     running.end().await;
 
+    let in_order = exchange.source_at(&user, "billing").in_order();
+    assert_rejected(in_order, &["single active consumer", "permission"]).await;
+
     exchange.delete("billing.retry.2").await;
     let parts = ["billing.retry.2", "permission"];
     assert_rejected(exchange.source_at(&user, "billing"), &parts).await;
