@@ -250,7 +250,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         let table = &self.database.table;
         let location = table.locate(&self.database.pool).await?;
         if self.handlers_change_role && DB::SET_ROLE.is_some() {
-            let values = [values, &[Value::Text(&location.role)]].concat();
+            let values = [values, &location.role.values()].concat();
             DB::execute(transaction, &PREPARE_INSERT.into_sql_str(), &values).await?;
             return DB::run(transaction, table.statement(INSERT_AS_SERVICE)).await;
         }

@@ -19,7 +19,7 @@ use crate::{
         self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put,
         SqlDatabase, SqlStore, Store, Swap,
         sql::{
-            SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, Value, WritePermit, close,
+            Role, SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
             is_access_denied, reason, within, within_or_close,
         },
     },
@@ -157,7 +157,7 @@ impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
 
 /// The role that a handler has set in its transaction. `None` if it is the role of the service.
 #[must_use = "deferred triggers must run with the role of the handler"]
-struct HandlerRole(Option<String>);
+struct HandlerRole(Option<Role>);
 
 impl HandlerRole {
     /// Switches to the role of the service, which may write to the table of the store. Fails if the
@@ -166,18 +166,19 @@ impl HandlerRole {
         store: &SqlStore<DB>,
         transaction: &mut DB::Connection,
     ) -> Result<Self, StoreError> {
-        let values = [Value::Text(&store.table.locate(&store.pool).await?.role)];
-        let roles = DB::text_pair(transaction, &DB::CHECK_OPEN.into_sql_str(), &values).await;
+        let values = store.table.locate(&store.pool).await?.role.values();
+        let roles = DB::three_strings(transaction, &DB::CHECK_OPEN.into_sql_str(), &values).await;
         let changed = roles
             .map_err(not_committed)?
-            .filter(|(previous, new)| previous != new);
-        Ok(Self(changed.map(|(previous, _)| previous)))
+            .filter(|(previous, _, new)| previous != new);
+        Ok(Self(
+            changed.map(|(name, search_path, _)| Role { name, search_path }),
+        ))
     }
 
     async fn restore<DB: SqlDatabase>(self, transaction: &mut DB::Connection) -> store::Result<()> {
         if let (Some(role), Some(set_role)) = (self.0, DB::SET_ROLE) {
-            let restored =
-                DB::execute(transaction, &set_role.into_sql_str(), &[Value::Text(&role)]).await;
+            let restored = DB::execute(transaction, &set_role.into_sql_str(), &role.values()).await;
             restored.map_err(not_committed)?;
         }
         Ok(())

@@ -177,12 +177,15 @@ async fn a_hot_standby_still_replays() {
 }
 
 #[tokio::test]
-async fn a_read_only_file_still_replays() {
+async fn a_file_that_has_become_read_only_still_replays() {
     let file = SqliteFile::new();
     finish_a_request(stores::sqlite(&file).await).await;
-    let options = file.options().create_if_missing(false).read_only(true);
-    let pool = SqlitePoolOptions::new().connect_lazy_with(options);
-    replays_and_rejects_new_keys(SqliteStore::new(pool, "tests").await.unwrap()).await;
+    let pool = SqlitePoolOptions::new().max_connections(1);
+    let pool = pool.connect_lazy_with(file.options());
+    let store = SqliteStore::new(pool.clone(), "tests").await.unwrap();
+    pool.set_connect_options(file.options().create_if_missing(false).read_only(true));
+    drop(pool.acquire().await.unwrap().detach());
+    replays_and_rejects_new_keys(store).await;
 }
 
 /// A server that starts, recovers or is a standby without `hot_standby` gives the same answer.

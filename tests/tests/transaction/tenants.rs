@@ -27,9 +27,10 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, Postgres, postgre
 const TENANT: &str = "
     CREATE SCHEMA tenant;
     CREATE TABLE tenant.orders (item text);
-    CREATE TABLE tenant.commits (role text, isolation text);
+    CREATE TABLE tenant.commits (role text, isolation text, path text);
     CREATE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-        INSERT INTO tenant.commits VALUES (current_user, current_setting('transaction_isolation'));
+        INSERT INTO tenant.commits VALUES (current_user, current_setting('transaction_isolation'),
+            current_setting('search_path'));
         RETURN NULL;
     END $$;
     CREATE CONSTRAINT TRIGGER audit AFTER INSERT ON tenant.orders INITIALLY DEFERRED
@@ -244,6 +245,29 @@ async fn a_role_needs_no_privileges_on_our_tables_and_is_back_at_the_commit() {
         assert_eq!(
             service.text("SELECT role FROM tenant.commits").await,
             "Tenant A"
+        );
+    }
+}
+
+/// PostgreSQL prefers these two to its own, because their argument types match exactly.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn no_function_of_a_tenant_runs_in_our_statements_and_its_search_path_comes_back() {
+    let database = PostgresDatabase::new().await;
+    let service = Service::new(&database).await;
+    let traps = "
+        CREATE FUNCTION tenant.times(numeric, int) RETURNS numeric
+            LANGUAGE plpgsql AS $$ BEGIN RAISE 'an operator of the tenant has run'; END $$;
+        CREATE OPERATOR tenant.* (LEFTARG = numeric, RIGHTARG = int, FUNCTION = tenant.times);
+        CREATE FUNCTION tenant.json_build_array(text, text, text, text, text, text) RETURNS json
+            LANGUAGE plpgsql AS $$ BEGIN RAISE 'a function of the tenant has run'; END $$";
+    service.pool.execute(traps).await.unwrap();
+    let first = format!("{SEARCH_PATH}; {ROLE}");
+    for path in ["/role", "/step"] {
+        service.assert_runs_once(path, &first).await;
+        assert_eq!(
+            service.text("SELECT path FROM tenant.commits").await,
+            "tenant"
         );
     }
 }

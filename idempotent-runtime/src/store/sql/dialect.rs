@@ -61,10 +61,11 @@ pub(crate) trait Dialect: Database {
     const DELETE: &'static str;
     const LIST_JOURNALS: &'static str;
     const LIST_DUE: &'static str;
-    /// Returns the schema of the table `$1`, and the role of the connection. `None` if the database
-    /// has neither schemas nor roles.
+    /// Returns the role and the `search_path` of the connection, and the schema of the table `$1`.
+    /// `None` if the database has neither schemas nor roles.
     const LOCATE: Option<&'static str>;
-    /// Sets the role `$1` until the end of the transaction. Returns the previous and the new role.
+    /// Switches to the role `$1` and its `search_path` `$2` until the end of the transaction.
+    /// Returns the previous role, the previous `search_path`, and the new role.
     const SET_ROLE: Option<&'static str>;
     /// Fails if the application has ended a transaction that was begun with [`begin`](Self::begin).
     /// Otherwise does the same as `SET_ROLE`.
@@ -347,12 +348,12 @@ pub(crate) trait Statements: Dialect {
         values: &[Value<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<String>>> + Send;
 
-    /// Returns the two strings in the only row, if there is a row.
-    fn text_pair(
+    /// Returns the first three strings in the only row, if there is a row.
+    fn three_strings(
         connection: &mut Self::Connection,
         statement: &SqlStr,
         values: &[Value<'_>],
-    ) -> impl Future<Output = sqlx::Result<Option<(String, String)>>> + Send;
+    ) -> impl Future<Output = sqlx::Result<Option<(String, String, String)>>> + Send;
 
     /// Returns the number in the only row, or zero if there is no row.
     fn number(
@@ -401,7 +402,7 @@ where
     for<'r> String: Decode<'r, DB> + Type<DB>,
     for<'r> Vec<u8>: Decode<'r, DB> + Type<DB>,
     for<'r> (i64,): FromRow<'r, DB::Row>,
-    for<'r> (String, String): FromRow<'r, DB::Row>,
+    for<'r> (String, String, String): FromRow<'r, DB::Row>,
 {
     async fn entries(
         connection: &mut DB::Connection,
@@ -485,11 +486,11 @@ where
         rows.iter().map(read).collect()
     }
 
-    async fn text_pair(
+    async fn three_strings(
         connection: &mut DB::Connection,
         statement: &SqlStr,
         values: &[Value<'_>],
-    ) -> sqlx::Result<Option<(String, String)>> {
+    ) -> sqlx::Result<Option<(String, String, String)>> {
         let rows = Self::query(statement, values).fetch_all(connection).await?;
         rows.first().map(FromRow::from_row).transpose()
     }

@@ -29,7 +29,7 @@ pub(crate) use self::{
         within, within_or_close,
     },
     startup::is_ready,
-    table::SqlTable,
+    table::{Role, SqlTable},
 };
 use self::{
     entries::{NewRow, Removal},

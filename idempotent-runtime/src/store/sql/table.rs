@@ -84,7 +84,20 @@ pub(crate) struct Location {
     /// The name of the table with its schema, as it appears in SQL.
     qualified_name: String,
     /// The role of the service. Empty with SQLite.
-    pub(crate) role: String,
+    pub(crate) role: Role,
+}
+
+/// A role of PostgreSQL, and the `search_path` that it trusts.
+#[derive(Debug, Default)]
+pub(crate) struct Role {
+    pub(crate) name: String,
+    pub(crate) search_path: String,
+}
+
+impl Role {
+    pub(crate) fn values(&self) -> [Value<'_>; 2] {
+        [Value::Text(&self.name), Value::Text(&self.search_path)]
+    }
 }
 
 /// A table in one database.
@@ -129,19 +142,20 @@ impl SqlTable {
         }
         let mut location = Location {
             qualified_name: self.table.to_string(),
-            role: String::new(),
+            role: Role::default(),
         };
         if let Some(locate) = DB::LOCATE {
             let found = async {
                 let mut connection = pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
                 let values = [Value::Text(&location.qualified_name)];
-                let found = DB::text_pair(&mut connection.0, &locate.into_sql_str(), &values).await;
+                let found =
+                    DB::three_strings(&mut connection.0, &locate.into_sql_str(), &values).await;
                 found?.ok_or(sqlx::Error::RowNotFound)
             };
             // `Box::pin`, because this future is large and rarely needed.
-            let (schema, role) = within(TIMEOUT, Box::pin(found)).await?;
+            let (name, search_path, schema) = within(TIMEOUT, Box::pin(found)).await?;
             location.qualified_name = format!("{schema}.\"{}\"", self.table.name);
-            location.role = role;
+            location.role = Role { name, search_path };
         }
         Ok(self.location.get_or_init(|| location))
     }
