@@ -79,8 +79,8 @@ pub(crate) enum Part {
     ArgumentKey = b'E',
     HeaderName = b'H',
     HeaderValue = b'V',
-    /// A route or a path. A handler keeps its keys if it moves from `/orders` to a nested service or
-    /// a fallback, for which Axum reports no route.
+    /// A route or a path. A handler keeps its keys if it moves from `/orders` to a nested service
+    /// or a fallback, for which Axum reports no route.
     Route = b'R',
     Name = b'N',
     /// The name of some work: the first argument of

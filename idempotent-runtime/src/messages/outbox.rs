@@ -284,13 +284,13 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message id, the event type or the name
     /// of a header is empty, longer than 255 bytes or has control characters, or the body is larger
     /// than 64 MiB.
-    /// [`Store`](ErrorKind::Store): the database was down at start-up, so the schema of the table is
-    /// not known yet. This cannot happen if the [`Table`] has a schema.
+    /// [`Store`](ErrorKind::Store): the database was down at start-up, so the schema of the table
+    /// is not known yet. This cannot happen if the [`Table`] has a schema.
     pub fn statement(&self, message: &Message) -> Result<OutboxStatement, Error> {
         check(message)
             .map_err(|failure| Error::new(ErrorKind::InvalidArgument, failure.to_string()))?;
         if !self.database.table.is_located() {
-            // Without its schema, the statement could reach a table of a tenant, which has no relay.
+            // Without its schema, the statement could reach a tenant's table, which has no relay.
             let database = Arc::clone(&self.database);
             let locate = async move { database.table.locate(&database.pool).await.map(drop) };
             drop(Handle::try_current().map(|runtime| runtime.spawn(locate)));

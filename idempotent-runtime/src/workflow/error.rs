@@ -21,7 +21,7 @@ pub struct StepError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StepErrorKind {
-    /// Your function has returned an error, which is the [`source`](std::error::Error::source). 502.
+    /// Your function has returned an error, which is the [source](std::error::Error::source). 502.
     Failed,
     /// The call took longer than the [`call_timeout`](crate::Settings::call_timeout). 502.
     Timeout,
