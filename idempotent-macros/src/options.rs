@@ -483,8 +483,12 @@ mod tests {
     #[test]
     fn the_examples_of_the_messages_are_right() {
         for (name, example) in OPTIONS {
-            let key = if name == "compare" { "key = id, " } else { "" };
-            assert_eq!(parse(&format!("{key}{example}")).1, 0, "{name}");
+            let needed = match name {
+                "compare" => "key = id, ",
+                "isolation" | "changes_role" => "transaction, ",
+                _ => "",
+            };
+            assert_eq!(parse(&format!("{needed}{example}")).1, 0, "{name}");
         }
     }
 
@@ -510,6 +514,8 @@ mod tests {
             let is_rejected = [
                 "workflow",
                 "transaction",
+                "isolation",
+                "changes_role",
                 "verdict",
                 "on_lost_run",
                 "retention",
