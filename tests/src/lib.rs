@@ -30,7 +30,7 @@ pub mod process;
 pub mod wait;
 pub mod random;
 
-pub use self::server::require_servers;
+pub use self::server::{free_port, require_servers};
 
 /// Runs the examples of the README.
 #[cfg(doctest)]

@@ -141,7 +141,9 @@ impl RabbitServer {
         if let Some(status) = ended {
             let log = fs::read_to_string(&path).unwrap_or_default();
             assert!(
-                log.contains("eaddrinuse") || log.contains("already in use"),
+                ["eaddrinuse", "already in use", "dist_port_already_used"]
+                    .iter()
+                    .any(|reason| log.contains(reason)),
                 "rabbitmq-server ended with {status}:\n{log}"
             );
             return false;

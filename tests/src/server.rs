@@ -2,24 +2,40 @@
 
 use std::{
     io::ErrorKind,
-    net::TcpListener,
+    net::{TcpListener, UdpSocket},
+    ops::Range,
     process::{Child, Command},
     thread,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A server may take this long to start when the machine is busy.
 const TIMEOUT: Duration = Duration::from_mins(5);
 
-/// A port that no program uses now. Another process may take it before the server does.
-pub(crate) fn free_port() -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    listener
-        .local_addr()
-        .expect("the address of the listener")
-        .port()
+/// The kernel gives no port of this range to an outgoing connection. Linux begins at 32768.
+const PORTS: Range<u16> = 10_000..32_000;
+
+/// Reserves a TCP port until this process ends, so a server finds it free also after a restart.
+///
+/// # Panics
+///
+/// All ports are in use.
+#[must_use]
+pub fn free_port() -> u16 {
+    /// The UDP port with the same number is the lock between the processes that run tests.
+    static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    for port in PORTS {
+        if let Ok(lock) = UdpSocket::bind(("127.0.0.1", port))
+            && TcpListener::bind(("127.0.0.1", port)).is_ok()
+        {
+            RESERVED.lock().push(lock);
+            return port;
+        }
+    }
+    panic!("no port in {PORTS:?} is free");
 }
 
 /// Call this before starting a program that Cargo does not build. A test that lacks its `ignore`

@@ -7,6 +7,7 @@ use idempotent_runtime::{
     store::{Token, claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
+    free_port,
     process::run_alone,
     redis::RedisServer,
     store::{claim, key, record},
@@ -25,10 +26,7 @@ fn file(name: &str) -> String {
 
 /// The configuration of a server with an encrypted port, and this port.
 fn config() -> (Vec<String>, u16) {
-    let port = {
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        free.local_addr().unwrap().port()
-    };
+    let port = free_port();
     let lines = vec![
         format!("tls-port {port}"),
         format!("tls-cert-file {}", file("server.pem")),
