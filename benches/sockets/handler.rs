@@ -1,12 +1,14 @@
 //! Handlers that insert one row in PostgreSQL.
 
+use std::{convert::Infallible, time::Duration};
+
 use axum::{
     Json,
     extract::State,
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use idempotent_runtime::{Tx, idempotent};
+use idempotent_runtime::{BoxError, KeyLifetime, Steps, Tx, Workflow, idempotent};
 use serde::{Deserialize, Serialize};
 use sqlx::{PgConnection, PgPool, Postgres};
 
@@ -39,6 +41,39 @@ pub(crate) async fn guarded(pool: State<PgPool>, order: Json<CreateOrder>) -> Cr
 pub(crate) async fn transactional(mut tx: Tx<Postgres>, Json(order): Json<CreateOrder>) -> Created {
     let order = insert(&mut tx, order.item).await;
     (StatusCode::CREATED, Json(order))
+}
+
+#[idempotent(workflow, subject = "customer")]
+pub(crate) async fn pay(Json(order): Json<CreateOrder>) -> Payment {
+    Payment { item: order.item }
+}
+
+/// Inserts the row, calls a provider that answers at once, and updates the row.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Payment {
+    item: String,
+}
+
+impl Workflow for Payment {
+    const NAME: &str = "payment";
+    type State = ();
+    type Response = Created;
+
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<Created, BoxError> {
+        const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+        let item = self.item;
+        let reserve =
+            async |tx: &mut Tx<Postgres>| Ok::<_, Infallible>(insert(tx, item.clone()).await.id);
+        let id = steps.transaction("reserve", reserve).await?;
+        let charge = async |key: String| Ok::<_, Infallible>(key);
+        steps.call("charge", &id, KEYS, charge).await?;
+        let confirm = async |tx: &mut Tx<Postgres>| {
+            let update = sqlx::query("UPDATE orders SET item = item WHERE id = $1").bind(id);
+            update.execute(&mut **tx).await.map(drop)
+        };
+        steps.transaction("confirm", confirm).await?;
+        Ok((StatusCode::CREATED, Json(Order { id, item })))
+    }
 }
 
 /// The simplest idempotency table. It has no callers, no payload check and no expiry.

@@ -15,6 +15,8 @@ mod variant;
 mod handler;
 #[path = "../common/postgres_server.rs"]
 mod postgres_server;
+#[path = "../common/proxy.rs"]
+mod proxy;
 #[path = "../common/redis_server.rs"]
 #[expect(dead_code, reason = "this benchmark has no outage")]
 mod redis_server;
@@ -28,14 +30,15 @@ use std::{
 
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use tokio::runtime::Builder;
+use tokio::{runtime::Builder, time::sleep};
 
 use self::{
     client::Client,
+    proxy::Proxy,
     variant::{OnRetry, Variant},
 };
 
-const CONNECTIONS: [usize; 2] = [1, 16];
+const CONNECTIONS: [usize; 3] = [1, 16, 64];
 const ROUNDS: usize = 15;
 /// How long one variant gets requests in one round.
 const SAMPLE_DURATION: Duration = Duration::from_millis(300);
@@ -75,6 +78,42 @@ fn main() {
     for variant in &variants {
         servers.block_on(variant.verify_rows(&pool));
     }
+
+    let options = pool.connect_options().as_ref().clone();
+    let (proxy, variants) = servers.block_on(async {
+        pool.close().await;
+        let proxy = Proxy::start(options.get_port()).await;
+        let pool = pool
+            .options()
+            .clone()
+            .connect_with(options.port(proxy.port));
+        let pool = pool.await.expect("a connection");
+        (proxy, variant::serve_on_postgres(&pool).await)
+    });
+    for connections in CONNECTIONS {
+        for variant in &variants {
+            clients.block_on(count_round_trips(variant, connections, &proxy));
+        }
+    }
+}
+
+async fn count_round_trips(variant: &Variant, connections: usize, proxy: &Proxy) {
+    // The first requests open connections and prepare statements.
+    for _ in 0..3 {
+        measure(variant, connections).await;
+    }
+    let count = async || {
+        // The pool pings a connection in the background when it gets it back.
+        sleep(Duration::from_millis(100)).await;
+        proxy.take_counts()
+    };
+    count().await;
+    let requests = measure(variant, connections).await.latencies.len() as f64;
+    let counts = count().await;
+    let name = format!("c{connections}/{}", variant.name);
+    let all = counts.round_trips + counts.pings;
+    println!("RTT {name} {:.2}", f64::from(all) / requests);
+    println!("PINGS {name} {:.2}", f64::from(counts.pings) / requests);
 }
 
 async fn compare(variants: &[Variant], connections: usize) {
@@ -94,6 +133,10 @@ async fn compare(variants: &[Variant], connections: usize) {
     let group = format!("c{connections}");
     let names: Vec<_> = variants.iter().map(|variant| variant.name).collect();
     stats::print_comparison(&group, &names, &times);
+    let (by_hand, others) = times.split_last().expect("a variant");
+    for (name, times) in names.iter().zip(others) {
+        stats::print_ratio(&format!("{group}/by_hand_vs_{name}"), by_hand, times);
+    }
     for ((name, times), latencies) in names.iter().zip(&times).zip(&latencies) {
         let rates = times.iter().copied().map(f64::recip);
         println!("RPS {group}/{name} {}", stats::spread(rates, 0));

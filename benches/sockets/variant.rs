@@ -18,7 +18,7 @@ use sqlx::{
 };
 use tokio::net::TcpListener;
 
-use super::handler::{bare, by_hand, guarded, transactional};
+use super::handler::{Payment, bare, by_hand, guarded, pay, transactional};
 
 const POOL_SIZE: u32 = 20;
 
@@ -69,11 +69,6 @@ pub(crate) async fn serve_all(pool: &PgPool, redis_url: &str, directory: &Path) 
     let redis = with_store(post(guarded), store.expect("a store"));
     let store = sqlite_store(directory).await;
     let sqlite = with_store(post(guarded), store);
-    let store = PostgresStore::new(pool.clone(), "leased").await;
-    let postgres = with_store(post(guarded), store.expect("a store"));
-    let store = PostgresStore::new(pool.clone(), "transaction").await;
-    let transaction = with_store(post(transactional), store.expect("a store"));
-
     let mut variants = Vec::new();
     for (name, on_retry, route) in [
         ("bare", OnRetry::Insert, post(bare)),
@@ -81,18 +76,26 @@ pub(crate) async fn serve_all(pool: &PgPool, redis_url: &str, directory: &Path) 
         ("memory", OnRetry::Replay, memory),
         ("redis", OnRetry::Replay, redis),
         ("sqlite", OnRetry::Replay, sqlite),
-        ("postgres", OnRetry::Replay, postgres),
-        ("transaction", OnRetry::Replay, transaction),
-        ("by_hand", OnRetry::Replay, post(by_hand)),
     ] {
-        let app = Router::new().route("/orders", route);
-        variants.push(Variant {
-            name,
-            on_retry,
-            address: serve(app.with_state(pool.clone())).await,
-            expected_rows: Cell::new(0),
-        });
+        variants.push(serve(name, on_retry, route, pool).await);
     }
+    variants.extend(serve_on_postgres(pool).await);
+    variants
+}
+
+/// Starts the servers that keep their keys in PostgreSQL. The last variant is the table by hand.
+pub(crate) async fn serve_on_postgres(pool: &PgPool) -> Vec<Variant> {
+    let mut variants = Vec::new();
+    for (name, route) in [
+        ("postgres", post(guarded)),
+        ("transaction", post(transactional)),
+        ("payment", post(pay)),
+    ] {
+        let store = PostgresStore::new(pool.clone(), name).await;
+        let route = with_store(route, store.expect("a store"));
+        variants.push(serve(name, OnRetry::Replay, route, pool).await);
+    }
+    variants.push(serve("by_hand", OnRetry::Replay, post(by_hand), pool).await);
     variants
 }
 
@@ -100,10 +103,13 @@ fn with_store(route: MethodRouter<PgPool>, store: impl Store) -> MethodRouter<Pg
     // A request that fails open skips the store, and would make a slow store look fast.
     let settings = Settings::default()
         .on_store_failure(OnStoreFailure::Closed)
-        .store_timeout(Duration::from_secs(5));
+        .store_timeout(Duration::from_secs(5))
+        // No payment is abandoned, and the polls of a worker would count as round trips.
+        .worker(false);
     let runtime = IdempotencyRuntime::builder(Caller::authorization())
         .settings(settings)
         .store(store)
+        .workflow::<Payment>(())
         .build()
         .expect("the settings are valid");
     route.layer(Extension(runtime))
@@ -124,10 +130,21 @@ async fn sqlite_store(directory: &Path) -> SqliteStore {
     SqliteStore::new(pool, "bench").await.expect("a store")
 }
 
-async fn serve(app: Router) -> SocketAddr {
+async fn serve(
+    name: &'static str,
+    on_retry: OnRetry,
+    route: MethodRouter<PgPool>,
+    pool: &PgPool,
+) -> Variant {
+    let app = Router::new().route("/orders", route);
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address");
     let listener = listener.tap_io(|stream| stream.set_nodelay(true).expect("a socket option"));
-    tokio::spawn(axum::serve(listener, app).into_future());
-    address
+    tokio::spawn(axum::serve(listener, app.with_state(pool.clone())).into_future());
+    Variant {
+        name,
+        on_retry,
+        address,
+        expected_rows: Cell::new(0),
+    }
 }

@@ -9,11 +9,12 @@ use idempotent_runtime::{
 use sha2::{Digest as _, Sha256};
 use sqlx::{
     PgPool, SqlitePool,
+    postgres::PgConnectOptions,
     sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous},
 };
 use tempfile::TempDir;
 
-use super::{postgres_server, redis_server};
+use super::{postgres_server, proxy::Proxy, redis_server};
 
 pub(crate) const NAMESPACE: &str = "bench";
 pub(crate) const STORES: [&str; 4] = ["memory", "sqlite", "redis", "postgres"];
@@ -108,4 +109,19 @@ pub(crate) async fn postgres_store(pool: PgPool) -> Arc<dyn Store> {
 
 pub(crate) fn storage_key(number: usize) -> StorageKey {
     StorageKey::from_bytes(Sha256::digest(number.to_be_bytes()).into())
+}
+
+/// Returns a proxy, and a store that reaches the server through it.
+pub(crate) async fn proxied_redis(server: &redis_server::Server) -> (Proxy, Arc<dyn Store>) {
+    let proxy = Proxy::start(server.port()).await;
+    let store = redis_store(&format!("redis://127.0.0.1:{}", proxy.port)).await;
+    (proxy, store)
+}
+
+/// Returns a proxy, and a store that reaches the server through it.
+pub(crate) async fn proxied_postgres(server: &postgres_server::Server) -> (Proxy, Arc<dyn Store>) {
+    let options: PgConnectOptions = server.url().parse().expect("a valid URL");
+    let proxy = Proxy::start(options.get_port()).await;
+    let pool = PgPool::connect_with(options.port(proxy.port)).await;
+    (proxy, postgres_store(pool.expect("a database")).await)
 }

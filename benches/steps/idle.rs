@@ -12,7 +12,13 @@ use idempotent_runtime::Settings;
 use sqlx::sqlite::SqlitePoolOptions;
 use tokio::time::sleep;
 
-use super::{backend::Backend, postgres_server, proxy::Proxy, redis_server, service::Service};
+use super::{
+    backend::{Backend, proxied_postgres, proxied_redis},
+    postgres_server,
+    proxy::Proxy,
+    redis_server,
+    service::Service,
+};
 
 /// The first commands open connections and prepare statements.
 const WARM_UP: Duration = Duration::from_secs(7);
@@ -24,11 +30,11 @@ pub(crate) async fn report() {
 
 async fn measure(variant: &str, settings: &Settings) {
     let redis = redis_server::Server::start();
-    let (to_redis, redis_store) = Proxy::redis(&redis).await;
+    let (to_redis, redis_store) = proxied_redis(&redis).await;
     let client = redis::Client::open(redis.url()).expect("a valid URL");
     let mut counters = client.get_connection().expect("a connection");
     let postgres = postgres_server::Server::start();
-    let (to_postgres, postgres_store) = Proxy::postgres(&postgres).await;
+    let (to_postgres, postgres_store) = proxied_postgres(&postgres).await;
     let sqlite_commands = Arc::default();
     let sqlite = Backend::on_sqlite(counting_pool(Arc::clone(&sqlite_commands))).await;
     let stores = [redis_store, postgres_store, sqlite.store()];

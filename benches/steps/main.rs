@@ -16,6 +16,7 @@ mod idle;
 mod list;
 mod admin;
 mod service;
+#[path = "../common/proxy.rs"]
 mod proxy;
 mod backend;
 #[path = "../common/postgres_server.rs"]

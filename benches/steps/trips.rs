@@ -1,16 +1,22 @@
 //! Round trips, counted by a proxy between the service and its store.
 
-use super::{postgres_server, proxy::Proxy, redis_server, service::Service};
+use super::{
+    backend::{proxied_postgres, proxied_redis},
+    postgres_server,
+    proxy::Proxy,
+    redis_server,
+    service::Service,
+};
 
 const REQUESTS: u16 = 500;
 
 pub(crate) async fn report() {
     let redis = redis_server::Server::start();
-    let (proxy, store) = Proxy::redis(&redis).await;
+    let (proxy, store) = proxied_redis(&redis).await;
     measure("redis", Service::new(store), &proxy).await;
 
     let postgres = postgres_server::Server::start();
-    let (proxy, store) = Proxy::postgres(&postgres).await;
+    let (proxy, store) = proxied_postgres(&postgres).await;
     measure("postgres", Service::new(store), &proxy).await;
 }
 

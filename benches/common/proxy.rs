@@ -2,17 +2,10 @@
 
 use std::{io, mem, sync::Arc};
 
-use idempotent_runtime::store::Store;
 use parking_lot::Mutex;
-use sqlx::{PgPool, postgres::PgConnectOptions};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
-};
-
-use super::{
-    backend::{postgres_store, redis_store},
-    postgres_server, redis_server,
 };
 
 /// `sqlx` pings PostgreSQL with a single `Sync` message.
@@ -26,27 +19,12 @@ pub(crate) struct Counts {
 }
 
 pub(crate) struct Proxy {
-    port: u16,
+    pub(crate) port: u16,
     counts: Arc<Mutex<Counts>>,
 }
 
 impl Proxy {
-    /// Returns a proxy, and a store that reaches the server through it.
-    pub(crate) async fn redis(server: &redis_server::Server) -> (Self, Arc<dyn Store>) {
-        let proxy = Self::start(server.port()).await;
-        let store = redis_store(&format!("redis://127.0.0.1:{}", proxy.port)).await;
-        (proxy, store)
-    }
-
-    /// Returns a proxy, and a store that reaches the server through it.
-    pub(crate) async fn postgres(server: &postgres_server::Server) -> (Self, Arc<dyn Store>) {
-        let options: PgConnectOptions = server.url().parse().expect("a valid URL");
-        let proxy = Self::start(options.get_port()).await;
-        let pool = PgPool::connect_with(options.port(proxy.port)).await;
-        (proxy, postgres_store(pool.expect("a database")).await)
-    }
-
-    async fn start(server_port: u16) -> Self {
+    pub(crate) async fn start(server_port: u16) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let port = listener.local_addr().expect("an address").port();
         let counts = Arc::default();
