@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use axum::Router;
-use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous};
 
 use super::{
     service::{self, fresh_key, request, send},
@@ -47,17 +46,8 @@ pub(crate) async fn on_postgres(url: &str) {
 }
 
 pub(crate) async fn on_sqlite() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let options = SqliteConnectOptions::new()
-        .filename(dir.path().join("bench.db"))
-        .create_if_missing(true)
-        .journal_mode(SqliteJournalMode::Wal)
-        .synchronous(SqliteSynchronous::Normal);
-    let pool = SqlitePoolOptions::new()
-        .max_connections(4)
-        .connect_with(options)
-        .await;
-    let app = service::sqlite(pool.expect("a database")).await;
+    let (_directory, pool) = service::sqlite_file().await;
+    let app = service::sqlite(pool).await;
     compare("sqlite", &app, &[BARE, BARE_AGAIN, TRANSACTION], 1).await;
     compare("sqlite_sea_orm", &app, &SEA_ORM, 1).await;
 }

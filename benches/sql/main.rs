@@ -11,6 +11,7 @@
 )]
 
 mod cost;
+mod footprint;
 mod size;
 mod waiting;
 mod service;
@@ -39,6 +40,14 @@ async fn main() {
     }
     if is_selected("waiting") {
         waiting::report(&server.url()).await;
+    }
+    if is_selected("footprint") {
+        footprint::on_postgres(&server.url()).await;
+        footprint::on_sqlite().await;
+    }
+    if is_selected("purge") {
+        size::purge_on_postgres(&server.url()).await;
+        size::purge_on_sqlite().await;
     }
     if is_selected("size") {
         size::report(&server.url()).await;

@@ -18,7 +18,12 @@ use idempotent_runtime::{Caller, IdempotencyRuntime, PostgresStore, SqliteStore,
 use sea_orm::{DatabaseConnection, TransactionTrait as _};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use sqlx::{PgPool, Postgres, Sqlite, SqlitePool, postgres::PgPoolOptions};
+use sqlx::{
+    PgPool, Postgres, Sqlite, SqlitePool,
+    postgres::PgPoolOptions,
+    sqlite::{SqliteConnectOptions, SqliteJournalMode, SqlitePoolOptions, SqliteSynchronous},
+};
+use tempfile::TempDir;
 use tower::ServiceExt as _;
 
 use super::order;
@@ -162,6 +167,21 @@ pub(crate) async fn postgres(url: &str) -> PostgresService {
         .with_state(pool.clone());
     let app = on_postgres::routes(pool.clone(), runtime).merge(by_hand);
     PostgresService { app, store, pool }
+}
+
+/// A new file, which is deleted with the directory.
+pub(crate) async fn sqlite_file() -> (TempDir, SqlitePool) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let options = SqliteConnectOptions::new()
+        .filename(directory.path().join("bench.db"))
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal)
+        .synchronous(SqliteSynchronous::Normal);
+    let pool = SqlitePoolOptions::new()
+        .max_connections(4)
+        .connect_with(options)
+        .await;
+    (directory, pool.expect("a file"))
 }
 
 /// A service on SQLite.

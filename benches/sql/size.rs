@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use axum::Router;
+use idempotent_runtime::{SqliteStore, store::StoreError};
 use sqlx::PgPool;
 
 use super::{
@@ -15,16 +16,31 @@ const FEW: u64 = 10_000;
 const MANY: u64 = 5_000_000;
 const CLAIMS: usize = 1_000;
 
-pub(crate) async fn report(url: &str) {
-    let PostgresService { app, store, pool } = service::postgres(url).await;
-
+pub(crate) async fn purge_on_postgres(url: &str) {
+    let PostgresService { store, pool, .. } = service::postgres(url).await;
     fill(&pool, EXPIRED, "-1 second").await;
-    let start = Instant::now();
-    let purged = store.purge().await.expect("the database answers");
-    let spent = start.elapsed().as_secs_f64();
-    assert!(purged >= EXPIRED);
-    println!("ROWS purge_rows_per_s {:.0}", purged as f64 / spent);
+    print_purge_rate("postgres", store.purge()).await;
+}
 
+pub(crate) async fn purge_on_sqlite() {
+    let (_directory, pool) = service::sqlite_file().await;
+    SqliteStore::migrate(&pool).await.expect("a table");
+    let fill = sqlx::query(include_str!("fill_sqlite.sql")).bind(EXPIRED.cast_signed());
+    fill.execute(&pool).await.expect("rows");
+    let store = SqliteStore::new(pool, "bench").await.expect("a store");
+    print_purge_rate("sqlite", store.purge()).await;
+}
+
+async fn print_purge_rate(store: &str, purge: impl Future<Output = Result<u64, StoreError>>) {
+    let start = Instant::now();
+    let purged = purge.await.expect("the database answers");
+    assert!(purged >= EXPIRED);
+    let rate = purged as f64 / start.elapsed().as_secs_f64();
+    println!("ROWS {store}_purged_per_s {rate:.0}");
+}
+
+pub(crate) async fn report(url: &str) {
+    let PostgresService { app, pool, .. } = service::postgres(url).await;
     fill(&pool, FEW, "1 day").await;
     let few = claims(&app, &pool).await;
     fill(&pool, MANY, "1 day").await;

@@ -13,7 +13,9 @@ const INTERVAL: Duration = Duration::from_mins(1);
 /// After a purge that has removed at least this many entries, the next purge follows soon, because
 /// more may be left.
 const BACKLOG_THRESHOLD: u64 = 100;
-const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+/// With a backlog, a purge pauses for as long as it has worked, and at most for this time. So it
+/// leaves half of the time to requests, and is faster on a faster machine.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// The timeout of one purge. Without it, a purge would wait forever for a server that has
 /// disappeared.
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
@@ -45,9 +47,10 @@ async fn purge_store(engine: &Weak<Engine>, index: usize) {
             let purged = clock::within(PURGE_TIMEOUT, store.purge()).await;
             purged.unwrap_or_else(|| Err(StoreError::no_answer("no answer in time")))
         };
+        let began = clock::now();
         let consequence = "expired entries were not removed from the idempotency store";
         (is_clean, interval) = match task.attempt(consequence, purge).await {
-            Some(BACKLOG_THRESHOLD..) => (false, SHORT_INTERVAL),
+            Some(BACKLOG_THRESHOLD..) => (false, began.elapsed().min(MAX_PAUSE)),
             Some(_) => (true, INTERVAL),
             None => (false, INTERVAL),
         };

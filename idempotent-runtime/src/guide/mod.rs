@@ -6,6 +6,7 @@
 //! | [`settings`] | What can I set, for all handlers and for one? How are callers identified? |
 //! | [`stores`] | Which store do I need, and how do I set it up? |
 //! | [`servers`] | Which versions and settings of PostgreSQL, SQLite, Redis, RabbitMQ and NATS work? |
+//! | [`capacity`] | What does a request cost the store? How many connections does it need? How far does it scale? |
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
 //! | [`transactions`] | How does a handler write exactly once? |
@@ -66,6 +67,7 @@ pub mod settings {}
 ///
 /// Reference: the module [`store`](crate::store).
 ///
+/// [capacity]: capacity
 /// [guarantees]: guarantees
 /// [testing]: testing
 /// [transactions]: transactions
@@ -76,6 +78,10 @@ pub mod stores {}
 /// Which versions and settings of the servers work, and what an idle service costs.
 #[doc = include_str!("servers.md")]
 pub mod servers {}
+
+/// What a request costs a store, and how far each store goes.
+#[doc = include_str!("capacity.md")]
+pub mod capacity {}
 
 /// Where authentication, CORS, compression and timeouts belong.
 ///
@@ -292,6 +298,7 @@ pub mod testing {}
 
 /// What you must take care of yourself.
 ///
+/// [connections]: capacity#connections
 /// [workflows]: workflows
 #[doc = include_str!("limits.md")]
 pub mod limits {}

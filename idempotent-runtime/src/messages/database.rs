@@ -7,7 +7,7 @@ use sqlx::{Pool, SqlStr};
 use tokio::time::sleep;
 
 use super::outcome::Failure;
-pub(super) use crate::store::sql::{OutboxRow, TIMEOUT, Value, within};
+pub(super) use crate::store::sql::{OutboxRow, Statement, TIMEOUT, Value, statement, within};
 use crate::{
     clock::jittered,
     error::Error,
@@ -15,8 +15,8 @@ use crate::{
     store::{
         SqlDatabase,
         sql::{
-            COMMAND_QUEUE_TIMEOUT, SqlErrorKind, SqlPool, SqlTable, TRANSACTION_QUEUE_TIMEOUT,
-            close, explain, is_ready,
+            COMMAND_QUEUE_TIMEOUT, Dialect, SqlErrorKind, SqlPool, SqlTable,
+            TRANSACTION_QUEUE_TIMEOUT, explain, is_ready, unstable::close,
         },
     },
     transaction::{HandlerTransaction, Tx, abandon},
@@ -28,23 +28,6 @@ const CONFLICT_BACKOFF: Duration = Duration::from_millis(10);
 /// If a message is delivered twice at the same time, the second delivery waits up to this time for
 /// the end of the first.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// An SQL statement in both dialects. Both versions have the same parameters.
-#[derive(Clone, Copy)]
-pub(super) struct Statement {
-    pub(super) postgres: &'static str,
-    pub(super) sqlite: &'static str,
-}
-
-impl Statement {
-    pub(super) const fn sql<DB: SqlDatabase>(self) -> &'static str {
-        if DB::ONE_WRITER {
-            self.sqlite
-        } else {
-            self.postgres
-        }
-    }
-}
 
 /// Reads and writes one table. Uses the connection pool of the application.
 #[derive(Debug)]
@@ -70,9 +53,9 @@ impl<DB: SqlDatabase> Database<DB> {
     /// reached, this logs a warning and returns no error.
     pub(super) async fn check(&self, statement: &'static str) -> Result<(), Error> {
         let checked = async {
-            self.table.locate(&self.pool).await?;
             let (mut connection, _turn) = self.pool.writer(TRANSACTION_QUEUE_TIMEOUT).await?;
-            DB::execute(&mut connection.0, &self.table.statement(statement), &[]).await?;
+            let checked = DB::execute(&mut connection, &self.table.statement(statement), &[]).await;
+            connection.finish(checked)?;
             Ok(())
         };
         if is_ready(&self.pool, &self.table, checked).await? {
@@ -93,14 +76,13 @@ impl<DB: SqlDatabase> Database<DB> {
         let write = || async {
             self.table.locate(&self.pool).await?;
             let statement = self.table.statement(statement.sql::<DB>());
-            let wait = if DB::ONE_WRITER {
-                TRANSACTION_QUEUE_TIMEOUT
-            } else {
-                COMMAND_QUEUE_TIMEOUT
+            let wait = match DB::DIALECT {
+                Dialect::Postgres => COMMAND_QUEUE_TIMEOUT,
+                Dialect::Sqlite => TRANSACTION_QUEUE_TIMEOUT,
             };
             let (mut connection, _turn) = self.pool.writer(wait).await?;
-            let written = within(TIMEOUT, send(&mut connection.0, &statement, values)).await;
-            connection.close_if_read_only(written)
+            let written = within(TIMEOUT, send(&mut connection, &statement, values)).await;
+            connection.finish(written)
         };
         retry_on_conflict(write).await
     }
@@ -121,10 +103,12 @@ impl<DB: SqlDatabase> Database<DB> {
         values: &[Value<'_>],
         send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
     ) -> Result<T, Failure> {
-        let statement = self.table.statement(statement.sql::<DB>());
         let select = || async {
+            self.table.locate(&self.pool).await?;
+            let statement = self.table.statement(statement.sql::<DB>());
             let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-            within(TIMEOUT, send(&mut connection.0, &statement, values)).await
+            let rows = within(TIMEOUT, send(&mut connection, &statement, values)).await;
+            connection.finish(rows)
         };
         retry_on_conflict(select).await
     }
@@ -142,11 +126,10 @@ impl<DB: SqlDatabase> Database<DB> {
         insert: Option<(&'static str, &[Value<'_>])>,
     ) -> Result<Option<(Tx<DB>, HandlerTransaction<DB>)>, Failure> {
         let begin_and_insert = || async {
-            let connection = self.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-            let (transaction, permit) = self
-                .pool
-                .begin(connection, idle_timeout + TIMEOUT, isolation)
-                .await?;
+            if insert.is_some() {
+                self.table.locate(&self.pool).await?;
+            }
+            let (transaction, permit) = self.pool.begin(idle_timeout + TIMEOUT, isolation).await?;
             // If the insert fails or is cancelled, the database may not answer any more, and a
             // rollback could hang. So the connection is closed instead.
             let mut transaction = guard(transaction, close::<DB>);

@@ -5,7 +5,7 @@ use std::{fmt, str::FromStr, time::Duration};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    database::{Statement, Value},
+    database::{Statement, Value, statement},
     outbox::Outbox,
     outcome::Failure,
 };
@@ -15,22 +15,10 @@ use crate::{
     store::SqlDatabase,
 };
 
-const STATS: Statement = Statement {
-    postgres: include_str!("sql/postgres/stats.sql"),
-    sqlite: include_str!("sql/sqlite/stats.sql"),
-};
-const LIST: Statement = Statement {
-    postgres: include_str!("sql/postgres/list_failed.sql"),
-    sqlite: include_str!("sql/sqlite/list_failed.sql"),
-};
-const RETRY: Statement = Statement {
-    postgres: include_str!("sql/postgres/retry.sql"),
-    sqlite: include_str!("sql/sqlite/retry.sql"),
-};
-const DISCARD: Statement = Statement {
-    postgres: include_str!("sql/postgres/discard.sql"),
-    sqlite: include_str!("sql/sqlite/discard.sql"),
-};
+const STATS: Statement = statement!("stats.sql" in "sql");
+const LIST: Statement = statement!("list_failed.sql" in "sql");
+const RETRY: Statement = statement!("retry.sql" in "sql");
+const DISCARD: Statement = statement!("discard.sql" in "sql");
 
 const PAGE_SIZE: u16 = 100;
 

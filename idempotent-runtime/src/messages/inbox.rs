@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use sqlx::Pool;
 
 use super::{
-    database::{Database, Statement, Value},
+    database::{Database, Statement, Value, statement},
     message::{Message, check_name},
     outcome::{Failure, Outcome},
 };
@@ -23,10 +23,7 @@ use crate::{
 };
 
 const TABLE: &str = "inbox_messages";
-const SCHEMA: Statement = Statement {
-    postgres: include_str!("sql/postgres/inbox_schema.sql"),
-    sqlite: include_str!("sql/sqlite/inbox_schema.sql"),
-};
+const SCHEMA: Statement = statement!("inbox_schema.sql" in "sql");
 const COLUMNS: &[&str] = &[
     "consumer",
     "message_id",
@@ -34,19 +31,13 @@ const COLUMNS: &[&str] = &[
     "fact",
     "processed_at",
 ];
-const CHECK: Statement = Statement {
-    postgres: include_str!("sql/postgres/inbox_check.sql"),
-    sqlite: include_str!("sql/sqlite/inbox_check.sql"),
-};
+const CHECK: Statement = statement!("inbox_check.sql" in "sql");
 /// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
 /// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
 const INSERT: &str = include_str!("sql/inbox_insert.sql");
 /// `ARRAY` makes PostgreSQL run the inner `SELECT` only once, so that its `LIMIT` holds.
 /// `SKIP LOCKED` leaves out rows that another replica is deleting.
-const PURGE: Statement = Statement {
-    postgres: include_str!("sql/postgres/inbox_purge.sql"),
-    sqlite: include_str!("sql/sqlite/inbox_purge.sql"),
-};
+const PURGE: Statement = statement!("inbox_purge.sql" in "sql");
 const PURGE_INTERVAL: Duration = Duration::from_hours(1);
 const FAILED_PURGE_BACKOFF: Duration = Duration::from_mins(1);
 /// A handler may not run longer than this, because RabbitMQ waits only 30 minutes for an

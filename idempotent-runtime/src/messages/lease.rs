@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use super::{
-    database::{Database, OutboxRow, Statement, Value},
+    database::{Database, OutboxRow, Statement, Value, statement},
     message::Message,
     outbox::{MAX_BODY_SIZE, Outbox, body_too_large},
     outcome::{Failure, Outcome},
@@ -18,28 +18,13 @@ use crate::{clock, metrics, record::Token, store::SqlDatabase};
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the relay, `$4` the
 /// length of the lease, `$5` the maximum size of all bodies, `$6` the [`Leases::next_key`], `$7`
 /// [`SUSPECT_CRASHES`], `$8` the reason for a takeover, `$9` the maximum size of one body.
-const LEASE: Statement = Statement {
-    postgres: include_str!("sql/postgres/lease.sql"),
-    sqlite: include_str!("sql/sqlite/lease.sql"),
-};
-const RENEW: Statement = Statement {
-    postgres: include_str!("sql/postgres/renew.sql"),
-    sqlite: include_str!("sql/sqlite/renew.sql"),
-};
-const WRITE_CRASHES: Statement = Statement {
-    postgres: include_str!("sql/write_crashes.sql"),
-    sqlite: include_str!("sql/write_crashes.sql"),
-};
+const LEASE: Statement = statement!("lease.sql" in "sql");
+const RENEW: Statement = statement!("renew.sql" in "sql");
+const WRITE_CRASHES: Statement = Statement::common(include_str!("sql/write_crashes.sql"));
 /// Deletes published messages, except those that another relay has leased meanwhile. That relay is
 /// publishing them again, and later messages with the same ordering key must wait for it.
-const DELETE: Statement = Statement {
-    postgres: include_str!("sql/postgres/delete_published.sql"),
-    sqlite: include_str!("sql/sqlite/delete_published.sql"),
-};
-const WRITE_FAILURES: Statement = Statement {
-    postgres: include_str!("sql/postgres/write_failures.sql"),
-    sqlite: include_str!("sql/sqlite/write_failures.sql"),
-};
+const DELETE: Statement = statement!("delete_published.sql" in "sql");
+const WRITE_FAILURES: Statement = statement!("write_failures.sql" in "sql");
 
 /// In bytes. After a batch has reached this size, no more messages are added.
 const MAX_BATCH_SIZE: u32 = 8 << 20;

@@ -7,7 +7,7 @@ use sqlx::{Connection as _, Pool, SqlSafeStr as _, SqlStr};
 use tokio::{runtime::Handle, sync::Notify};
 
 use super::{
-    database::{Database, Statement, TIMEOUT, Value, within},
+    database::{Database, Statement, TIMEOUT, Value, statement, within},
     message::{Event, Message},
     outcome::{Failure, Outcome},
 };
@@ -16,25 +16,18 @@ use crate::{
     storage_key::Namespace,
     store::{
         SqlDatabase, Table,
-        sql::{SqlTable, is_access_denied, reason},
+        sql::{Dialect, SqlTable, is_access_denied, reason},
     },
-    transaction::depth,
 };
 
 const TABLE: &str = "outbox_messages";
-const SCHEMA: Statement = Statement {
-    postgres: include_str!("sql/postgres/outbox_schema.sql"),
-    sqlite: include_str!("sql/sqlite/outbox_schema.sql"),
-};
+const SCHEMA: Statement = statement!("outbox_schema.sql" in "sql");
 const CHECK: &str = include_str!("sql/outbox_check.sql");
 const INSERT: &str = include_str!("sql/outbox_insert.sql");
 const PREPARE_INSERT: &str = include_str!("sql/postgres/prepare_insert.sql");
 const INSERT_AS_SERVICE: &str = include_str!("sql/postgres/insert_as_service.sql");
 /// Like [`INSERT`], but with the body in hex, so that all parameters have one type.
-const INSERT_FROM_TEXT: Statement = Statement {
-    postgres: include_str!("sql/postgres/insert_from_text.sql"),
-    sqlite: include_str!("sql/sqlite/insert_from_text.sql"),
-};
+const INSERT_FROM_TEXT: Statement = statement!("insert_from_text.sql" in "sql");
 /// In bytes. The relay could not read a much larger row within the timeout of a statement.
 pub(super) const MAX_BODY_SIZE: u32 = 64 << 20;
 const COLUMNS: &[&str] = &[
@@ -225,12 +218,12 @@ impl<DB: SqlDatabase> Outbox<DB> {
             Value::Text(&headers),
             Value::OptionalText(message.ordering_key.as_deref()),
         ];
-        if DB::ONE_WRITER {
+        if DB::DIALECT == Dialect::Sqlite {
             // `ping` waits until SQLite has rolled back a savepoint that was dropped before.
             // Otherwise this rollback could undo the insert.
             within(TIMEOUT, transaction.ping()).await?;
         }
-        if depth::<DB>(transaction) == 0 {
+        if !transaction.is_in_transaction() {
             // Without a transaction the event would be published even if the other writes of the
             // caller fail.
             return Err(sqlx::Error::Encode(
@@ -249,10 +242,12 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ) -> sqlx::Result<()> {
         let table = &self.database.table;
         let location = table.locate(&self.database.pool).await?;
-        if self.handlers_change_role && DB::SET_ROLE.is_some() {
+        if self.handlers_change_role && DB::DIALECT == Dialect::Postgres {
             let values = [values, &location.role.values()].concat();
             DB::execute(transaction, &PREPARE_INSERT.into_sql_str(), &values).await?;
-            return DB::run(transaction, table.statement(INSERT_AS_SERVICE)).await;
+            return DB::run(transaction, table.statement(INSERT_AS_SERVICE))
+                .await
+                .map(drop);
         }
         let inserted = DB::execute(transaction, &table.statement(INSERT), values).await;
         if let Err(error) = &inserted

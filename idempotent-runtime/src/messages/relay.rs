@@ -6,7 +6,7 @@ use tokio::{select, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    database::{Statement, Value},
+    database::{Statement, Value, statement},
     outbox::Outbox,
     outcome::Outcome,
     publisher::Publisher,
@@ -26,23 +26,11 @@ use crate::{
 ///
 /// The condition on `ordering_key` is always true. It lets the database search the index by
 /// `due_at`.
-const END_FUTURE_BACKOFFS: Statement = Statement {
-    postgres: include_str!("sql/postgres/end_future_backoffs.sql"),
-    sqlite: include_str!("sql/sqlite/end_future_backoffs.sql"),
-};
+const END_FUTURE_BACKOFFS: Statement = statement!("end_future_backoffs.sql" in "sql");
 /// Deletes expired dead letters.
-const PURGE: Statement = Statement {
-    postgres: include_str!("sql/postgres/purge_dead_letters.sql"),
-    sqlite: include_str!("sql/sqlite/purge_dead_letters.sql"),
-};
-const COUNT: Statement = Statement {
-    postgres: include_str!("sql/count_pending.sql"),
-    sqlite: include_str!("sql/count_pending.sql"),
-};
-const AGE_IN_MS: Statement = Statement {
-    postgres: include_str!("sql/postgres/oldest_age.sql"),
-    sqlite: include_str!("sql/sqlite/oldest_age.sql"),
-};
+const PURGE: Statement = statement!("purge_dead_letters.sql" in "sql");
+const COUNT: Statement = Statement::common(include_str!("sql/count_pending.sql"));
+const AGE_IN_MS: Statement = statement!("oldest_age.sql" in "sql");
 
 const MIN_LEASE: Duration = Duration::from_millis(100);
 const DAY: Duration = Duration::from_hours(24);

@@ -348,8 +348,8 @@ impl Entry {
     /// claim with the same token. `put` writes a journal only under a free key, and never replaces
     /// one.
     //
-    // Three scripts repeat this rule: `put.lua`, and the `put.sql` of each database. Change all of
-    // them together.
+    // `put.lua` and the `put.sql` of each database repeat this rule, and `sql/batch.rs` repeats its
+    // usual case. Change all of them together.
     #[must_use]
     pub fn may_replace(&self, stored: &Self) -> bool {
         match (self, stored) {
@@ -385,12 +385,16 @@ impl Entry {
     pub(crate) fn transfer_time(&self) -> Duration {
         /// The slowest supported network to a store: 80 Mbit/s.
         const BYTES_PER_MILLISECOND: u64 = 10_000;
-        let bytes = match self {
+        Duration::from_millis(self.size() as u64 / BYTES_PER_MILLISECOND)
+    }
+
+    /// The size of the journal's content or of the response, in bytes.
+    fn size(&self) -> usize {
+        match self {
             Self::Claim(_) => 0,
             Self::Journal(journal) => journal.content.len(),
             Self::Record { record, .. } => record.response_bytes(),
-        };
-        Duration::from_millis(bytes as u64 / BYTES_PER_MILLISECOND)
+        }
     }
 
     pub(crate) fn fingerprint(&self) -> &Fingerprint {

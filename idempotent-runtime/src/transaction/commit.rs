@@ -1,15 +1,14 @@
 //! Begins and ends the transaction of a handler.
 
-use std::{any::Any, error::Error as _, time::Duration};
+use std::{any::Any, time::Duration};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use sqlx::{SqlSafeStr as _, Transaction, error::DatabaseError};
-use sqlx_core::transaction::TransactionManager as _;
+use sqlx::{Connection as _, SqlSafeStr as _, Transaction, error::DatabaseError};
 use tokio::time::sleep;
 
-use super::{TransactionOptions, TransactionStore, Tx, TxReceiver, tx::depth};
+use super::{TransactionOptions, TransactionStore, Tx, TxReceiver};
 use crate::{
     error::StoreError,
     record::Token,
@@ -19,8 +18,10 @@ use crate::{
         self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put,
         SqlDatabase, SqlStore, Store, Swap,
         sql::{
-            Role, SqlErrorKind, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
-            is_access_denied, reason, within, within_or_close,
+            Dialect, Role, SqlErrorKind, Statement, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT,
+            WritePermit, is_access_denied, reason, source,
+            unstable::{TransactionManager as _, close, depth},
+            within, within_or_close,
         },
     },
 };
@@ -29,6 +30,29 @@ use crate::{
 /// later whether the transaction was committed, so this is long.
 const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
 const LOCKED_ROW_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Switches to the role `$1` and its `search_path` `$2` until the end of the transaction. Returns
+/// the previous role, the previous `search_path`, and the new role. SQLite has no roles.
+const SET_ROLE: &str = include_str!("postgres/set_role.sql");
+/// Fails if the handler has ended its transaction. Otherwise does the same as `SET_ROLE`.
+const CHECK_OPEN: Statement = Statement {
+    postgres: concat!(
+        include_str!("postgres/set_role.sql"),
+        include_str!("postgres/check_open.sql")
+    ),
+    sqlite: "RELEASE idempotent; SAVEPOINT idempotent",
+};
+/// Unlike the commit of `sqlx`, this fails if the handler has ended its transaction. `sqlx` does
+/// not know about this commit, and sends a harmless rollback afterwards.
+const COMMIT: Statement = Statement {
+    postgres: concat!(
+        "SELECT 1\n",
+        include_str!("postgres/check_open.sql"),
+        ";\n",
+        include_str!("postgres/commit.sql")
+    ),
+    sqlite: "RELEASE idempotent; COMMIT",
+};
 
 const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still has the `Tx`: drop the `Tx` before the handler returns";
 const ENDED_EARLY: &str = "the transaction of a handler has ended too early: remove any COMMIT or ROLLBACK from the handler, return an error if a statement fails, and check which of its writes the database has kept";
@@ -56,11 +80,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         isolation: Option<IsolationLevel>,
     ) -> Result<(Tx<DB>, Self), StoreError> {
         store.table.locate(&store.pool).await?;
-        let connection = store.pool.connection(TRANSACTION_QUEUE_TIMEOUT).await?;
-        let (transaction, permit) = store
-            .pool
-            .begin(connection, store.idle_timeout, isolation)
-            .await?;
+        let (transaction, permit) = store.pool.begin(store.idle_timeout, isolation).await?;
         Ok(Self::new(transaction, permit).await?)
     }
 
@@ -80,8 +100,11 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         let mut transaction = guard(transaction, close::<DB>);
         let committed = async {
             check_savepoints::<DB>(&transaction)?;
-            let committed = DB::run(&mut transaction, DB::COMMIT.into_sql_str());
-            within(limit, committed).await.map_err(not_committed)
+            let committed = DB::run(&mut transaction, COMMIT.sql::<DB>().into_sql_str());
+            within(limit, committed)
+                .await
+                .map(drop)
+                .map_err(not_committed)
         };
         let committed = committed.await;
         let transaction = ScopeGuard::into_inner(transaction);
@@ -167,7 +190,8 @@ impl HandlerRole {
         transaction: &mut DB::Connection,
     ) -> Result<Self, StoreError> {
         let values = store.table.locate(&store.pool).await?.role.values();
-        let roles = DB::three_strings(transaction, &DB::CHECK_OPEN.into_sql_str(), &values).await;
+        let check_open = CHECK_OPEN.sql::<DB>().into_sql_str();
+        let roles = DB::three_strings(transaction, &check_open, &values).await;
         let changed = roles
             .map_err(not_committed)?
             .filter(|(previous, _, new)| previous != new);
@@ -177,8 +201,8 @@ impl HandlerRole {
     }
 
     async fn restore<DB: SqlDatabase>(self, transaction: &mut DB::Connection) -> store::Result<()> {
-        if let (Some(role), Some(set_role)) = (self.0, DB::SET_ROLE) {
-            let restored = DB::execute(transaction, &set_role.into_sql_str(), &role.values()).await;
+        if let Some(role) = self.0 {
+            let restored = DB::execute(transaction, &SET_ROLE.into_sql_str(), &role.values()).await;
             restored.map_err(not_committed)?;
         }
         Ok(())
@@ -289,12 +313,8 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
     ) -> Result<Put, StoreError> {
         tracing::trace!(%key, "beginning a transaction");
         self.store.table.locate(&self.store.pool).await?;
-        let mut connection = self
-            .store
-            .pool
-            .connection(TRANSACTION_QUEUE_TIMEOUT)
-            .await?;
-        if DB::ONE_WRITER {
+        if DB::DIALECT == Dialect::Sqlite {
+            let mut connection = self.store.pool.reader(TRANSACTION_QUEUE_TIMEOUT).await?;
             // If the key is taken already, this request need not wait for other writers. So this is
             // checked first.
             let found = self.store.find_rejection(&mut connection, key, claim);
@@ -303,10 +323,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
             }
         }
         let isolation = self.options.lock().isolation;
-        let begun = self
-            .store
-            .pool
-            .begin(connection, self.store.idle_timeout, isolation);
+        let begun = self.store.pool.begin(self.store.idle_timeout, isolation);
         let (transaction, permit) = begun.await?;
         tracing::trace!(%key, "claiming in the transaction");
         // After an error, or if the client disconnects meanwhile, the connection is closed, because
@@ -452,7 +469,7 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     match SqlErrorKind::of(source) {
         Conflict => return error,
         Outage | NoFreeConnection | Busy => StoreError::unavailable(reason),
-        // The messages of `Dialect::CHECK_OPEN`.
+        // The messages of `CHECK_OPEN`.
         _ if reason.contains("transaction has ended") || reason.contains("no such savepoint") => {
             StoreError::rolled_back(ENDED_EARLY)
         }
@@ -465,22 +482,18 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     .with_source_of(error)
 }
 
-fn source(error: &StoreError) -> Option<&sqlx::Error> {
-    error.source()?.downcast_ref()
-}
-
 /// Rolls back a transaction and all its savepoints. `sqlx` alone would roll back only the last
 /// savepoint, and the next request would get a connection with an open transaction.
 async fn roll_back<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
     let mut transaction = guard(transaction, close::<DB>);
     let rolled_back = async {
-        if DB::ONE_WRITER {
+        if DB::DIALECT == Dialect::Sqlite {
             // Does not use the rollback of `sqlx`. If such a rollback is cancelled, `sqlx` can skip
             // the next rollback on the same connection, even if it belongs to another transaction.
             let rolled_back = DB::run(&mut transaction, "ROLLBACK".into_sql_str());
-            return rolled_back.await.map(|()| 1);
+            return rolled_back.await.map(|_| 1);
         }
-        while depth::<DB>(&transaction) > 0 {
+        while transaction.is_in_transaction() {
             DB::TransactionManager::rollback(&mut transaction).await?;
         }
         // If the handler has not finished a `COPY`, the server sends one reply too many. Then each
@@ -496,7 +509,7 @@ async fn roll_back<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
 /// background. With SQLite, this function waits for the rollback, because other writers need the
 /// file.
 pub(crate) async fn abandon<DB: SqlDatabase>(transaction: Transaction<'static, DB>) {
-    if DB::ONE_WRITER {
+    if DB::DIALECT == Dialect::Sqlite {
         roll_back(transaction).await;
     }
 }

@@ -16,6 +16,8 @@ mod tx;
 
 use async_trait::async_trait;
 
+#[cfg(feature = "_sql")]
+pub(crate) use self::commit::{HandlerTransaction, OpenTransaction, abandon};
 #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
 pub use self::orm::{SeaOrmSavepoint, SeaOrmTx};
 #[cfg(feature = "_sql")]
@@ -24,11 +26,6 @@ pub use self::tx::EndedByHand;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::tx::{Tx, TxReceiver};
-#[cfg(feature = "_sql")]
-pub(crate) use self::{
-    commit::{HandlerTransaction, OpenTransaction, abandon},
-    tx::depth,
-};
 use crate::{error::StoreError, settings::IsolationLevel, store::Store};
 
 /// The options of `#[idempotent(transaction)]` that concern the database.

@@ -17,11 +17,16 @@ use sea_orm::{
 };
 use sea_query_sqlx::SqlxValues;
 use sqlx::{AssertSqlSafe, Database, IntoArguments, SqlSafeStr as _, query::Query};
-use sqlx_core::transaction::TransactionManager as _;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::tx::{ENDED, Tx};
-use crate::store::SqlDatabase;
+use crate::store::{
+    SqlDatabase,
+    sql::{
+        Dialect,
+        unstable::{TransactionManager as _, depth},
+    },
+};
 
 const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its savepoints is open: use the savepoint instead, or end it first. Saving a model with its relations opens a savepoint, so do not run it concurrently with other queries";
 const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and choose the level for the whole transaction, for example with `#[idempotent(transaction, isolation = ..)]`";
@@ -41,6 +46,18 @@ impl<DB: Database> Tx<DB> {
             depth: 0,
         };
         SeaOrmTx { level }
+    }
+
+    /// Starts to roll back the transaction and all its savepoints, and rejects any further use.
+    fn abort(&mut self) {
+        self.has_ended = true;
+        if let Some(transaction) = &mut self.transaction {
+            // Once more than the depth, because `sqlx` skips one rollback on SQLite after a
+            // cancelled commit or rollback.
+            for _ in 0..=depth::<DB>(transaction) {
+                DB::TransactionManager::start_rollback(transaction);
+            }
+        }
     }
 }
 
@@ -173,7 +190,7 @@ async fn abort_if_rolled_back<DB: SqlDatabase, T>(
     tx: &mut Tx<DB>,
     result: sqlx::Result<T>,
 ) -> sqlx::Result<T> {
-    if DB::ONE_WRITER && result.is_err() && !tx.has_ended() {
+    if DB::DIALECT == Dialect::Sqlite && result.is_err() && !tx.has_ended() {
         let mut tx = guard(tx, Tx::abort);
         // `BEGIN` fails inside a transaction.
         if DB::run(&mut tx, "BEGIN; ROLLBACK".into_sql_str())
@@ -192,7 +209,7 @@ where
 {
     let values = statement.values.unwrap_or_else(|| Values(Vec::new()));
     let mut sql = statement.sql;
-    if !DB::ONE_WRITER {
+    if DB::DIALECT == Dialect::Postgres {
         // `sqlx` caches statements by their SQL alone. Without this comment, PostgreSQL would read
         // an integer as a float if an earlier statement with the same SQL had a float there.
         let mut types = DefaultHasher::new();

@@ -9,7 +9,6 @@ use std::{
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, Database, Transaction};
-use sqlx_core::transaction::TransactionManager;
 use tokio::{
     runtime::Handle,
     sync::oneshot::{Receiver, Sender, channel},
@@ -67,14 +66,14 @@ use crate::store::sql::CommitGuard;
 /// ```
 pub struct Tx<DB: Database> {
     /// `None` only while this is dropped.
-    transaction: Option<Transaction<'static, DB>>,
+    pub(super) transaction: Option<Transaction<'static, DB>>,
     /// When the `Tx` is dropped, it sends the transaction through this channel to its
     /// [`TxReceiver`]. From there, the library takes the transaction and commits it, or a unit test
     /// reads what the handler wrote. Without a channel, the transaction is rolled back.
     sender: Option<Sender<ReturnedTransaction<DB>>>,
     /// True if a savepoint has failed to begin, or was dropped before it began. Then `sqlx` ends
     /// the whole transaction, and each later write would be committed immediately.
-    has_ended: bool,
+    pub(super) has_ended: bool,
     /// `None` with PostgreSQL, and in a unit test.
     pub(super) commit_guard: Option<CommitGuard>,
 }
@@ -141,20 +140,7 @@ impl<DB: Database> Tx<DB> {
     /// True if the transaction has ended, so that each statement would be committed at once.
     pub(super) fn has_ended(&self) -> bool {
         let transaction = self.transaction.as_ref();
-        self.has_ended || transaction.is_some_and(|transaction| depth::<DB>(transaction) == 0)
-    }
-
-    /// Starts to roll back the transaction and all its savepoints, and rejects any further use.
-    #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
-    pub(super) fn abort(&mut self) {
-        self.has_ended = true;
-        if let Some(transaction) = &mut self.transaction {
-            // Once more than the depth, because `sqlx` skips one rollback on SQLite after a
-            // cancelled commit or rollback.
-            for _ in 0..=depth::<DB>(transaction) {
-                DB::TransactionManager::start_rollback(transaction);
-            }
-        }
+        self.has_ended || transaction.is_some_and(|transaction| !transaction.is_in_transaction())
     }
 
     /// Creates a `Tx` for a unit test. After the handler has returned, the test can read what it
@@ -296,10 +282,4 @@ impl<DB: Database> ReturnedTransaction<DB> {
     fn into_inner(self) -> Transaction<'static, DB> {
         ScopeGuard::into_inner(self.0).transaction
     }
-}
-
-/// The number of open savepoints, plus one for the transaction itself. Zero if `sqlx` has ended the
-/// transaction.
-pub(crate) fn depth<DB: Database>(connection: &DB::Connection) -> usize {
-    DB::TransactionManager::get_transaction_depth(connection)
 }

@@ -2,20 +2,26 @@
 
 use std::{future::pending, time::Duration};
 
-use futures_util::future::join_all;
+use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
+use futures_util::{StreamExt as _, future::join_all, stream};
 use idempotent_runtime::{
-    PostgresStore, Settings,
+    Caller, IdempotencyRuntime, OnStoreFailure, PostgresStore, Settings, idempotent,
     store::{Store as _, Token},
 };
 use idempotent_tests::{
-    http::Outcome::{Fresh, Replayed},
+    http::{
+        Outcome::{Fresh, Replayed},
+        keyed,
+    },
+    log::Log,
     postgres::{PostgresDatabase, PostgresServer, proxied},
     service::{Replica, Service},
     store::{Commands as _, claim, key},
     wait::eventually,
 };
-use sqlx::{Executor as _, PgPool, postgres::PgPoolOptions};
+use sqlx::{AssertSqlSafe, Executor as _, PgPool, postgres::PgPoolOptions};
 use tokio::time::{sleep, timeout};
+use tower::ServiceExt as _;
 
 use super::stores;
 
@@ -133,4 +139,93 @@ async fn the_spare_connection_has_the_current_options_of_the_pool() {
     pool.set_connect_options(database.url().parse().unwrap());
     old_address.cut();
     store.claim(&key(2), claim(Token::unique())).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_full_pool_causes_at_most_five_more_sessions() {
+    #[idempotent]
+    async fn slow(State(pool): State<PgPool>) -> StatusCode {
+        pool.execute("SELECT pg_sleep(0.02)").await.unwrap();
+        StatusCode::CREATED
+    }
+
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 10);
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .settings(Settings::default().on_store_failure(OnStoreFailure::Closed))
+        .store(stores::postgres(pool.clone()).await);
+    let app = Router::new()
+        .route("/", post(slow))
+        .layer(Extension(runtime.build().unwrap()))
+        .with_state(pool);
+    stream::iter(0..1440)
+        .for_each_concurrent(48, async |n: u32| {
+            let request = tokio::spawn(app.clone().oneshot(keyed("/", &n.to_string(), "x")));
+            assert_eq!(request.await.unwrap().unwrap().status(), 201);
+        })
+        .await;
+    assert!(proxy.connections() <= 15, "{}", proxy.connections());
+}
+
+/// Uses a connection for batches and a spare one, and returns how many sessions the store has.
+async fn use_own_connections(
+    database: &PostgresDatabase,
+    store: &PostgresStore,
+) -> impl AsyncFn() -> i64 + use<> {
+    let _only_connection = store.pool().acquire().await.unwrap();
+    store.claim(&key(1), claim(Token::unique())).await.unwrap();
+    store.get(&key(1)).await.unwrap();
+    let admin = database.pool(1);
+    let sessions = async move || {
+        let others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
+            AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
+        sqlx::query_scalar(others).fetch_one(&admin).await.unwrap()
+    };
+    assert!(sessions().await >= 3);
+    sessions
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_own_connections_close_when_they_are_idle() {
+    let database = PostgresDatabase::new().await;
+    let store = stores::postgres(database.pool(1)).await;
+    let sessions = use_own_connections(&database, &store).await;
+    eventually("only the pool is left", async || sessions().await == 1).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_own_connections_close_with_the_pool() {
+    let database = PostgresDatabase::new().await;
+    let store = stores::postgres(database.pool(1)).await;
+    let sessions = use_own_connections(&database, &store).await;
+    store.pool().close().await;
+    let closed = eventually("no session is left", async || sessions().await == 0);
+    timeout(Duration::from_secs(10), closed).await.unwrap();
+    let claimed = store.claim(&key(2), claim(Token::unique())).await;
+    assert!(claimed.unwrap_err().to_string().contains("closed pool"));
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_server_without_room_for_own_connections_is_used_through_the_pool() {
+    let database = PostgresDatabase::new().await;
+    let admin = stores::migrated(database.pool(1)).await;
+    let role = database.create_role("LOGIN CONNECTION LIMIT 1").await;
+    let grant = format!("GRANT ALL ON idempotency_records TO {role}");
+    admin.execute(AssertSqlSafe(grant)).await.unwrap();
+    let pool = PgPoolOptions::new().max_connections(1);
+    let pool = pool.connect_lazy(&database.url_as(&role)).unwrap();
+    let (log, _guard) = Log::begin();
+    let service = Service::on([PostgresStore::new(pool, "tests").await.unwrap()]);
+    let replica = service.replica();
+    for n in 0..10 {
+        let reply = replica.spawn_with("/", &n.to_string(), "x").await;
+        reply.unwrap().assert_fresh(201);
+    }
+    assert_eq!(replica.guarded(), [true; 10]);
+    let is_logged = async || log.with("too many connections for role").len() == 1;
+    eventually("the log names the reason", is_logged).await;
 }

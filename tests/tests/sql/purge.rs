@@ -180,3 +180,13 @@ async fn a_runtime_purges_by_itself_until_nothing_is_left() {
     tokio::time::sleep(Duration::from_mins(10)).await;
     assert_eq!(store.asked.load(Ordering::SeqCst), asked + 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn no_fixed_pause_limits_the_rate_of_a_fast_purge() {
+    let store = ExpiredBatches::default();
+    store.left.store(500_000, Ordering::SeqCst);
+    let replica = Service::on([store.clone()]).replica();
+    assert_eq!(replica.send("/", "x").await.status, 201);
+    tokio::time::sleep(Duration::from_secs(70)).await;
+    assert_eq!(store.left.load(Ordering::SeqCst), 0);
+}

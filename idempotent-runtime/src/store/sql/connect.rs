@@ -3,8 +3,9 @@
 use sqlx::{Connection, Pool, pool::PoolOptions};
 
 use super::{
-    dialect::SqlDatabase,
-    pool::{TIMEOUT, within},
+    connection::{TIMEOUT, within},
+    dialect::Dialect,
+    queries::SqlDatabase,
     startup::login_advice,
 };
 use crate::error::{Error, ErrorKind};
@@ -18,7 +19,9 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
     let login = async { DB::Connection::connect_with(&options).await?.close().await };
     within(TIMEOUT, login).await.map_err(|error| {
         let advice = match error {
-            _ if DB::ONE_WRITER => "Check the path. With `?mode=rwc`, a missing file is created",
+            _ if DB::DIALECT == Dialect::Sqlite => {
+                "Check the path. With `?mode=rwc`, a missing file is created"
+            }
             sqlx::Error::Tls(_) if !cfg!(feature = "postgres-rustls") => {
                 "For TLS, turn on the feature `postgres-rustls` of `idempotent-runtime`"
             }
@@ -33,7 +36,7 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
     })?;
 
     let mut pool = PoolOptions::new().max_connections(MAX_CONNECTIONS);
-    if DB::ONE_WRITER {
+    if DB::DIALECT == Dialect::Sqlite {
         // A database in memory would be lost with its last connection.
         pool = pool.idle_timeout(None).max_lifetime(None);
     }
@@ -49,10 +52,9 @@ fn parse_url<DB: SqlDatabase>(url: &str) -> Result<<DB::Connection as Connection
     if has_scheme && let Ok(options) = url.parse() {
         return Ok(options);
     }
-    let example = if DB::ONE_WRITER {
-        "sqlite://app.db?mode=rwc"
-    } else {
-        "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full"
+    let example = match DB::DIALECT {
+        Dialect::Postgres => "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full",
+        Dialect::Sqlite => "sqlite://app.db?mode=rwc",
     };
     let message = format!(
         "the URL of the idempotency store is malformed or has an invalid parameter: write it like `{example}`, and percent-encode special characters"

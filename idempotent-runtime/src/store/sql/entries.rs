@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use sqlx::SqlStr;
 
 use super::{
     SqlStore,
-    dialect::{EntryRow, FoundRow, SqlDatabase, Value},
+    dialect::{Dialect, Statement, statement},
     errors::unless_conflict,
+    queries::{EntryRow, FoundRow, SqlDatabase, Value},
 };
 use crate::{
     clock,
@@ -24,13 +26,45 @@ use crate::{
 /// database.
 const ADVISORY_LOCKS: i64 = i64::from_be_bytes(*b"idempote");
 
-/// An entry, encoded for `put.sql` and `swap.sql`.
+/// Runs `find.sql` and then `$file` in one round trip.
+macro_rules! after_find {
+    ($file:literal) => {
+        Statement {
+            postgres: concat!(
+                "WITH found AS MATERIALIZED (",
+                include_str!("postgres/find.sql"),
+                "), written AS (",
+                include_str!(concat!("postgres/", $file)),
+                ")\n",
+                include_str!("postgres/found_or_written.sql"),
+            ),
+            sqlite: concat!(
+                include_str!("sqlite/find.sql"),
+                ";",
+                include_str!(concat!("sqlite/", $file)),
+            ),
+        }
+    };
+}
+
+const FIND: Statement = statement!("find.sql");
+/// Returns the entry that was stored before, and a second row if it has written.
+pub(super) const PUT: Statement = after_find!("put.sql");
+/// Returns the entry that was stored before, and a second row if it has removed the claim.
+const REMOVE: Statement = after_find!("remove.sql");
+const SWAP: Statement = statement!("swap.sql");
+const DELETE: Statement = statement!("delete.sql");
+const COMPLETE: Statement = statement!("complete.sql");
+const LIST: Statement = statement!("list.sql");
+const LIST_DUE: Statement = statement!("list_due.sql");
+
+/// An entry, encoded for the columns of its row.
 pub(super) struct NewRow<'a> {
-    token: Token,
-    fingerprint: Vec<u8>,
-    lease: Option<Duration>,
-    record: Option<Bytes>,
-    journal: Option<&'a JournalEntry>,
+    pub(super) token: Token,
+    pub(super) fingerprint: Vec<u8>,
+    pub(super) lease: Option<Duration>,
+    pub(super) record: Option<Bytes>,
+    pub(super) journal: Option<&'a JournalEntry>,
 }
 
 impl<'a> NewRow<'a> {
@@ -70,7 +104,7 @@ impl<'a> NewRow<'a> {
             Value::OptionalTime(self.lease),
             Value::Time(lifetime),
             Value::OptionalBytes(self.record.as_deref()),
-            advisory_lock(key),
+            Value::Number(advisory_lock(key)),
             Value::OptionalBytes(self.journal.map(|journal| &*journal.content)),
             Value::OptionalText(self.journal.map(|journal| journal.state.name())),
             Value::OptionalBytes(caller.map(|caller| &caller[..])),
@@ -87,9 +121,18 @@ impl<'a> NewRow<'a> {
 
 /// The lock is made from only 8 bytes of the key. If two keys share a lock, one counts as busy
 /// while the other is written.
-fn advisory_lock(key: &StorageKey) -> Value<'static> {
+pub(super) fn advisory_lock(key: &StorageKey) -> i64 {
     let start = key.as_bytes().first_chunk().copied().unwrap_or_default();
-    Value::Number(ADVISORY_LOCKS ^ i64::from_be_bytes(start))
+    ADVISORY_LOCKS ^ i64::from_be_bytes(start)
+}
+
+/// The two values by which a statement recognizes an entry.
+pub(super) fn kind_and_token(version: EntryVersion) -> (&'static str, Token) {
+    match version {
+        EntryVersion::Claim { token } => ("claim", token),
+        EntryVersion::Journal { version } => ("journal", version),
+        EntryVersion::Record { token } => ("record", token),
+    }
 }
 
 /// The result of one attempt to remove a claim.
@@ -116,7 +159,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         connection: &mut DB::Connection,
         key: &StorageKey,
     ) -> Result<Option<Entry>, StoreError> {
-        let statement = self.table.statement(DB::FIND);
+        let statement = self.sql(FIND);
         let row = DB::entries(connection, &statement, &self.primary_key(key))
             .await?
             .pop();
@@ -134,7 +177,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         entry: &Entry,
     ) -> Result<Option<Put>, StoreError> {
         let reply = self
-            .send(connection, DB::FIND, key, &self.primary_key(key))
+            .send(connection, FIND, key, &self.primary_key(key))
             .await?;
         Ok(reply.and_then(|reply| reject(entry, reply.found)))
     }
@@ -151,14 +194,15 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let row = NewRow::of(entry)?;
         let values = row.values(self.namespace.as_str(), storage_key, lifetime);
         let is_transaction_claim = matches!(entry, Entry::Claim(claim) if claim.lease.is_zero());
-        if let Some(claim) = DB::CLAIM.filter(|_| is_transaction_claim) {
-            match self.execute(connection, claim, &values).await? {
+        if DB::DIALECT == Dialect::Postgres && is_transaction_claim {
+            let claim = self.table.statement(include_str!("postgres/claim.sql"));
+            match unless_conflict(DB::execute(connection, &claim, &values).await)? {
                 None => return Ok(None),
                 Some(0) => {}
                 Some(_) => return Ok(Some(Put::Written { replaced: None })),
             }
         }
-        let Some(reply) = self.send(connection, DB::PUT, storage_key, &values).await? else {
+        let Some(reply) = self.send(connection, PUT, storage_key, &values).await? else {
             return Ok(None);
         };
         if !reply.has_written {
@@ -178,7 +222,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ) -> Result<Removal, StoreError> {
         let [namespace, key_value] = self.primary_key(key);
         let values = [namespace, key_value, Value::Bytes(token.as_bytes())];
-        let Some(reply) = self.send(connection, DB::REMOVE, key, &values).await? else {
+        let Some(reply) = self.send(connection, REMOVE, key, &values).await? else {
             return Ok(Removal::Conflict);
         };
         let previous = reply.found;
@@ -206,7 +250,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             Value::Bytes(token.as_bytes()),
             Value::Bytes(&bytes),
         ];
-        let statement = self.table.statement(DB::COMPLETE);
+        let statement = self.sql(COMPLETE);
         Ok(DB::execute(connection, &statement, &values).await? > 0)
     }
 
@@ -220,29 +264,25 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         new: Option<&Entry>,
         lifetime: Duration,
     ) -> Result<Option<Swap>, StoreError> {
-        let (kind, token) = match expected {
-            EntryVersion::Claim { token } => ("claim", token),
-            EntryVersion::Journal { version } => ("journal", version),
-            EntryVersion::Record { token } => ("record", token),
-        };
+        let (kind, token) = kind_and_token(expected);
         let condition = [Value::Text(kind), Value::Bytes(token.as_bytes())];
         let row = new.map(NewRow::of).transpose()?;
         let (statement, values) = match &row {
             Some(row) => {
                 let values = row.values(self.namespace.as_str(), key, lifetime);
-                (DB::SWAP, [&values[..], &condition].concat())
+                (SWAP, [&values[..], &condition].concat())
             }
             None => (
-                DB::DELETE,
+                DELETE,
                 [
                     &self.primary_key(key)[..],
                     &condition,
-                    &[advisory_lock(key)],
+                    &[Value::Number(advisory_lock(key))],
                 ]
                 .concat(),
             ),
         };
-        if let at @ 1.. = DB::number(connection, &self.table.statement(statement), &values).await? {
+        if let at @ 1.. = DB::number(connection, &self.sql(statement), &values).await? {
             return Ok(Some(Swap::Written { at }));
         }
         let stored = self.find(connection, key).await?;
@@ -256,7 +296,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         mut after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>, StoreError> {
-        let statement = self.table.statement(DB::LIST_JOURNALS);
+        let statement = self.sql(LIST);
         let mut journals = Vec::new();
         // Another query is only needed if a row was unreadable.
         while let missing @ 1.. = limit - journals.len() {
@@ -297,7 +337,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             key,
             limit,
         ];
-        let rows = DB::due_times(connection, &self.table.statement(DB::LIST_DUE), &values).await?;
+        let rows = DB::due_times(connection, &self.sql(LIST_DUE), &values).await?;
         let positions = rows.into_iter().map(|(time, key)| {
             let key = StorageKey::from_bytes(key.try_into().ok()?);
             Some(ListPosition { time, key })
@@ -326,36 +366,24 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(count.try_into().unwrap_or(usize::MAX))
     }
 
-    /// Returns how many rows were written, or `None` if another command has written to the same
-    /// rows.
-    pub(super) async fn execute(
-        &self,
-        connection: &mut DB::Connection,
-        statement: &'static str,
-        values: &[Value<'_>],
-    ) -> Result<Option<u64>, StoreError> {
-        let written = DB::execute(connection, &self.table.statement(statement), values).await;
-        Ok(unless_conflict(written)?)
-    }
-
     /// Returns `None` if another command has written to the same row at the same time.
     async fn send(
         &self,
         connection: &mut DB::Connection,
-        statement: &'static str,
+        statement: Statement,
         key: &StorageKey,
         values: &[Value<'_>],
     ) -> Result<Option<Reply>, StoreError> {
-        let rows = DB::entries(connection, &self.table.statement(statement), values).await;
+        let rows = DB::entries(connection, &self.sql(statement), values).await;
         let Some(rows) = unless_conflict(rows)? else {
             return Ok(None);
         };
         let mut reply = Reply::default();
         for row in rows {
             match row {
-                EntryRow::Written { replaced } => {
+                EntryRow::Written(row) => {
                     reply.has_written = true;
-                    reply.replaced = replaced.and_then(read_token);
+                    reply.replaced = row.replaced.and_then(read_token);
                 }
                 EntryRow::Found(row) => reply.found = Some(self.read(key, *row)?),
             }
@@ -363,12 +391,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(Some(reply))
     }
 
+    pub(super) fn sql(&self, statement: Statement) -> SqlStr {
+        self.table.statement(statement.sql::<DB>())
+    }
+
     pub(super) fn primary_key<'a>(&'a self, key: &'a StorageKey) -> [Value<'a>; 2] {
         let namespace = self.namespace.as_str();
         [Value::Text(namespace), Value::Bytes(key.as_bytes())]
     }
 
-    fn read(&self, key: &StorageKey, row: FoundRow) -> Result<Entry, StoreError> {
+    pub(super) fn read(&self, key: &StorageKey, row: FoundRow) -> Result<Entry, StoreError> {
         let location = format_args!("{key} in the table {}", self.table);
         if let Some(record) = row.record {
             let record = Bytes::from(record);
@@ -382,7 +414,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 }
 
 /// Returns `Put::Rejected` if `entry` may not replace the `stored` entry.
-fn reject(entry: &Entry, stored: Option<Entry>) -> Option<Put> {
+pub(super) fn reject(entry: &Entry, stored: Option<Entry>) -> Option<Put> {
     let stored = stored.filter(|stored| !entry.may_replace(stored))?;
     Some(Put::Rejected { stored })
 }

@@ -1,6 +1,6 @@
 //! Classifies database errors.
 
-use std::{error::Error as _, io};
+use std::{error::Error, io, iter};
 
 use sqlx::error::DatabaseError;
 
@@ -42,10 +42,9 @@ impl SqlErrorKind {
         }
     }
 
-    /// The kind of the database error that has caused this store error.
-    pub(crate) fn of_source(error: &StoreError) -> Self {
-        let source = error.source().and_then(|source| source.downcast_ref());
-        source.map_or(Self::Other, Self::of)
+    /// The kind of the database error that has caused this error.
+    pub(crate) fn of_source(error: &(dyn Error + 'static)) -> Self {
+        source(error).map_or(Self::Other, Self::of)
     }
 
     /// The codes of [PostgreSQL] have five characters. Those of [SQLite] are shorter numbers.
@@ -75,6 +74,11 @@ impl SqlErrorKind {
             _ => Self::Other,
         }
     }
+}
+
+/// Returns `error` itself or its source, if that is an error of `sqlx`.
+pub(crate) fn source<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a sqlx::Error> {
+    iter::successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
 }
 
 /// What the server or the network has reported, without the prefix that `sqlx` adds.
@@ -181,21 +185,30 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
     false
 }
 
+/// True if SQLite has waited for another connection until `busy_timeout`.
+pub(super) fn is_file_locked(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    code.as_deref() == Some("5")
+}
+
+impl From<sqlx::Error> for StoreError {
+    fn from(error: sqlx::Error) -> Self {
+        store_error(&error).with_source(error)
+    }
+}
+
 /// A busy database gives an error of the kind `Busy`, because `Unavailable` would count as an
 /// outage. In an outage, handlers with `on_store_failure = "open"` fail open, but this
 /// database may have the claim of another process.
-impl From<sqlx::Error> for StoreError {
-    fn from(error: sqlx::Error) -> Self {
-        let message = explain(&error);
-        let store_error = match SqlErrorKind::of(&error) {
-            SqlErrorKind::Busy | SqlErrorKind::Conflict | SqlErrorKind::ReadOnly => {
-                Self::busy(message)
-            }
-            // The table has failed its inspection, so the server has answered.
-            _ if matches!(error, sqlx::Error::Configuration(_)) => Self::busy(message),
-            _ => Self::unavailable(message),
-        };
-        store_error.with_source(error)
+pub(super) fn store_error(error: &sqlx::Error) -> StoreError {
+    let message = explain(error);
+    match SqlErrorKind::of(error) {
+        SqlErrorKind::Busy | SqlErrorKind::Conflict | SqlErrorKind::ReadOnly => {
+            StoreError::busy(message)
+        }
+        // The table has failed its inspection, so the server has answered.
+        _ if matches!(error, sqlx::Error::Configuration(_)) => StoreError::busy(message),
+        _ => StoreError::unavailable(message),
     }
 }
 

@@ -4,8 +4,8 @@ use serde::Deserialize;
 use sqlx::{SqlSafeStr as _, error::DatabaseError};
 
 use super::{
-    dialect::{SqlDatabase, Value},
     errors::reason,
+    queries::{SqlDatabase, Value},
 };
 
 /// The row that `inspect.sql` returns. All names are quoted for SQL.
@@ -113,7 +113,7 @@ impl Finding {
     }
 }
 
-/// Returns the warnings about the table, or `None` if the table does not exist yet.
+/// Returns the warnings about a table in PostgreSQL. A missing table has none.
 ///
 /// # Errors
 ///
@@ -122,17 +122,15 @@ impl Finding {
 pub(super) async fn inspect<DB: SqlDatabase>(
     connection: &mut DB::Connection,
     table: &str,
-) -> sqlx::Result<Option<Vec<String>>> {
-    let Some(inspect) = DB::INSPECT else {
-        return Ok(Some(Vec::new()));
-    };
-    let rows = DB::json_rows(connection, &inspect.into_sql_str(), &[Value::Text(table)]).await;
+) -> sqlx::Result<Vec<String>> {
+    let inspect = include_str!("postgres/inspect.sql").into_sql_str();
+    let rows = DB::json_rows(connection, &inspect, &[Value::Text(table)]).await;
     let json = match rows.map(|mut rows| rows.pop()) {
         Ok(Some(json)) => json,
-        Ok(None) => return Ok(None),
+        Ok(None) => return Ok(Vec::new()),
         Err(error) if is_unreadable(&error) => {
             let warning = format!("its settings cannot be checked: {}", reason(&error));
-            return Ok(Some(vec![warning]));
+            return Ok(vec![warning]);
         }
         Err(error) => return Err(error),
     };
@@ -148,7 +146,7 @@ pub(super) async fn inspect<DB: SqlDatabase>(
         list.push(finding.describe(&report));
     }
     if errors.is_empty() {
-        return Ok(Some(warnings));
+        return Ok(warnings);
     }
     Err(sqlx::Error::Configuration(errors.join(". Also, ").into()))
 }

@@ -1,16 +1,23 @@
 //! Claims and records in the application's own database, through its own pool.
 //!
-//! The SQL statements decide which entry may be written: `put.sql` claims, renews and completes,
-//! `remove.sql` releases, and `swap.sql` changes journals.
+//! The SQL statements decide which entry may be written. `batch.sql` does the usual writes of many
+//! requests at once. A write that it leaves out is sent alone: `put.sql` claims, renews and
+//! completes, and `swap.sql` changes journals. `remove.sql` releases.
 
 mod connect;
+mod group_commit;
+mod batch;
 mod entries;
 mod startup;
 mod table;
 #[cfg(feature = "sqlite")]
 mod pragmas;
-mod pool;
 mod inspection;
+mod pool;
+mod own_pool;
+mod connection;
+mod queries;
+pub(crate) mod unstable;
 mod errors;
 mod dialect;
 
@@ -20,22 +27,24 @@ use async_trait::async_trait;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 use tokio::time::sleep;
 
-pub use self::{dialect::SqlDatabase, table::Table};
+use self::{
+    batch::Condition,
+    connection::ConnectionGuard,
+    entries::{NewRow, PUT, Removal, reject},
+    errors::{login_failed, unless_conflict},
+    group_commit::WriteQueue,
+    queries::EntryRow,
+};
 pub(crate) use self::{
-    dialect::{CommitGuard, OutboxRow, Value},
-    errors::{SqlErrorKind, explain, is_access_denied, reason},
-    pool::{
-        COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, WritePermit, close,
-        within, within_or_close,
-    },
+    connection::{TIMEOUT, within, within_or_close},
+    dialect::{CommitGuard, Dialect, Statement, statement},
+    errors::{SqlErrorKind, explain, is_access_denied, reason, source},
+    pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TRANSACTION_QUEUE_TIMEOUT, WritePermit},
+    queries::{OutboxRow, Value},
     startup::is_ready,
     table::{Role, SqlTable},
 };
-use self::{
-    entries::{NewRow, Removal},
-    errors::login_failed,
-    pool::ConnectionGuard,
-};
+pub use self::{queries::SqlDatabase, table::Table};
 use crate::{
     error::{Error, StoreError},
     record::Token,
@@ -55,6 +64,9 @@ pub type PostgresStore = SqlStore<sqlx::Postgres>;
 pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 
 const TABLE: &str = "idempotency_records";
+const SCHEMA: Statement = statement!("schema.sql");
+const RESTART_LEASE: Statement = statement!("restart_lease.sql");
+const PURGE: Statement = statement!("purge.sql");
 const COLUMNS: &[&str] = &[
     "namespace",
     "key",
@@ -83,9 +95,10 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 /// Use `PostgresStore` for replicas that share a server (feature `postgres`), and `SqliteStore` for
 /// one machine (feature `sqlite`).
 ///
-/// A first request sends two statements, and a replay sends one. A duplicate uses no connection
-/// while it waits. A handler uses a connection only if it runs in a [transaction](crate::Tx).
-/// Clones share one pool. If you have no pool of `sqlx` 0.9, use [`connect`](Self::connect).
+/// A first request sends two statements, and a replay sends one. Requests that write at the same
+/// time share their statements and commits. A duplicate uses no connection while it waits. A
+/// handler uses a connection only if it runs in a [transaction](crate::Tx). Clones share their
+/// connections. If you have no pool of `sqlx` 0.9, use [`connect`](Self::connect).
 ///
 /// ```no_run
 /// # #[cfg(feature = "postgres")]
@@ -120,6 +133,9 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 /// The clock of the server measures the leases. [Server settings](crate::guide::servers) lists the
 /// supported versions, and the privileges and settings that are checked at start-up.
 ///
+/// The store opens up to five [connections of its own](crate::guide::capacity#connections), with
+/// the options and hooks of the pool.
+///
 /// While a backend process waits for a lock, it does not notice that its client has
 /// disconnected. So the number of such processes grows while the table is locked, for example by
 /// `VACUUM FULL`. In the transactions of handlers, the server checks the client every two seconds,
@@ -137,6 +153,7 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<SqlPool<DB>>,
     pub(crate) table: Arc<SqlTable>,
+    queue: Arc<WriteQueue<DB>>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
@@ -144,7 +161,7 @@ pub struct SqlStore<DB: SqlDatabase> {
 
 impl<DB: SqlDatabase> SqlStore<DB> {
     /// The statements that create the table, to paste into your own migrations.
-    pub const SCHEMA: &'static str = DB::SCHEMA;
+    pub const SCHEMA: &'static str = SCHEMA.sql::<DB>();
 
     /// Opens a pool of up to 16 connections, and creates the table `idempotency_records` if it is
     /// missing. The application can use any data layer, and needs no dependency on `sqlx`.
@@ -216,7 +233,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Same as [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
         let table = SqlTable::new::<DB>(TABLE, table.clone())?;
-        table.migrate(pool, DB::SCHEMA, COLUMNS).await
+        table.migrate(pool, Self::SCHEMA, COLUMNS).await
     }
 
     /// Creates a store that uses the table `idempotency_records`.
@@ -246,13 +263,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let store = Self {
             pool: Arc::new(SqlPool::new(pool)),
             table: Arc::new(SqlTable::new::<DB>(TABLE, table)?),
+            queue: Arc::new(WriteQueue::new()),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };
         let check = async {
-            store.table.locate(&store.pool).await?;
-            let (mut connection, _permit) = store.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            store.check(&mut connection.0).await
+            let (mut connection, _permit) = store.writer().await?;
+            let checked = store.check(&mut connection).await;
+            connection.finish(checked)
         };
         if is_ready(&store.pool, &store.table, check).await? {
             store.pool.prepare_transactions().await;
@@ -277,7 +295,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Fails if the table lacks columns, or if the database user may not write to it. Writes
     /// nothing.
     async fn check(&self, connection: &mut DB::Connection) -> Result<(), StoreError> {
-        let put = self.table.statement(DB::PUT);
+        let put = self.sql(PUT);
         // `EXPLAIN` takes only one statement, but the text for SQLite has two. The second statement
         // is the insert.
         let insert = put.as_str().rsplit(';').next().unwrap_or_default();
@@ -292,41 +310,98 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         DB::explain(connection, insert, &values).await?;
         let delete = format!("DELETE FROM {} WHERE false", self.table);
         DB::explain(connection, &delete, &[]).await?;
-        if DB::ONE_WRITER {
+        if DB::DIALECT == Dialect::Sqlite {
             // Only a write shows that the file is read-only. Then all new keys would get a 503.
             DB::run(connection, AssertSqlSafe(delete).into_sql_str()).await?;
         }
         Ok(())
     }
 
-    async fn try_put(
+    async fn reader(&self) -> sqlx::Result<ConnectionGuard<DB>> {
+        self.table.locate(&self.pool).await?;
+        self.pool.reader(COMMAND_QUEUE_TIMEOUT).await
+    }
+
+    async fn writer(&self) -> sqlx::Result<(ConnectionGuard<DB>, WritePermit)> {
+        self.table.locate(&self.pool).await?;
+        self.pool.writer(COMMAND_QUEUE_TIMEOUT).await
+    }
+
+    /// On SQLite, a request whose key is taken need not wait for the writers of the file. So it
+    /// reads first.
+    async fn reject_early(&self, key: &StorageKey, entry: &Entry) -> store::Result<Option<Put>> {
+        if DB::DIALECT == Dialect::Postgres {
+            return Ok(None);
+        }
+        let mut connection = self.reader().await?;
+        self.find_rejection(&mut connection, key, entry).await
+    }
+
+    /// Returns `None` if the entry must be written alone.
+    async fn put_in_batch(
         &self,
         key: &StorageKey,
         entry: &Entry,
         lifetime: Duration,
-    ) -> Result<Option<Put>, StoreError> {
-        let pool = &self.pool;
-        let mut connection = pool.connection(COMMAND_QUEUE_TIMEOUT).await?;
-        // If the key is taken already, this request need not wait for other writers. So this is
-        // checked first.
-        if DB::ONE_WRITER
-            && let Some(rejection) = self.find_rejection(&mut connection, key, entry).await?
+    ) -> store::Result<Option<Put>> {
+        if let Entry::Claim(_) = entry
+            && let Some(rejection) = self.reject_early(key, entry).await?
         {
             return Ok(Some(rejection));
         }
-        let (connection, _permit) = pool.write_permit(connection, COMMAND_QUEUE_TIMEOUT).await?;
-        let mut connection = ConnectionGuard(connection);
-        match self.write(&mut connection.0, key, entry, lifetime).await {
+        let row = self.write_in_batch(key, Condition::FreeOrOwnClaim, entry, lifetime);
+        Ok(match row.await? {
+            Some(EntryRow::Written(row)) => Some(Put::Written {
+                replaced: row.replaced.map(|_| entry.token()),
+            }),
+            Some(EntryRow::Found(row)) => reject(entry, Some(self.read(key, *row)?)),
+            None => None,
+        })
+    }
+
+    /// Returns `None` after a write conflict.
+    async fn put_alone(
+        &self,
+        key: &StorageKey,
+        entry: &Entry,
+        lifetime: Duration,
+    ) -> store::Result<Option<Put>> {
+        if let Some(rejection) = self.reject_early(key, entry).await? {
+            return Ok(Some(rejection));
+        }
+        let (mut connection, _permit) = self.writer().await?;
+        match self.write(&mut connection, key, entry, lifetime).await {
             // After a failover, an old connection may lead to a server that is now a read-only
             // replica. A record or a claim that is stored there still answers this request. Then
             // the connection is closed, so that the next command gets a new one.
             Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::ReadOnly => {
-                let rejection = self.find_rejection(&mut connection.0, key, entry).await?;
+                let rejection = self.find_rejection(&mut connection, key, entry).await?;
                 connection.close();
                 rejection.map(Some).ok_or(error)
             }
-            put => put,
+            put => connection.finish(put),
         }
+    }
+
+    /// Returns `None` if the entry must be written alone.
+    async fn swap_in_batch(
+        &self,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: &Entry,
+        lifetime: Duration,
+    ) -> store::Result<Option<Swap>> {
+        let row = self.write_in_batch(key, Condition::Stored(expected), new, lifetime);
+        Ok(match row.await? {
+            Some(EntryRow::Written(row)) => Some(Swap::Written { at: row.at }),
+            Some(EntryRow::Found(row)) => {
+                let stored = self.read(key, *row)?;
+                let is_locked = stored.version() == expected;
+                let stored = Some(stored);
+                (!is_locked).then_some(Swap::Rejected { stored })
+            }
+            None => None,
+        })
     }
 
     /// If the clock of the database was set back after another request had written its claim, this
@@ -334,9 +409,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// time.
     async fn restart_late_lease(&self, key: &StorageKey, lease_left: Duration) {
         let restarted = async {
-            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.execute(&mut connection.0, DB::RESTART_LEASE, &self.primary_key(key))
-                .await
+            let (mut connection, _permit) = self.writer().await?;
+            let restart = self.sql(RESTART_LEASE);
+            let restarted = DB::execute(&mut connection, &restart, &self.primary_key(key)).await;
+            unless_conflict(connection.finish(restarted))
         };
         match restarted.await {
             Ok(Some(1..)) => tracing::warn!(
@@ -377,12 +453,16 @@ impl PostgresStore {
 #[async_trait]
 impl<DB: SqlDatabase> Store for SqlStore<DB> {
     async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-        self.find(&mut connection.0, key).await
+        let mut connection = self.reader().await?;
+        let found = self.find(&mut connection, key).await;
+        connection.finish(found)
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let put = retry_on_conflict(|| self.try_put(key, &entry, lifetime)).await?;
+        let mut put = self.put_in_batch(key, &entry, lifetime).await?;
+        if put.is_none() {
+            put = retry_on_conflict(|| self.put_alone(key, &entry, lifetime)).await?;
+        }
         let put = put.unwrap_or(Put::Locked);
         if let Put::Rejected {
             stored: Entry::Claim(other),
@@ -397,8 +477,9 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
         let removed = retry_on_conflict(|| async move {
-            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            match self.remove_claim(&mut connection.0, key, token).await? {
+            let (mut connection, _permit) = self.writer().await?;
+            let removal = self.remove_claim(&mut connection, key, token).await;
+            match connection.finish(removal)? {
                 Removal::Done { previous } => Ok(Some(previous)),
                 Removal::Conflict => Ok(None),
             }
@@ -415,7 +496,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn probe(&self) -> Result<(), StoreError> {
-        if DB::ONE_WRITER {
+        if DB::DIALECT == Dialect::Sqlite {
             // SQLite uses a file, which can always be reached.
             return Ok(());
         }
@@ -424,16 +505,20 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
 
     async fn purge(&self) -> Result<u64, StoreError> {
         let purged = retry_on_conflict(|| async {
-            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-            self.execute(&mut connection.0, DB::PURGE, &[]).await
+            let (mut connection, _permit) = self.writer().await?;
+            // Not prepared, because the table may grow a lot until the next purge.
+            let purged = DB::run(&mut connection, self.sql(PURGE)).await;
+            Ok(unless_conflict(connection.finish(purged))?)
         });
         Ok(purged.await?.unwrap_or_default())
     }
 
     fn timeout(&self) -> Duration {
-        // With SQLite, a command waits twice: first for writers in this process, then for writers
-        // in other processes.
-        if DB::ONE_WRITER { TIMEOUT * 2 } else { TIMEOUT }
+        match DB::DIALECT {
+            Dialect::Postgres => TIMEOUT,
+            // A command waits for the writers in this process, and then for other processes.
+            Dialect::Sqlite => TIMEOUT * 2,
+        }
     }
 }
 
@@ -446,18 +531,20 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         new: Option<Entry>,
         lifetime: Duration,
     ) -> store::Result<Swap> {
+        if let Some(new) = &new
+            && let Some(swap) = self.swap_in_batch(key, expected, new, lifetime).await?
+        {
+            return Ok(swap);
+        }
         let swap = retry_on_conflict(|| async {
-            let (mut connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
+            let (mut connection, _permit) = self.writer().await?;
             let swap = self
-                .compare_and_set(&mut connection.0, key, expected, new.as_ref(), lifetime)
+                .compare_and_set(&mut connection, key, expected, new.as_ref(), lifetime)
                 .await;
-            match swap.as_ref().map_err(SqlErrorKind::of_source) {
-                Err(SqlErrorKind::Conflict) => return Ok(None),
-                // After a failover, this connection may lead to a server that is now a replica.
-                Err(SqlErrorKind::ReadOnly) => connection.close(),
-                _ => {}
+            match connection.finish(swap) {
+                Err(error) if SqlErrorKind::of_source(&error) == SqlErrorKind::Conflict => Ok(None),
+                swap => swap,
             }
-            swap
         });
         swap.await?
             .ok_or_else(|| StoreError::busy("an open transaction has locked the entry"))
@@ -468,8 +555,9 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-        self.list_open(&mut connection.0, after, limit).await
+        let mut connection = self.reader().await?;
+        let page = self.list_open(&mut connection, after, limit).await;
+        connection.finish(page)
     }
 
     async fn list_due(
@@ -478,14 +566,17 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
-        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-        self.list_due_positions(&mut connection.0, workflow, after, limit)
-            .await
+        let mut connection = self.reader().await?;
+        let page = self
+            .list_due_positions(&mut connection, workflow, after, limit)
+            .await;
+        connection.finish(page)
     }
 
     async fn count(&self, set: JournalSet) -> store::Result<usize> {
-        let mut connection = self.pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-        self.count_journals(&mut connection.0, set).await
+        let mut connection = self.reader().await?;
+        let count = self.count_journals(&mut connection, set).await;
+        connection.finish(count)
     }
 
     fn namespace(&self) -> &str {
@@ -519,6 +610,7 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
         Self {
             pool: Arc::clone(&self.pool),
             table: Arc::clone(&self.table),
+            queue: Arc::clone(&self.queue),
             namespace: self.namespace.clone(),
             idle_timeout: self.idle_timeout,
         }

@@ -5,8 +5,8 @@ use std::any::Any;
 use sqlx::{Pool, Row as _, SqliteConnection, SqlitePool, sqlite::SqliteRow};
 
 use super::{
-    dialect::SqlDatabase,
-    pool::{TIMEOUT, within},
+    connection::{TIMEOUT, within},
+    queries::SqlDatabase,
 };
 use crate::error::{Error, ErrorKind};
 

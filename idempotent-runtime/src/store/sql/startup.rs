@@ -1,18 +1,16 @@
 //! What is checked when a service starts.
 
-use std::error::Error as _;
-
 use super::{
-    dialect::SqlDatabase,
-    errors::SqlErrorKind,
-    pool::{SqlPool, TIMEOUT, within},
+    connection::{TIMEOUT, within},
+    errors::{SqlErrorKind, source},
+    pool::SqlPool,
+    queries::SqlDatabase,
     table::SqlTable,
 };
 use crate::error::{Error, ErrorKind, StoreError};
 
 /// Checks the table when a service starts. Returns false if the database cannot be reached. This is
-/// not an error, so that the service can start. `check` must take a connection from `pool`, which
-/// inspects the table first.
+/// not an error, so that the service can start.
 ///
 /// # Errors
 ///
@@ -24,12 +22,15 @@ pub(crate) async fn is_ready<DB: SqlDatabase>(
 ) -> Result<bool, Error> {
     #[cfg(feature = "sqlite")]
     super::pragmas::check(&pool.pool).await?;
-    pool.require_inspection(table.to_string());
+    let check = async {
+        table.locate(pool).await?;
+        check.await
+    };
     // `Box::pin`, so that the future that starts the service stays small.
     let Err(error) = within(TIMEOUT, Box::pin(check)).await else {
         return Ok(true);
     };
-    if let Some(sqlx::Error::Tls(_)) = error.source().and_then(|source| source.downcast_ref()) {
+    if let Some(sqlx::Error::Tls(_)) = source(&error) {
         let message = format!(
             "the table {table} cannot be used: {error}. Check `sslmode`, the certificate files, and the feature `postgres-rustls`"
         );

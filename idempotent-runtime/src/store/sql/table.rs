@@ -5,15 +5,25 @@ use std::{fmt, sync::OnceLock};
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr, SqlStr};
 
 use super::{
-    dialect::{SqlDatabase, Value},
+    connection::{TIMEOUT, within},
+    dialect::{Dialect, Statement, statement},
     errors::{explain, is_permission_denied, reason},
-    pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TIMEOUT, within},
+    inspection::inspect,
+    pool::{COMMAND_QUEUE_TIMEOUT, SqlPool},
+    queries::{SqlDatabase, Value},
 };
 use crate::error::{Error, ErrorKind};
 
 /// PostgreSQL truncates names after 63 bytes, and the name of an index is up to 13 bytes longer
 /// than the name of its table.
 const MAX_NAME_LENGTH: usize = 50;
+
+/// Begins a transaction that creates a table. Only one such transaction runs at a time.
+const BEGIN_MIGRATION: Statement = Statement {
+    postgres: include_str!("postgres/begin_migration.sql"),
+    sqlite: "BEGIN IMMEDIATE",
+};
+const COUNT_COLUMNS: Statement = statement!("count_columns.sql");
 
 /// A custom name for the table of a [`SqlStore`](super::SqlStore), an
 /// [`Outbox`](crate::messages::Outbox) or an [`Inbox`](crate::messages::Inbox).
@@ -117,7 +127,7 @@ impl SqlTable {
         default_name: &'static str,
         table: Table,
     ) -> Result<Self, Error> {
-        if DB::LOCATE.is_none() && table.schema.is_some() {
+        if DB::DIALECT == Dialect::Sqlite && table.schema.is_some() {
             let message = format!(
                 "the table {table} has a schema, but {} has no schemas: use a name without a dot",
                 DB::NAME
@@ -131,8 +141,8 @@ impl SqlTable {
         })
     }
 
-    /// Asks the database where the table is. This happens once: at start-up, or at the first use if
-    /// the database was down then.
+    /// Inspects the table, and asks the database where it is. Call this before each use of the
+    /// table. It asks until it has succeeded once: at start-up, or later if the database was down.
     pub(crate) async fn locate<DB: SqlDatabase>(
         &self,
         pool: &SqlPool<DB>,
@@ -140,24 +150,44 @@ impl SqlTable {
         if let Some(location) = self.location.get() {
             return Ok(location);
         }
-        let mut location = Location {
-            qualified_name: self.table.to_string(),
-            role: Role::default(),
-        };
-        if let Some(locate) = DB::LOCATE {
-            let found = async {
-                let mut connection = pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-                let values = [Value::Text(&location.qualified_name)];
-                let found =
-                    DB::three_strings(&mut connection.0, &locate.into_sql_str(), &values).await;
-                found?.ok_or(sqlx::Error::RowNotFound)
-            };
-            // `Box::pin`, because this future is large and rarely needed.
-            let (name, search_path, schema) = within(TIMEOUT, Box::pin(found)).await?;
-            location.qualified_name = format!("{schema}.\"{}\"", self.table.name);
-            location.role = Role { name, search_path };
+        if DB::DIALECT == Dialect::Sqlite {
+            return Ok(self.location.get_or_init(|| Location {
+                qualified_name: self.table.to_string(),
+                role: Role::default(),
+            }));
         }
-        Ok(self.location.get_or_init(|| location))
+        let found = async {
+            let mut connection = pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
+            let found = self.inspect_and_locate::<DB>(&mut connection).await;
+            connection.finish(found)
+        };
+        // `Box::pin`, because this future is large and rarely needed.
+        let (location, warnings) = within(TIMEOUT, Box::pin(found)).await?;
+        // Several commands may inspect the table at the same time. Only the first one logs.
+        Ok(self.location.get_or_init(|| {
+            for warning in warnings {
+                tracing::warn!("check the table {}: {warning}", self.table);
+            }
+            location
+        }))
+    }
+
+    async fn inspect_and_locate<DB: SqlDatabase>(
+        &self,
+        connection: &mut DB::Connection,
+    ) -> sqlx::Result<(Location, Vec<String>)> {
+        let table = self.table.to_string();
+        // Located first, so that a table that is created in between cannot miss its inspection.
+        let locate = include_str!("postgres/locate.sql").into_sql_str();
+        let found = DB::three_strings(connection, &locate, &[Value::Text(&table)]).await;
+        // If the table cannot be located, the inspection knows the better cure.
+        let warnings = inspect::<DB>(connection, &table).await?;
+        let (name, search_path, schema) = found?.ok_or(sqlx::Error::RowNotFound)?;
+        let location = Location {
+            qualified_name: format!("{schema}.\"{}\"", self.table.name),
+            role: Role { name, search_path },
+        };
+        Ok((location, warnings))
     }
 
     /// True if [`statement`](Self::statement) does not depend on the `search_path`.
@@ -166,7 +196,7 @@ impl SqlTable {
     }
 
     /// Replaces the default name in a statement with the name of this table. Call
-    /// [`locate`](Self::locate) first if the statement runs in a transaction of the application.
+    /// [`locate`](Self::locate) first.
     pub(crate) fn statement(&self, text: &str) -> SqlStr {
         let table = self.to_string();
         let mut parts = text.split(self.default_name);
@@ -241,7 +271,7 @@ async fn create_if_missing<DB: SqlDatabase>(
         return Ok(());
     }
     // If several replicas start at the same time, one creates the table and the others wait here.
-    let mut transaction = pool.begin_with(DB::BEGIN_TO_MIGRATE).await?;
+    let mut transaction = pool.begin_with(BEGIN_MIGRATION.sql::<DB>()).await?;
     if count_columns::<DB>(&mut transaction, table, None).await? == 0 {
         DB::run(&mut transaction, schema).await?;
     }
@@ -271,5 +301,10 @@ async fn count_columns<DB: SqlDatabase>(
 ) -> sqlx::Result<i64> {
     let table = table.to_string();
     let values = [Value::Text(&table), Value::OptionalText(name)];
-    DB::number(connection, &DB::COUNT_COLUMNS.into_sql_str(), &values).await
+    DB::number(
+        connection,
+        &COUNT_COLUMNS.sql::<DB>().into_sql_str(),
+        &values,
+    )
+    .await
 }

@@ -1,4 +1,7 @@
 -- The entry under a key. The first column says that it was not written by this statement.
+--
+-- `IS TRUE` hides the condition from the index on `expires_at`. A plan that is cached while all rows
+-- have expired would prefer that index, and later read all live rows for each request.
 SELECT
     false AS is_written,
     token,
@@ -10,4 +13,4 @@ SELECT
     workflow, due_at - written_at AS due_in,
     FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
 FROM idempotency_records
-WHERE namespace = $1 AND key = $2 AND expires_at > statement_timestamp()
+WHERE namespace = $1 AND key = $2 AND (expires_at > statement_timestamp()) IS TRUE

@@ -5,7 +5,7 @@ UNION ALL
 SELECT
     true AS is_written,
     other_token AS token,
-    NULL AS key,
+    $2 AS key,
     NULL AS fingerprint,
     NULL AS lease_left,
     NULL AS record,
@@ -16,5 +16,5 @@ SELECT
     NULL AS written_at,
     NULL AS workflow,
     NULL AS due_in,
-    NULL AS read_at
+    FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
 FROM written

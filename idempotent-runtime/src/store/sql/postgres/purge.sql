@@ -1,5 +1,6 @@
 -- Rows that another transaction is writing or purging are left for the next time. The arrays make
 -- PostgreSQL find each row by the primary key. With a plain join it may read the whole table.
+-- A row address would be faster, but is not unique in a partitioned table.
 WITH expired AS MATERIALIZED (
     SELECT namespace, key
     FROM idempotency_records
@@ -14,4 +15,4 @@ USING unnest(
     ARRAY (SELECT key FROM expired)
 ) AS purged (namespace, key)
 WHERE stored.namespace = purged.namespace AND stored.key = purged.key
-    AND stored.expires_at <= statement_timestamp()
+    AND (stored.expires_at <= statement_timestamp()) IS TRUE

@@ -8,8 +8,8 @@ CREATE TABLE IF NOT EXISTS idempotency_records (
     record bytea,
     -- How long the claim lasts without a renewal, in seconds.
     lease double precision,
-    -- The token of the claim that this row has replaced, or its own token if there was none. If the
-    -- two tokens differ, two requests with the same key have run.
+    -- The token of the claim that this row has replaced, or else NULL or its own token. If the two
+    -- tokens differ, two requests with the same key have run.
     replaced_token bytea,
     -- The other columns are only set for a journal. Its version is in `token`.
     journal bytea,

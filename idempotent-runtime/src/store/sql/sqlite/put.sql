@@ -35,4 +35,5 @@ ON CONFLICT (namespace, key) DO UPDATE SET
 WHERE stored.expires_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     OR stored.record IS NULL AND stored.journal IS NULL AND $9 IS NULL
         AND ($7 IS NOT NULL OR stored.token = $3)
-RETURNING true AS is_written, NULLIF(replaced_token, token) AS token
+RETURNING true AS is_written, NULLIF(replaced_token, token) AS token, key,
+    CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at

@@ -1,0 +1,129 @@
+//! One statement that writes the entries of several requests.
+
+use std::time::Duration;
+
+use serde::Serialize;
+
+use super::{
+    SqlStore,
+    dialect::{Statement, statement},
+    entries::{NewRow, advisory_lock, kind_and_token},
+    queries::{EntryRow, SqlDatabase, Value, millis},
+};
+use crate::{
+    clock,
+    error::StoreError,
+    storage_key::StorageKey,
+    store::{Entry, EntryVersion},
+};
+
+const BATCH: Statement = statement!("batch.sql");
+
+/// A larger record or journal is written alone, so that it delays no other write.
+const MAX_WRITTEN_BYTES: usize = 16 << 10;
+/// A batch returns stored entries of at most this size in all. Each write has an equal share.
+const MAX_FOUND_BYTES: usize = 8 << 20;
+
+/// When an entry is written.
+#[derive(Clone, Copy)]
+pub(super) enum Condition {
+    /// The key has no row, or has the claim with the token of the new entry. This is the usual case
+    /// of [`Entry::may_replace`].
+    FreeOrOwnClaim,
+    /// The key has this entry.
+    Stored(EntryVersion),
+}
+
+/// The fields that `batch.sql` reads. Bytes are hexadecimal, and times are in milliseconds.
+#[derive(Serialize)]
+struct BatchWrite<'a> {
+    key: String,
+    lock: i64,
+    may_insert: bool,
+    expected_kind: Option<&'static str>,
+    expected_token: Option<String>,
+    token: String,
+    fingerprint: String,
+    lease: Option<i64>,
+    lifetime: i64,
+    record: Option<String>,
+    #[serde(flatten)]
+    journal: Option<JournalColumns<'a>>,
+}
+
+#[derive(Serialize)]
+struct JournalColumns<'a> {
+    journal: String,
+    journal_state: &'static str,
+    caller: Option<String>,
+    opened_at: Option<i64>,
+    workflow: Option<&'a str>,
+    due_in: Option<i64>,
+}
+
+/// Encodes one write of a batch as JSON. Returns `None` if the entry is too large for a batch.
+pub(super) fn encode(
+    key: &StorageKey,
+    condition: Condition,
+    entry: &Entry,
+    lifetime: Duration,
+) -> Result<Option<String>, StoreError> {
+    if entry.size() > MAX_WRITTEN_BYTES {
+        return Ok(None);
+    }
+    let row = NewRow::of(entry)?;
+    let expected = match (condition, entry) {
+        (Condition::Stored(version), _) => Some(version),
+        (Condition::FreeOrOwnClaim, Entry::Journal(_)) => None,
+        (Condition::FreeOrOwnClaim, _) => Some(EntryVersion::Claim { token: row.token }),
+    };
+    let (expected_kind, expected_token) = expected.map(kind_and_token).unzip();
+    let write = BatchWrite {
+        key: const_hex::encode(key.as_bytes()),
+        lock: advisory_lock(key),
+        may_insert: matches!(condition, Condition::FreeOrOwnClaim),
+        expected_kind,
+        expected_token: expected_token.map(|token| const_hex::encode(token.as_bytes())),
+        token: const_hex::encode(row.token.as_bytes()),
+        fingerprint: const_hex::encode(row.fingerprint),
+        lease: row.lease.map(millis),
+        lifetime: millis(lifetime),
+        record: row.record.map(const_hex::encode),
+        journal: row.journal.map(|journal| {
+            let schedule = journal.schedule.as_ref();
+            JournalColumns {
+                journal: const_hex::encode(&journal.content),
+                journal_state: journal.state.name(),
+                caller: journal.caller.map(const_hex::encode),
+                opened_at: journal.opened_at,
+                workflow: schedule.map(|schedule| &*schedule.workflow),
+                due_in: schedule
+                    .and_then(|schedule| schedule.due_in)
+                    .map(clock::to_millis),
+            }
+        }),
+    };
+    Ok(serde_json::to_string(&write).ok())
+}
+
+impl<DB: SqlDatabase> SqlStore<DB> {
+    /// Sends [encoded](encode) writes with different keys, and commits them together. Returns at
+    /// most one row for each.
+    pub(super) async fn write_batch(
+        &self,
+        connection: &mut DB::Connection,
+        writes: &[String],
+    ) -> sqlx::Result<Vec<EntryRow>> {
+        let max_found_bytes = match writes.len() {
+            ..=1 => usize::MAX,
+            count => MAX_FOUND_BYTES / count,
+        };
+        let json = format!("[{}]", writes.join(","));
+        let values = [
+            Value::Text(self.namespace.as_str()),
+            Value::Text(&json),
+            Value::Number(max_found_bytes.try_into().unwrap_or(i64::MAX)),
+        ];
+        DB::entries(connection, &self.sql(BATCH), &values).await
+    }
+}

@@ -1,0 +1,40 @@
+//! The two things for which `sqlx` has no documented API. Because of them, `Cargo.toml` pins
+//! `sqlx-core` to an exact version. Check both before you change that version.
+//!
+//! Both follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass this
+//! `Transaction` to their own functions, so it must own its connection, and `sqlx` then hides the
+//! connection's place in the pool and its savepoints.
+
+use once_cell::sync::Lazy;
+use sqlx::Database;
+/// Ends savepoints that no `Transaction` value owns: those of SeaORM, and those that a handler has
+/// left open.
+pub(crate) use sqlx_core::transaction::TransactionManager;
+use tokio::runtime::{Builder, Handle};
+
+use super::dialect::{Dialect, Driver};
+
+/// The number of open savepoints, plus one for the transaction itself.
+pub(crate) fn depth<DB: Database>(connection: &DB::Connection) -> usize {
+    DB::TransactionManager::get_transaction_depth(connection)
+}
+
+/// Drops a transaction, or a future that owns one, and closes its connection to PostgreSQL. After a
+/// plain `drop`, a dead connection would keep its place in the pool until TCP gives up, which takes
+/// 15 minutes on Linux.
+pub(crate) fn close<DB: Driver>(transaction: impl Sized) {
+    /// `sqlx` spawns a task that returns the connection to the pool. A runtime that has ended drops
+    /// this task at once, which closes the connection.
+    static ENDED_RUNTIME: Lazy<Option<Handle>> = Lazy::new(|| {
+        let runtime = Builder::new_current_thread().build().ok()?;
+        let handle = runtime.handle().clone();
+        runtime.shutdown_background();
+        Some(handle)
+    });
+    let _context = match DB::DIALECT {
+        Dialect::Postgres => ENDED_RUNTIME.as_ref().map(Handle::enter),
+        // A database in memory would be lost with its last connection.
+        Dialect::Sqlite => None,
+    };
+    drop(transaction);
+}
