@@ -140,7 +140,7 @@
 //! | `redis` | `RedisStore`, `RedisLock` and `RedisCache`: Redis or Valkey, on one server, with Sentinel or in a cluster |
 //! | `redis-rustls` | TLS for Redis, with rustls and the certificates of the operating system |
 //! | `postgres` | `PostgresStore`, transactional handlers, and the module `messages` |
-//! | `postgres-rustls` | TLS for PostgreSQL, with rustls and the certificates of the operating system |
+//! | `postgres-rustls-ring` | TLS for PostgreSQL, with rustls and the certificates of the operating system |
 //! | `sqlite` | `SqliteStore`, transactional handlers, and the module `messages`. SQLite itself is compiled into the program |
 //! | `sea-orm` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer. Needs `postgres` or `sqlite` |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |

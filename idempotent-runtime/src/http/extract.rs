@@ -105,14 +105,14 @@ impl<L, const K: bool> Deref for Idempotent<L, K> {
 
 /// `typed_post(handler)` takes the route from the first argument of the handler. The attribute
 /// wraps the last argument. If this is also the first one, the wrapper must have the route too.
-#[cfg(feature = "typed-routing")]
+#[cfg(feature = "axum-extra-0_12")]
 impl<P: axum_extra::routing::TypedPath, const K: bool> axum_extra::routing::TypedPath
     for Idempotent<P, K>
 {
     const PATH: &'static str = P::PATH;
 }
 
-#[cfg(feature = "typed-routing")]
+#[cfg(feature = "axum-extra-0_12")]
 impl<P: axum_extra::routing::TypedPath, const K: bool> fmt::Display for Idempotent<P, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)

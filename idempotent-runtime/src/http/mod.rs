@@ -5,7 +5,7 @@
 //! retry, [`HandlerFuture`] returns the recorded response, and the handler does not run.
 //! Start reading at `run_with_key` in `run.rs`.
 
-#[cfg(feature = "aide")]
+#[cfg(feature = "aide-0_15")]
 mod aide;
 mod layer;
 #[cfg(feature = "_sql")]

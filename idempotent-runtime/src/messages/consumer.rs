@@ -194,7 +194,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         self.check()
             .map_err(|error| Failure::outage(error.to_string()))?;
         let span = OutcomeSpan::delivery(&self.inbox.consumer, &message.id, &message.event_type);
-        #[cfg(feature = "opentelemetry")]
+        #[cfg(feature = "opentelemetry-0_33")]
         super::trace_context::set_parent(&span.handle(), message);
         let Some(handler) = self.handlers.get(&*message.event_type) else {
             metrics::inbox("inbox.unhandled");

@@ -49,7 +49,7 @@ mod outbox;
 mod consumer;
 mod inbox;
 mod database;
-#[cfg(feature = "opentelemetry")]
+#[cfg(feature = "opentelemetry-0_33")]
 mod trace_context;
 mod message;
 mod outcome;

@@ -333,9 +333,9 @@ pub(super) fn body_too_large() -> Failure {
 
 /// The value of the column `headers`.
 fn stored_headers(message: &Message) -> String {
-    #[cfg(feature = "opentelemetry")]
+    #[cfg(feature = "opentelemetry-0_33")]
     let headers = super::trace_context::headers_with_context(message);
-    #[cfg(not(feature = "opentelemetry"))]
+    #[cfg(not(feature = "opentelemetry-0_33"))]
     let headers = &message.headers;
     serde_json::json!(headers).to_string()
 }

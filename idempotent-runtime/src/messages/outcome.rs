@@ -125,7 +125,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 fn source<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
     // These errors of SeaORM report no source, which would hide an outage.
-    #[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+    #[cfg(feature = "_sea-orm")]
     {
         use sea_orm::TransactionError::{Connection, Transaction};
         if let Some(Connection(error) | Transaction(error)) = error.downcast_ref() {

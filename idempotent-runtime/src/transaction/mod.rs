@@ -8,7 +8,7 @@
 
 #[cfg(feature = "_sql")]
 mod commit;
-#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+#[cfg(feature = "_sea-orm")]
 mod orm;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
@@ -18,7 +18,7 @@ use async_trait::async_trait;
 
 #[cfg(feature = "_sql")]
 pub(crate) use self::commit::{HandlerTransaction, OpenTransaction, abandon};
-#[cfg(all(feature = "sea-orm", any(feature = "postgres", feature = "sqlite")))]
+#[cfg(feature = "_sea-orm")]
 pub use self::orm::{SeaOrmSavepoint, SeaOrmTx};
 #[cfg(feature = "_sql")]
 #[doc(hidden)]

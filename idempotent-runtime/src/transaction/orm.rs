@@ -326,7 +326,7 @@ macro_rules! impl_connection {
     )+};
 }
 
-#[cfg(feature = "postgres")]
+#[cfg(feature = "sea-orm-postgres")]
 impl_connection!(Postgres: SeaOrmTx, SeaOrmSavepoint);
-#[cfg(feature = "sqlite")]
+#[cfg(feature = "sea-orm-sqlite")]
 impl_connection!(Sqlite: SeaOrmTx, SeaOrmSavepoint);

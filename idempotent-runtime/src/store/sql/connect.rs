@@ -22,8 +22,8 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
             _ if DB::DIALECT == Dialect::Sqlite => {
                 "Check the path. With `?mode=rwc`, a missing file is created"
             }
-            sqlx::Error::Tls(_) if !cfg!(feature = "postgres-rustls") => {
-                "For TLS, turn on the feature `postgres-rustls` of `idempotent-runtime`"
+            sqlx::Error::Tls(_) if !cfg!(feature = "postgres-rustls-ring") => {
+                "For TLS, turn on the feature `postgres-rustls-ring` of `idempotent-runtime`"
             }
             _ => login_advice(&error.to_string())
                 .unwrap_or("Check the URL, and that the server is running"),

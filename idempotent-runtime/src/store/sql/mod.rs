@@ -170,7 +170,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// privilege to create tables.
     ///
     /// - PostgreSQL: `postgres://USER:PASSWORD@HOST:5432/DATABASE`. TLS needs the feature
-    ///   `postgres-rustls`. Add `?sslmode=verify-full` to require TLS and verify the server, and
+    ///   `postgres-rustls-ring`. Add `?sslmode=verify-full` to require TLS and verify the server, and
     ///   `&sslrootcert=FILE` for a private certificate authority.
     /// - SQLite: `sqlite://app.db`. Add `?mode=rwc` to create a missing file. The journal mode of
     ///   the file is not changed.

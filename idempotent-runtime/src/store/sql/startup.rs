@@ -32,7 +32,7 @@ pub(crate) async fn is_ready<DB: SqlDatabase>(
     };
     if let Some(sqlx::Error::Tls(_)) = source(&error) {
         let message = format!(
-            "the table {table} cannot be used: {error}. Check `sslmode`, the certificate files, and the feature `postgres-rustls`"
+            "the table {table} cannot be used: {error}. Check `sslmode`, the certificate files, and the feature `postgres-rustls-ring`"
         );
         return Err(Error::new(ErrorKind::Store, message));
     }
