@@ -3,7 +3,6 @@
 //! `benches/README.md` describes the method and the output.
 #![expect(
     clippy::cast_precision_loss,
-    clippy::disallowed_methods,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::print_stdout,

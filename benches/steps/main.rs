@@ -2,7 +2,6 @@
 //!
 //! `benches/README.md` describes the method and the output.
 #![expect(
-    clippy::disallowed_methods,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::print_stdout,

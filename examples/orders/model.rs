@@ -151,7 +151,6 @@ impl IntoResponse for Failure {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "an order has a time of day")]
 fn now_ms() -> u128 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default().as_millis()

@@ -63,10 +63,6 @@ impl Ledger {
 }
 
 /// Starts the server on a free port, and returns its URL.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the server ends with the program"
-)]
 pub(crate) async fn start(ledger: SharedLedger) -> io::Result<String> {
     let app = Router::new()
         .route("/charges", post(charge))

@@ -8,10 +8,9 @@
 //! Read [`orders`] first, then [`billing`].
 
 #![expect(
-    clippy::disallowed_methods,
     clippy::print_stdout,
     clippy::print_stderr,
-    reason = "a program that talks to its user, and whose tasks end with it"
+    reason = "a program that talks to its user"
 )]
 
 mod args;

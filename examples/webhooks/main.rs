@@ -9,7 +9,6 @@
 #![expect(
     clippy::print_stdout,
     clippy::indexing_slicing,
-    clippy::disallowed_methods,
     reason = "an example shows what it does, and a missing field of a JSON value is `null`"
 )]
 

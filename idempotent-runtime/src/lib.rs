@@ -153,6 +153,7 @@
 //! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![warn(clippy::disallowed_methods)]
 
 #[expect(
     unused_extern_crates,

@@ -78,10 +78,6 @@ pub(crate) fn kill(child: &mut Option<Child>) {
 
 /// Returns when the condition is true. It blocks the thread, because other processes do not follow
 /// a paused clock.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "the condition depends on other processes"
-)]
 pub(crate) fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
     let start = Instant::now();
     while !is_true() {

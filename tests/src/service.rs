@@ -15,7 +15,7 @@ use idempotent_runtime::{
     testing::{FaultyStore, LeasedStore},
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, task::JoinHandle, time::sleep};
+use tokio::{task::JoinHandle, time::sleep};
 
 use crate::http::{Reply, Runs, keyed, send};
 
@@ -263,7 +263,7 @@ impl Replica {
     #[must_use]
     pub fn spawn_with(&self, path: &str, key: &str, body: &'static str) -> JoinHandle<Reply> {
         let (app, request) = (self.app.clone(), keyed(path, key, body));
-        Handle::current().spawn(async move { send(&app, request).await })
+        tokio::spawn(async move { send(&app, request).await })
     }
 
     /// Sends a request with the key `k`, and returns the response.

@@ -1,7 +1,6 @@
 //! The outbox in a transaction of another database driver.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![expect(clippy::disallowed_methods, reason = "tasks end with their test")]
 
 use std::{future::pending, sync::Arc, time::Duration};
 

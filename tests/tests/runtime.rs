@@ -2,7 +2,7 @@
 #![expect(
     clippy::unchecked_time_subtraction,
     clippy::duration_suboptimal_units,
-    reason = "a test fails by panicking, and owns its tasks"
+    reason = "a test fails by panicking"
 )]
 
 use std::time::Duration;

@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use tokio::{runtime::Handle, sync::watch, time::sleep_until};
+use tokio::{sync::watch, time::sleep_until};
 
 use crate::{
     clock::{self, Instant},
@@ -262,7 +262,11 @@ impl CircuitBreaker {
         });
         if is_first {
             let answers = self.answers.load(Ordering::Relaxed);
-            drop(Handle::current().spawn(probe(Weak::clone(&self.this), answers, interval)));
+            drop(tokio::spawn(probe(
+                Weak::clone(&self.this),
+                answers,
+                interval,
+            )));
         }
         is_probing
     }

@@ -14,7 +14,6 @@ use std::{
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::{
-    runtime::Handle,
     select,
     sync::{Notify, Semaphore},
     task::JoinHandle,
@@ -174,7 +173,7 @@ pub(super) async fn start_renewals(engine: Weak<Engine>) {
             // `stop` needs this lock too. If `stop` comes later, it waits for the new task. If
             // `stop` came earlier, the new task ends at once.
             let mut task = renewal.task.lock();
-            *task = Some(Handle::current().spawn(renew(Arc::clone(&renewal))));
+            *task = Some(tokio::spawn(renew(Arc::clone(&renewal))));
         }
     }
 }

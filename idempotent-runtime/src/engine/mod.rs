@@ -274,7 +274,7 @@ impl Engine {
             let engine = Arc::downgrade(self);
             let purge = purge(Weak::clone(&engine), self.stores.len());
             let work = join(purge, start_renewals(engine));
-            background.task = Some(Handle::current().spawn(work));
+            background.task = Some(tokio::spawn(work));
             self.restart_gauge_task();
         }
     }

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use once_cell::sync::Lazy;
-use tokio::{runtime::Handle, time::timeout};
+use tokio::time::timeout;
 
 use super::{Entry, Put, StorageKey, Store, StoreError, Token, format};
 use crate::{
@@ -268,7 +268,7 @@ async fn finish(
     guard: Box<dyn LockGuard>,
     change: impl Future<Output = Result<(), StoreError>> + Send + 'static,
 ) -> Result<(), StoreError> {
-    let change = Handle::current().spawn(async move {
+    let change = tokio::spawn(async move {
         let changed = timeout(WRITE_TIMEOUT, change).await;
         drop(guard);
         changed.unwrap_or_else(|_| Err(StoreError::no_answer("no answer in time")))

@@ -11,7 +11,7 @@ use std::{
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, task, time::sleep};
+use tokio::{task, time::sleep};
 
 use crate::{
     record::Token,
@@ -226,7 +226,7 @@ impl<S: ?Sized> FaultyStore<S> {
                 return answer;
             }
             Some(Fault::Late(time)) => {
-                drop(Handle::current().spawn(async move {
+                drop(tokio::spawn(async move {
                     sleep(time).await;
                     command.await
                 }));

@@ -47,7 +47,6 @@ impl Kill {
         }
         let after = self.after;
         thread::spawn(move || {
-            #[expect(clippy::disallowed_methods, reason = "this thread does nothing else")]
             thread::sleep(after);
             kill();
         });

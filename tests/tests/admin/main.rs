@@ -1,10 +1,9 @@
 //! The admin router, and the API for the failed events of an outbox.
 
 #![expect(
-    clippy::disallowed_methods,
     clippy::indexing_slicing,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod browser;

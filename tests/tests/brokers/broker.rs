@@ -127,7 +127,6 @@ pub(crate) struct Running {
     task: JoinHandle<Result<(), Error>>,
 }
 
-#[expect(clippy::disallowed_methods, reason = "`end` waits for the task")]
 impl Running {
     pub(crate) fn start<DB: SqlDatabase>(source: impl Source, consumer: Consumer<DB>) -> Self {
         let (shutdown, stopped) = oneshot::channel();

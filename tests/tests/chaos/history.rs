@@ -13,10 +13,6 @@ use serde::Deserialize;
 pub(crate) type Ms = u64;
 
 /// The time of day, because rows of several processes are compared.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "other processes have written the rows"
-)]
 pub(crate) fn now() -> Ms {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)

@@ -1,10 +1,9 @@
 //! The retrying client. Most tests use a server that answers by a script, some use handlers with
 //! the attribute.
 #![expect(
-    clippy::disallowed_methods,
     clippy::indexing_slicing,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and owns its tasks and its clock"
+    reason = "a test fails by panicking"
 )]
 
 mod server;

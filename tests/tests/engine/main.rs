@@ -1,10 +1,9 @@
 //! The engine: what happens between a request and its store, and within one process. The clock is
 //! paused, and stores fail as a test wants.
 #![expect(
-    clippy::disallowed_methods,
     clippy::panic,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod single_flight;

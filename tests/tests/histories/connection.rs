@@ -9,7 +9,6 @@ use idempotent_runtime::store::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    runtime::Handle,
     task::{self, yield_now},
     time::sleep,
 };
@@ -93,7 +92,7 @@ impl Connection {
             ];
             let delay = sleep(world.time_below(world.choose(&limits)));
             // The command is on its way, so it also arrives if its sender dies.
-            Handle::current().spawn(async {
+            tokio::spawn(async {
                 delay.await;
                 execute.await;
             });

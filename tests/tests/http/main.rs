@@ -1,12 +1,11 @@
 //! What an `#[idempotent]` handler does with HTTP requests and responses, on the store in memory.
 #![expect(
     clippy::cast_precision_loss,
-    clippy::disallowed_methods,
     clippy::float_cmp,
     clippy::redundant_closure_for_method_calls,
     clippy::unit_arg,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod setup;

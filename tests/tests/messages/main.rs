@@ -2,11 +2,10 @@
 //! tests run on PostgreSQL and on SQLite, without a real message broker.
 
 #![expect(
-    clippy::disallowed_methods,
     clippy::indexing_slicing,
     clippy::panic,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod settings;

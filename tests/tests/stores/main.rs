@@ -3,12 +3,11 @@
 
 #![expect(
     clippy::cast_precision_loss,
-    clippy::disallowed_methods,
     clippy::expect_used,
     clippy::float_cmp,
     clippy::indexing_slicing,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod each_store;

@@ -1,11 +1,10 @@
 //! Handlers with a transaction, on PostgreSQL and on SQLite.
 
 #![expect(
-    clippy::disallowed_methods,
     clippy::indexing_slicing,
     clippy::panic,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod setup;

@@ -26,7 +26,6 @@ async fn waiting_duplicates_need_no_connection() {
         idempotent_tests::http::until(|| shop.runs.count() == 1).await;
         let mut slowest = Duration::ZERO;
         for _ in 0..20 {
-            #[expect(clippy::disallowed_methods, reason = "a real database does not pause")]
             let start = Instant::now();
             assert_eq!(shop.rows("milk").await, 0);
             slowest = slowest.max(start.elapsed());

@@ -1,12 +1,11 @@
 //! Workflows that continue without their client, and the operators who steer them.
 
 #![expect(
-    clippy::disallowed_methods,
     clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
     clippy::unwrap_used,
-    reason = "a test fails by panicking, and its tasks end with it"
+    reason = "a test fails by panicking"
 )]
 
 mod provider;

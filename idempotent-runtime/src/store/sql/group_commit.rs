@@ -20,7 +20,7 @@ use std::{
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use sqlx::SqlSafeStr as _;
-use tokio::{runtime::Handle, select, sync::oneshot, time::timeout};
+use tokio::{select, sync::oneshot, time::timeout};
 
 use super::{
     SqlStore,
@@ -201,7 +201,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             let store = guard(self.clone(), move |store| {
                 store.queue.state.lock().set_idle(task);
             });
-            drop(Handle::current().spawn(async move {
+            drop(tokio::spawn(async move {
                 store.send_until_idle(task).await;
                 ScopeGuard::into_inner(store);
             }));

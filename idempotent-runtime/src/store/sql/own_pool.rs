@@ -4,7 +4,6 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use sqlx::{Connection, Database, Pool};
-use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
 /// `sqlx` looks for idle connections at this interval, so one may stay for twice this time.
@@ -64,7 +63,7 @@ impl<DB: Database> OwnPool<DB> {
             .idle_timeout(idle_timeout.unwrap_or(IDLE_TIMEOUT).min(IDLE_TIMEOUT))
             .connect_lazy_with(options.as_ref().clone());
         let (application_closed, own) = (application.close_event(), pool.clone());
-        let close = Handle::current().spawn(async move {
+        let close = tokio::spawn(async move {
             application_closed.await;
             own.close().await;
         });

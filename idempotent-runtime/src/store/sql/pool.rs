@@ -16,7 +16,6 @@ use sqlx::{AssertSqlSafe, Connection as _, Pool, SqlSafeStr, Transaction, pool::
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    runtime::Handle,
     select,
     sync::{Mutex, OwnedMutexGuard},
     time::{sleep, timeout},
@@ -202,7 +201,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         if let Some(connection) = self.pool.try_acquire() {
             return Ok(connection);
         }
-        let acquired = Handle::current().spawn(self.pool.acquire()).await;
+        let acquired = tokio::spawn(self.pool.acquire()).await;
         acquired.unwrap_or(Err(sqlx::Error::PoolClosed))
     }
 
@@ -217,7 +216,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         }
         let pool = self.pool.clone();
         let begun = async move { Ok((pool.begin_with(BEGIN).await?, permit)) };
-        let begun = Handle::current().spawn(begun);
+        let begun = tokio::spawn(begun);
         let begun = async { begun.await.unwrap_or(Err(sqlx::Error::PoolClosed)) };
         self.queue(TRANSACTION_QUEUE_TIMEOUT, begun).await
     }

@@ -3,8 +3,6 @@
 //!
 //! `SHOP_ORDERS=10000` places more orders.
 
-#![expect(clippy::disallowed_methods, reason = "the tasks end with the test")]
-
 mod billing;
 mod orders;
 mod faults;
