@@ -23,6 +23,7 @@
 //! | [`metrics`] | What is counted? |
 //! | [`traces`] | Which spans are there? How does a trace continue in a consumer? |
 //! | [`runbook`] | Which alerts do I need, and what do I do when one fires? |
+//! | [`upgrades`] | How do I migrate the tables? What may two releases do side by side? |
 //! | [`testing`] | How do I test handlers, and a custom store? |
 //! | [`limits`] | What must I take care of myself? |
 //! | [`how_it_works`] | What happens inside? |
@@ -284,6 +285,10 @@ pub mod traces {}
 #[doc = include_str!("../../prometheus/alerts.yml")]
 /// ```
 pub mod runbook {}
+
+/// The migrations of the tables, and two releases side by side.
+#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("upgrades.md"))]
+pub mod upgrades {}
 
 /// Tests of handlers, and of a custom store.
 ///
