@@ -308,6 +308,6 @@ pub mod testing {}
 #[doc = include_str!("limits.md")]
 pub mod limits {}
 
-/// The request lifecycle, and a map of the source.
+/// The lifecycle of a request and of a journal.
 #[doc = include_str!("how_it_works.md")]
 pub mod how_it_works {}

@@ -140,6 +140,8 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
     /// The message waits here while the database is down, and with [`Order::Strict`] during each
     /// backoff. If the shutdown begins meanwhile, or `can_acknowledge` returns false, this returns
     /// `Ok` without an acknowledgement. Then the broker delivers the message again.
+    ///
+    /// Back in its queue, a waiting message would come again at once, and use up its deliveries.
     pub(super) async fn dispatch(
         &self,
         message: &mut Message,

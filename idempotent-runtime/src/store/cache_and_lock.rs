@@ -97,7 +97,9 @@ pub trait Cache: Send + Sync + 'static {
 /// A store that uses your [`Cache`] and your [lock](crate::lock).
 ///
 /// Claims and records are values in the cache. A request holds the lock only while it reads,
-/// compares and writes a value. Set the lock with [`lock`](Self::lock). Otherwise the store uses
+/// compares and writes a value, because a lock for the whole run could be lost during the run.
+///
+/// Set the lock with [`lock`](Self::lock). Otherwise the store uses
 /// [the lock of the cache](Cache::lock). If the cache has none, the store uses a [`StripedLock`]
 /// and logs a warning, because other replicas do not share such a lock.
 ///

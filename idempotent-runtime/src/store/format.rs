@@ -44,8 +44,9 @@ struct Response<'a> {
     /// The positions of the headers that are marked as [sensitive](HeaderValue::is_sensitive).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sensitive: Vec<usize>,
-    /// The length of the body, or `null` if the body was not recorded. The attribute makes this
-    /// field required. Otherwise serde would accept a damaged record without it.
+    /// The length of the body, or `null` if the body was not recorded. So a record that was cut off
+    /// is never replayed. The attribute makes this field required. Otherwise serde would accept a
+    /// damaged record without it.
     #[serde(deserialize_with = "Option::deserialize")]
     body: Option<usize>,
     /// When the request has ended, in seconds since the Unix epoch.

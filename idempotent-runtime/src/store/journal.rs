@@ -23,7 +23,8 @@ use crate::{
 
 const FORMAT_VERSION: u32 = 1;
 /// Provider keys change every week. The record that closes a journal lasts as long, so a new
-/// request with the same idempotency key always gets new provider keys.
+/// request with the same idempotency key always gets new provider keys. A retry after a loss of
+/// data usually gets the old provider keys, which random keys would not allow.
 pub(crate) const WEEK: Duration = Duration::from_hours(7 * 24);
 /// A compare-and-set is repeated if another write came first, up to this many times.
 pub(crate) const MAX_CONFLICTS: usize = 8;

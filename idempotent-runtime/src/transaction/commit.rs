@@ -179,6 +179,9 @@ impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
 }
 
 /// The role that a handler has set in its transaction. `None` if it is the role of the service.
+///
+/// PostgreSQL checks privileges before a statement runs, so a change of the role needs a round trip
+/// of its own. That is why a handler must declare `changes_role`.
 #[must_use = "deferred triggers must run with the role of the handler"]
 struct HandlerRole(Option<Role>);
 

@@ -249,7 +249,8 @@ fn may_send(
     Err(step.error(StepErrorKind::OutcomeUnknown, &message))
 }
 
-/// Stores the time of a try before it begins.
+/// Stores the time of a try before it begins. This costs a round trip, but a crash can never hide a
+/// charge.
 async fn write_ahead(
     current: &mut CurrentStep<'_>,
     was_in_doubt: bool,

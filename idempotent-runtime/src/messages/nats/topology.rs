@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// The subjects that one durable consumer of JetStream receives. NATS 2.9 allows only one filter
-/// for each durable consumer.
+/// for each durable consumer. And so an old replica cannot remove the subjects of a new one.
 pub(super) struct Subscription {
     pub(super) filter: String,
     /// The part of a subject before the event type, with its final dot. `None` for retries.

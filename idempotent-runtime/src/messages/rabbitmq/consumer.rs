@@ -418,7 +418,8 @@ impl<DB: SqlDatabase> Worker<DB> {
         isolation: &CancellationToken,
     ) -> lapin::Result<()> {
         // RabbitMQ applies the prefetch limit to each subscription. So if stuck messages fill the
-        // limit, a new subscription receives the next messages.
+        // limit, a new subscription receives the next messages. Returning the stuck messages to
+        // the queue would count deliveries, and a memory alarm would make them dead letters.
         let can_overtake = self.rabbit.order == Order::Any;
         loop {
             let (stuck, mut stuck_count) = watch::channel(0);

@@ -156,6 +156,7 @@ pub(super) async fn declare_failure_queues(
     )
     .await;
     check_properties(&declared.map_err(setup_failure)?)?;
+    // A classic queue would lose a message that expires while its next queue is missing.
     let arguments = arguments(QueueType::Quorum, Some(queue), None);
     let retries = (1..=retries).map(|failures| retry_queue(queue, failures));
     for waiting in retries.chain([unhandled_queue(queue)]) {

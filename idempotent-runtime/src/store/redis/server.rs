@@ -236,6 +236,7 @@ impl Server {
             // Longer than the largest `store_timeout`, so that only `store_timeout` limits a
             // command.
             .response_timeout(Duration::from_secs(61))
+            // Follows two redirections, because a slot that moves is not an outage.
             .retries(2)
             .min_retry_wait(10)
             .max_retry_wait(50)

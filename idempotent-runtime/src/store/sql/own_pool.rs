@@ -12,6 +12,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A small pool with the options and hooks of the application's pool. Handlers can use the whole
 /// pool of the application for a long time, but claims must still be renewed. Otherwise a retry
 /// would run at the same time.
+///
+/// The pool tests an idle connection before a batch, which costs a single client about a tenth of
+/// its throughput. Otherwise a dead connection would make the outcome of an unsent write unknown.
 pub(super) struct OwnPool<DB: Database> {
     max_connections: u32,
     /// `None` until a connection is needed.

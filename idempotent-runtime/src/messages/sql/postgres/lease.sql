@@ -18,7 +18,8 @@ first_of_key AS MATERIALIZED (
         ORDER BY ordering_key, id LIMIT 1) AS head
     WHERE head.due_at <= statement_timestamp()),
 -- The first message of each key from `$6` on, with one index lookup for each key. Only the rows
--- that `others` reads are computed.
+-- that `others` reads are computed. A mark on the first message of each key would need a lock
+-- between producers and relays.
 heads AS (
     (SELECT id, due_at, ordering_key FROM outbox_messages
     WHERE namespace = $1 AND ordering_key >= (SELECT $6) AND num_nulls(dead_at) = 1
