@@ -57,6 +57,48 @@ jobs:
           rustup toolchain install "$version" --profile minimal
           cargo "+$version" check --locked -p idempotent-runtime --all-features
 
+  minimal-versions:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install stable nightly --profile minimal
+      - name: Check with the oldest version that each direct dependency may have
+        run: |
+          sed -i 's/^members = .*/members = ["idempotent-macros", "idempotent-runtime"]/' Cargo.toml
+          rm Cargo.lock
+          cargo +nightly update -Z direct-minimal-versions
+          cargo +stable check --locked -p idempotent-runtime --all-features
+
+  external-types:
+    runs-on: ubuntu-24.04
+    env:
+      # Each release of the tool reads the rustdoc JSON of one nightly. Change both together.
+      TOOL: cargo-check-external-types@0.5.0
+      NIGHTLY: nightly-2026-03-20
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install stable "$NIGHTLY" --profile minimal
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo +stable install --locked "$TOOL"
+      - name: Check the public API against the list in Cargo.toml
+        run: cargo "+$NIGHTLY" check-external-types --all-features
+        working-directory: idempotent-runtime
+
+  semver:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - id: release
+        name: Find the last release
+        run: echo "tag=$(git tag --list 'v*' --merged HEAD --sort=-version:refname | head -n 1)" >>"$GITHUB_OUTPUT"
+      - if: steps.release.outputs.tag
+        uses: obi1kenobi/cargo-semver-checks-action@v2
+        with:
+          package: idempotent-runtime
+          baseline-rev: ${{ steps.release.outputs.tag }}
+
   postgres-versions:
     runs-on: ubuntu-24.04
     strategy:
