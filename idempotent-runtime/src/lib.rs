@@ -133,24 +133,26 @@
 //!
 //! # Features
 //!
-//! No feature is on by default.
+//! No feature is on by default. The guide lists the
+//! [versions that must match yours](guide::upgrades#versions-that-must-match).
 //!
 //! | feature | adds |
 //! |---|---|
 //! | `redis` | `RedisStore`, `RedisLock` and `RedisCache`: Redis or Valkey, on one server, with Sentinel or in a cluster |
 //! | `redis-rustls` | TLS for Redis, with rustls and the certificates of the operating system |
-//! | `postgres` | `PostgresStore`, transactional handlers, and the module `messages` |
+//! | `postgres` | `PostgresStore`, and transactional handlers |
 //! | `postgres-rustls-ring` | TLS for PostgreSQL, with rustls and the certificates of the operating system |
-//! | `sqlite` | `SqliteStore`, transactional handlers, and the module `messages`. SQLite itself is compiled into the program |
-//! | `sea-orm` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer. Needs `postgres` or `sqlite` |
+//! | `sqlite` | `SqliteStore`, and transactional handlers. SQLite itself is compiled into the program |
+//! | `sea-orm-postgres`, `sea-orm-sqlite` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer |
+//! | `messages` | the module `messages`: [outbox, relay, inbox and consumer](guide::messages). Needs `postgres` or `sqlite` |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators |
 //! | `testing` | the module `testing`: a crash test for workflows, the contract suite for stores, and a store that fails on demand |
-//! | `opentelemetry` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
-//! | `aide` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
-//! | `typed-routing` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
+//! | `opentelemetry-0_33` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
+//! | `aide-0_15` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
+//! | `axum-extra-0_12` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::disallowed_methods)]
@@ -163,12 +165,7 @@ extern crate self as idempotent_runtime;
 
 #[cfg(all(
     feature = "_sql",
-    not(any(
-        feature = "postgres",
-        feature = "sqlite",
-        feature = "rabbitmq",
-        feature = "nats"
-    ))
+    not(any(feature = "postgres", feature = "sqlite", feature = "messages"))
 ))]
 compile_error!("`_sql` is internal: turn on the feature `postgres` or `sqlite` instead");
 
@@ -188,8 +185,7 @@ mod runtime;
 pub mod workflow;
 pub mod once;
 
-#[cfg(feature = "_sql")]
-#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+#[cfg(feature = "messages")]
 pub mod messages;
 #[cfg(feature = "client")]
 pub mod client;

@@ -302,7 +302,7 @@ pub(crate) fn effective_retention(age: Duration) {
     gauge!("idempotency.effective_retention").set(age.as_secs_f64());
 }
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 pub(crate) fn describe_inbox() {
     begin_counters(&[
         ("inbox.processed", "Messages whose handler has succeeded"),
@@ -320,12 +320,12 @@ pub(crate) fn describe_inbox() {
 }
 
 /// Counts a message. `name` is one of the counters of [`describe_inbox`].
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 pub(crate) fn inbox(name: &'static str) {
     counter!(name).increment(1);
 }
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 pub(crate) fn describe_outbox() {
     begin_counters(&[
         ("outbox.published", "Messages that the broker has accepted"),
@@ -350,26 +350,26 @@ pub(crate) fn describe_outbox() {
     outbox_counted();
 }
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 fn outbox_counted() {
     let now = crate::clock::from_millis(crate::clock::unix_millis());
     gauge!("outbox.counted_at").set(now.as_secs_f64());
 }
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 pub(crate) fn outbox_dead_letter() {
     counter!("outbox.dead_lettered").increment(1);
 }
 
 /// Counts the published and the failed messages of a batch.
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 pub(crate) fn outbox(published: usize, failed: usize) {
     for (name, messages) in [("outbox.published", published), ("outbox.failed", failed)] {
         counter!(name).increment(u64::try_from(messages).unwrap_or(u64::MAX));
     }
 }
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 #[expect(
     clippy::cast_precision_loss,
     reason = "a gauge is an f64, which is exact up to 2^53 messages"

@@ -52,7 +52,7 @@ impl OutcomeSpan {
         ))
     }
 
-    #[cfg(feature = "_sql")]
+    #[cfg(feature = "messages")]
     pub(crate) fn delivery(consumer: &str, message_id: &str, event_type: &str) -> Self {
         Self::new(info_span!(
             "idempotency.delivery",

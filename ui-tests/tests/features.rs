@@ -2,6 +2,8 @@
 
 mod support;
 
+use std::fs;
+
 use support::Fixture;
 
 #[test]
@@ -31,4 +33,18 @@ fn features_of_serde_json_change_no_key_subject_or_compared_value() {
     let output = Fixture::new("json_features").cargo(&["run"]);
     let expected = "200 false\n200 true\n400 false\n400 false\n";
     assert_eq!(output.stdout, expected, "{}", output.stderr);
+}
+
+/// A package in the lock file restricts the versions of the application, even if it is not built.
+#[test]
+fn a_database_puts_no_orm_and_no_broker_into_the_lock_file() {
+    let fixture = Fixture::new("databases");
+    let output = fixture.cargo(&["update", "--workspace"]);
+    assert!(output.success, "{}", output.stderr);
+    let packages = fs::read_to_string(fixture.directory.join("Cargo.lock")).unwrap();
+    let has = |name| packages.contains(&format!("name = \"{name}\""));
+    assert!(has("sqlx-postgres") && has("sqlx-sqlite"), "{packages}");
+    for name in ["sea-orm", "sea-query-sqlx", "async-nats", "lapin"] {
+        assert!(!has(name), "{name} is in the lock file");
+    }
 }

@@ -10,7 +10,7 @@ mod lookup;
 mod request;
 mod steering;
 mod decision;
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 mod outbox;
 mod journal_view;
 mod page;
@@ -31,7 +31,7 @@ use futures_util::{FutureExt as _, TryFutureExt as _};
 
 pub use self::operator::Operator;
 use crate::runtime::IdempotencyRuntime;
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 use crate::{messages::Outbox, store::SqlDatabase};
 
 const STYLE: &str = include_str!("../../templates/admin/style.css");
@@ -60,7 +60,7 @@ const SCRIPT: &str = include_str!("../../templates/admin/script.js");
 pub struct Admin {
     runtime: IdempotencyRuntime,
     authorize: access::Authorize,
-    #[cfg(feature = "_sql")]
+    #[cfg(feature = "messages")]
     outbox: Option<Arc<dyn outbox::AnyOutbox>>,
 }
 
@@ -81,14 +81,13 @@ impl Admin {
             authorize: Arc::new(move |parts| {
                 authorize(parts).map_err(Rejection::into_response).boxed()
             }),
-            #[cfg(feature = "_sql")]
+            #[cfg(feature = "messages")]
             outbox: None,
         }
     }
 
     /// Also shows this outbox, with its stuck and dead events. A second call replaces the outbox.
-    #[cfg(feature = "_sql")]
-    #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+    #[cfg(feature = "messages")]
     pub fn outbox<DB: SqlDatabase>(mut self, outbox: Outbox<DB>) -> Self {
         self.outbox = Some(Arc::new(outbox));
         self
@@ -116,7 +115,7 @@ impl Admin {
             .route("/api/request", get(request::json).post(decision::json))
             .route("/api/workflow", post(steering::json))
             .route("/api/lookup", post(lookup::json));
-        #[cfg(feature = "_sql")]
+        #[cfg(feature = "messages")]
         let router = router
             .route("/outbox", get(outbox::page).post(outbox::submit))
             .route("/api/outbox", get(outbox::json).post(outbox::submit_json));

@@ -102,7 +102,7 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
     })
 }
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 async fn read_outbox(admin: &Admin) -> Result<Option<OutboxSummary>, Error> {
     let Some(outbox) = &admin.outbox else {
         return Ok(None);
@@ -116,7 +116,7 @@ async fn read_outbox(admin: &Admin) -> Result<Option<OutboxSummary>, Error> {
     }))
 }
 
-#[cfg(not(feature = "_sql"))]
+#[cfg(not(feature = "messages"))]
 async fn read_outbox(_: &Admin) -> Result<Option<OutboxSummary>, Error> {
     Ok(None)
 }

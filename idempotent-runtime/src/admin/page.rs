@@ -55,9 +55,9 @@ impl FromRequestParts<Admin> for Layout {
         let Extension(operator) = Extension::from_request_parts(parts, admin).await?;
         Ok(Self {
             operator,
-            #[cfg(feature = "_sql")]
+            #[cfg(feature = "messages")]
             has_outbox: admin.outbox.is_some(),
-            #[cfg(not(feature = "_sql"))]
+            #[cfg(not(feature = "messages"))]
             has_outbox: false,
             problem: None,
         })

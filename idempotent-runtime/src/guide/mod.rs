@@ -23,7 +23,7 @@
 //! | [`metrics`] | What is counted? |
 //! | [`traces`] | Which spans are there? How does a trace continue in a consumer? |
 //! | [`runbook`] | Which alerts do I need, and what do I do when one fires? |
-//! | [`upgrades`] | How do I migrate the tables? What may two releases do side by side? |
+//! | [`upgrades`] | Which versions of other crates do I need? How do I migrate the tables? What may two releases do side by side? |
 //! | [`testing`] | How do I test handlers, and a custom store? |
 //! | [`limits`] | What must I take care of myself? |
 //! | [`how_it_works`] | What happens inside? |
@@ -46,6 +46,7 @@
 /// [sea_orm]: self::sea_orm
 /// [stores]: stores
 /// [transactions]: transactions
+/// [versions]: upgrades#versions-that-must-match
 // The examples need `tokio-postgres`, so the package `idempotent-tests` runs them.
 #[cfg_attr(not(doctest), doc = include_str!("existing_service.md"))]
 pub mod existing_service {}
@@ -119,7 +120,7 @@ pub mod transactions {}
 /// [messages]: messages
 /// [transactions]: transactions
 /// [workflows]: workflows
-#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("tenants.md"))]
+#[cfg_attr(any(not(doctest), all(feature = "messages", feature = "postgres")), doc = include_str!("tenants.md"))]
 pub mod tenants {}
 
 /// SeaORM 2 in the transaction of a handler, a step or a consumer, and the set-up for Loco.
@@ -192,7 +193,7 @@ pub mod workflows {}
 /// Events that are published after their commit, and messages that take effect once.
 ///
 #[cfg_attr(
-    feature = "_sql",
+    feature = "messages",
     doc = "Reference: the module [`messages`](crate::messages)."
 )]
 ///
@@ -254,6 +255,7 @@ pub mod openapi {}
 /// [runbook]: runbook
 /// [decide]: recipes#unknown-outcomes
 /// [workflows]: workflows
+/// [versions]: upgrades#versions-that-must-match
 #[doc = include_str!("metrics.md")]
 pub mod metrics {}
 
@@ -262,6 +264,7 @@ pub mod metrics {}
 /// [errors]: errors
 /// [messages]: messages
 /// [workflows]: workflows
+/// [versions]: upgrades#versions-that-must-match
 // The example needs the SDK of OpenTelemetry, so the package `idempotent-tests` runs it.
 #[cfg_attr(not(doctest), doc = include_str!("traces.md"))]
 pub mod traces {}
@@ -286,7 +289,7 @@ pub mod traces {}
 /// ```
 pub mod runbook {}
 
-/// The migrations of the tables, and two releases side by side.
+/// The versions that must match yours, the migrations of the tables, and two releases side by side.
 #[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("upgrades.md"))]
 pub mod upgrades {}
 

@@ -65,11 +65,10 @@ macro_rules! settings {
     };
 }
 
-#[cfg(feature = "_sql")]
-#[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
+#[cfg(feature = "messages")]
 mod message_bus;
 
-#[cfg(feature = "_sql")]
+#[cfg(feature = "messages")]
 pub use self::message_bus::{MessageBusSettings, Transport};
 
 /// What happens to a request if the store fails before the handler has run.

@@ -9,6 +9,10 @@
 #[cfg(feature = "_sql")]
 mod commit;
 #[cfg(feature = "_sea-orm")]
+#[cfg_attr(
+    docsrs,
+    doc(cfg(any(feature = "sea-orm-postgres", feature = "sea-orm-sqlite")))
+)]
 mod orm;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
@@ -19,6 +23,10 @@ use async_trait::async_trait;
 #[cfg(feature = "_sql")]
 pub(crate) use self::commit::{HandlerTransaction, OpenTransaction, abandon};
 #[cfg(feature = "_sea-orm")]
+#[cfg_attr(
+    docsrs,
+    doc(cfg(any(feature = "sea-orm-postgres", feature = "sea-orm-sqlite")))
+)]
 pub use self::orm::{SeaOrmSavepoint, SeaOrmTx};
 #[cfg(feature = "_sql")]
 #[doc(hidden)]

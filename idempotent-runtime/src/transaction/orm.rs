@@ -32,8 +32,9 @@ const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its
 const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and choose the level for the whole transaction, for example with `#[idempotent(transaction, isolation = ..)]`";
 
 impl<DB: Database> Tx<DB> {
-    /// Borrows this transaction as a SeaORM 2 connection (feature `sea-orm`). This sends nothing
-    /// to the database, and you can call it any number of times.
+    /// Borrows this transaction as a SeaORM 2 connection (feature `sea-orm-postgres` or
+    /// `sea-orm-sqlite`). This sends nothing to the database, and you can call it any number of
+    /// times.
     ///
     /// The [guide](crate::guide::sea_orm) has examples.
     pub fn sea_orm(&mut self) -> SeaOrmTx<'_, DB> {

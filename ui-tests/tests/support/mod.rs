@@ -8,7 +8,8 @@ use std::{
 
 /// A package of `fixtures/`, copied to where it can be compiled.
 pub struct Fixture {
-    directory: PathBuf,
+    /// Where the copy is.
+    pub directory: PathBuf,
     target: PathBuf,
 }
 

@@ -27,6 +27,8 @@ use async_trait::async_trait;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 use tokio::time::sleep;
 
+#[cfg(feature = "messages")]
+pub(crate) use self::queries::OutboxRow;
 use self::{
     batch::Condition,
     connection::ConnectionGuard,
@@ -40,7 +42,7 @@ pub(crate) use self::{
     dialect::{CommitGuard, Dialect, Statement, statement},
     errors::{SqlErrorKind, explain, is_access_denied, reason, source},
     pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TRANSACTION_QUEUE_TIMEOUT, WritePermit},
-    queries::{OutboxRow, Value},
+    queries::Value,
     startup::is_ready,
     table::{Role, SqlTable},
 };
@@ -182,12 +184,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// ```no_run
     /// # #[cfg(feature = "postgres")]
     /// # async fn start() -> Result<(), idempotent_runtime::Error> {
-    /// use idempotent_runtime::{PostgresStore, messages::Outbox};
+    /// use idempotent_runtime::PostgresStore;
     ///
     /// let store = PostgresStore::connect("postgres://orders@localhost/shop", "orders-api").await?;
-    ///
-    /// Outbox::migrate(store.pool()).await?;
-    /// let outbox = Outbox::new(store.pool().clone(), "orders-api").await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -206,8 +205,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Self::new(pool, namespace).await
     }
 
-    /// Returns the pool of this store, to share with an [`Outbox`](crate::messages::Outbox) or an
-    /// [`Inbox`](crate::messages::Inbox).
+    /// Returns the pool of this store, to share with an `Outbox` or an `Inbox`.
     #[must_use]
     pub fn pool(&self) -> &Pool<DB> {
         &self.pool.pool

@@ -81,6 +81,7 @@ pub(crate) struct FoundRow {
 }
 
 /// A row of the table `outbox_messages`.
+#[cfg(feature = "messages")]
 pub(crate) struct OutboxRow {
     pub(crate) id: i64,
     /// How many relays in a row have crashed while they published the message.
@@ -89,6 +90,7 @@ pub(crate) struct OutboxRow {
     pub(crate) message: sqlx::Result<StoredMessage>,
 }
 
+#[cfg(feature = "messages")]
 pub(crate) struct StoredMessage {
     pub(crate) message_id: String,
     pub(crate) event_type: String,
@@ -112,6 +114,7 @@ pub(crate) trait Queries: Driver {
         values: &[Value<'_>],
     ) -> impl Future<Output = sqlx::Result<Vec<EntryRow>>> + Send;
 
+    #[cfg(feature = "messages")]
     fn messages(
         connection: &mut Self::Connection,
         statement: &SqlStr,
@@ -222,6 +225,7 @@ where
         rows.iter().map(read).collect()
     }
 
+    #[cfg(feature = "messages")]
     async fn messages(
         connection: &mut DB::Connection,
         statement: &SqlStr,

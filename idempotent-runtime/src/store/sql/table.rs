@@ -25,8 +25,7 @@ const BEGIN_MIGRATION: Statement = Statement {
 };
 const COUNT_COLUMNS: Statement = statement!("count_columns.sql");
 
-/// A custom name for the table of a [`SqlStore`](super::SqlStore), an
-/// [`Outbox`](crate::messages::Outbox) or an [`Inbox`](crate::messages::Inbox).
+/// A custom name for the table of a [`SqlStore`](super::SqlStore), an `Outbox` or an `Inbox`.
 ///
 /// If the name has no schema, the `search_path` of the pool decides once where the table is. A
 /// handler that changes its `search_path` still reaches this table.
