@@ -22,7 +22,9 @@ pub mod database;
 pub mod postgres;
 pub mod sqlite;
 pub mod redis;
+#[cfg(feature = "servers")]
 pub mod rabbitmq;
+#[cfg(feature = "servers")]
 pub mod nats;
 mod server;
 pub mod proxy;
@@ -38,17 +40,17 @@ pub use self::server::{free_port, require_servers};
 struct Readme;
 
 /// Compiles the example of the guide's page about SeaORM.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "servers"))]
 #[doc = include_str!("../../idempotent-runtime/src/guide/sea_orm.md")]
 struct SeaOrm;
 
 /// Runs the examples of the guide's page about existing services.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "servers"))]
 #[doc = include_str!("../../idempotent-runtime/src/guide/existing_service.md")]
 struct ExistingService;
 
 /// Runs the examples of the guide's page about OpenAPI.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "servers"))]
 #[doc = include_str!("../../idempotent-runtime/src/guide/openapi.md")]
 struct OpenApi;
 
@@ -58,7 +60,7 @@ struct OpenApi;
 struct Layers;
 
 /// Runs the example of the guide's page about traces.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "servers"))]
 #[doc = include_str!("../../idempotent-runtime/src/guide/traces.md")]
 struct Traces;
 

@@ -10,7 +10,9 @@
     verdict = verdict,
     ignore("/a")
 )]
-async fn named(::axum::Json(body): ::axum::Json<::std::string::String>) -> ::axum::http::StatusCode {
+async fn named(
+    ::axum::Json(body): ::axum::Json<::std::string::String>,
+) -> ::axum::http::StatusCode {
     ::std::mem::drop(body);
     ::axum::http::StatusCode::CREATED
 }

@@ -15,7 +15,14 @@
     unused_qualifications,
     unused_variables
 )]
-#![deny(warnings, rust_2018_idioms, unused, single_use_lifetimes, trivial_casts, unused_results)]
+#![deny(
+    warnings,
+    rust_2018_idioms,
+    unused,
+    single_use_lifetimes,
+    trivial_casts,
+    unused_results
+)]
 
 use std::sync::Arc;
 
@@ -34,7 +41,10 @@ pub type Db = Arc<str>;
 
 /// Reads `mut` arguments.
 #[idempotent]
-pub async fn mutable_arguments(mut headers: HeaderMap, Json(mut body): Json<Vec<u8>>) -> Json<Vec<u8>> {
+pub async fn mutable_arguments(
+    mut headers: HeaderMap,
+    Json(mut body): Json<Vec<u8>>,
+) -> Json<Vec<u8>> {
     headers.clear();
     body.push(1);
     Json(body)
@@ -139,7 +149,10 @@ pub async fn reads() -> StatusCode {
 /// Starts here.
 fn main() {
     let router = axum::Router::<Db>::new()
-        .route("/a", axum::routing::post(mutable_arguments).put(mutated_in_a_closure))
+        .route(
+            "/a",
+            axum::routing::post(mutable_arguments).put(mutated_in_a_closure),
+        )
         .route("/b", axum::routing::post(subject_only).put(fails::<u8>))
         .route("/c", axum::routing::post(panics).put(loops).patch(reads))
         .route("/d/{tenant}", axum::routing::post(writes).put(checks_out));

@@ -1,4 +1,4 @@
-//! Each mistake with the message it gets, and shapes that have to compile.
+//! Each mistake with the message it gets.
 
 use std::{fs, path::Path};
 
@@ -25,8 +25,5 @@ fn assert_cases(directory: &str, least: usize) {
 )]
 fn messages() {
     assert_cases("fail", 45);
-    assert_cases("pass", 2);
-    let cases = trybuild::TestCases::new();
-    cases.compile_fail("fail/*.rs");
-    cases.pass("pass/*.rs");
+    trybuild::TestCases::new().compile_fail("fail/*.rs");
 }

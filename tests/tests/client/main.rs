@@ -10,6 +10,7 @@ mod server;
 mod key;
 mod body;
 mod outcome;
+#[cfg(feature = "servers")]
 mod permanent;
 mod limit;
 mod backoff;

@@ -1,15 +1,11 @@
 //! SeaORM in the transaction of a handler, a step and a consumer.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![cfg_attr(
-    feature = "servers",
-    expect(
-        clippy::duplicate_mod,
-        reason = "a handler names its database, so `shared` is compiled for each"
-    )
+#![expect(
+    clippy::duplicate_mod,
+    reason = "a handler names its database, so `shared` is compiled for each"
 )]
 
-#[cfg(feature = "servers")]
 mod postgres;
 mod sqlite;
 mod entity;

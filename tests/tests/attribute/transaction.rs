@@ -15,9 +15,9 @@ use sqlx::{
     Connection as _, Postgres, Sqlite, SqliteConnection, Transaction,
     sqlite::{SqliteConnectOptions, SqlitePoolOptions},
 };
-use utoipa_axum::{router::OpenApiRouter, routes};
 
-#[derive(Deserialize, Serialize, Debug, Clone, utoipa::ToSchema)]
+#[derive(Deserialize, Serialize, Debug, Clone)]
+#[cfg_attr(feature = "servers", derive(utoipa::ToSchema))]
 struct Order {
     item: String,
 }
@@ -365,8 +365,11 @@ async fn instrument() {
     orders!(below => 200 "tea");
 }
 
+#[cfg(feature = "servers")]
 #[tokio::test]
 async fn utoipa() {
+    use utoipa_axum::{router::OpenApiRouter, routes};
+
     #[idempotent(transaction)]
     #[utoipa::path(post, path = "/tea", responses((status = 200, body = String)))]
     async fn h(mut tx: Tx<Sqlite>, Json(order): Json<Order>) -> Result<String, StatusCode> {

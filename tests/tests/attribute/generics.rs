@@ -238,7 +238,7 @@ mod api {
         }
 
         #[idempotent]
-        pub(in crate::api) async fn restricted(body: String) -> String {
+        pub(in crate::generics::api) async fn restricted(body: String) -> String {
             body
         }
 
