@@ -116,7 +116,13 @@ fn every_history_ends_by_itself_with_one_charge_and_balanced_books() {
         println!("{}", history::run(seed));
         return;
     }
-    let histories = number("HISTORIES").unwrap_or(HISTORIES);
+    // Plain `cargo test` runs only a sample.
+    let default = if cfg!(feature = "servers") {
+        HISTORIES
+    } else {
+        HISTORIES / 10
+    };
+    let histories = number("HISTORIES").unwrap_or(default);
     let mut counts: Vec<_> = SITUATIONS.iter().map(|text| (*text, 0)).collect();
     for seed in 0..histories {
         let log = history::run(seed);
