@@ -35,12 +35,11 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals(shop
     payments.leave_open("0").await;
     for (number, (column, postgres, sqlite)) in changes.into_iter().enumerate() {
         shop.set(column, postgres, sqlite).await;
-        assert_eq!(
-            payments.pay(&number.to_string()).await.status,
-            503,
-            "{column} = {postgres}"
-        );
-        assert_eq!(payments.calls(), number + 1);
+        // This replica tries to release its claim for a whole lease, so nothing waits for it.
+        let other = self::payments(&shop);
+        let reply = other.pay(&number.to_string()).await;
+        assert_eq!(reply.status, 503, "{column} = {postgres}");
+        assert_eq!(other.calls(), 0);
         // The next change damages this journal.
         let intact = payments.leave_open(&(number + 1).to_string()).await;
         assert_eq!(payments.listed().await, [intact], "{column} = {postgres}");
