@@ -3,7 +3,11 @@
 use std::{future::pending, time::Duration};
 
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
-use futures_util::{StreamExt as _, future::join_all, stream};
+use futures_util::{
+    StreamExt as _,
+    future::{join, join_all},
+    stream,
+};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, OnStoreFailure, PostgresStore, Settings, idempotent,
     store::{Store as _, Token},
@@ -208,24 +212,96 @@ async fn the_own_connections_close_with_the_pool() {
     assert!(claimed.unwrap_err().to_string().contains("closed pool"));
 }
 
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_server_without_room_for_own_connections_is_used_through_the_pool() {
-    let database = PostgresDatabase::new().await;
+/// A store with a pool of one connection, whose role may have `limit` connections.
+async fn limited(database: &PostgresDatabase, limit: u32) -> PostgresStore {
     let admin = stores::migrated(database.pool(1)).await;
-    let role = database.create_role("LOGIN CONNECTION LIMIT 1").await;
+    let options = format!("LOGIN CONNECTION LIMIT {limit}");
+    let role = database.create_role(&options).await;
     let grant = format!("GRANT ALL ON idempotency_records TO {role}");
     admin.execute(AssertSqlSafe(grant)).await.unwrap();
     let pool = PgPoolOptions::new().max_connections(1);
     let pool = pool.connect_lazy(&database.url_as(&role)).unwrap();
+    PostgresStore::new(pool, "tests").await.unwrap()
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_server_without_room_for_own_connections_is_used_through_the_pool() {
+    let database = PostgresDatabase::new().await;
     let (log, _guard) = Log::begin();
-    let service = Service::on([PostgresStore::new(pool, "tests").await.unwrap()]);
-    let replica = service.replica();
-    for n in 0..10 {
-        let reply = replica.spawn_with("/", &n.to_string(), "x").await;
-        reply.unwrap().assert_fresh(201);
+    let store = limited(&database, 1).await;
+    assert_eq!(log.with("allows 1 connections").len(), 1);
+    let only_connection = store.pool().acquire().await.unwrap();
+    let claims = (0..10).map(async |n| store.claim(&key(n), claim(Token::unique())).await);
+    let release = async {
+        sleep(Duration::from_millis(600)).await;
+        drop(only_connection);
+    };
+    for claimed in join(join_all(claims), release).await.0 {
+        claimed.unwrap();
     }
-    assert_eq!(replica.guarded(), [true; 10]);
     let is_logged = async || log.with("too many connections for role").len() == 1;
     eventually("the log names the reason", is_logged).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn one_own_connection_is_enough_to_renew_claims_while_the_pool_is_full() {
+    let database = PostgresDatabase::new().await;
+    let store = limited(&database, 2).await;
+    let _only_connection = store.pool().acquire().await.unwrap();
+    let token = Token::unique();
+    // On a busy machine, the first logins can compete for the only place.
+    let is_claimed = async || store.claim(&key(0), claim(token)).await.is_ok();
+    eventually("the store has a connection", is_claimed).await;
+    for _ in 0..20 {
+        let renewals = (0..2).map(async |n| store.renew(&key(n), claim(token)).await);
+        for renewed in join_all(renewals).await {
+            renewed.unwrap();
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn spare_connections_that_die_after_their_reply_are_replaced() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 1);
+    let store = stores::postgres(pool.clone()).await;
+    let _only_connection = pool.acquire().await.unwrap();
+    for _ in 0..3 {
+        store.get(&key(1)).await.unwrap();
+        proxy.strand();
+    }
+    eventually("a command works", async || store.get(&key(1)).await.is_ok()).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_command_does_not_wait_for_a_spare_connection_when_the_pool_has_room_again() {
+    let database = PostgresDatabase::new().await;
+    let store = stores::postgres(database.pool(1)).await;
+    let token = Token::unique();
+    for n in 0..3 {
+        store.claim(&key(n), claim(token)).await.unwrap();
+    }
+    let admin = database.pool(2);
+    let mut locker = admin.begin().await.unwrap();
+    let lock = locker.execute("SELECT FROM idempotency_records FOR UPDATE");
+    lock.await.unwrap();
+    let only_connection = store.pool().acquire().await.unwrap();
+    let locked = join_all((0..3).map(async |n| store.release(&key(n), token).await));
+    let other = async {
+        eventually("all spare connections wait for the lock", async || {
+            let waiting = "SELECT FROM pg_stat_activity
+                WHERE datname = current_database() AND wait_event_type = 'Lock'";
+            admin.fetch_all(waiting).await.unwrap().len() == 3
+        })
+        .await;
+        let (found, ()) = join(store.get(&key(9)), async { drop(only_connection) }).await;
+        found.unwrap();
+        locker.rollback().await.unwrap();
+    };
+    join(locked, other).await;
 }

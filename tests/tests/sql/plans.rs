@@ -109,3 +109,27 @@ async fn a_purge_is_planned_for_the_table_as_it_is() {
     let read = rows_read(&database, store).await;
     assert!(read < ROWS, "{read}");
 }
+
+/// Above the cost `jit_above_cost`, PostgreSQL would compile each batch, which takes seconds.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_batch_on_many_partitions_is_not_compiled() {
+    const BATCH: &str =
+        include_str!("../../../idempotent-runtime/src/store/sql/postgres/batch.sql");
+    let first = "FOR VALUES WITH (MODULUS 64, REMAINDER 0)";
+    let second = "FOR VALUES WITH (MODULUS 64, REMAINDER 1)";
+    let database = PostgresDatabase::partitioned(["HASH (key)", first, second]).await;
+    let pool = database.pool(1);
+    for n in 2..64 {
+        let create = format!(
+            "CREATE TABLE part_{n} PARTITION OF idempotency_records
+            FOR VALUES WITH (MODULUS 64, REMAINDER {n})"
+        );
+        pool.execute(AssertSqlSafe(create)).await.unwrap();
+    }
+    let explain = sqlx::query_scalar(AssertSqlSafe(format!("EXPLAIN {BATCH}")));
+    let explain = explain.bind("tests").bind("[]").bind(0_i64);
+    let plan: String = explain.fetch_one(&pool).await.unwrap();
+    let cost = plan.split("..").nth(1).unwrap().split('.').next().unwrap();
+    assert!(cost.parse::<u32>().unwrap() < 10_000, "{plan}");
+}

@@ -10,7 +10,7 @@ use std::{
 
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, pool::PoolConnection};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::OwnedSemaphorePermit};
 
 use super::{
     dialect::{Dialect, Driver},
@@ -29,13 +29,25 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pool takes a connection back after all commands are answered. A dead connection never
 /// answers, so a dropped guard closes it after `RETURN_TIMEOUT`. Otherwise it would keep its place
 /// in the pool until the network reports an error.
-pub(crate) struct ConnectionGuard<DB: Driver>(
-    ScopeGuard<PoolConnection<DB>, fn(PoolConnection<DB>)>,
-);
+pub(crate) struct ConnectionGuard<DB: Driver> {
+    connection: ScopeGuard<PoolConnection<DB>, fn(PoolConnection<DB>)>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
 
 impl<DB: Driver> ConnectionGuard<DB> {
     pub(super) fn new(connection: PoolConnection<DB>) -> Self {
-        Self(guard(connection, return_if_alive))
+        Self {
+            connection: guard(connection, return_if_alive),
+            _permit: None,
+        }
+    }
+
+    /// Keeps `permit` for as long as the connection.
+    pub(super) fn with_permit(self, permit: OwnedSemaphorePermit) -> Self {
+        Self {
+            _permit: Some(permit),
+            ..self
+        }
     }
 
     /// Gives the connection back, and returns the `reply` to its last command.
@@ -51,12 +63,12 @@ impl<DB: Driver> ConnectionGuard<DB> {
 
     /// Gives back a connection whose commands have all been answered.
     pub(super) fn release(self) {
-        drop(ScopeGuard::into_inner(self.0));
+        drop(ScopeGuard::into_inner(self.connection));
     }
 
     pub(super) fn close(self) {
         // `PoolConnection::close` would first send a message to the server.
-        drop(ScopeGuard::into_inner(self.0).detach());
+        drop(ScopeGuard::into_inner(self.connection).detach());
     }
 }
 
@@ -79,13 +91,13 @@ impl<DB: Driver> Deref for ConnectionGuard<DB> {
     type Target = DB::Connection;
 
     fn deref(&self) -> &DB::Connection {
-        &self.0
+        &self.connection
     }
 }
 
 impl<DB: Driver> DerefMut for ConnectionGuard<DB> {
     fn deref_mut(&mut self) -> &mut DB::Connection {
-        &mut self.0
+        &mut self.connection
     }
 }
 

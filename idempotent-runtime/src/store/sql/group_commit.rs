@@ -20,7 +20,11 @@ use std::{
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use sqlx::SqlSafeStr as _;
-use tokio::{select, sync::oneshot, time::timeout};
+use tokio::{
+    select,
+    sync::oneshot,
+    time::{sleep, timeout},
+};
 
 use super::{
     SqlStore,
@@ -32,19 +36,14 @@ use super::{
     pool::COMMAND_QUEUE_TIMEOUT,
     queries::{EntryRow, SqlDatabase},
 };
-use crate::{
-    clock::{self, Instant},
-    error::StoreError,
-    storage_key::StorageKey,
-    store::Entry,
-};
+use crate::{clock, error::StoreError, storage_key::StorageKey, store::Entry};
 
 const MAX_BATCH_SIZE: usize = 64;
 /// If no batch is sent for this time, the writes in the queue are sent alone. The connections for
 /// batches may be dead, or the server may accept no further connection.
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
-/// After a stall, new writes do not join the queue for this time, unless the stall ends earlier.
-const STALL_BACKOFF: Duration = Duration::from_secs(5);
+/// A task that has got no connection pauses for this time. The other task may have one.
+const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
 /// A task gives its connection to PostgreSQL back after this time, so that the hooks and the
 /// `max_lifetime` of the pool apply under load too.
 const MAX_CONNECTION_USE: Duration = Duration::from_millis(500);
@@ -68,11 +67,13 @@ struct Session<DB: SqlDatabase> {
 
 struct State {
     writes: VecDeque<Write>,
-    /// The numbers of the tasks that are not running.
+    /// The numbers of the tasks that are not running. The last one is started first, so a quiet
+    /// service has only one connection.
     idle_tasks: Vec<usize>,
     /// How many batches have been taken from the queue.
     batches: u64,
-    stalled_at: Option<Instant>,
+    /// True from a `STALL_TIMEOUT` until the next batch.
+    is_stalled: bool,
 }
 
 struct Write {
@@ -96,7 +97,7 @@ impl<DB: SqlDatabase> WriteQueue<DB> {
                 writes: VecDeque::new(),
                 idle_tasks,
                 batches: 0,
-                stalled_at: None,
+                is_stalled: false,
             }),
             sessions: array::from_fn(|_| Session {
                 pool: OwnPool::new(1),
@@ -119,7 +120,7 @@ impl State {
     /// key stays in the queue.
     fn take_batch(&mut self) -> Vec<Write> {
         self.batches += 1;
-        self.stalled_at = None;
+        self.is_stalled = false;
         let (mut batch, mut keys) = (Vec::new(), HashSet::new());
         while batch.len() < MAX_BATCH_SIZE
             && let Some(write) = self.writes.pop_front()
@@ -134,17 +135,6 @@ impl State {
             batch.push(write);
         }
         batch
-    }
-
-    fn stall(&mut self) {
-        self.stalled_at = Some(clock::now());
-        self.writes.clear();
-    }
-
-    fn set_idle(&mut self, task: usize) {
-        self.idle_tasks.push(task);
-        // The first task is preferred, so a quiet service has only one connection.
-        self.idle_tasks.sort_unstable_by(|a, b| b.cmp(a));
     }
 }
 
@@ -175,7 +165,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             }
             let mut state = self.queue.state.lock();
             if state.batches == batches && state.writes.iter().any(|write| write.key == key) {
-                state.stall();
+                state.is_stalled = true;
+                state.writes.clear();
             }
             batches = state.batches;
         };
@@ -186,27 +177,26 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns how many batches have been taken so far.
     fn enqueue(&self, write: Write) -> u64 {
         let mut state = self.queue.state.lock();
-        let batches = state.batches;
-        if state
-            .stalled_at
-            .is_some_and(|at| at.elapsed() < STALL_BACKOFF)
-        {
-            return batches;
+        let (batches, idle_task) = (state.batches, state.idle_tasks.pop());
+        if idle_task.is_some() || !state.is_stalled {
+            state.writes.push_back(write);
         }
-        state.writes.push_back(write);
-        let idle_task = state.idle_tasks.pop();
         drop(state);
         if let Some(task) = idle_task {
-            // If the runtime shuts down, the task is dropped. Another runtime may use the store.
-            let store = guard(self.clone(), move |store| {
-                store.queue.state.lock().set_idle(task);
-            });
-            drop(tokio::spawn(async move {
-                store.send_until_idle(task).await;
-                ScopeGuard::into_inner(store);
-            }));
+            self.start(task);
         }
         batches
+    }
+
+    fn start(&self, task: usize) {
+        // If the runtime shuts down, the task is dropped. Another runtime may use the store.
+        let store = guard(self.clone(), move |store| {
+            store.queue.state.lock().idle_tasks.push(task);
+        });
+        tokio::spawn(async move {
+            store.send_until_idle(task).await;
+            ScopeGuard::into_inner(store);
+        });
     }
 
     async fn send_until_idle(&self, task: usize) {
@@ -214,7 +204,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             {
                 let mut state = self.queue.state.lock();
                 if state.writes.is_empty() {
-                    return state.set_idle(task);
+                    return state.idle_tasks.push(task);
                 }
             }
             let sent = match self.queue.sessions.get(task) {
@@ -223,9 +213,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 }
                 _ => self.send_to_sqlite().await,
             };
-            // Each caller sends its write alone, and gets the error from there.
+            // If no task sends the waiting writes, their callers get the error when they try alone.
             if sent.is_err() {
-                self.queue.state.lock().stall();
+                let other = self.queue.state.lock().idle_tasks.pop();
+                if let Some(other) = other {
+                    self.start(other);
+                }
+                sleep(CONNECT_BACKOFF).await;
+                return self.queue.state.lock().idle_tasks.insert(0, task);
             }
         }
     }
@@ -244,7 +239,6 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// reply shows that the connection still works.
     async fn send_to_postgres(&self, session: &Session<DB>) -> sqlx::Result<()> {
         let mut connection = self.pool.own(&session.pool).await.inspect_err(|error| {
-            session.pool.reset();
             self.warn_if_at_connection_limit(error);
         })?;
         let acquired_at = clock::now();

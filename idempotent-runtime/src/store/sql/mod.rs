@@ -36,6 +36,7 @@ use self::{
     errors::{login_failed, unless_conflict},
     group_commit::WriteQueue,
     queries::EntryRow,
+    startup::warn_if_connections_are_short,
 };
 pub(crate) use self::{
     connection::{TIMEOUT, within, within_or_close},
@@ -272,6 +273,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         if is_ready(&store.pool, &store.table, check).await? {
             store.pool.prepare_transactions().await;
+            warn_if_connections_are_short(&store.pool).await;
         }
         Ok(store)
     }

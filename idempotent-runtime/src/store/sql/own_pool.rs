@@ -51,6 +51,11 @@ impl<DB: Database> OwnPool<DB> {
         opened.pool.clone()
     }
 
+    pub(super) fn has_idle_connection(&self) -> bool {
+        let opened = self.opened.lock();
+        opened.as_ref().is_some_and(|own| own.pool.num_idle() > 0)
+    }
+
     /// Starts again with an empty pool. `sqlx` tests each connection that it gets back, without a
     /// timeout. So a connection that dies at this moment keeps its place in the old pool.
     pub(super) fn reset(&self) {

@@ -17,7 +17,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     select,
-    sync::{Mutex, OwnedMutexGuard},
+    sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore},
     time::{sleep, timeout},
 };
 
@@ -45,8 +45,8 @@ const SPARE_CONNECTIONS: u32 = 3;
 /// If the pool needs longer than this to open or test a connection, a second connection shows
 /// whether the server is down.
 const PROBE_AFTER: Duration = Duration::from_millis(250);
-/// How often a probe looks for an idle connection in the pool.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a command or a probe looks for an idle connection in the pool.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A command fails if the server takes longer to accept a new connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -59,6 +59,7 @@ pub(crate) struct SqlPool<DB: SqlDatabase> {
     /// The pool of the application.
     pub(super) pool: Pool<DB>,
     spare: OwnPool<DB>,
+    spare_permits: Arc<Semaphore>,
     /// Locked while this process writes to SQLite, which allows one writer at a time. Others wait
     /// here without a connection, and do not get the error "database is locked".
     writer: Arc<Mutex<()>>,
@@ -78,6 +79,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             writer: writer_of(DB::file(&pool)),
             pool,
             spare: OwnPool::new(SPARE_CONNECTIONS),
+            spare_permits: Arc::new(Semaphore::new(SPARE_CONNECTIONS as usize)),
             last_acquired: parking_lot::Mutex::default(),
             checks_clients: OnceLock::new(),
         }
@@ -91,16 +93,20 @@ impl<DB: SqlDatabase> SqlPool<DB> {
     pub(crate) async fn reader(&self, limit: Duration) -> sqlx::Result<ConnectionGuard<DB>> {
         let acquired = async {
             if DB::DIALECT == Dialect::Sqlite {
-                return self.acquire_from_sqlite().await;
+                return Ok(ConnectionGuard::new(self.acquire_from_sqlite().await?));
             }
-            let is_full = self.pool.num_idle() == 0 && self.pool.size() >= self.max_connections();
-            // If the server accepts no further connection, the command waits for the pool.
-            if is_full && let Ok(connection) = self.acquire_own(&self.spare).await {
-                return Ok(connection);
+            while let Some(permit) = self.spare_permit().await {
+                match self.acquire_own(&self.spare).await {
+                    Ok(spare) => return Ok(ConnectionGuard::new(spare).with_permit(permit)),
+                    // The server accepts no further connection, but a spare one is free now.
+                    Err(_) if self.spare.has_idle_connection() => {}
+                    Err(_) => break,
+                }
             }
-            self.supervise(&self.pool, || self.pool.acquire()).await
+            let acquired = self.supervise(&self.pool, || self.pool.acquire());
+            Ok(ConnectionGuard::new(acquired.await?))
         };
-        self.queue(limit, acquired).await.map(ConnectionGuard::new)
+        self.queue(limit, acquired).await
     }
 
     /// A connection for a command that may write. Waits up to `limit` for the permit, and again for
@@ -221,8 +227,43 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         self.queue(TRANSACTION_QUEUE_TIMEOUT, begun).await
     }
 
+    /// Returns the permit for a spare connection while the pool is full. Returns `None` as soon as
+    /// the pool has room, or if other commands keep all spare connections for too long.
+    ///
+    /// This chooses a pool before it asks for a connection. If both pools were asked, the slower
+    /// one would close the connection that it is testing.
+    async fn spare_permit(&self) -> Option<OwnedSemaphorePermit> {
+        let has_room = async {
+            while is_full(&self.pool) {
+                sleep(IDLE_POLL_INTERVAL).await;
+            }
+        };
+        let permit = async {
+            // A pool that is full only for a moment is no reason for a login.
+            if !self.spare.has_idle_connection() {
+                sleep(IDLE_POLL_INTERVAL).await;
+            }
+            Arc::clone(&self.spare_permits).acquire_owned().await
+        };
+        select! {
+            biased;
+            () = has_room => None,
+            permit = timeout(COMMAND_QUEUE_TIMEOUT / 2, permit) => permit.ok()?.ok(),
+        }
+    }
+
+    /// The caller must have the right to one connection of `own`.
     async fn acquire_own(&self, own: &OwnPool<DB>) -> sqlx::Result<PoolConnection<DB>> {
-        let pool = own.beside(&self.pool);
+        let mut pool = own.beside(&self.pool);
+        if is_full(&pool) {
+            // The connection is on its way back to the pool, unless it has died on this way.
+            let returned = timeout(CONNECT_TIMEOUT, self.supervise(&pool, || pool.acquire()));
+            if let Ok(connection) = returned.await {
+                return connection;
+            }
+            own.reset();
+            pool = own.beside(&self.pool);
+        }
         self.supervise(&pool, || pool.acquire()).await
     }
 
@@ -340,6 +381,10 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             error => error,
         }
     }
+}
+
+fn is_full<DB: SqlDatabase>(pool: &Pool<DB>) -> bool {
+    pool.num_idle() == 0 && pool.size() >= pool.options().get_max_connections()
 }
 
 fn busy() -> sqlx::Error {

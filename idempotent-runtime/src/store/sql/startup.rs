@@ -1,7 +1,10 @@
 //! What is checked when a service starts.
 
+use sqlx::SqlSafeStr as _;
+
 use super::{
     connection::{TIMEOUT, within},
+    dialect::Dialect,
     errors::{SqlErrorKind, source},
     pool::SqlPool,
     queries::SqlDatabase,
@@ -48,6 +51,27 @@ pub(crate) async fn is_ready<DB: SqlDatabase>(
     }
     let message = format!("the table {table} cannot be used: {error}");
     Err(Error::new(ErrorKind::Store, message))
+}
+
+/// The store's own connections could take places on the server that the pool needs later. This
+/// knows only one replica, and accepts a limit that it cannot read.
+pub(super) async fn warn_if_connections_are_short<DB: SqlDatabase>(pool: &SqlPool<DB>) {
+    /// Two for batches, and three spare ones.
+    const OWN_CONNECTIONS: i64 = 5;
+    let limit = async {
+        let query = include_str!("postgres/connection_limit.sql").into_sql_str();
+        DB::number(&mut *pool.pool.acquire().await?, &query, &[]).await
+    };
+    let needed = i64::from(pool.max_connections()) + OWN_CONNECTIONS;
+    if DB::DIALECT == Dialect::Postgres
+        && let Ok(limit) = within(TIMEOUT, Box::pin(limit)).await
+        && limit < needed
+    {
+        tracing::warn!(
+            "the server allows {limit} connections, but the pool and the idempotency store need \
+            up to {needed}. Raise the limit, or lower `max_connections` of the pool"
+        );
+    }
 }
 
 /// The advice for a login that can never succeed. `PgBouncer` has one error code for such a login

@@ -32,7 +32,9 @@ WITH writes AS MATERIALIZED (
         SELECT key, token FROM idempotency_records
         WHERE namespace = $1 AND key = decode(new.key, 'hex') OFFSET 0
     ) AS found ON true
-    WHERE (SELECT set_config('lock_timeout', '100ms', true)) IS NOT NULL
+    -- Each key has this length. The condition makes the planner expect one write instead of 100.
+    -- Otherwise many partitions would raise the cost so far that each batch is compiled by the JIT.
+    WHERE length(new.key) = 64 AND (SELECT set_config('lock_timeout', '100ms', true)) IS NOT NULL
 ),
 written AS (
     INSERT INTO idempotency_records AS stored
