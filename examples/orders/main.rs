@@ -72,7 +72,7 @@ async fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("orders: {error}");
+            eprintln!("orders: {error:#}");
             ExitCode::FAILURE
         }
     }

@@ -56,7 +56,7 @@ async fn main() -> ExitCode {
             }
         }
         Err(error) => {
-            eprintln!("shop: {error}");
+            eprintln!("shop: {error:#}");
             ExitCode::FAILURE
         }
     }

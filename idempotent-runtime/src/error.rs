@@ -12,12 +12,25 @@ use std::{
 /// A failed setup, a failed call of the [operator API](crate::operator), a request that the module
 /// `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain) that took too long.
 ///
-/// The message is human-readable and names all causes. Code can use the [`kind`](Self::kind).
-#[derive(thiserror::Error)]
-#[error("{message}")]
+/// `{error}` says what has failed and what to do. It does not repeat the
+/// [`source`](StdError::source), which reporters such as `anyhow` print themselves. `{error:#}` and
+/// `{error:?}` also name the causes, in the same line: use one of them in a log.
+///
+/// Code can use the [`kind`](Self::kind), or look among the sources for a [`StoreError`] or for the
+/// error of a driver:
+///
+/// ```
+/// use std::{error::Error, io, iter::successors};
+///
+/// fn io_error(error: &idempotent_runtime::Error) -> Option<&io::Error> {
+///     successors(error.source(), |&cause| cause.source()).find_map(|cause| cause.downcast_ref())
+/// }
+/// ```
 pub struct Error {
     kind: ErrorKind,
     message: String,
+    advice: Option<&'static str>,
+    source: Option<Box<dyn StdError + Send + Sync>>,
 }
 
 /// The kinds of [`Error`].
@@ -49,7 +62,24 @@ impl Error {
         Self {
             kind,
             message: message.into(),
+            advice: None,
+            source: None,
         }
+    }
+
+    /// Adds the cause. It must not contain a password, as the error of a URL parser may.
+    pub(crate) fn with_source(
+        mut self,
+        source: impl Into<Box<dyn StdError + Send + Sync>>,
+    ) -> Self {
+        self.source = Some(source.into());
+        self
+    }
+
+    /// Adds a sentence that says what to do. It is shown last, after the causes.
+    pub(crate) fn with_advice(mut self, advice: &'static str) -> Self {
+        self.advice = Some(advice);
+        self
     }
 
     /// What kind of failure this is.
@@ -59,19 +89,32 @@ impl Error {
     }
 }
 
-impl fmt::Debug for Error {
-    /// Shows only the message, because Rust prints this form if `main` returns the error.
+impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        f.write_str(&self.message)?;
+        if let Some(source) = self.source().filter(|_| f.alternate()) {
+            write!(f, ": {}", with_sources(source))?;
+        }
+        self.advice.map_or(Ok(()), |advice| write!(f, ". {advice}"))
+    }
+}
+
+impl fmt::Debug for Error {
+    /// Shows one line with the causes, because Rust prints this form if `main` returns the error.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self:#}")
+    }
+}
+
+impl StdError for Error {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(self.source.as_deref()?)
     }
 }
 
 impl From<StoreError> for Error {
     fn from(error: StoreError) -> Self {
-        Self::new(
-            ErrorKind::Store,
-            format!("the idempotency store cannot be used: {error}"),
-        )
+        Self::new(ErrorKind::Store, "the idempotency store cannot be used").with_source(error)
     }
 }
 
@@ -84,12 +127,17 @@ pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// Why a [`Store`](crate::store::Store) could not execute a command.
 ///
 /// The command may still have taken effect, because the reply of the store can be lost.
+///
+/// The error of a driver, such as `sqlx::Error` or `redis::RedisError`, is one of the
+/// [sources](StdError::source). The `StoreError` that explains it quotes the reason of the server.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct StoreError {
     kind: StoreErrorKind,
     message: Cow<'static, str>,
     source: Option<Box<dyn StdError + Send + Sync>>,
+    /// True if the message already has the reason that the source gives.
+    explains_source: bool,
     /// True if the command was not sent, because the store is known to be down.
     never_sent: bool,
     /// True if only a part of the store is down, and entries can still be read.
@@ -216,6 +264,7 @@ impl StoreError {
             kind,
             message: message.into(),
             source: None,
+            explains_source: false,
             never_sent: false,
             is_readable: false,
             no_answer: false,
@@ -227,6 +276,13 @@ impl StoreError {
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.source = Some(source.into());
         self
+    }
+
+    /// Adds the error of a driver that the message explains, so that a log does not repeat it.
+    #[cfg(any(feature = "_sql", feature = "redis"))]
+    pub(crate) fn explaining(mut self, source: impl StdError + Send + Sync + 'static) -> Self {
+        self.explains_source = true;
+        self.with_source(source)
     }
 
     /// Marks the command as not sent.
@@ -267,6 +323,7 @@ impl StoreError {
     #[cfg(feature = "_sql")]
     pub(crate) fn with_source_of(mut self, other: Self) -> Self {
         self.source = other.source;
+        self.explains_source = other.explains_source;
         self
     }
 
@@ -279,7 +336,12 @@ impl StoreError {
 
 /// The message of `error`, followed by those of its sources.
 pub(crate) fn with_sources(error: &(dyn StdError + 'static)) -> String {
-    join_messages(successors(Some(error), |&error| error.source()))
+    join_messages(successors(Some(error), |&error| {
+        match error.downcast_ref::<StoreError>() {
+            Some(error) if error.explains_source => None,
+            _ => error.source(),
+        }
+    }))
 }
 
 /// Joins the messages of an error and its sources. Many errors already contain the message of their

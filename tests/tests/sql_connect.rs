@@ -2,13 +2,16 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use std::io;
+
 use axum::{Extension, Router, routing::post};
 use futures_util::future::try_join_all;
 use idempotent_runtime::{
     Caller, ErrorKind, IdempotencyRuntime, PostgresStore, SqliteStore, idempotent, sqlx,
-    store::Store,
+    store::{Store, StoreError},
 };
 use idempotent_tests::{
+    cause,
     http::{
         Outcome::{self, Fresh},
         keyed, send,
@@ -93,7 +96,7 @@ async fn errors_name_the_cause_but_not_the_password() {
     ] {
         let error = PostgresStore::connect(url, "shop").await.unwrap_err();
         assert_eq!(error.kind(), kind, "{error}");
-        let message = error.to_string();
+        let message = format!("{error:#}");
         assert!(
             message.contains(cause) && !message.contains("secret"),
             "{message}"
@@ -101,6 +104,33 @@ async fn errors_name_the_cause_but_not_the_password() {
     }
     let error = SqliteStore::connect(&stranger, "shop").await.unwrap_err();
     assert_eq!(error.kind(), Configuration, "{error}");
+}
+
+#[tokio::test]
+async fn an_error_has_its_cause_as_source_and_names_it_once() {
+    let connected = PostgresStore::connect("postgres://u:secret@127.0.0.1:1/d", "shop").await;
+    let error = connected.unwrap_err();
+    let refused: &io::Error = cause::find(&error);
+    assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    let (reason, advice) = (refused.to_string(), "Check the URL");
+    for (text, reasons) in [
+        (format!("{error}"), 0),
+        (format!("{error:#}"), 1),
+        (format!("{error:?}"), 1),
+    ] {
+        assert_eq!(text.matches(&reason).count(), reasons, "{text}");
+        assert!(text.contains(advice), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn the_error_of_a_store_has_the_error_of_sqlx_as_source() {
+    let pool = sqlx::SqlitePool::connect("sqlite::memory:").await.unwrap();
+    let error = SqliteStore::new(pool, "shop").await.unwrap_err();
+    let explained: &StoreError = cause::find(&error);
+    let original: &sqlx::Error = cause::find(explained);
+    let reason = original.as_database_error().unwrap().message();
+    assert_eq!(format!("{error:?}").matches(reason).count(), 1, "{error:?}");
 }
 
 #[tokio::test]
@@ -116,7 +146,7 @@ async fn tls_works_with_a_trusted_certificate_only() {
     let server = tls_server();
     let url = format!("{}?sslmode=verify-full", server.url());
     let error = PostgresStore::connect(&url, "shop").await.unwrap_err();
-    assert!(error.to_string().contains("certificate"), "{error}");
+    assert!(format!("{error:#}").contains("certificate"), "{error}");
 
     let url = format!("{url}&sslrootcert=tests/redis/tls/authority.pem");
     let store = PostgresStore::connect(&url, "shop").await.unwrap();

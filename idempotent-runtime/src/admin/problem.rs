@@ -56,7 +56,7 @@ impl Problem {
             ErrorKind::Store => Self::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!(
-                    "{error}. Nothing was changed, unless only the reply was lost. It is safe to send the same change again"
+                    "{error:#}. Nothing was changed, unless only the reply was lost. It is safe to send the same change again"
                 ),
             ),
             _ => error.into(),
@@ -67,8 +67,8 @@ impl Problem {
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         match error.kind() {
-            ErrorKind::Store => Self::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-            _ => Self::invalid(error.to_string()),
+            ErrorKind::Store => Self::new(StatusCode::SERVICE_UNAVAILABLE, format!("{error:#}")),
+            _ => Self::invalid(format!("{error:#}")),
         }
     }
 }

@@ -14,7 +14,11 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{consumer::Consumer, message::Message, outcome::Failure};
+use super::{
+    consumer::Consumer,
+    message::Message,
+    outcome::{Cause, Failure},
+};
 use crate::{
     clock,
     error::{Error, ErrorKind},
@@ -84,10 +88,12 @@ impl Attempts {
             self.rejections += 1;
         }
         if self.rejections == MAX_REJECTIONS {
-            let reason = format!("{subscriber} cannot start: {failure}");
+            let message = format!("{subscriber} cannot start");
+            let error =
+                Error::new(ErrorKind::Configuration, message).with_source(Cause(failure.clone()));
             // Also logged, because nobody may wait for the result of a spawned consumer.
-            tracing::error!("{reason}");
-            return Err(Error::new(ErrorKind::Configuration, reason));
+            tracing::error!("{error:#}");
+            return Err(error);
         }
         if self.has_started && duration > MAX_BACKOFF {
             self.failures = 0;

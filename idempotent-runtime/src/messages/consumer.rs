@@ -192,7 +192,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
         // If an event type has two handlers, the code must be corrected. An `Outage` makes all
         // messages wait until then, and they never become dead letters.
         self.check()
-            .map_err(|error| Failure::outage(error.to_string()))?;
+            .map_err(|error| Failure::outage(error.to_string()).with_source(error))?;
         let span = OutcomeSpan::delivery(&self.inbox.consumer, &message.id, &message.event_type);
         #[cfg(feature = "opentelemetry-0_33")]
         super::trace_context::set_parent(&span.handle(), message);
@@ -266,8 +266,10 @@ impl<DB: SqlDatabase> Consumer<DB> {
             })
         };
         match self.inbox.process(&message, run).await {
-            Err(Failure::Outage { reason }) if has_begun && self.is_last_outage(&message.id) => {
-                Err(Failure::temporary(reason))
+            Err(Failure::Outage { reason, source })
+                if has_begun && self.is_last_outage(&message.id) =>
+            {
+                Err(Failure::Temporary { reason, source })
             }
             Err(failure) => Err(failure),
             Ok(Some(())) => Ok(Handled::Processed),
@@ -313,7 +315,7 @@ fn read_json<E: Event + DeserializeOwned>(message: &Message) -> Result<E, Failur
     serde_json::from_slice(json).map_err(|error| {
         let mut problem = error.to_string();
         // Only the text "missing field .." is safe. Other error texts of `serde_json` may quote the
-        // body, which must not appear in logs.
+        // body, which must not appear in logs. For the same reason the error is not the source.
         if !problem.starts_with("missing field") {
             problem = format!("see line {}, column {}", error.line(), error.column());
         }

@@ -10,13 +10,13 @@ use super::outcome::Failure;
 pub(super) use crate::store::sql::{OutboxRow, Statement, TIMEOUT, Value, statement, within};
 use crate::{
     clock::jittered,
-    error::Error,
+    error::{Error, StoreError},
     settings::IsolationLevel,
     store::{
         SqlDatabase,
         sql::{
             COMMAND_QUEUE_TIMEOUT, Dialect, SqlErrorKind, SqlPool, SqlTable,
-            TRANSACTION_QUEUE_TIMEOUT, explain, is_ready, unstable::close,
+            TRANSACTION_QUEUE_TIMEOUT, is_ready, unstable::close,
         },
     },
     transaction::{HandlerTransaction, Tx, abandon},
@@ -167,7 +167,7 @@ where
             Err(error) if is_conflict(&error) && attempts.next().is_some() => {
                 sleep(jittered(CONFLICT_BACKOFF)).await;
             }
-            result => return result.map_err(|error| outage(&error)),
+            result => return result.map_err(outage),
         }
     }
 }
@@ -176,6 +176,7 @@ fn is_conflict(error: &sqlx::Error) -> bool {
     SqlErrorKind::of(error) == SqlErrorKind::Conflict
 }
 
-fn outage(error: &sqlx::Error) -> Failure {
-    Failure::outage(explain(error))
+fn outage(error: sqlx::Error) -> Failure {
+    let error = StoreError::from(error);
+    Failure::outage(error.to_string()).with_source(error)
 }

@@ -2,12 +2,13 @@
 
 use std::{fmt, str::FromStr, time::Duration};
 
+use axum::BoxError;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
     database::{Statement, Value, statement},
     outbox::Outbox,
-    outcome::Failure,
+    outcome::{Cause, Failure},
 };
 use crate::{
     clock,
@@ -310,15 +311,13 @@ impl EventRow {
 }
 
 fn parse<T: DeserializeOwned>(rows: Result<Vec<String>, Failure>) -> Result<Vec<T>, Error> {
-    rows.map_err(unusable)?
+    rows.map_err(Cause)
+        .map_err(unusable)?
         .iter()
         .map(|row| serde_json::from_str(row).map_err(unusable))
         .collect()
 }
 
-fn unusable(cause: impl fmt::Display) -> Error {
-    Error::new(
-        ErrorKind::Store,
-        format!("the outbox cannot be used: {cause}"),
-    )
+fn unusable(cause: impl Into<BoxError>) -> Error {
+    Error::new(ErrorKind::Store, "the outbox cannot be used").with_source(cause)
 }

@@ -114,13 +114,14 @@ impl<DB: SqlDatabase> Subscriber for Consumer<DB> {
             let reason = format!("the consumer `{}`: {failure}", self.inbox.consumer);
             // Each consumer has its own retry limit. After its last retry a consumer reports a
             // permanent failure.
-            match failure {
+            let named = match failure {
                 _ if self.count_failure(&mut message.clone(), &failure).is_none() => {
                     Failure::permanent(reason)
                 }
                 Failure::Outage { .. } => Failure::outage(reason),
                 _ => Failure::temporary(reason),
-            }
+            };
+            named.with_source_of(failure)
         })
     }
 

@@ -1,6 +1,6 @@
 //! The outcome of handling or publishing a message: success, or one of three kinds of failure.
 
-use std::{error::Error, fmt, iter::successors};
+use std::{error::Error, fmt, iter::successors, mem::discriminant, sync::Arc};
 
 use sqlx::error::DatabaseError;
 
@@ -13,6 +13,9 @@ use crate::{error::join_messages, store::sql::SqlErrorKind};
 pub type Outcome = Result<(), Failure>;
 
 /// Why a message was not handled or not published, with the reason as text.
+///
+/// The reason is stored with the message, so it names all causes. Code can inspect the original
+/// error with [`source`](Self::source). Two failures are equal if their kinds and reasons are.
 ///
 /// The operator `?` turns any error into a `Failure`: an [`Outage`](Self::Outage) if a
 /// `sqlx::Error` says that the database could not be reached, [`Temporary`](Self::Temporary)
@@ -30,7 +33,7 @@ pub type Outcome = Result<(), Failure>;
 /// }
 /// assert!(matches!(check("tea"), Err(Failure::Temporary { .. })));
 /// ```
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Failure {
     /// A retry cannot help. The message becomes a dead letter.
@@ -38,6 +41,8 @@ pub enum Failure {
     Permanent {
         /// What went wrong.
         reason: String,
+        /// The error that has caused the failure.
+        source: Option<Arc<dyn Error + Send + Sync>>,
     },
     /// The message is redelivered after a backoff. After too many failures it becomes a dead
     /// letter.
@@ -45,6 +50,8 @@ pub enum Failure {
     Temporary {
         /// What went wrong.
         reason: String,
+        /// The error that has caused the failure.
+        source: Option<Arc<dyn Error + Send + Sync>>,
     },
     /// The database or the broker cannot be reached. The message is redelivered after a backoff,
     /// and this does not count as a failure. But the message may cause the outage itself. So if
@@ -54,6 +61,8 @@ pub enum Failure {
     Outage {
         /// What went wrong.
         reason: String,
+        /// The error that has caused the failure.
+        source: Option<Arc<dyn Error + Send + Sync>>,
     },
 }
 
@@ -62,6 +71,7 @@ impl Failure {
     pub fn permanent(reason: impl Into<String>) -> Self {
         Self::Permanent {
             reason: reason.into(),
+            source: None,
         }
     }
 
@@ -69,6 +79,7 @@ impl Failure {
     pub fn temporary(reason: impl Into<String>) -> Self {
         Self::Temporary {
             reason: reason.into(),
+            source: None,
         }
     }
 
@@ -76,41 +87,99 @@ impl Failure {
     pub fn outage(reason: impl Into<String>) -> Self {
         Self::Outage {
             reason: reason.into(),
+            source: None,
         }
+    }
+
+    /// Keeps the error that has caused this failure. The reason and the kind do not change.
+    #[must_use]
+    pub fn with_source(mut self, error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        *self.source_mut() = Some(error.into().into());
+        self
+    }
+
+    /// Takes the source of a failure that this one replaces.
+    pub(super) fn with_source_of(mut self, mut other: Self) -> Self {
+        *self.source_mut() = other.source_mut().take();
+        self
+    }
+
+    /// Returns the error that `?` has converted, or that [`with_source`](Self::with_source) has
+    /// added. `Failure` does not implement [`Error`], because then `?` could not convert every
+    /// error.
+    #[must_use]
+    pub fn source(&self) -> Option<&(dyn Error + 'static)> {
+        let (Self::Permanent { source, .. }
+        | Self::Temporary { source, .. }
+        | Self::Outage { source, .. }) = self;
+        Some(source.as_deref()?)
+    }
+
+    fn source_mut(&mut self) -> &mut Option<Arc<dyn Error + Send + Sync>> {
+        let (Self::Permanent { source, .. }
+        | Self::Temporary { source, .. }
+        | Self::Outage { source, .. }) = self;
+        source
+    }
+
+    fn reason(&self) -> &str {
+        let (Self::Permanent { reason, .. }
+        | Self::Temporary { reason, .. }
+        | Self::Outage { reason, .. }) = self;
+        reason
     }
 
     /// The first 1000 characters of the reason. They are stored with the failed message.
     pub(super) fn short_reason(&self) -> String {
         // RabbitMQ limits the total size of the headers of a message. PostgreSQL cannot store the
         // character NUL in a string.
-        self.to_string()
-            .replace('\0', "")
-            .chars()
-            .take(1000)
-            .collect()
+        self.reason().replace('\0', "").chars().take(1000).collect()
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Permanent { reason } | Self::Temporary { reason } | Self::Outage { reason }) =
-            self;
-        f.write_str(reason)
+        f.write_str(self.reason())
+    }
+}
+
+impl PartialEq for Failure {
+    fn eq(&self, other: &Self) -> bool {
+        discriminant(self) == discriminant(other) && self.reason() == other.reason()
+    }
+}
+
+impl Eq for Failure {}
+
+/// A [`Failure`] as the source of another error.
+#[derive(Debug)]
+pub(super) struct Cause(pub(super) Failure);
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Error for Cause {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.0.source()
     }
 }
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
     fn from(error: E) -> Self {
-        let error: Box<dyn Error> = error.into();
+        let error = error.into();
         let reason = describe(&*error);
-        let mut database_errors = causes(&*error).filter_map(|error| error.downcast_ref());
-        match database_errors.next() {
+        let database_error = causes(&*error).find_map(|error| error.downcast_ref());
+        let failure = match database_error {
             Some(error) if is_locked_file(error) => Self::temporary(format!(
                 "{reason}: only one transaction at a time can write to an SQLite file, and the handler already has a transaction. Write through the `Tx` of the handler"
             )),
             Some(error) if is_outage(error) => Self::outage(reason),
             _ => Self::temporary(reason),
-        }
+        };
+        failure.with_source(error)
     }
 }
 

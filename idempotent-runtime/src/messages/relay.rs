@@ -190,7 +190,7 @@ impl<DB: SqlDatabase> Relay<DB> {
             let maintained = async {
                 self.maintain_once()
                     .await
-                    .map_err(|error| error.to_string())
+                    .map_err(|error| format!("{error:#}"))
             };
             task.attempt(consequence, maintained).await;
             // The metrics need the number of waiting messages, and counting reads all of them. If

@@ -104,8 +104,10 @@ impl Decision {
         if let Self::StepResult { result: json } | Self::Close { json, .. } = self
             && let Err(error) = serde_json::from_str::<IgnoredAny>(json)
         {
-            let message = format!("the decision is not valid JSON: {error}. Nothing was changed");
-            return Err(Error::new(ErrorKind::InvalidArgument, message));
+            let invalid = Error::new(ErrorKind::InvalidArgument, "the decision is not valid JSON");
+            return Err(invalid
+                .with_source(error)
+                .with_advice("Nothing was changed"));
         }
         Ok(())
     }

@@ -465,7 +465,7 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     use SqlErrorKind::{Busy, Conflict, NoFreeConnection, Outage};
     let error = error.into();
     let Some(source) = source(&error) else {
-        return StoreError::rolled_back(error.to_string());
+        return StoreError::rolled_back(error.to_string()).with_source_of(error);
     };
     let code = source.as_database_error().and_then(DatabaseError::code);
     let reason = reason(source);

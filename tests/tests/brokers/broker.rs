@@ -168,7 +168,7 @@ pub(crate) async fn assert_rejected(source: impl Source, parts: &[&str]) {
         panic!("the consumer has not ended with {parts:?}");
     };
     assert_eq!(error.kind(), ErrorKind::Configuration);
-    let error = error.to_string();
+    let error = format!("{error:#}");
     assert!(
         parts.iter().all(|part| error.contains(part)),
         "{parts:?}: {error}"

@@ -168,5 +168,5 @@ async fn a_configuration_error_ends_the_consumer_at_once<B: Broker>() {
     );
     let rejected = B::Source::new("secret:5672", "billing").err().unwrap();
     assert_eq!(rejected.kind(), ErrorKind::Configuration);
-    assert!(!rejected.to_string().contains("secret"), "{rejected}");
+    assert!(!format!("{rejected:#}").contains("secret"), "{rejected}");
 }

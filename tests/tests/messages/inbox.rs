@@ -1,12 +1,13 @@
 //! The inbox commits a message together with the writes of its handler, and only once.
 
-use std::{future::pending, thread, time::Duration};
+use std::{future::pending, num::ParseIntError, thread, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
     Tx,
     messages::{Failure, Inbox, Message, NoopInbox},
 };
+use idempotent_tests::cause;
 use sqlx::{
     AssertSqlSafe, Postgres, Sqlite, SqlitePool,
     sqlite::{SqliteConnectOptions, SqlitePoolOptions},
@@ -273,11 +274,25 @@ async fn old_messages_are_forgotten<DB: TestDatabase>(shop: Shop<DB>) {
 async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(shop: Shop<DB>) {
     shop.run("DROP TABLE inbox_messages").await;
     let missing = Inbox::new(shop.pool.clone(), "billing").await;
-    let why = missing.unwrap_err().to_string();
+    let why = format!("{:#}", missing.unwrap_err());
     assert!(
         why.contains("inbox_messages") && why.contains("migrate"),
         "{why}"
     );
+}
+
+#[tokio::test]
+async fn a_failure_has_its_cause_as_source() {
+    let shop = Shop::sqlite().await;
+    let inbox = shop.inbox().await;
+    let parse = async |_| Ok("tea".parse::<u8>()?);
+    let failure = inbox.process(&placed("1"), parse).await.unwrap_err();
+    assert!(failure.source().unwrap().is::<ParseIntError>());
+
+    shop.pool.close().await;
+    let failure = inbox.purge().await.unwrap_err();
+    let cause: &sqlx::Error = cause::find(failure.source().unwrap());
+    assert!(matches!(cause, sqlx::Error::PoolClosed), "{cause}");
 }
 
 #[tokio::test]

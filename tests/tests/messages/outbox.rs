@@ -252,7 +252,7 @@ async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDa
         (outbox, "outbox_messages", "waiting_since"),
         (store, "idempotency_records", "replaced_token"),
     ] {
-        for message in errors.map(|error| error.to_string()) {
+        for message in errors.map(|error| format!("{error:#}")) {
             for part in [table, column, "`SCHEMA`"] {
                 assert!(message.contains(part), "{message}");
             }

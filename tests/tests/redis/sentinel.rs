@@ -66,7 +66,7 @@ async fn a_sentinel_that_hangs_does_not_delay_the_start() {
     let unknown = RedisStore::connect_sentinel(sentinel.urls(), "nobody", NAMESPACE).await;
     let error = unknown.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store);
-    assert!(error.to_string().contains("nobody"), "{error}");
+    assert!(format!("{error:#}").contains("nobody"), "{error}");
 
     sentinel.sentinels()[0].freeze();
     let start = tokio::time::Instant::now();

@@ -90,7 +90,8 @@ async fn a_setting_that_cannot_work_is_rejected_with_its_cure() {
         let server = RedisServer::with(&[config]);
         let url = format!("{}/{database}", server.url());
         match RedisStore::connect(&url, NAMESPACE).await {
-            Err(error) if error.kind() == ErrorKind::Store && error.to_string().contains(cure) => {}
+            Err(error)
+                if error.kind() == ErrorKind::Store && format!("{error:#}").contains(cure) => {}
             other => wrong.push(format!("{config}: {other:?}")),
         }
     }
@@ -115,7 +116,7 @@ async fn a_server_of_another_kind_is_rejected_with_the_right_function() {
             "use `connect`",
         ),
     ] {
-        let error = store.unwrap_err().to_string();
+        let error = format!("{:#}", store.unwrap_err());
         assert!(error.contains(cure), "{error}");
     }
 }
@@ -127,7 +128,7 @@ async fn every_node_of_a_cluster_is_rejected_as_a_single_server() {
     for url in RedisCluster::start().urls() {
         let error = RedisStore::connect(&url, NAMESPACE).await.unwrap_err();
         assert!(
-            error.to_string().contains("use `connect_cluster`"),
+            format!("{error:#}").contains("use `connect_cluster`"),
             "{error}"
         );
     }

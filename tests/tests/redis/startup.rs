@@ -5,6 +5,7 @@ use idempotent_runtime::{
     store::{Store as _, StoreErrorKind, Token, claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
+    cause,
     log::Log,
     redis::RedisServer,
     service::Service,
@@ -20,7 +21,10 @@ async fn rejected(url: &str, namespace: &str, kind: ErrorKind) -> String {
     let error = RedisStore::connect(url, namespace).await;
     let error = error.unwrap_err();
     assert_eq!(error.kind(), kind, "{error}");
-    error.to_string()
+    if kind == ErrorKind::Store {
+        cause::find::<redis::RedisError>(&error);
+    }
+    format!("{error:#}")
 }
 
 #[tokio::test]
@@ -43,6 +47,14 @@ async fn wrong_arguments_are_errors() {
     }
     let message = rejected("redis://user:secret@localhost/x", NAMESPACE, configuration).await;
     assert!(!message.contains("secret"), "{message}");
+}
+
+#[tokio::test]
+async fn a_failed_probe_has_the_error_of_redis_as_source() {
+    let store = store_at("redis://user:secret@127.0.0.1:1").await;
+    let error = store.probe().await.unwrap_err();
+    assert!(cause::find::<redis::RedisError>(&error).is_connection_refusal());
+    assert!(!format!("{error:?}").contains("secret"), "{error:?}");
 }
 
 #[tokio::test]

@@ -151,7 +151,7 @@ async fn a_named_schema_without_usage_is_an_error_with_the_cure() {
     migrated.unwrap();
     let start = || PostgresStore::with_table(roles.service.clone(), "tests", table.clone());
     // Two privileges are missing: on the schema and on the table.
-    let error = start().await.unwrap_err().to_string();
+    let error = format!("{:#}", start().await.unwrap_err());
     for statement in error.split('`').skip(1).step_by(2) {
         roles.run(statement).await;
     }
@@ -168,7 +168,7 @@ async fn a_role_that_may_not_create_the_table_is_told_so() {
         .await;
     let error = PostgresStore::migrate(&roles.service).await.unwrap_err();
     let cure = "permission denied for schema public. Grant USAGE on the schema";
-    assert!(error.to_string().contains(cure), "{error}");
+    assert!(format!("{error:#}").contains(cure), "{error}");
 }
 
 /// Tools for migrations often write `bigserial` instead of an identity column.

@@ -24,7 +24,7 @@ use super::stores;
 fn must_advise<T: std::fmt::Debug>(made: Result<T, Error>, advice: &str) {
     let error = made.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
-    assert!(error.to_string().contains(advice), "{error}");
+    assert!(format!("{error:#}").contains(advice), "{error}");
 }
 
 #[tokio::test]

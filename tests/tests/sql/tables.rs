@@ -45,7 +45,7 @@ pub(crate) fn cure(message: &str) -> &str {
 pub(crate) async fn rejection(service: &PgPool, table: &str) -> String {
     let error = start(service, table).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
-    error.to_string()
+    format!("{error:#}")
 }
 
 /// The service does not start because of `cause`, until `admin` runs the statement in the error.

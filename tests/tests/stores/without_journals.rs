@@ -32,7 +32,7 @@ async fn forget_says_that_it_needs_journals_and_keeps_the_record() {
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store);
     assert!(
-        error.to_string().contains("has no journals: use"),
+        format!("{error:#}").contains("has no journals: use"),
         "{error}"
     );
     replica.send("/", "tea").await.assert_replayed(201);
@@ -113,7 +113,7 @@ async fn decide_says_that_it_needs_journals_and_does_not_free_the_key() {
         let error = decided.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Store);
         assert!(
-            error.to_string().contains("has no journals: use"),
+            format!("{error:#}").contains("has no journals: use"),
             "{error}"
         );
     }

@@ -71,7 +71,7 @@ pub(super) fn explain(location: &str, error: RedisError) -> StoreError {
         _ if error.is_timeout() || is_closed(&error) => StoreError::no_answer(message),
         _ => StoreError::unavailable(message),
     };
-    explained.with_source(error)
+    explained.explaining(error)
 }
 
 /// Adds the cure to an error of a handshake, if the URL or the function does not fit the server.

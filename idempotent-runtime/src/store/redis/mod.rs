@@ -228,8 +228,8 @@ impl RedisStore {
         let connection = Connection::new(server, check_key(namespace.as_str()));
         match connection.reconnect().await {
             Err(error) if is_rejection(&error) => {
-                let message = format!("{} cannot be used: {error}", connection.server);
-                return Err(Error::new(ErrorKind::Store, message));
+                let message = format!("{} cannot be used", connection.server);
+                return Err(Error::new(ErrorKind::Store, message).with_source(error));
             }
             Err(error) => tracing::warn!(
                 "{} cannot be reached, so the service starts without it and connects later: {error}",
@@ -377,8 +377,10 @@ impl Store for RedisStore {
     async fn probe(&self) -> Result<(), StoreError> {
         self.connection.probe().await.map_err(|error| {
             let server = &self.connection.server;
+            let message = format!("no connection to {server} can be opened: {error}");
             connect_failed(&error)
-                .with_message(format!("no connection to {server} can be opened: {error}"))
+                .with_message(message)
+                .explaining(error)
         })
     }
 }

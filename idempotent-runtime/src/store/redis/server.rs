@@ -320,7 +320,7 @@ pub(super) fn parse(url: &str) -> Result<ConnectionInfo, Error> {
     // The URL is not part of the message, because it may contain a password.
     let server = url
         .into_connection_info()
-        .map_err(|error| configuration(format!("a Redis URL is invalid: {error}")))?;
+        .map_err(|error| configuration("a Redis URL is invalid").with_source(error))?;
     if !server.addr().is_supported() {
         return Err(configuration(
             "a `rediss://` URL cannot be used: turn on the feature `redis-rustls`",

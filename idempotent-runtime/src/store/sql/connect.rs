@@ -28,11 +28,10 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
             _ => login_advice(&error.to_string())
                 .unwrap_or("Check the URL, and that the server is running"),
         };
-        let message = format!(
-            "the idempotency store cannot connect to {}: {error}. {advice}",
-            DB::NAME
-        );
+        let message = format!("the idempotency store cannot connect to {}", DB::NAME);
         Error::new(ErrorKind::Store, message)
+            .with_source(error)
+            .with_advice(advice)
     })?;
 
     let mut pool = PoolOptions::new().max_connections(MAX_CONNECTIONS);

@@ -193,7 +193,7 @@ pub(super) fn is_file_locked(error: &sqlx::Error) -> bool {
 
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
-        store_error(&error).with_source(error)
+        store_error(&error).explaining(error)
     }
 }
 
@@ -214,16 +214,12 @@ pub(super) fn store_error(error: &sqlx::Error) -> StoreError {
 
 /// The error of a probe. A server that rejects the login is not down.
 pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
-    let failure = match &error {
-        sqlx::Error::Io(error) => {
-            StoreError::from_io(error, "no connection to the database can be opened")
-        }
-        _ => StoreError::busy(format!(
-            "the database rejects new connections: {}",
-            reason(&error)
-        )),
-    };
-    failure.with_source(error)
+    if let sqlx::Error::Io(cause) = &error {
+        return StoreError::from_io(cause, "no connection to the database can be opened")
+            .with_source(error);
+    }
+    let message = format!("the database rejects new connections: {}", reason(&error));
+    StoreError::busy(message).explaining(error)
 }
 
 /// Returns `None` if another command has written to the same rows at the same time.

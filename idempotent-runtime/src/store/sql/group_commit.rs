@@ -171,7 +171,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             batches = state.batches;
         };
         let reply = reply.ok().transpose();
-        reply.map_err(|error| store_error(&error).with_source(error))
+        reply.map_err(|error| store_error(&error).explaining(error))
     }
 
     /// Returns how many batches have been taken so far.

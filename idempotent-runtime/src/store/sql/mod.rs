@@ -41,7 +41,7 @@ use self::{
 pub(crate) use self::{
     connection::{TIMEOUT, within, within_or_close},
     dialect::{CommitGuard, Dialect, Statement, statement},
-    errors::{SqlErrorKind, explain, is_access_denied, reason, source},
+    errors::{SqlErrorKind, is_access_denied, reason, source},
     pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TRANSACTION_QUEUE_TIMEOUT, WritePermit},
     queries::Value,
     startup::is_ready,

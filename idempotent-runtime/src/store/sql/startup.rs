@@ -33,15 +33,17 @@ pub(crate) async fn is_ready<DB: SqlDatabase>(
     let Err(error) = within(TIMEOUT, Box::pin(check)).await else {
         return Ok(true);
     };
+    let unusable = Error::new(
+        ErrorKind::Store,
+        format!("the table {table} cannot be used"),
+    );
     if let Some(sqlx::Error::Tls(_)) = source(&error) {
-        let message = format!(
-            "the table {table} cannot be used: {error}. Check `sslmode`, the certificate files, and the feature `postgres-rustls-ring`"
-        );
-        return Err(Error::new(ErrorKind::Store, message));
+        let advice =
+            "Check `sslmode`, the certificate files, and the feature `postgres-rustls-ring`";
+        return Err(unusable.with_source(error).with_advice(advice));
     }
     if let Some(advice) = login_advice(&error.to_string()) {
-        let message = format!("the table {table} cannot be used: {error}. {advice}");
-        return Err(Error::new(ErrorKind::Store, message));
+        return Err(unusable.with_source(error).with_advice(advice));
     }
     if let SqlErrorKind::Outage | SqlErrorKind::NoFreeConnection | SqlErrorKind::Busy =
         SqlErrorKind::of_source(&error)
@@ -49,8 +51,7 @@ pub(crate) async fn is_ready<DB: SqlDatabase>(
         tracing::warn!("the service starts, but the table {table} cannot be reached yet: {error}");
         return Ok(false);
     }
-    let message = format!("the table {table} cannot be used: {error}");
-    Err(Error::new(ErrorKind::Store, message))
+    Err(unusable.with_source(error))
 }
 
 /// The store's own connections could take places on the server that the pool needs later. This

@@ -114,7 +114,7 @@ async fn a_setup_that_could_lose_messages_is_not_used() {
             .run(consumer, sleep(Duration::from_mins(1)))
             .await
             .unwrap_err();
-        assert!(error.to_string().contains(advice), "{error}");
+        assert!(format!("{error:#}").contains(advice), "{error}");
     }
     assert_eq!(payments.handled().await, 0);
 }
