@@ -48,7 +48,11 @@ fn main() {
         .install_recorder()
         .expect("no recorder is installed yet");
     IdempotencyRuntime::builder(Caller::authorization())
-        .store(MemoryStore::new().max_bytes(4 << 30))
+        .store(
+            MemoryStore::new()
+                .max_bytes(4 << 30)
+                .expect("a valid limit"),
+        )
         .build()
         .and_then(|runtime| runtime.install())
         .expect("the settings are valid");

@@ -42,7 +42,11 @@ impl Backend {
     pub(crate) async fn start(name: &str) -> Self {
         let (store, location): (Arc<dyn Store>, _) = match name {
             "memory" => (
-                Arc::new(MemoryStore::new().max_bytes(8 << 30)),
+                Arc::new(
+                    MemoryStore::new()
+                        .max_bytes(8 << 30)
+                        .expect("a valid limit"),
+                ),
                 Location::Memory,
             ),
             "sqlite" => return Self::on_sqlite(SqlitePoolOptions::new()).await,

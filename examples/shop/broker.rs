@@ -34,7 +34,7 @@ pub(crate) async fn connect<DB: Database>(
     if let Some(url) = &args.broker {
         return rabbitmq(url, consumer, stop, lost).await;
     }
-    let bus = InProcessBus::new().subscribe(consumer);
+    let bus = InProcessBus::new().subscribe(consumer)?;
     let consuming = tokio::spawn(async move {
         stop.await;
         Ok(())

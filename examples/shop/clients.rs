@@ -28,7 +28,7 @@ pub(crate) async fn buy(args: &Args, shop: SocketAddr) -> Result<Bought, Box<dyn
     let http = reqwest::Client::builder().no_proxy().build()?;
     // `Retry` sends all attempts of an order with the same key and body.
     let client = ClientBuilder::new(http)
-        .with(Retry::new().timeout(Duration::from_secs(5)))
+        .with(Retry::new().timeout(Duration::from_secs(5))?)
         .build();
     let places = Arc::new(Semaphore::new(args.clients.into()));
     let mut orders = JoinSet::new();

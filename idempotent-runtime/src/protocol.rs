@@ -122,7 +122,7 @@ impl Protocol {
         self
     }
 
-    /// The status if a key was used with a different payload. Default 422.
+    /// The status if a key was used with a different payload. It must be a 4xx. Default 422.
     #[must_use]
     pub fn reused_status(mut self, status: StatusCode) -> Self {
         self.reused_status = Some(status);

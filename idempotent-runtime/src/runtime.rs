@@ -299,7 +299,7 @@ pub(crate) fn or_installed(runtime: Option<&IdempotencyRuntime>) -> Option<&Arc<
 ///
 /// let runtime = IdempotencyRuntime::builder(Caller::subject())
 ///     .settings(Settings::default())
-///     .store(MemoryStore::new().max_bytes(64 * 1024 * 1024))
+///     .store(MemoryStore::new().max_bytes(64 * 1024 * 1024)?)
 ///     .build()?;
 /// # drop(runtime);
 /// # Ok::<(), idempotent_runtime::Error>(())
@@ -454,6 +454,11 @@ impl RuntimeBuilder {
             problems.push(format!(
                 "`retention` is {retention:?}, but the protocol requires at least {min:?}"
             ));
+        }
+        if let Some(status) = self.protocol.reused_status
+            && !status.is_client_error()
+        {
+            problems.push(format!("`reused_status` is {status}, but it must be a 4xx"));
         }
         let kinds = self.transactions.iter().map(|store| (**store).type_id());
         if kinds.collect::<HashSet<_>>().len() < self.transactions.len() {

@@ -7,10 +7,11 @@
 
 use std::time::Duration;
 
-use axum::{Extension, Router, extract::State, routing::post};
+use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use config::{Config, File, FileFormat};
 use idempotent_runtime::{
-    Caller, Error, ErrorKind, IdempotencyRuntime, MemoryStore, OnStoreFailure, Settings, idempotent,
+    Caller, Error, ErrorKind, IdempotencyRuntime, MemoryStore, OnStoreFailure, Protocol, Settings,
+    idempotent,
 };
 use idempotent_tests::http::{Runs, keyed, send};
 
@@ -99,6 +100,7 @@ fn one_error_names_every_bad_value() {
         .settings(settings)
         .scope_headers(["x-tenant", "x tenant"])
         .problem_base("problems")
+        .protocol(Protocol::default().reused_status(StatusCode::OK))
         .build()
         .unwrap_err()
         .to_string();
@@ -112,6 +114,7 @@ fn one_error_names_every_bad_value() {
         "`header` is \"no header\"",
         "\"x tenant\"",
         "`problem_base` is `problems`, but it must begin",
+        "`reused_status` is 200 OK",
     ] {
         assert!(error.contains(part), "{part} in {error}");
     }

@@ -249,7 +249,8 @@ impl History {
 ///
 /// If the client has no [`Retry`](super::Retry), these methods use only the status and the headers
 /// of the response.
-pub trait ResponseExt {
+#[expect(private_bounds, reason = "no other crate may implement this trait")]
+pub trait ResponseExt: Sealed {
     /// True if the server has sent the recorded response of an earlier attempt, and has not done
     /// the work again.
     fn is_replay(&self) -> bool;
@@ -264,6 +265,9 @@ pub trait ResponseExt {
     /// How many times the request was sent.
     fn attempts(&self) -> u32;
 }
+
+trait Sealed {}
+impl Sealed for Response {}
 
 impl ResponseExt for Response {
     fn is_replay(&self) -> bool {

@@ -132,7 +132,7 @@ impl Intent {
     /// encryption. Add credentials only if your store is safe enough for them.
     #[must_use]
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
-        self.headers.insert(name, value);
+        self.headers.append(name, value);
         self
     }
 
@@ -170,7 +170,8 @@ impl fmt::Debug for Intent {
 }
 
 /// Sends an [`Intent`].
-pub trait ClientExt {
+#[expect(private_bounds, reason = "no other crate may implement this trait")]
+pub trait ClientExt: Sealed {
     /// Sends an [`Intent`], which is a request with its key. After an error or a restart of your
     /// process, you can send the same intent again. If the client has a [`Retry`](super::Retry), it
     /// also retries by itself.
@@ -183,6 +184,9 @@ pub trait ClientExt {
         intent: &Intent,
     ) -> impl Future<Output = Result<Response, reqwest_middleware::Error>> + Send;
 }
+
+trait Sealed {}
+impl Sealed for ClientWithMiddleware {}
 
 impl ClientExt for ClientWithMiddleware {
     async fn send(&self, intent: &Intent) -> Result<Response, reqwest_middleware::Error> {

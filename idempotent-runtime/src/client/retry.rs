@@ -16,7 +16,7 @@ use crate::{
     clock::{self, Instant},
     error::{self, ErrorKind},
     idempotency_key::{self, IdempotencyKey},
-    settings::in_bounds,
+    settings::{at_least, in_bounds},
 };
 
 /// The header with the key, unless [`Retry::header`] names another one.
@@ -26,6 +26,7 @@ pub(super) static KEY_HEADER: HeaderName = HeaderName::from_static("idempotency-
 /// long backoff would overflow.
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_hours(1);
+const MIN_TIMEOUT: Duration = Duration::from_millis(1);
 
 /// The end of the last attempt without a response. The server may still work on this attempt, and
 /// answer the next one with a 409. So the client retries a 409 for a while after this time.
@@ -39,9 +40,10 @@ pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 /// use idempotent_runtime::client::Retry;
 /// use reqwest_middleware::ClientBuilder;
 ///
-/// let retry = Retry::new().timeout(Duration::from_secs(5)).deadline(Duration::from_mins(10));
+/// let retry = Retry::new().timeout(Duration::from_secs(5))?.deadline(Duration::from_mins(10))?;
 /// let client = ClientBuilder::new(reqwest::Client::new()).with(retry).build();
 /// # drop(client);
+/// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
 #[derive(Debug, Clone)]
 #[must_use = "a `Retry` does nothing before a client uses it"]
@@ -82,16 +84,20 @@ impl Retry {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) if `attempts` is 0.
     pub fn attempts(mut self, attempts: u32) -> Result<Self, error::Error> {
-        self.attempts = in_bounds("Retry::attempts", attempts, 1..=u32::MAX)?;
+        self.attempts = at_least("Retry::attempts", attempts, &1)?;
         Ok(self)
     }
 
     /// How long one attempt may take, including the response body. Default 30 s. If the
     /// request has a timeout of its own (`RequestBuilder::timeout`), this timeout is used instead.
     /// The timeout of the `reqwest::Client` is not used.
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
+    pub fn timeout(mut self, timeout: Duration) -> Result<Self, error::Error> {
+        self.timeout = at_least("Retry::timeout", timeout, &MIN_TIMEOUT)?;
+        Ok(self)
     }
 
     /// How long all attempts may take together, including the backoffs between them. Default 2 min.
@@ -100,9 +106,13 @@ impl Retry {
     /// 5xx, such as a 503, you get this response instead of a timeout. The stopped attempt may
     /// still take effect. The client does not retry if the backoff would end after the deadline. If
     /// another middleware of the client waits, the call can end after the deadline.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
+    pub fn deadline(mut self, deadline: Duration) -> Result<Self, error::Error> {
+        self.deadline = at_least("Retry::deadline", deadline, &MIN_TIMEOUT)?;
+        Ok(self)
     }
 
     /// Sets the initial and the maximum backoff. The backoff doubles after each attempt, and jitter

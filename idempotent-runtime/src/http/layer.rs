@@ -116,9 +116,18 @@ impl IdempotencyLayer {
     /// Keys belong to this name, not to the route. So you can rename the route later, and a late
     /// retry does not run the handler again. If you add or change the name, retries of earlier
     /// requests run again.
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = Some(name.into());
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Configuration`] if the name is blank.
+    pub fn name(mut self, name: impl Into<String>) -> Result<Self, Error> {
+        let name = name.into();
+        if name.trim().is_empty() {
+            let message = "`IdempotencyLayer::name` is empty: pass a name, or remove the call";
+            return Err(Error::new(ErrorKind::Configuration, message));
+        }
+        self.name = Some(name);
+        Ok(self)
     }
 
     /// Adds JSON pointers (RFC 6901) to the fields that a retry may change, such as `/sentAt`.

@@ -151,8 +151,9 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// Adds the handler for events of the type `E`. The writes of the handler through its `Tx` take
     /// effect once. Other effects, such as a call to another service, can happen again.
     ///
-    /// An event type can have only one handler. If it has two, `RabbitMq::run` and `Nats::run`
-    /// return an error, and [`deliver`](Self::deliver) fails for every message.
+    /// An event type can have only one handler. If it has two, `InProcessBus::subscribe`,
+    /// `RabbitMq::run` and `Nats::run` return an error, and [`deliver`](Self::deliver) fails for
+    /// every message.
     #[must_use]
     pub fn on<E, H, F>(mut self, handler: H) -> Self
     where

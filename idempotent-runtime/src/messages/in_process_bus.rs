@@ -12,7 +12,7 @@ use super::{
     outcome::{Failure, Outcome},
     publisher::Publisher,
 };
-use crate::{metrics, store::SqlDatabase};
+use crate::{error::Error, metrics, store::SqlDatabase};
 
 /// If the bus has no consumers, an event is redelivered after this backoff.
 const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
@@ -63,7 +63,8 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 /// });
 ///
 /// let outbox = Outbox::new(pool.clone(), "orders-api").await?;
-/// tokio::spawn(Relay::new(&outbox, InProcessBus::new().subscribe(billing)).run(tokio::signal::ctrl_c()));
+/// let bus = InProcessBus::new().subscribe(billing)?;
+/// tokio::spawn(Relay::new(&outbox, bus).run(tokio::signal::ctrl_c()));
 ///
 /// let mut transaction = pool.begin().await?;
 /// outbox.publish(&mut transaction, &OrderPlaced { order: 17 }).await?;
@@ -138,13 +139,15 @@ impl InProcessBus {
     }
 
     /// Adds a consumer. The consumer gets all events for which it has a handler.
-    #[must_use]
-    pub fn subscribe<DB: SqlDatabase>(mut self, consumer: Consumer<DB>) -> Self {
-        if let Err(error) = consumer.check() {
-            tracing::error!("events wait in the outbox: {error}");
-        }
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the consumer has two handlers for one
+    /// event type.
+    pub fn subscribe<DB: SqlDatabase>(mut self, consumer: Consumer<DB>) -> Result<Self, Error> {
+        consumer.check()?;
         self.consumers.push(Arc::new(consumer));
-        self
+        Ok(self)
     }
 
     /// Delivers a message to all consumers that have a handler for it, and waits until the handlers

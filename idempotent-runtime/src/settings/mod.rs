@@ -106,6 +106,7 @@ pub enum OnLostRun {
 /// A handler chooses it with `#[idempotent(transaction, isolation = "serializable")]`, and a
 /// consumer with `Inbox::isolation`: see [the guide](crate::guide::tenants#isolation-levels).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum IsolationLevel {
     /// Each statement sees what was committed before it began.
     ReadCommitted,
@@ -491,6 +492,16 @@ fn read<T: Setting>(
         Ok(parsed) => *setting = parsed,
         Err(reason) => unreadable.push(format!("`{name}` is {value}: {reason}")),
     }
+}
+
+/// Like [`in_bounds`], for an option without an upper bound.
+pub(crate) fn at_least<T: Setting + PartialOrd>(name: &str, value: T, min: &T) -> Result<T, Error> {
+    if value >= *min {
+        return Ok(value);
+    }
+    let (value, min) = (value.to_text(), min.to_text());
+    let message = format!("`{name}` is {value}, but it must be at least {min}");
+    Err(Error::new(ErrorKind::Configuration, message))
 }
 
 /// Returns `value`, or an error that names the option and its bounds.

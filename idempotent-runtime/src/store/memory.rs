@@ -26,6 +26,7 @@ use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
     error::Error,
     metrics::{self, RouteMetrics},
+    settings::at_least,
     storage_key::Namespace,
     store,
 };
@@ -34,8 +35,8 @@ use crate::{
 /// different keys rarely wait for each other.
 const SHARDS: usize = 16;
 const DEFAULT_MAX_BYTES: usize = 256 << 20;
-/// A smaller `max_bytes` is probably a mistake and causes a warning.
-const MIN_USEFUL_BYTES: usize = 16 << 10;
+/// A smaller store has hardly any room for records, so retries would run again.
+const MIN_BYTES: usize = 16 << 10;
 /// The measured size of a record without its headers and its body, in bytes.
 const RECORD_OVERHEAD: usize = 350;
 /// The measured size of a header without its name and its value, in bytes.
@@ -58,9 +59,10 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 /// use idempotent_runtime::{MemoryStore, store::WhenFull};
 ///
 /// let store = MemoryStore::new()
-///     .max_bytes(64 << 20)
+///     .max_bytes(64 << 20)?
 ///     .when_full(WhenFull::Reject);
 /// assert!(store.is_empty());
+/// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct MemoryStore {
@@ -133,16 +135,13 @@ impl MemoryStore {
 
     /// Sets the memory limit for all records, in bytes. Default: 256 MiB. Actual memory use may be
     /// 10 % higher.
-    #[must_use]
-    pub fn max_bytes(mut self, bytes: usize) -> Self {
-        if bytes < MIN_USEFUL_BYTES {
-            tracing::warn!(
-                "`max_bytes` of the memory store is only {bytes} bytes, so it has no room for records and retries run \
-                 again: raise `max_bytes`"
-            );
-        }
-        self.max_bytes = bytes;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the limit is below 16 KiB.
+    pub fn max_bytes(mut self, bytes: usize) -> Result<Self, Error> {
+        self.max_bytes = at_least("MemoryStore::max_bytes", bytes, &MIN_BYTES)?;
+        Ok(self)
     }
 
     /// Sets the policy for a full store. Default: [`WhenFull::Evict`].

@@ -162,13 +162,14 @@ pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
 }
 
 /// What a handler with the option `workflow` may return: a [`Workflow`], or a `Result` of one whose
-/// error is a response.
+/// error is a response. Other crates cannot implement this trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a workflow",
     label = "a handler with the option `workflow` returns a workflow",
     note = "return a type that implements `Workflow`, or a `Result` of it whose error implements `IntoResponse`"
 )]
-pub trait IntoWorkflow {
+#[expect(private_bounds, reason = "no other crate may implement this trait")]
+pub trait IntoWorkflow: Sealed {
     /// The workflow.
     type Workflow: Workflow;
 
@@ -182,6 +183,10 @@ pub trait IntoWorkflow {
     /// The response with which the handler has rejected the request.
     fn into_workflow(self) -> Result<Self::Workflow, Response>;
 }
+
+trait Sealed {}
+impl<W: Workflow> Sealed for W {}
+impl<W: Workflow, E> Sealed for Result<W, E> {}
 
 #[diagnostic::do_not_recommend]
 impl<W: Workflow> IntoWorkflow for W {

@@ -35,6 +35,7 @@ fn quick() -> Retry {
         .unwrap()
         .max_retry_after(millis(10))
         .deadline(Duration::from_secs(20))
+        .unwrap()
 }
 
 fn client(retry: Retry) -> ClientWithMiddleware {

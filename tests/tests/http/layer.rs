@@ -75,6 +75,7 @@ async fn the_options_of_the_layer_are_those_of_the_attribute() {
     let app = app(IdempotencyLayer::default()
         .required()
         .name("orders")
+        .unwrap()
         .ignore(["/sentAt"])
         .unwrap()
         .verdict(|_| Verdict::Store));
@@ -131,6 +132,7 @@ fn an_option_out_of_bounds_is_an_error() {
         ("retention", layer().retention(Duration::from_mins(59))),
         ("wait", layer().wait(Duration::from_secs(61))),
         ("lease", layer().lease(Duration::ZERO)),
+        ("name", layer().name(" ")),
         ("ignore", layer().ignore([""])),
         ("ignore", layer().ignore(["/a~b"])),
     ] {

@@ -29,6 +29,7 @@ async fn create(State(runs): State<Runs>, body: String) -> Response {
             })),
         ),
         "large" => (StatusCode::OK, Body::from(vec![b'x'; 1000])),
+        "huge" => (StatusCode::OK, Body::from(vec![b'x'; 12 << 10])),
         "slow" => {
             tokio::time::sleep(Duration::from_secs(2)).await;
             (StatusCode::CREATED, Body::from(run.to_string()))
@@ -325,11 +326,11 @@ fn a_record_without_its_response_is_counted() {
             .build()
             .unwrap()
             .block_on(async {
-                let store = MemoryStore::new().max_bytes(2000);
+                let store = MemoryStore::new().max_bytes(16 << 10).unwrap();
                 let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
                 let app = app(runtime.build().unwrap());
-                drop(send(&app, keyed("/", "k", "large")).await);
-                let again = send(&app, keyed("/", "k", "large")).await;
+                drop(send(&app, keyed("/", "k", "huge")).await);
+                let again = send(&app, keyed("/", "k", "huge")).await;
                 assert_eq!(again.status, 409, "the record has no response");
             });
         recorder.snapshotter().snapshot().into_vec()

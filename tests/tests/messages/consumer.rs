@@ -5,7 +5,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use idempotent_runtime::{
     Tx,
-    messages::{Consumer, Delivery, Event, Failure, Inbox, Message, MessageBusSettings},
+    messages::{
+        Consumer, Delivery, Event, Failure, InProcessBus, Inbox, Message, MessageBusSettings,
+    },
 };
 use idempotent_tests::postgres::proxied;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -325,6 +327,8 @@ async fn two_handlers_for_one_type_of_event_are_an_error() {
         }
         other => panic!("{other:?}"),
     }
+    let error = InProcessBus::new().subscribe(billing).unwrap_err();
+    assert!(error.to_string().contains("two handlers"), "{error}");
 }
 
 #[test]

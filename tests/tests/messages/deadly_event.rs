@@ -75,7 +75,7 @@ async fn handle_until_an_event_aborts_the_process() {
                 Ok(())
             }
         });
-        let relay = Relay::new(&outbox, InProcessBus::new().subscribe(consumer));
+        let relay = Relay::new(&outbox, InProcessBus::new().subscribe(consumer).unwrap());
         quick_relay(relay).run(pending::<()>()).await;
     }
     let Arguments { database, runs } = arguments();
@@ -153,7 +153,7 @@ async fn two_kills_are_no_failure_of_an_event<DB: TestDatabase>(shop: Shop<DB>) 
     let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
         Ok(DB::write(&mut tx, &placed.item).await?)
     });
-    let bus = InProcessBus::new().subscribe(consumer);
+    let bus = InProcessBus::new().subscribe(consumer).unwrap();
     let relay = start(Relay::new(&shop.outbox, bus));
     shop.until_left(0).await;
     relay.stop().await;
@@ -172,7 +172,10 @@ async fn a_shutdown_is_no_failure_of_an_event<DB: TestDatabase>(shop: Shop<DB>) 
         counted.fetch_add(1, Ordering::Relaxed);
         pending()
     });
-    let relay = Relay::new(&shop.outbox, InProcessBus::new().subscribe(consumer));
+    let relay = Relay::new(
+        &shop.outbox,
+        InProcessBus::new().subscribe(consumer).unwrap(),
+    );
     let relay = start(relay.lease(Duration::from_secs(6)).unwrap());
     until(|| runs.load(Ordering::Relaxed) == 1).await;
     relay.stop().await;

@@ -72,7 +72,9 @@ async fn place<DB: TestDatabase>(shop: &Shop<DB>, item: &str) {
 async fn each_consumer_gets_each_event<DB: TestDatabase>(shop: Shop<DB>) {
     let bus = InProcessBus::new()
         .subscribe(consumer(&shop, "billing", 0).await)
-        .subscribe(consumer(&shop, "mail", 0).await);
+        .unwrap()
+        .subscribe(consumer(&shop, "mail", 0).await)
+        .unwrap();
     let relay = start(Relay::new(&shop.outbox, bus));
     for item in ["tea", "milk"] {
         place(&shop, item).await;
@@ -87,7 +89,9 @@ async fn each_consumer_gets_each_event<DB: TestDatabase>(shop: Shop<DB>) {
 async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>(shop: Shop<DB>) {
     let bus = InProcessBus::new()
         .subscribe(consumer(&shop, "billing", 0).await)
-        .subscribe(consumer(&shop, "mail", 2).await);
+        .unwrap()
+        .subscribe(consumer(&shop, "mail", 2).await)
+        .unwrap();
     let relay = start(
         Relay::new(&shop.outbox, bus)
             .poll_interval(Duration::from_millis(50))
@@ -104,7 +108,9 @@ async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>
 const DEAD: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND failures = 3 AND last_error = 'the consumer `mail`: not yet'";
 
 async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
-    let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 3).await);
+    let bus = InProcessBus::new()
+        .subscribe(consumer(&shop, "mail", 3).await)
+        .unwrap();
     let relay = start(
         Relay::new(&shop.outbox, bus)
             .poll_interval(Duration::from_millis(50))
@@ -146,7 +152,9 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(shop: Sho
     relay.stop().await;
 
     let hour = Duration::from_hours(1);
-    let bus = InProcessBus::new().subscribe(outdated_consumer(&shop, hour).await);
+    let bus = InProcessBus::new()
+        .subscribe(outdated_consumer(&shop, hour).await)
+        .unwrap();
     let relay = start(
         Relay::new(&shop.outbox, bus)
             .poll_interval(Duration::from_millis(50))
@@ -157,7 +165,9 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(shop: Sho
     relay.stop().await;
 
     // Earlier attempts without a handler do not count as failures.
-    let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 2).await);
+    let bus = InProcessBus::new()
+        .subscribe(consumer(&shop, "mail", 2).await)
+        .unwrap();
     let relay = start(Relay::new(&shop.outbox, bus));
     shop.until_left(0).await;
     relay.stop().await;
@@ -174,7 +184,9 @@ async fn an_event_that_no_replica_handles_is_a_dead_letter<DB: TestDatabase>(sho
         relays += 1;
         // Each relay tries the event once, so the outbox must keep how long the event has waited.
         let timeout = Duration::from_millis(300);
-        let bus = InProcessBus::new().subscribe(outdated_consumer(&shop, timeout).await);
+        let bus = InProcessBus::new()
+            .subscribe(outdated_consumer(&shop, timeout).await)
+            .unwrap();
         let relay = start(Relay::new(&shop.outbox, bus));
         let tried = "SELECT attempts FROM outbox_messages WHERE event_type = $1";
         shop.until(tried, relays).await;
@@ -193,7 +205,9 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
     let archive = archive.on(async |_: Delivery<Shipped>, _| Ok(()));
     let bus = InProcessBus::new()
         .subscribe(consumer(&shop, "mail", 0).await)
-        .subscribe(archive);
+        .unwrap()
+        .subscribe(archive)
+        .unwrap();
     let shipped = |id: usize| Message::new(id.to_string(), Shipped::TYPE, "null");
     shop.enqueue((0..100).map(shipped)).await;
     let relay = start(Relay::new(&shop.outbox, bus).batch_size(10).unwrap());
@@ -215,7 +229,10 @@ async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(shop: Sho
         Ok(())
     });
     place(&shop, "tea").await;
-    let relay = Relay::new(&shop.outbox, InProcessBus::new().subscribe(consumer));
+    let relay = Relay::new(
+        &shop.outbox,
+        InProcessBus::new().subscribe(consumer).unwrap(),
+    );
     let relay = start(relay.lease(Duration::from_millis(100)).unwrap());
     shop.until_left(0).await;
     relay.stop().await;
@@ -240,7 +257,10 @@ async fn a_slow_handler_is_logged_and_delays_no_other_key() {
     let warning = format!("WARN the {slow:?}");
     shop.enqueue([slow].into_iter().chain(["tea"; 20].map(event)))
         .await;
-    let relay = Relay::new(&shop.outbox, InProcessBus::new().subscribe(consumer));
+    let relay = Relay::new(
+        &shop.outbox,
+        InProcessBus::new().subscribe(consumer).unwrap(),
+    );
     let relay = start(relay.lease(Duration::from_secs(1)).unwrap());
     shop.until_left(1).await;
     assert_eq!(shop.effects("tea").await, 20);
@@ -255,7 +275,9 @@ async fn a_slow_handler_is_logged_and_delays_no_other_key() {
 async fn a_consumer_without_its_table_is_logged() {
     let (log, _guard) = Log::begin();
     let shop = Shop::sqlite().await;
-    let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 0).await);
+    let bus = InProcessBus::new()
+        .subscribe(consumer(&shop, "mail", 0).await)
+        .unwrap();
     shop.run("DROP TABLE inbox_messages").await;
     place(&shop, "tea").await;
     let relay = start(Relay::new(&shop.outbox, bus));
@@ -268,7 +290,9 @@ async fn a_consumer_without_its_table_is_logged() {
 }
 
 async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(shop: Shop<DB>) {
-    let bus = InProcessBus::new().subscribe(consumer(&shop, "mail", 1).await);
+    let bus = InProcessBus::new()
+        .subscribe(consumer(&shop, "mail", 1).await)
+        .unwrap();
     let message = Message::from_event(&order("tea")).unwrap();
     let failed = bus.publish(&message).await;
     assert!(

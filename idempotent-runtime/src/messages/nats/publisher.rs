@@ -23,6 +23,7 @@ use crate::{
         outcome::{Failure, Outcome},
         publisher::Publisher,
     },
+    settings::at_least,
 };
 
 /// Publishes events to NATS JetStream. An event of the type `order.placed` has the subject
@@ -95,10 +96,14 @@ impl NatsPublisher {
 
     /// How long NATS may take to confirm a message. Default 10 s. After that the message counts as
     /// failed and is published again, although NATS may have stored it.
-    #[must_use]
-    pub fn confirm_timeout(mut self, limit: Duration) -> Self {
-        self.confirm_timeout = limit;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
+    pub fn confirm_timeout(mut self, limit: Duration) -> Result<Self, Error> {
+        let min = Duration::from_millis(1);
+        self.confirm_timeout = at_least("NatsPublisher::confirm_timeout", limit, &min)?;
+        Ok(self)
     }
 }
 

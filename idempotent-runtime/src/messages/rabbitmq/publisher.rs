@@ -31,6 +31,7 @@ use crate::{
         outcome::{Failure, Outcome},
         publisher::Publisher,
     },
+    settings::at_least,
 };
 
 /// Publishes events to one exchange of RabbitMQ. The routing key is the type of the event.
@@ -106,10 +107,14 @@ impl RabbitPublisher {
 
     /// How long RabbitMQ may take to confirm a message. Default 10 s. After that the message counts
     /// as failed and is published again, although RabbitMQ may have stored it.
-    #[must_use]
-    pub fn confirm_timeout(mut self, limit: Duration) -> Self {
-        self.confirm_timeout = limit;
-        self
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
+    pub fn confirm_timeout(mut self, limit: Duration) -> Result<Self, Error> {
+        let min = Duration::from_millis(1);
+        self.confirm_timeout = at_least("RabbitPublisher::confirm_timeout", limit, &min)?;
+        Ok(self)
     }
 
     /// Publishes the messages, and returns the outcome of each one, in the same order.
@@ -126,8 +131,8 @@ impl RabbitPublisher {
             // If RabbitMQ rejects one message, it closes the channel or the connection. Then the
             // other messages on it fail too. So each failed message is sent again alone, on a new
             // connection.
-            let alone = Self::to(self.uri.clone(), self.exchange.clone());
-            let alone = alone.confirm_timeout(self.confirm_timeout);
+            let mut alone = Self::to(self.uri.clone(), self.exchange.clone());
+            alone.confirm_timeout = self.confirm_timeout;
             let outcomes = messages
                 .iter()
                 .zip(&mut outcomes)

@@ -95,7 +95,7 @@ impl Broker for TestStream {
 
     fn publisher(&self, url: &str, confirm_timeout: Duration) -> NatsPublisher {
         let publisher = NatsPublisher::new(url).unwrap().prefix(self.name());
-        publisher.unwrap().confirm_timeout(confirm_timeout)
+        publisher.unwrap().confirm_timeout(confirm_timeout).unwrap()
     }
 
     async fn send(&self, message: &Message) {

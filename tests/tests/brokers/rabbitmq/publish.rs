@@ -24,7 +24,7 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
     let mut exchange = TestExchange::new().await;
     // An address can end with a slash.
     let publisher = publisher(&exchange, &format!("{}/", exchange.url()));
-    let publisher = publisher.confirm_timeout(Duration::MAX);
+    let publisher = publisher.confirm_timeout(Duration::MAX).unwrap();
     let [Err(Failure::Temporary { reason, .. })] = &*publish(&publisher, ["paid"]).await else {
         panic!("no queue receives the message");
     };
@@ -85,7 +85,9 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
     let mut exchange = TestExchange::new().await;
     exchange.bind("stuck", "few", None).await;
     exchange.bind("billing", "paid", None).await;
-    let publisher = publisher(&exchange, exchange.url()).confirm_timeout(Duration::from_secs(5));
+    let publisher = publisher(&exchange, exchange.url())
+        .confirm_timeout(Duration::from_secs(5))
+        .unwrap();
     assert_eq!(publish(&publisher, ["few"]).await, [Ok(())]);
     exchange
         .server
