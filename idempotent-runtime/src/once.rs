@@ -145,7 +145,7 @@ async fn run<T: Serialize + DeserializeOwned, E>(
 
 fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result<T, OnceError<E>> {
     let Some(json) = json else {
-        tracing::error!(%key, "the result of `once` was not stored: it is larger than `max_response_bytes`, or cannot be written as JSON");
+        tracing::error!(%key, "the result of `once` was not stored: return a value that can be written as JSON within `max_response_bytes`");
         return Err(OnceError::ResultUnavailable);
     };
     serde_json::from_slice(json).map_err(|error| {

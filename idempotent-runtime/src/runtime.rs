@@ -559,7 +559,7 @@ fn warn_of_process_local() {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
         tracing::warn!(
-            "idempotency records are kept in the memory of this process: other replicas do not see them, and a restart loses them. To keep them, use `SqliteStore`, `PostgresStore` or `RedisStore`"
+            "idempotency records are kept in the memory of this process, so other replicas do not see them and a restart loses them: use `SqliteStore`, `PostgresStore` or `RedisStore`"
         );
     });
 }

@@ -90,7 +90,7 @@ impl Operator {
                 Ok(result)
             }
             Err(error) => {
-                tracing::warn!(target: AUDIT, operator, action, reference, reason, %error, "the change has failed");
+                tracing::warn!(target: AUDIT, operator, action, reference, reason, ?error, "the change has failed");
                 Err(Problem::of_change(error))
             }
         }

@@ -61,7 +61,7 @@ pub(super) fn claim_lost(request: &Request, reason: &str) {
     log!(
         error,
         request,
-        "a running handler has lost its claim, so a retry can run at the same time: {reason}. Check whether this process was suspended or could not reach the store, or raise `lease`"
+        "a running handler has lost its claim, so a retry can run at the same time: {reason}. Look for a duplicate write, and raise `lease` if this happens again"
     );
 }
 
@@ -69,7 +69,7 @@ pub(super) fn claim_restored(request: &Request) {
     log!(
         warn,
         request,
-        "the claim of a running handler was missing in the idempotency store and was written again: the store has lost data (a restart, an eviction, a failover), or could not be reached for longer than `lease`"
+        "the claim of a running handler was missing in the idempotency store and was written again: check the store for data loss or an outage"
     );
 }
 
@@ -85,7 +85,7 @@ pub(super) fn record_expired(request: &Request) {
     log!(
         error,
         request,
-        "all attempts to store the record of a request have failed until the record would have expired, so a retry runs the handler again: check for duplicate writes"
+        "the record of a request could not be stored before its expiry, so a retry runs the handler again: check for duplicate writes"
     );
 }
 
@@ -94,7 +94,7 @@ pub(super) fn incomparable(request: &Request, stored: &Fingerprint) {
         error,
         request,
         scheme = stored.scheme(),
-        "a request gets a 503 until the entry under its key has expired, because another version of this library has stored this entry and its fingerprint cannot be compared"
+        "a request gets a 503, because another version of this library has stored its entry and the fingerprint cannot be compared: run that version, or wait until the entry expires"
     );
 }
 
@@ -103,7 +103,7 @@ pub(super) fn outcome_unknown(request: &Request) {
     log!(
         warn,
         request,
-        "the outcome of a request is unknown, so its retries get a 409: read it with `IdempotencyRuntime::journal`, find out what has happened, and call `IdempotencyRuntime::decide`"
+        "the outcome of a request is unknown, so its retries get a 409: find out what has happened, and call `IdempotencyRuntime::decide`"
     );
 }
 

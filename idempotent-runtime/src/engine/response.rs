@@ -90,7 +90,7 @@ fn unreplayable(reason: &'static str, request: &Request) -> Option<Bytes> {
         tracing::warn!(
             key = %request.key,
             reason,
-            "the body of a response is not recorded, so a retry of its request gets a 409: the response is larger than `max_response_bytes`, is an event stream, has trailers, or was not complete in time. Further cases are not logged, but counted by the metric `idempotency.unreplayable`"
+            "the body of a response is not recorded, so a retry gets a 409: return a complete body within `max_response_bytes`. Only the metric `idempotency.unreplayable` shows further cases"
         );
     });
     None

@@ -364,7 +364,7 @@ pub(super) fn reject_grpc(extensions: &Extensions, runtime: &Runtime) -> Respons
     const UNIMPLEMENTED: HeaderValue = HeaderValue::from_static("12");
     tracing::error!(
         route = extensions.get::<MatchedPath>().map(MatchedPath::as_str),
-        "a gRPC request with an idempotency key is rejected, because the HTTP status does not show the outcome of a gRPC call: take gRPC routes out of `IdempotencyLayer`, and call `IdempotencyRuntime::once` in their methods"
+        "a gRPC request with an idempotency key is rejected: take gRPC routes out of `IdempotencyLayer`, and call `IdempotencyRuntime::once` in their methods"
     );
     let mut response = Problem::Grpc.response(Some(runtime));
     let headers = response.headers_mut();

@@ -317,7 +317,7 @@ fn log_guarded_twice(options: &Options<'_>) {
     } else {
         tracing::error!(
             handler = options.handler,
-            "a handler with `#[idempotent]` is below an `IdempotencyLayer`, so its requests get a 500. The layer would replay a response before the extractors of the handler have authenticated the caller: take the route out of the layer. Removing the attribute is safe only if authentication runs outside the layer"
+            "a handler with `#[idempotent]` is below an `IdempotencyLayer`, so its requests get a 500: take the route out of the layer. Removing the attribute is safe only if authentication runs outside the layer"
         );
     }
 }

@@ -214,7 +214,7 @@ fn reject_input(error: OpenError, request: &Request, runtime: &Runtime) -> Respo
     let handler = request.policy.handler;
     match error {
         OpenError::TooLarge => {
-            tracing::warn!(key = %request.key, handler, "a request gets a 413, because the input of its workflow is larger than a quarter of `max_journal_bytes`");
+            tracing::warn!(key = %request.key, handler, "a request gets a 413, because the input of its workflow is larger than a quarter of `max_journal_bytes`: make the input smaller, or raise the setting");
             Problem::InputTooLarge.response(Some(runtime))
         }
         OpenError::Invalid(reason) => {

@@ -237,7 +237,7 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         self.tasks.close();
         if timeout(limit, self.tasks.wait()).await.is_err() {
             tracing::warn!(
-                "the drain timeout has expired, but {} messages of `{name}` are still being handled: the broker delivers them again",
+                "the drain timeout has expired, but {} messages of `{name}` are still being handled: the broker delivers them again. To let them finish, raise `drain_timeout`",
                 self.tasks.len()
             );
         }

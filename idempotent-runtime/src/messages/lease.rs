@@ -251,7 +251,7 @@ impl<DB: SqlDatabase> Leases<DB> {
             if left > 0 {
                 metrics::background_errors("relay").increment(1);
                 tracing::warn!(
-                    "{left} published messages were not deleted from the outbox, and may be published again: another relay has taken them over, or the table does not allow it"
+                    "{left} published messages were not deleted from the outbox, and may be published again: unless another relay has taken them over, check the policies and triggers of the table"
                 );
             }
         }

@@ -155,7 +155,7 @@ impl IdempotencyRuntime {
             Ok(())
         };
         decided.await.inspect_err(|error| {
-            tracing::warn!(key = %id, %version, reference, decision = summary, %error, "a decision about a journal has failed");
+            tracing::warn!(key = %id, %version, reference, decision = summary, ?error, "a decision about a journal has failed");
         })
     }
 }

@@ -389,7 +389,7 @@ impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
             {
                 Ok(swap) => return Ok(swap),
                 Err(error) => {
-                    tracing::error!(%key, %error, "a request may have had an effect on another service, but its database transaction was probably not committed, so its retries are rejected");
+                    tracing::error!(%key, %error, "a request may have had an effect on another service, but its database transaction was probably not committed, so its retries are rejected: check both, and call `IdempotencyRuntime::decide`");
                 }
             }
         }

@@ -285,7 +285,7 @@ async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(shop: Shop<D
 async fn a_failure_has_its_cause_as_source() {
     let shop = Shop::sqlite().await;
     let inbox = shop.inbox().await;
-    let parse = async |_| Ok("tea".parse::<u8>()?);
+    let parse = async |_| "tea".parse::<u8>();
     let failure = inbox.process(&placed("1"), parse).await.unwrap_err();
     assert!(failure.source().unwrap().is::<ParseIntError>());
 

@@ -98,7 +98,7 @@ impl Subscription {
             && stream.consumer_info(durable_name).await.is_err()
         {
             tracing::warn!(
-                "the stream for `{filter}` has the retention policy `interest`, so the new durable consumer `{durable_name}` may miss the events that were published before now"
+                "the stream for `{filter}` has the retention policy `interest`, so the new durable consumer `{durable_name}` may miss the events that were published before now: start it before the publishers, or use the policy `limits`"
             );
         }
         let config = pull::Config {
