@@ -1,4 +1,4 @@
-//! The recipes of the guide as a service: three webhooks, a nightly job, a payment and a checkout.
+//! The recipes of the guide as a service: three webhooks, a nightly job and a checkout.
 //!
 //! These commands start it on port 3000, and it prints requests to try:
 //!
@@ -15,7 +15,6 @@
 mod acp;
 mod github;
 mod nightly;
-mod payment;
 mod signature;
 mod stripe;
 mod standard_webhooks;
@@ -40,7 +39,6 @@ event='{"id":"evt_1","type":"payment"}'; time=$(date +%s)
 curl -i localhost:3000/stripe -H "Stripe-Signature: t=$time,v1=$(sign "$STRIPE_WEBHOOK_SECRET" "$time.$event")" -d "$event"
 push='{"repository":{"full_name":"a/b"}}'
 curl -i localhost:3000/github -H "X-Hub-Signature-256: sha256=$(sign "$GITHUB_WEBHOOK_SECRET" "$push")" -H 'X-GitHub-Delivery: 72d3162e' -H 'X-GitHub-Hook-ID: 1' -H 'X-GitHub-Event: push' -d "$push"
-curl -i localhost:3000/payments -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d 500
 curl -i localhost:3000/checkouts -H 'Authorization: Bearer demo' -H 'Idempotency-Key: order-1' -H 'Content-Type: application/json' -d '{"items":[]}'
 curl localhost:3000/nightly -X POST & curl localhost:3000/nightly -X POST
 "#;
@@ -74,9 +72,7 @@ fn webhooks() -> Result<Router, BoxError> {
 fn app(webhooks: Router) -> Result<Router, BoxError> {
     // Everybody who can reach the port is one caller. The records are in memory: a real service
     // needs a store that survives a restart.
-    let runtime = IdempotencyRuntime::builder(Caller::shared())
-        .workflow::<payment::Payment>(())
-        .build()?;
+    let runtime = IdempotencyRuntime::in_memory(Caller::shared());
     let nightly = async |Extension(runtime): Extension<IdempotencyRuntime>| {
         nightly::nightly_report(&runtime)
             .await
@@ -84,7 +80,6 @@ fn app(webhooks: Router) -> Result<Router, BoxError> {
     };
     let checkout = Router::new().route("/checkouts", post(acp::create_checkout));
     Ok(webhooks
-        .route("/payments", post(payment::pay))
         .route("/nightly", post(nightly))
         .layer(Extension(runtime))
         .merge(checkout.layer(Extension(acp::runtime().build()?))))

@@ -200,14 +200,9 @@ async fn a_github_form_is_rejected_with_the_setting_to_change() {
 }
 
 #[tokio::test]
-async fn the_payment_the_checkout_and_the_job_run_once() {
+async fn the_checkout_and_the_job_run_once() {
     let app = service(TOLERANCE);
     for (again, token) in [(false, "Bearer demo"), (true, "Bearer refreshed")] {
-        let request = Request::builder()
-            .uri("/payments")
-            .header("idempotency-key", "order-1");
-        let (status, headers, body) = send(&app, request, "500").await;
-        assert_eq!((status, is_replay(&headers)), (200, again), "{body}");
         let request = Request::builder()
             .uri("/checkouts")
             .header("idempotency-key", "c");

@@ -1,4 +1,4 @@
-//! The example programs `hello`, `orders`, `payments` and `shop`.
+//! Builds and runs the example programs.
 
 use std::{
     collections::HashMap,
@@ -37,7 +37,8 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         // This selects no target, but makes Cargo include the features of dev-dependencies.
         .arg("--examples")
         .args(["--bin", "hello", "--bin", "orders"])
-        .args(["--bin", "payments", "--bin", "shop"])
+        .args(["--bin", "transaction", "--bin", "redis-store"])
+        .args(["--bin", "workflow", "--bin", "production"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())
         .output()

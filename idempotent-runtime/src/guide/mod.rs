@@ -133,13 +133,12 @@ pub mod tenants {}
 #[cfg_attr(not(doctest), doc = include_str!("sea_orm.md"))]
 pub mod sea_orm {}
 
-/// Webhooks, nightly jobs, a payment, and unknown outcomes.
+/// Webhooks, nightly jobs, and unknown outcomes.
 ///
 /// [Stripe]: #a-stripe-webhook
 /// [GitHub]: #a-github-webhook
 /// [Standard Webhooks]: #standard-webhooks
 /// [nightly]: #a-nightly-job-on-several-replicas
-/// [payment]: #a-payment-as-a-workflow
 /// [acp]: #a-checkout-of-the-agentic-commerce-protocol
 /// [messages]: messages
 /// [workflows]: workflows
@@ -164,10 +163,6 @@ pub mod sea_orm {}
 /// ## A nightly job on several replicas
 /// ```rust,ignore
 #[doc = include_str!("../../recipes/nightly.rs")]
-/// ```
-/// ## A payment as a workflow
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/payment.rs")]
 /// ```
 /// ## A checkout of the Agentic Commerce Protocol
 /// ```rust,ignore

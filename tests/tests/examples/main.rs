@@ -7,8 +7,8 @@
 )]
 
 mod hello;
+mod one_file;
+mod production;
 mod orders;
 mod databases;
 mod storm;
-mod shop;
-mod payments;

@@ -1,0 +1,124 @@
+//! A service on PostgreSQL, as it runs in production. Customers create orders and pay them, and
+//! operators see unfinished payments at `/admin`. `examples/README.md` has the commands.
+
+#![expect(clippy::print_stdout, reason = "prints its address, and new passwords")]
+
+mod orders;
+mod payment;
+mod provider;
+mod login;
+mod database;
+
+use std::{env, io, time::Duration};
+
+use axum::{
+    Extension, Router,
+    http::StatusCode,
+    routing::{get, post},
+};
+use clap::Parser;
+use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin};
+use sqlx::PgPool;
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+};
+
+use self::{payment::Payment, provider::Provider};
+
+/// All replicas and all releases of the service must use the same namespace.
+const NAMESPACE: &str = "shop";
+
+/// Longer than the `call_timeout` of 30 s, so that a running charge can store its result. The
+/// server first waits for open requests, so allow 90 s between SIGTERM and SIGKILL.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// A shop on PostgreSQL. Each command needs the environment variable `DATABASE_URL`.
+#[derive(Parser)]
+enum Command {
+    /// Creates or upgrades the tables. Run this before each deployment.
+    Migrate,
+    /// Creates an account, and prints its password.
+    AddAccount {
+        name: String,
+        #[arg(value_parser = ["customer", "reader", "decider"])]
+        role: String,
+    },
+    /// Serves requests until SIGTERM. Needs `LISTEN`, `PROVIDER_URL` and `PROVIDER_TOKEN`.
+    Serve,
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    // The default level is `INFO`, which the audit log of the admin pages needs.
+    tracing_subscriber::fmt().with_writer(io::stderr).init();
+    let command = Command::parse();
+    // For a remote database, add `?sslmode=verify-full` to the URL.
+    let pool = PgPool::connect(&variable("DATABASE_URL")?).await?;
+    match command {
+        Command::Migrate => database::migrate(&pool).await?,
+        Command::AddAccount { name, role } => {
+            println!("{}", login::add_account(&pool, &name, &role).await?);
+        }
+        Command::Serve => serve(pool).await?,
+    }
+    Ok(())
+}
+
+async fn serve(pool: PgPool) -> Result<(), BoxError> {
+    let provider = Provider::new(&variable("PROVIDER_URL")?, variable("PROVIDER_TOKEN")?)?;
+    let listener = TcpListener::bind(variable("LISTEN")?).await?;
+    // Docker, Kubernetes and systemd send SIGTERM, and Ctrl-C sends SIGINT.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
+    let runtime = IdempotencyRuntime::builder(Caller::subject())
+        // This fails if the migrations are missing.
+        .store(PostgresStore::new(pool.clone(), NAMESPACE).await?)
+        // The worker starts here, and continues the payments that other processes have left.
+        .workflow::<Payment>(provider)
+        .build()?;
+
+    println!("Listening on http://{}", listener.local_addr()?);
+    axum::serve(listener, router(pool, runtime.clone()))
+        .with_graceful_shutdown(async move {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            println!("Stopping: waiting for running requests");
+        })
+        .await?;
+    // The server does not wait for the worker, or for a handler whose client has disconnected.
+    Ok(runtime.drain(DRAIN_TIMEOUT).await?)
+}
+
+fn router(pool: PgPool, runtime: IdempotencyRuntime) -> Router {
+    let accounts = pool.clone();
+    let admin = Admin::new(runtime.clone(), move |request| {
+        login::operator(accounts.clone(), request)
+    });
+    Router::new()
+        .route("/orders", post(orders::create))
+        .route("/orders/{id}", get(orders::show))
+        .route("/orders/{id}/payment", post(payment::pay))
+        .route("/ready", get(ready))
+        .nest_service("/admin", admin.into_router())
+        .layer(Extension(runtime))
+        .with_state(pool)
+}
+
+/// The readiness check. Do not use it for liveness: a restart does not repair the database.
+async fn ready(Extension(runtime): Extension<IdempotencyRuntime>) -> StatusCode {
+    if runtime.health().await.is_guarded() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+}
+
+/// Reads a setting from the environment. No setting has a default.
+fn variable(name: &str) -> Result<String, String> {
+    let value = env::var(name).ok().filter(|value| !value.is_empty());
+    value.ok_or_else(|| format!("set the environment variable {name}"))
+}

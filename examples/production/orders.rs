@@ -1,0 +1,61 @@
+//! Creates an order in a transaction, and shows its state.
+
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::StatusCode,
+};
+use idempotent_runtime::{Tx, idempotent};
+use serde::{Deserialize, Serialize};
+use sqlx::{PgPool, Postgres};
+
+use crate::{database::query_failed, login::Customer};
+
+#[derive(Deserialize)]
+pub(crate) struct NewOrder {
+    item: String,
+}
+
+#[derive(Serialize)]
+pub(crate) struct Order {
+    id: i64,
+    cents: i64,
+    state: String,
+}
+
+/// The price comes from the database, never from the client.
+#[idempotent(transaction, required, subject = customer.id)]
+pub(crate) async fn create(
+    customer: Customer,
+    mut tx: Tx<Postgres>,
+    Json(order): Json<NewOrder>,
+) -> Result<(StatusCode, Json<Order>), StatusCode> {
+    let row = sqlx::query_as(
+        "INSERT INTO orders (customer, item, cents)
+         SELECT $1, item, cents FROM products WHERE item = $2
+         RETURNING id, cents, state",
+    )
+    .bind(customer.id)
+    .bind(order.item)
+    .fetch_optional(&mut *tx)
+    .await
+    .map_err(query_failed)?;
+    let (id, cents, state) = row.ok_or(StatusCode::NOT_FOUND)?;
+    Ok((StatusCode::CREATED, Json(Order { id, cents, state })))
+}
+
+/// A customer who has left during a payment finds its outcome here.
+pub(crate) async fn show(
+    customer: Customer,
+    State(pool): State<PgPool>,
+    Path(id): Path<i64>,
+) -> Result<Json<Order>, StatusCode> {
+    let row = sqlx::query_as("SELECT cents, state FROM orders WHERE id = $1 AND customer = $2")
+        .bind(id)
+        .bind(customer.id)
+        .fetch_optional(&pool)
+        .await
+        .map_err(query_failed)?;
+    let (cents, state) = row.ok_or(StatusCode::NOT_FOUND)?;
+    Ok(Json(Order { id, cents, state }))
+}

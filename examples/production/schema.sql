@@ -1,0 +1,24 @@
+CREATE TABLE IF NOT EXISTS accounts (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    -- In HTTP Basic authentication, a colon ends the name.
+    name TEXT NOT NULL UNIQUE CHECK (name ~ '^[^:]+$'),
+    role TEXT NOT NULL CHECK (role IN ('customer', 'reader', 'decider')),
+    password_digest BYTEA NOT NULL
+);
+
+CREATE TABLE IF NOT EXISTS products (
+    item TEXT PRIMARY KEY,
+    cents BIGINT NOT NULL CHECK (cents > 0)
+);
+
+CREATE TABLE IF NOT EXISTS orders (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    customer BIGINT NOT NULL REFERENCES accounts,
+    item TEXT NOT NULL REFERENCES products,
+    cents BIGINT NOT NULL,
+    -- Deliver an order only when it is 'paid'.
+    state TEXT NOT NULL DEFAULT 'open' CHECK (state IN ('open', 'paying', 'paid'))
+);
+
+-- A product for a first try.
+INSERT INTO products VALUES ('tea', 500) ON CONFLICT DO NOTHING;

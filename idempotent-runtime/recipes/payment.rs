@@ -1,1 +1,0 @@
-../../examples/webhooks/payment.rs
