@@ -6,46 +6,28 @@
 //! [`#[idempotent]`](macro@idempotent), the client gets the stored response of the first request.
 //!
 //! ```standalone_crate
-//! use axum::{Json, Router, extract::FromRequestParts, routing::post};
-//! use axum::http::{StatusCode, request::Parts};
+//! use axum::{Extension, Router, http::StatusCode, routing::post};
 //! use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
-//! use serde::{Deserialize, Serialize};
 //! # use axum::{body::Body, http::Request};
 //! # use tower::ServiceExt;
 //!
-//! #[derive(Serialize, Deserialize)]
-//! struct Order { item: String, quantity: u32 }
+//! #[derive(Clone)]
+//! struct User { id: u64 } // from your authentication middleware
 //!
-//! #[idempotent(subject = user.id)]
-//! async fn create_order(user: User, Json(order): Json<Order>) -> (StatusCode, Json<Order>) {
-//!     (StatusCode::CREATED, Json(order)) // .. and the write that must not happen twice
+//! #[idempotent(subject = user.id)] // Each user has separate keys.
+//! async fn create_order(Extension(user): Extension<User>, item: String) -> (StatusCode, String) {
+//!     (StatusCode::CREATED, item) // .. and the write that must not happen twice
 //! }
 //!
-//! struct User { id: u64 }
-//!
-//! // Replace this extractor with your own authentication.
-//! impl<S: Sync> FromRequestParts<S> for User {
-//!     type Rejection = StatusCode;
-//!
-//!     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, StatusCode> {
-//!         match parts.headers.get("authorization") {
-//!             Some(token) if token == "Bearer demo" => Ok(User { id: 1 }),
-//!             _ => Err(StatusCode::UNAUTHORIZED),
-//!         }
-//!     }
-//! }
-//!
-//! #[tokio::main]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let runtime = IdempotencyRuntime::in_memory(Caller::subject());
-//!     runtime.install()?;
-//!     let app: Router = Router::new().route("/orders", post(create_order));
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! IdempotencyRuntime::in_memory(Caller::subject()).install()?;
+//! let app: Router = Router::new().route("/orders", post(create_order));
 //! #   let attempt = || {
 //! #       Request::post("/orders")
-//! #           .header("Authorization", "Bearer demo")
+//! #           .extension(User { id: 1 })
 //! #           .header("Idempotency-Key", r#""order-1""#)
-//! #           .header("Content-Type", "application/json")
-//! #           .body(Body::from(r#"{"item":"tea","quantity":1}"#))
+//! #           .body(Body::from("tea"))
 //! #   };
 //! #   let first = app.clone().oneshot(attempt()?).await?;
 //! #   let again = app.clone().oneshot(attempt()?).await?;
@@ -53,28 +35,18 @@
 //! #   assert!(!first.headers().contains_key("x-idempotent-replay"));
 //! #   assert_eq!(again.status(), StatusCode::CREATED);
 //! #   assert_eq!(again.headers()["x-idempotent-replay"], "true");
-//! #   if false {
-//!     let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
-//!     axum::serve(listener, app).await?;
-//! #   }
-//!     Ok(())
-//! }
+//! #   Ok(())
+//! # }
 //! ```
-//!
-//! Send this request twice. The second response has the header `X-Idempotent-Replay: true`:
-//!
-//! ```sh
-//! curl -i http://127.0.0.1:3000/orders -H 'Authorization: Bearer demo' \
-//!     -H 'Idempotency-Key: "order-1"' -H 'Content-Type: application/json' \
-//!     -d '{"item":"tea","quantity":1}'
-//! ```
-//!
-//! `subject = user.id` gives each user separate keys, so nobody gets the response of another user.
-//! A handler without this option needs a [`Subject`] from your authentication middleware.
 //!
 //! The in-memory store loses its records at a restart, and replicas do not share it. For
 //! production, [choose a store](guide::stores). Errors are logged with `tracing`, so install a
 //! subscriber.
+//!
+//! The [guide] has a page for each topic. Start with [the checklist for a service that already
+//! runs](guide::existing_service), and read the [guarantees](guide::guarantees).
+//!
+//! The crate `idempotent` on crates.io is another, unrelated project.
 //!
 //! # Terminology
 //!
@@ -84,8 +56,6 @@
 //!   runs. If the process dies, the lease expires, and a retry can run the handler.
 //! - **Record**: the stored response of a successful request. A retry gets this response, and the
 //!   handler does not run.
-//! - **Token**: a unique number of one request. The store keeps it with the claim and the record,
-//!   so that the request recognizes its own entries.
 //! - **Fingerprint**: a digest of the **payload**: path, query and body. The same key with a
 //!   different payload is rejected.
 //! - **Workflow**: work that a handler returns, and that the library finishes, with or without the
@@ -101,35 +71,6 @@
 //! - **Fail open**: while the store is down, the handler runs without a claim, so a duplicate may
 //!   run too. A handler that **fails closed** does not run, and the client gets a 503.
 //! - **Guarded**: a request is guarded if it has a claim, so that no duplicate can run.
-//! - **Engine**: the part of the runtime that all requests with a key pass through. It claims the
-//!   key, decides whether the handler runs, and stores the record.
-//! - **Leader** and **follower**: several requests with the same key can arrive in one process at
-//!   the same time. The first one is the leader: it asks the store and runs the handler. The others
-//!   are followers: they wait for the leader's record.
-//!
-//! # Where to look
-//!
-//! | you want to | look at |
-//! |---|---|
-//! | protect a handler | [`#[idempotent]`](macro@idempotent) and its options, [`IdempotencyRuntime`], [`Settings`] |
-//! | add the library to a service that already runs | [`guide::existing_service`] |
-//! | identify callers | [`Caller`], [`Subject`] |
-//! | read the key in a handler | [`IdempotencyContext`] |
-//! | charge a card, or do other work that must finish | [`guide::workflows`], [`Workflow`] |
-//! | handle webhooks or jobs once | [`guide::recipes`], [`IdempotencyRuntime::once`] |
-//! | protect a route without a handler of your own | [`IdempotencyLayer`], [`guide::layers`] |
-//! | show the key and the errors in an OpenAPI document | [`guide::openapi`] |
-//! | follow an API standard, such as ACP or UCP | [`Protocol`](protocol::Protocol) |
-//! | list unfinished requests, and pause, cancel or decide them | [`guide::admin`], the module [`operator`] |
-//! | share records between replicas, or keep them after a restart | [`guide::stores`], the module [`store`] |
-//! | write to a database exactly once, even if the process crashes | [`guide::transactions`], `Tx` |
-//! | publish events, and handle messages once | [`guide::messages`], the module `messages` |
-//! | retry calls to other services | [`guide::client`], the module `client` |
-//! | let only one replica do a job at a time | the module [`lock`] |
-//! | test handlers or a store | [`guide::testing`], the module `testing` |
-//!
-//! The [guide] has a page for each topic, also for [errors](guide::errors),
-//! [metrics](guide::metrics), [guarantees](guide::guarantees) and [limits](guide::limits).
 //!
 //! # Features
 //!

@@ -51,15 +51,15 @@
 #[cfg_attr(not(doctest), doc = include_str!("existing_service.md"))]
 pub mod existing_service {}
 
-/// All settings, and the options of the attribute and the layer.
+/// All settings, the options of the layer, and how callers are identified.
 ///
 /// Reference: [`Settings`](crate::Settings), [`RuntimeBuilder`](crate::RuntimeBuilder),
 /// [`Caller`](crate::Caller), [`#[idempotent]`](macro@crate::idempotent).
 ///
+/// [attribute]: macro@crate::idempotent#options
 /// [errors]: errors
 /// [recipes]: recipes
 /// [stores]: stores
-/// [tenants]: tenants
 /// [transactions]: transactions
 /// [workflows]: workflows
 #[doc = include_str!("settings.md")]
@@ -98,6 +98,7 @@ pub mod layers {}
 
 /// What each store guarantees, and what happens after a crash.
 ///
+/// [limits]: limits
 /// [metrics]: metrics
 /// [settings]: settings
 /// [workflows]: workflows
@@ -108,6 +109,7 @@ pub mod guarantees {}
 ///
 #[cfg_attr(feature = "_sql", doc = "Reference: [`Tx`](crate::Tx).")]
 ///
+/// [attribute]: macro@crate::idempotent#transaction
 /// [guarantees]: guarantees
 /// [limits]: limits
 /// [tenants]: tenants
