@@ -10,8 +10,8 @@ use std::time::Duration;
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use config::{Config, File, FileFormat};
 use idempotent_runtime::{
-    Caller, Error, ErrorKind, IdempotencyRuntime, MemoryStore, OnStoreFailure, Protocol, Settings,
-    idempotent,
+    Caller, Error, ErrorKind, IdempotencyRuntime, MemoryStore, OnStoreFailure, Settings,
+    idempotent, protocol::Protocol,
 };
 use idempotent_tests::http::{Runs, keyed, send};
 
