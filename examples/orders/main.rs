@@ -143,6 +143,10 @@ async fn with_store(
         // Succeeds while Redis is down, too: the store connects as soon as Redis answers.
         #[cfg(feature = "redis")]
         "redis" | "rediss" => {
+            // The application chooses the TLS provider. This fails only if one is installed.
+            #[cfg(feature = "redis-rustls")]
+            #[expect(deprecated, reason = "`postgres-rustls-ring` needs ring too")]
+            drop(rustls::crypto::ring::default_provider().install_default());
             let store = RedisStore::connect(store, SERVICE).await?;
             Ok((builder.store(store), orders()?))
         }

@@ -80,13 +80,14 @@
 //! | feature | adds |
 //! |---|---|
 //! | `redis` | `RedisStore`, `RedisLock` and `RedisCache`: Redis or Valkey, on one server, with Sentinel or in a cluster |
-//! | `redis-rustls` | TLS for Redis, with rustls and the certificates of the operating system |
+//! | `redis-rustls` | [TLS](guide::servers#tls) for Redis |
 //! | `postgres` | `PostgresStore`, and transactional handlers |
-//! | `postgres-rustls-ring` | TLS for PostgreSQL, with rustls and the certificates of the operating system |
+//! | `postgres-rustls-ring` | [TLS](guide::servers#tls) for PostgreSQL, with the provider ring |
 //! | `sqlite` | `SqliteStore`, and transactional handlers. SQLite itself is compiled into the program |
 //! | `sea-orm-postgres`, `sea-orm-sqlite` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer |
 //! | `messages` | the module `messages`: [outbox, relay, inbox and consumer](guide::messages). Needs `postgres` or `sqlite` |
 //! | `rabbitmq` | `messages::RabbitMq` and `messages::RabbitPublisher`. Needs `postgres` or `sqlite` |
+//! | `rabbitmq-rustls` | [TLS](guide::servers#tls) for RabbitMQ |
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
 //! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators |
@@ -147,6 +148,13 @@ mod fingerprint;
 mod settings;
 mod background;
 mod metrics;
+#[cfg(any(
+    feature = "nats",
+    feature = "postgres-rustls-ring",
+    feature = "rabbitmq-rustls",
+    feature = "redis-rustls"
+))]
+mod tls;
 mod error;
 mod clock;
 mod random;

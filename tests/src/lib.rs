@@ -28,6 +28,8 @@ pub mod rabbitmq;
 #[cfg(feature = "servers")]
 pub mod nats;
 mod server;
+#[cfg(feature = "servers")]
+pub mod tls;
 pub mod proxy;
 pub mod process;
 pub mod wait;

@@ -27,6 +27,7 @@ pub struct RabbitServer {
     epmd: Child,
     dir: TempDir,
     ports: Ports,
+    config: String,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +45,16 @@ impl RabbitServer {
     /// RabbitMQ is not installed or does not start.
     #[must_use]
     pub fn start() -> Self {
+        Self::with_config("")
+    }
+
+    /// Starts a server with these additional lines in `rabbitmq.conf`.
+    ///
+    /// # Panics
+    ///
+    /// As [`start`](Self::start).
+    #[must_use]
+    pub fn with_config(config: &str) -> Self {
         // Another process may take a port before the server does.
         for _ in 0..10 {
             let ports = Ports {
@@ -57,6 +68,7 @@ impl RabbitServer {
                 epmd: start_epmd(ports.epmd, dir.path()),
                 dir,
                 ports,
+                config: config.to_owned(),
             };
             if server.run() {
                 return server;
@@ -119,7 +131,7 @@ impl RabbitServer {
                 "RABBITMQ_CONFIG_FILE",
                 write(
                     "rabbitmq.conf",
-                    &format!("listeners.tcp.1 = 127.0.0.1:{port}\n"),
+                    &format!("listeners.tcp.1 = 127.0.0.1:{port}\n{}", self.config),
                 ),
             );
         command

@@ -19,6 +19,8 @@ use idempotent_tests::{
     postgres::{PostgresDatabase, PostgresServer},
     sqlite::SqliteFile,
 };
+#[cfg(feature = "servers")]
+use idempotent_tests::{process::run_alone, tls::install_provider};
 
 #[idempotent(on_store_failure = "closed")]
 async fn order() {}
@@ -148,15 +150,40 @@ async fn tls_works_with_a_trusted_certificate_only() {
     let error = PostgresStore::connect(&url, "shop").await.unwrap_err();
     assert!(format!("{error:#}").contains("certificate"), "{error}");
 
-    let url = format!("{url}&sslrootcert=tests/redis/tls/authority.pem");
+    let url = format!("{url}&sslrootcert=certificates/authority.pem");
     let store = PostgresStore::connect(&url, "shop").await.unwrap();
     assert_shared_records([store.clone(), store]).await;
 }
 
+#[cfg(feature = "servers")]
+#[test]
+fn tls_installs_no_provider() {
+    drop(run_alone("connect_before_and_after_the_provider", &[]));
+}
+
+#[cfg(feature = "servers")]
+#[tokio::test]
+#[ignore = "another test runs it in a process of its own"]
+async fn connect_before_and_after_the_provider() {
+    let server = tls_server();
+    let connect = async |mode: &str| {
+        let parameters = format!("sslmode={mode}&sslrootcert=certificates/authority.pem");
+        PostgresStore::connect(&format!("{}?{parameters}", server.url()), "shop").await
+    };
+    for mode in ["prefer", "require", "verify-full"] {
+        connect(mode).await.unwrap();
+    }
+    let error = connect("verify-ca").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Configuration, "{error}");
+
+    install_provider();
+    connect("verify-ca").await.unwrap();
+}
+
 fn tls_server() -> PostgresServer {
     PostgresServer::with_tls(
-        include_str!("redis/tls/server.pem"),
-        include_str!("redis/tls/server-key.pem"),
+        include_str!("../certificates/server.pem"),
+        include_str!("../certificates/server-key.pem"),
     )
 }
 

@@ -5,7 +5,7 @@
 //! | [`existing_service`] | Does it fit my stack? What must I check in a service that already runs? |
 //! | [`settings`] | What can I set, for all handlers and for one? How are callers identified? |
 //! | [`stores`] | Which store do I need, and how do I set it up? |
-//! | [`servers`] | Which versions and settings of PostgreSQL, SQLite, Redis, RabbitMQ and NATS work? |
+//! | [`servers`] | Which versions and settings of PostgreSQL, SQLite, Redis, RabbitMQ and NATS work? How do I set up TLS? |
 //! | [`capacity`] | What does a request cost the store? How many connections does it need? How far does it scale? |
 //! | [`layers`] | Where do authentication, CORS, compression and timeouts belong? |
 //! | [`guarantees`] | What is guaranteed? What happens after a crash? |
@@ -45,6 +45,7 @@
 /// [openapi]: openapi
 /// [sea_orm]: self::sea_orm
 /// [stores]: stores
+/// [tls]: servers#tls
 /// [transactions]: transactions
 /// [versions]: upgrades#versions-that-must-match
 // The examples need `tokio-postgres`, so the package `idempotent-tests` runs them.
@@ -72,6 +73,7 @@ pub mod settings {}
 /// [capacity]: capacity
 /// [guarantees]: guarantees
 /// [testing]: testing
+/// [tls]: servers#tls
 /// [transactions]: transactions
 /// [workflows]: workflows
 #[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
@@ -196,6 +198,7 @@ pub mod workflows {}
 ///
 /// [nats-settings]: servers#nats
 /// [rabbitmq-settings]: servers#rabbitmq
+/// [tls]: servers#tls
 #[cfg_attr(any(not(doctest), all(feature = "nats", feature = "rabbitmq", feature = "sqlite")), doc = include_str!("messages.md"))]
 pub mod messages {}
 

@@ -39,6 +39,8 @@ mod rabbitmq;
 mod nats;
 #[cfg(any(feature = "nats", feature = "rabbitmq"))]
 mod broker;
+#[cfg(any(feature = "nats", feature = "rabbitmq"))]
+mod raw_message;
 mod in_process_bus;
 mod relay;
 mod relay_loop;
@@ -60,9 +62,11 @@ pub use self::outbox::PostgresOutbox;
 pub use self::outbox::SqliteOutbox;
 
 #[cfg(feature = "nats")]
-pub use self::nats::{Nats, NatsPublisher};
+pub use self::nats::{Nats, NatsOptions, NatsPublisher};
 #[cfg(feature = "rabbitmq")]
 pub use self::rabbitmq::{RabbitMq, RabbitPublisher};
+#[cfg(any(feature = "nats", feature = "rabbitmq"))]
+pub use self::raw_message::RawMessage;
 pub use self::{
     consumer::{Consumer, Delivery},
     failed_event::{

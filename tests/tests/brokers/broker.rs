@@ -4,7 +4,7 @@ use std::{collections::HashMap, time::Duration};
 
 use idempotent_runtime::{
     Error, ErrorKind,
-    messages::{Consumer, Failure, Message, Outbox, Outcome, Publisher, Relay},
+    messages::{Consumer, Failure, Message, Outbox, Outcome, Publisher, RawMessage, Relay},
     store::SqlDatabase,
 };
 use idempotent_tests::proxy::Proxy;
@@ -94,8 +94,7 @@ pub(crate) trait Source: Sized {
     fn bind_all(self, origin: &str) -> Self;
     fn in_order(self) -> Self;
     fn drain_timeout(self, limit: Duration) -> Self;
-    /// Finds the message id in the headers.
-    fn message_id(self, find: fn(Headers) -> Option<String>) -> Self;
+    fn message_id(self, find: fn(&RawMessage<'_>) -> Option<String>) -> Self;
     fn run<DB: SqlDatabase>(
         self,
         consumer: Consumer<DB>,

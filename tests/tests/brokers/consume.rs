@@ -19,6 +19,7 @@ on_each_broker! {
     a_message_that_always_fails_does_not_delay_others
     a_message_with_a_permanent_failure_is_a_dead_letter_at_once
     a_function_can_read_the_message_id_from_a_header
+    a_retry_does_not_change_what_the_id_function_sees
     a_message_that_always_ends_the_database_connection_is_a_dead_letter
     a_consumer_leaves_one_database_connection_to_others
     a_dead_letter_that_is_moved_back_has_all_its_retries_again
@@ -134,12 +135,12 @@ async fn a_message_with_a_permanent_failure_is_a_dead_letter_at_once<B: Broker>(
 async fn a_function_can_read_the_message_id_from_a_header<B: Broker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
-    let source = broker.source("billing").message_id(|mut headers| {
+    let source = broker.source("billing").message_id(|message| {
         assert!(
-            !headers.contains_key("broken"),
+            message.header("broken").is_none(),
             "a function that panics returns no id"
         );
-        headers.remove("x-id")
+        message.header("x-id").map(str::to_owned)
     });
     let running = Running::start(source, consumer);
     broker
@@ -158,6 +159,25 @@ async fn a_function_can_read_the_message_id_from_a_header<B: Broker>() {
     .await;
     running.end().await;
     assert_eq!(payments.items().await, ["a", "b"]);
+}
+
+async fn a_retry_does_not_change_what_the_id_function_sees<B: Broker>() {
+    const BODY: &str = r#"{"item": "tea", "fails": 1}"#;
+    let (mut broker, payments) = (B::new().await, Payments::new().await);
+    let consumer = payments.consumer("billing", settings(1)).await;
+    let source = broker.source("billing").message_id(|message| {
+        assert_eq!(
+            (message.id(), message.body()),
+            (Some("one"), BODY.as_bytes())
+        );
+        assert!(message.subject().ends_with(PAID), "{message:?}");
+        Some("own".to_owned())
+    });
+    let running = Running::start(source, consumer);
+    broker.publish("one", BODY).await;
+    payments.until_handled(1).await;
+    running.end().await;
+    assert_eq!(payments.calls.of("tea").len(), 2);
 }
 
 /// For example, a connection pooler ends the connection when a statement is too large.

@@ -33,6 +33,7 @@ mod outage;
 mod publish;
 mod setup;
 mod shutdown;
+mod tls;
 mod unhandled;
 mod rabbitmq;
 mod nats;

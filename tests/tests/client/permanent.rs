@@ -117,8 +117,8 @@ async fn a_name_that_is_unknown_is_tried_again_unless_it_cannot_exist() {
 
 /// A server for `localhost`, which speaks TLS and nothing else.
 async fn tls_server() -> SocketAddr {
-    let certificate = include_bytes!("../redis/tls/server.pem");
-    let key = include_bytes!("../redis/tls/server-key.pem");
+    let certificate = include_bytes!("../../certificates/server.pem");
+    let key = include_bytes!("../../certificates/server-key.pem");
     let config = ServerConfig::builder()
         .with_no_client_auth()
         .with_single_cert(
@@ -169,7 +169,7 @@ fn trusting(roots: RootCertStore) -> ClientConfig {
 }
 
 fn authority() -> RootCertStore {
-    let certificate = include_bytes!("../redis/tls/authority.pem");
+    let certificate = include_bytes!("../../certificates/authority.pem");
     let mut roots = RootCertStore::empty();
     let certificate = CertificateDer::from_pem_slice(certificate).unwrap();
     roots.add(certificate).unwrap();

@@ -12,3 +12,6 @@ mod contract_journals;
 mod faulty;
 mod proxy;
 mod source;
+// Cargo downloads the dependencies of all features for it.
+#[cfg(feature = "servers")]
+mod tls_providers;

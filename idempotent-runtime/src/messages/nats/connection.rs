@@ -3,20 +3,22 @@
 use std::{fmt, future::ready, sync::Arc};
 
 use async_nats::{
-    ConnectError, ConnectErrorKind, ConnectOptions, Event, ServerAddr, ServerError,
+    ConnectError, ConnectErrorKind, Event, ServerAddr, ServerError,
     connection::State,
     jetstream::{self, Context},
 };
 use tokio::sync::Mutex;
 
+use super::options::NatsOptions;
 use crate::{
     error::{Error, ErrorKind},
     messages::outcome::Failure,
+    tls,
 };
 
 pub(super) struct Connection {
     servers: Vec<ServerAddr>,
-    pub(super) options: ConnectOptions,
+    pub(super) options: NatsOptions,
     open: Mutex<Option<Context>>,
     /// The last permission that NATS has denied since the connection was opened.
     denial: Arc<parking_lot::Mutex<Option<String>>>,
@@ -32,10 +34,14 @@ impl Connection {
         };
         // The error does not quote the address, which may contain a password.
         let reason = "the address of NATS is not valid: it must look like `nats://host:4222`, with commas between several servers. Pass credentials to `options`, not in the address";
-        let servers: Option<_> = url.split(',').map(parse).collect();
+        let servers: Option<Vec<_>> = url.split(',').map(parse).collect();
+        let servers = servers.ok_or_else(|| Error::new(ErrorKind::Configuration, reason))?;
+        if servers.iter().any(ServerAddr::tls_required) {
+            tls::require_provider("NATS")?;
+        }
         Ok(Self {
-            servers: servers.ok_or_else(|| Error::new(ErrorKind::Configuration, reason))?,
-            options: ConnectOptions::new(),
+            servers,
+            options: NatsOptions::default(),
             open: Mutex::default(),
             denial: Arc::default(),
         })
@@ -46,7 +52,7 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// [`Failure::Permanent`] if NATS rejects the credentials, otherwise [`Failure::Outage`].
+    /// [`Failure::Permanent`] if the credentials or TLS are wrong, otherwise [`Failure::Outage`].
     pub(super) async fn jetstream(&self) -> Result<Context, Failure> {
         let mut open = self.open.lock().await;
         if let Some(open) = &*open
@@ -54,12 +60,10 @@ impl Connection {
         {
             return Ok(open.clone());
         }
-        // rustls panics if the program contains two providers and has installed neither. This call
-        // fails, and changes nothing, if the application has installed one.
-        drop(rustls::crypto::ring::default_provider().install_default());
+        let options = self.options.for_client()?;
         let denial = Arc::clone(&self.denial);
         *denial.lock() = None;
-        let options = self.options.clone().event_callback(move |event| {
+        let options = options.event_callback(move |event| {
             if let Event::ServerError(ServerError::Other(reason)) = event
                 && reason.contains("Permissions Violation")
             {
@@ -96,6 +100,10 @@ fn connect_failure(error: &ConnectError) -> Failure {
                 "{error}: pass valid credentials for NATS to `options`"
             ))
         }
+        ConnectErrorKind::Tls => Failure::permanent(match tls::require_provider("NATS") {
+            Ok(()) => format!("{error}: check the address of NATS, and the certificate files"),
+            Err(missing) => missing.to_string(),
+        }),
         _ => Failure::outage(format!("NATS cannot be reached: {error}")),
     }
 }

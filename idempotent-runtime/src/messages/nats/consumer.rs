@@ -4,17 +4,12 @@ use std::{
     collections::BTreeSet,
     convert::Infallible,
     fmt,
-    panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use async_nats::{
-    ConnectOptions,
-    header::NATS_MESSAGE_ID,
-    jetstream::{AckKind, Message as Delivery, consumer::PullConsumer},
-};
+use async_nats::jetstream::{AckKind, Message as Delivery, consumer::PullConsumer};
 use futures_util::{StreamExt as _, future::try_join_all};
 use tokio::{select, sync::Semaphore, time::sleep};
 use tokio_util::sync::CancellationToken;
@@ -23,6 +18,7 @@ use super::{
     check::PULL_EXPIRY,
     connection::Connection,
     message::Received,
+    options::NatsOptions,
     publisher::send,
     topology::{Subscription, check_name, declare_failure_streams},
 };
@@ -33,6 +29,7 @@ use crate::{
         broker::{Attempts, DRAIN_TIMEOUT, Dispatcher, EVENTS, FailedDelivery, MIN_BACKOFF, Order},
         consumer::Consumer,
         outcome::{Failure, Outcome},
+        raw_message::{FindId, RawMessage},
     },
     settings::in_bounds,
     store::SqlDatabase,
@@ -100,7 +97,7 @@ const MALFORMED_HEADER_ADVICE: &str =
 ///   NATS delivers it again after the `ack_wait`. After 20 deliveries its handler no longer runs,
 ///   and the message stays in its stream until there is room for the dead letter. So keep events a
 ///   few KiB below the `max_payload` of the server.
-/// * **A header is malformed,** for example not UTF-8, or a status line: `async-nats` cannot read
+/// * **A header is malformed,** for example not UTF-8, or a status line: the client cannot read
 ///   the message, so it cannot become a dead letter. After each `ack_wait`, it interrupts the
 ///   consumer for several seconds and causes a warning. Delete it from the stream.
 pub struct Nats {
@@ -120,8 +117,6 @@ struct Binding {
     pattern: String,
 }
 
-type FindId = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
-
 impl Nats {
     /// Configures the subscription with this name, on the server at `nats://host:port` or
     /// `tls://host:port`. For a cluster, list all servers with commas between them. Processes that
@@ -130,31 +125,23 @@ impl Nats {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the address is not valid, or contains
-    /// credentials. Pass them to [`options`](Self::options).
+    /// credentials, which belong in the [`options`](Self::options). Or it begins with `tls://`, and
+    /// [TLS](crate::guide::servers#tls) is not set up.
     pub fn new(url: &str, name: impl Into<String>) -> Result<Self, Error> {
         Ok(Self {
             connection: Connection::new(url)?,
             name: name.into(),
             bindings: BTreeSet::new(),
             order: Order::Any,
-            find_id: Box::new(|delivery| {
-                Some(delivery.headers.as_ref()?.get(NATS_MESSAGE_ID)?.to_string())
-            }),
+            find_id: Box::new(|message| message.id().map(str::to_owned)),
             ack_wait: Duration::from_secs(30),
             drain: DRAIN_TIMEOUT,
         })
     }
 
-    /// Connects with these options of `async-nats`, such as credentials and certificates. Their
-    /// `event_callback` is replaced, because only that callback learns of a denied permission.
-    ///
-    /// ```
-    /// # fn login(nats: idempotent_runtime::messages::Nats, token: String) -> idempotent_runtime::messages::Nats {
-    /// nats.options(async_nats::ConnectOptions::with_token(token))
-    /// # }
-    /// ```
+    /// Connects with these credentials and certificates.
     #[must_use]
-    pub fn options(mut self, options: ConnectOptions) -> Self {
+    pub fn options(mut self, options: NatsOptions) -> Self {
         self.connection.options = options;
         self
     }
@@ -187,19 +174,18 @@ impl Nats {
     }
 
     /// Sets a function that finds the id of a message. This is needed if the id is not in the
-    /// header `Nats-Msg-Id`. The function gets the message of `async-nats`. It must return the same
-    /// id for each delivery of a message, and different ids for different messages. An id with
-    /// whitespace around it counts as missing.
+    /// header `Nats-Msg-Id`. The function must return the same id for each delivery of a message,
+    /// and different ids for different messages. An id with whitespace around it counts as missing.
     ///
     /// ```
     /// # fn id(nats: idempotent_runtime::messages::Nats) -> idempotent_runtime::messages::Nats {
-    /// nats.message_id(|message| Some(message.headers.as_ref()?.get("ce-id")?.to_string()))
+    /// nats.message_id(|message| message.header("ce-id").map(str::to_owned))
     /// # }
     /// ```
     #[must_use]
     pub fn message_id(
         mut self,
-        find: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static,
+        find: impl Fn(&RawMessage<'_>) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
         self.find_id = Box::new(find);
         self
@@ -382,8 +368,7 @@ impl<DB: SqlDatabase> Worker<DB> {
             let delivery = delivery?;
             missing = missing.saturating_sub(1);
             let permit = Arc::clone(permits).acquire_owned().await?;
-            let find_id = AssertUnwindSafe(|| (self.nats.find_id)(&delivery));
-            let received = Received::new(&delivery, prefix, || catch_unwind(find_id).ok()?);
+            let received = Received::new(&delivery, prefix, &self.nats.find_id);
             let worker = Arc::clone(self);
             self.dispatcher.tasks.spawn(async move {
                 if let Some(backoff) = received.backoff {

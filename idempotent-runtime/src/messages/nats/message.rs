@@ -10,6 +10,7 @@ use crate::messages::{
     broker::{FailedDelivery, HEADER_PREFIX, restore_counts},
     message::Message,
     outcome::Failure,
+    raw_message::{FindId, RawMessage},
 };
 
 /// A copy has the message id in this header. With `Nats-Msg-Id`, a stream would drop the second
@@ -81,7 +82,7 @@ impl Received {
     pub(super) fn new(
         delivery: &jetstream::Message,
         prefix: Option<&str>,
-        find_id: impl FnOnce() -> Option<String>,
+        find_id: &FindId,
     ) -> Self {
         // The headers of this library count only on a copy. Otherwise the right to publish one
         // subject would be enough to forge events of any type.
@@ -89,12 +90,10 @@ impl Received {
         let prefix = prefix.unwrap_or_default();
         let header = |name: &str| Some(copy_headers?.get(name)?.to_string());
         let subject = delivery.subject.as_str();
-        // A copy must have exactly the same id, or the inbox would not recognize a duplicate.
-        let id = header(ID).or_else(find_id).filter(|id| is_header_value(id));
+        let first_subject = header(SUBJECT).unwrap_or_else(|| subject.to_owned());
         let event_type = header(EVENT_TYPE)
             .unwrap_or_else(|| subject.strip_prefix(prefix).unwrap_or(subject).to_owned());
-        let mut message =
-            Message::new(id.unwrap_or_default(), event_type, delivery.payload.clone());
+        let mut message = Message::new("", event_type, delivery.payload.clone());
         for (name, values) in delivery.headers.iter().flat_map(HeaderMap::iter) {
             if !is_reserved(name.as_ref()) {
                 let pairs = values
@@ -107,6 +106,17 @@ impl Received {
         message.headers.sort_by(|a, b| a.0.cmp(&b.0));
         restore_counts(&mut message, header);
 
+        let headers = delivery.headers.as_ref();
+        let raw = RawMessage {
+            id: headers.and_then(|headers| Some(headers.get(NATS_MESSAGE_ID)?.as_str())),
+            subject: &first_subject,
+            headers: &message.headers,
+            body: &message.body,
+        };
+        // A copy must have exactly the same id, or the inbox would not recognize a duplicate.
+        let id = header(ID).or_else(|| raw.find_id(find_id));
+        message.id = id.filter(|id| is_header_value(id)).unwrap_or_default();
+
         let delivered = delivery.info().map_or(1, |info| info.delivered);
         let backoff = header(BACKOFF_MS).and_then(|millis| millis.parse().ok());
         let unanswered = delivered.saturating_sub(if backoff.is_some() { 2 } else { 1 });
@@ -116,7 +126,7 @@ impl Received {
                 .filter(|_| delivered == 1)
                 .map(Duration::from_millis),
             earlier_deliveries: unanswered.try_into().unwrap_or(i32::MAX),
-            first_subject: header(SUBJECT).unwrap_or_else(|| subject.to_owned()),
+            first_subject,
         }
     }
 

@@ -4,8 +4,9 @@
 mod consumer;
 mod publisher;
 mod message;
+mod connection;
+mod options;
 mod topology;
 mod check;
-mod connection;
 
-pub use self::{consumer::Nats, publisher::NatsPublisher};
+pub use self::{consumer::Nats, options::NatsOptions, publisher::NatsPublisher};

@@ -2,18 +2,16 @@
 
 use std::{error::Error as _, time::Duration};
 
-use async_nats::{
-    ConnectOptions,
-    jetstream::{
-        self, Context, ErrorCode,
-        context::{PublishError, PublishErrorKind},
-    },
+use async_nats::jetstream::{
+    self, Context, ErrorCode,
+    context::{PublishError, PublishErrorKind},
 };
 use async_trait::async_trait;
 use futures_util::future::join_all;
 
 use super::{
-    check::ENABLE_JETSTREAM, connection::Connection, message::Publishing, topology::check_name,
+    check::ENABLE_JETSTREAM, connection::Connection, message::Publishing, options::NatsOptions,
+    topology::check_name,
 };
 use crate::{
     error::Error,
@@ -65,7 +63,8 @@ impl NatsPublisher {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid, or contains
-    /// credentials. Pass them to [`options`](Self::options).
+    /// credentials, which belong in the [`options`](Self::options). Or it begins with `tls://`, and
+    /// [TLS](crate::guide::servers#tls) is not set up.
     pub fn new(url: &str) -> Result<Self, Error> {
         Ok(Self {
             connection: Connection::new(url)?,
@@ -74,10 +73,9 @@ impl NatsPublisher {
         })
     }
 
-    /// Connects with these options of `async-nats`, such as credentials and certificates. Their
-    /// `event_callback` is replaced, because only that callback learns of a denied permission.
+    /// Connects with these credentials and certificates.
     #[must_use]
-    pub fn options(mut self, options: ConnectOptions) -> Self {
+    pub fn options(mut self, options: NatsOptions) -> Self {
         self.connection.options = options;
         self
     }

@@ -1,14 +1,6 @@
 //! Receives the messages of a RabbitMQ queue, and passes them to a consumer.
 
-use std::{
-    convert::Infallible,
-    fmt,
-    future::pending,
-    io,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-    time::Duration,
-};
+use std::{convert::Infallible, fmt, future::pending, io, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _};
 use lapin::{
@@ -47,6 +39,7 @@ use crate::{
         consumer::Consumer,
         message::MAX_NAME_LENGTH,
         outcome::Failure,
+        raw_message::{FindId, RawMessage},
     },
     store::SqlDatabase,
 };
@@ -140,16 +133,14 @@ pub struct RabbitMq {
     drain: Duration,
 }
 
-type FindId = dyn Fn(&Delivery) -> Option<String> + Send + Sync;
-
 impl RabbitMq {
     /// Configures the queue with this name, on the broker at
-    /// `amqp://user:password@host:port/vhost`. For `amqps://` add `lapin` to your dependencies,
-    /// with a feature for TLS such as `rustls`.
+    /// `amqp://user:password@host:port/vhost`.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid.
+    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid, or it begins
+    /// with `amqps://` and [TLS](crate::guide::servers#tls) is not set up.
     pub fn new(url: &str, queue: impl Into<String>) -> Result<Self, Error> {
         Ok(Self {
             uri: parse(url)?,
@@ -157,13 +148,7 @@ impl RabbitMq {
             bindings: Vec::new(),
             queue_type: QueueType::Quorum,
             order: Order::Any,
-            find_id: Box::new(|delivery| {
-                delivery
-                    .properties
-                    .message_id()
-                    .as_ref()
-                    .map(ToString::to_string)
-            }),
+            find_id: Box::new(|message| message.id().map(str::to_owned)),
             drain: DRAIN_TIMEOUT,
         })
     }
@@ -205,21 +190,18 @@ impl RabbitMq {
     }
 
     /// Sets a function that finds the id of a message. This is needed if the id is not in the
-    /// property `message_id`. The function gets the `Delivery` of `lapin`. It must return the same
-    /// id for each delivery of a message, and different ids for different messages.
+    /// property `message_id`. The function must return the same id for each delivery of a message,
+    /// and different ids for different messages.
     ///
     /// ```
     /// # fn queue(queue: idempotent_runtime::messages::RabbitMq) -> idempotent_runtime::messages::RabbitMq {
-    /// queue.message_id(|delivery| {
-    ///     let headers = delivery.properties.headers().as_ref()?;
-    ///     Some(headers.inner().get("x-id")?.as_long_string()?.to_string())
-    /// })
+    /// queue.message_id(|message| message.header("x-id").map(str::to_owned))
     /// # }
     /// ```
     #[must_use]
     pub fn message_id(
         mut self,
-        find: impl Fn(&Delivery) -> Option<String> + Send + Sync + 'static,
+        find: impl Fn(&RawMessage<'_>) -> Option<String> + Send + Sync + 'static,
     ) -> Self {
         self.find_id = Box::new(find);
         self
@@ -494,10 +476,9 @@ impl<DB: SqlDatabase> Worker<DB> {
         }
         let deliveries = earlier_deliveries(&delivery);
         let acker = delivery.acker.clone();
-        let find_id = AssertUnwindSafe(|| (self.rabbit.find_id)(&delivery));
-        let id = catch_unwind(find_id).ok().flatten();
+        let RabbitMq { queue, find_id, .. } = &self.rabbit;
         let has_handler = |event_type: &str| self.dispatcher.consumer.handles(event_type);
-        let mut received = Received::new(id, delivery, &self.rabbit.queue, has_handler);
+        let mut received = Received::new(delivery, queue, find_id, has_handler);
         let handled = if needs_count {
             // A copy carries the count, which must be stored before the handler can crash again.
             received.set_deliveries(deliveries);

@@ -13,6 +13,7 @@ use crate::messages::{
     broker::{FailedDelivery, HEADER_PREFIX, restore_counts},
     message::Message,
     outcome::Failure,
+    raw_message::{FindId, RawMessage},
 };
 
 /// These headers keep the exchange and the routing key of the first publication. A copy for another
@@ -68,9 +69,9 @@ pub(super) struct Received {
 
 impl Received {
     pub(super) fn new(
-        id: Option<String>,
         delivery: Delivery,
         queue: &str,
+        find_id: &FindId,
         has_handler: impl Fn(&str) -> bool,
     ) -> Self {
         let properties = delivery.properties;
@@ -91,13 +92,20 @@ impl Received {
             has_handler(event_type) || !event_type.is_empty() && !has_handler(&routing_key);
         let event_type = if is_type { event_type } else { &routing_key };
 
-        let mut message = Message::new(id.unwrap_or_default(), event_type, delivery.data);
+        let mut message = Message::new("", event_type, delivery.data);
         let mut headers = received.inner().clone();
         headers.retain(|name, _| !is_about_delivery(name.as_str()));
         let texts = headers
             .iter()
             .map(|(name, value)| Some((name.to_string(), read_text(value)?)));
         message.headers = texts.flatten().collect();
+        let raw = RawMessage {
+            id: properties.message_id().as_ref().map(ShortString::as_str),
+            subject: &routing_key,
+            headers: &message.headers,
+            body: &message.body,
+        };
+        message.id = raw.find_id(find_id).unwrap_or_default();
         headers.insert(EXCHANGE.into(), text(&exchange));
         headers.insert(ROUTING_KEY.into(), text(&routing_key));
         restore_counts(&mut message, header);

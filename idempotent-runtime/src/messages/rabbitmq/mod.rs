@@ -9,7 +9,10 @@ mod message;
 
 use std::{io, time::Duration};
 
-use lapin::{Connection, ConnectionProperties, uri::AMQPUri};
+use lapin::{
+    Connection, ConnectionProperties,
+    uri::{AMQPScheme, AMQPUri},
+};
 use tokio::time::timeout;
 
 pub use self::{consumer::RabbitMq, publisher::RabbitPublisher};
@@ -29,6 +32,15 @@ fn parse(url: &str) -> Result<AMQPUri, Error> {
         let reason = "the address of RabbitMQ is not valid: it must look like `amqp://user:password@host:5672/vhost`, with special characters of the password encoded as in any URL";
         Error::new(ErrorKind::Configuration, reason)
     })?;
+    if uri.scheme == AMQPScheme::AMQPS {
+        #[cfg(feature = "rabbitmq-rustls")]
+        crate::tls::require_provider("RabbitMQ")?;
+        #[cfg(not(feature = "rabbitmq-rustls"))]
+        return Err(Error::new(
+            ErrorKind::Configuration,
+            "an `amqps://` address cannot be used: turn on the feature `rabbitmq-rustls`",
+        ));
+    }
     uri.query.heartbeat.get_or_insert(HEARTBEAT);
     if uri.vhost.is_empty() {
         // The address ends with a slash. This usually means the default virtual host, which has the

@@ -71,11 +71,11 @@ struct SentBatch {
 
 impl RabbitPublisher {
     /// Publishes to the exchange `events` of the broker at `amqp://user:password@host:port/vhost`.
-    /// For `amqps://` add `lapin` to your dependencies, with a feature for TLS such as `rustls`.
     ///
     /// # Errors
     ///
-    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid.
+    /// [`Configuration`](crate::ErrorKind::Configuration): the address is not valid, or it begins
+    /// with `amqps://` and [TLS](crate::guide::servers#tls) is not set up.
     pub fn new(url: &str) -> Result<Self, Error> {
         Ok(Self::to(parse(url)?, EVENTS.to_owned()))
     }

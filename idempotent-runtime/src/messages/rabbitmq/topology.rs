@@ -285,14 +285,8 @@ where
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
 pub(super) fn setup_failure(error: lapin::Error) -> Failure {
     let reason = server_reason(&error);
-    let rejection = match error.kind() {
-        ErrorKind::ProtocolError(rejection) => rejection,
-        _ if reason.contains("requires a TLS backend") => {
-            return Failure::permanent(format!(
-                "{reason}: add `lapin` to your dependencies, with a feature such as `rustls`"
-            ));
-        }
-        _ => return Failure::outage(reason),
+    let ErrorKind::ProtocolError(rejection) = error.kind() else {
+        return Failure::outage(reason);
     };
     let advice = match rejection.kind() {
         Soft(ACCESSREFUSED) if reason.contains("Login") => {

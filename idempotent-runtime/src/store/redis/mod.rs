@@ -114,7 +114,6 @@ type Stored = (Option<Vec<u8>>, i64);
 ///   store asks them which node has taken over.
 /// * **Proxies.** The store speaks RESP3. Behind a proxy without it, use
 ///   [`from_connection`](Self::from_connection).
-/// * **TLS.** Use a `rediss://` URL and the feature `redis-rustls`.
 ///
 /// # What is stored
 ///
@@ -152,7 +151,7 @@ pub struct RedisStore {
 
 impl RedisStore {
     /// Connects to one server. The URL is `redis://[user:password@]host[:port][/database]`,
-    /// `rediss://` for TLS, or `unix:///path`.
+    /// `rediss://` for [TLS](crate::guide::servers#tls), or `unix:///path`.
     ///
     /// The `namespace` separates the keys of several services on one server. All replicas of a
     /// service use the same namespace. It has 1 to 64 characters of printable ASCII without spaces
@@ -162,7 +161,8 @@ impl RedisStore {
     ///
     /// # Errors
     ///
-    /// [`Configuration`](ErrorKind::Configuration): the URL or the namespace is malformed.
+    /// [`Configuration`](ErrorKind::Configuration): the URL or the namespace is malformed, or TLS
+    /// is not set up.
     /// [`Store`](ErrorKind::Store): the server is older than version 7.0, does not speak RESP3,
     /// rejects the password, does not allow the scripts and commands of the store, is a sentinel or
     /// a node of a cluster, or has the setting `replica-read-only no`.

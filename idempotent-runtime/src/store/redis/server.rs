@@ -321,16 +321,14 @@ pub(super) fn parse(url: &str) -> Result<ConnectionInfo, Error> {
     let server = url
         .into_connection_info()
         .map_err(|error| configuration("a Redis URL is invalid").with_source(error))?;
-    if !server.addr().is_supported() {
+    // The master behind a sentinel and the nodes of a cluster use TLS only if this URL does.
+    if matches!(server.addr(), ConnectionAddr::TcpTls { .. }) {
+        #[cfg(feature = "redis-rustls")]
+        crate::tls::require_provider("Redis")?;
+        #[cfg(not(feature = "redis-rustls"))]
         return Err(configuration(
             "a `rediss://` URL cannot be used: turn on the feature `redis-rustls`",
         ));
-    }
-    #[cfg(feature = "redis-rustls")]
-    if rustls::crypto::CryptoProvider::get_default().is_none() {
-        // This fails only if another thread has installed a provider at the same moment. Then that
-        // provider is used.
-        drop(rustls::crypto::ring::default_provider().install_default());
     }
     let settings = server.redis_settings().clone();
     // Redis reports changed keys, and this wakes waiting requests. With version 3 of its protocol,

@@ -15,6 +15,8 @@ const MAX_CONNECTIONS: u32 = 16;
 
 pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Error> {
     let options = parse_url::<DB>(url)?;
+    #[cfg(feature = "postgres-rustls-ring")]
+    check_provider(&options)?;
     // A pool would retry a refused connection, and then report only its own timeout.
     let login = async { DB::Connection::connect_with(&options).await?.close().await };
     within(TIMEOUT, login).await.map_err(|error| {
@@ -40,6 +42,17 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
         pool = pool.idle_timeout(None).max_lifetime(None);
     }
     Ok(pool.connect_lazy_with(options))
+}
+
+/// sqlx uses ring directly. Only for `sslmode=verify-ca` it asks for the provider of the process.
+#[cfg(feature = "postgres-rustls-ring")]
+fn check_provider(options: &dyn std::any::Any) -> Result<(), Error> {
+    use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+    match options.downcast_ref().map(PgConnectOptions::get_ssl_mode) {
+        Some(PgSslMode::VerifyCa) => crate::tls::require_provider("PostgreSQL with `verify-ca`"),
+        _ => Ok(()),
+    }
 }
 
 fn parse_url<DB: SqlDatabase>(url: &str) -> Result<<DB::Connection as Connection>::Options, Error> {

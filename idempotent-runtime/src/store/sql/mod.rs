@@ -172,9 +172,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// `namespace` is as in [`new`](Self::new). If the table exists, the database user needs no
     /// privilege to create tables.
     ///
-    /// - PostgreSQL: `postgres://USER:PASSWORD@HOST:5432/DATABASE`. TLS needs the feature
-    ///   `postgres-rustls-ring`. Add `?sslmode=verify-full` to require TLS and verify the server, and
-    ///   `&sslrootcert=FILE` for a private certificate authority.
+    /// - PostgreSQL: `postgres://USER:PASSWORD@HOST:5432/DATABASE`. The guide explains
+    ///   [TLS](crate::guide::servers#tls).
     /// - SQLite: `sqlite://app.db`. Add `?mode=rwc` to create a missing file. The journal mode of
     ///   the file is not changed.
     ///

@@ -2,13 +2,10 @@
 
 use std::{future::pending, time::Duration};
 
-use async_nats::{
-    ConnectOptions,
-    jetstream::consumer::{DeliverPolicy, Info, pull},
-};
+use async_nats::jetstream::consumer::{DeliverPolicy, Info, pull};
 use idempotent_runtime::{
     ErrorKind,
-    messages::{Failure, Message, Nats, NatsPublisher, Publisher as _},
+    messages::{Failure, Message, Nats, NatsOptions, NatsPublisher, Publisher as _},
 };
 use idempotent_tests::{log::Log, nats::NatsServer, wait::eventually};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::sleep};
@@ -122,10 +119,23 @@ async fn a_setup_that_could_lose_messages_is_not_used() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn credentials_come_from_the_options_and_are_not_shown() {
-    let (server, payments) = (
-        NatsServer::start(&["--auth", "secret"]),
-        Payments::new().await,
-    );
+    let none = NatsOptions::default;
+    assert_logs_in("authorization { token: secret }", none().token("secret")).await;
+    let user = r#"authorization { users: [
+        { user: billing, password: secret, permissions: { subscribe: "_INBOX_billing.>" } }
+    ] }"#;
+    let options = none().user_and_password("billing", "secret");
+    assert_logs_in(user, options.reply_prefix("_INBOX_billing").unwrap()).await;
+
+    let error = Nats::new("nats://user:secret@host", "billing").unwrap_err();
+    assert!(!format!("{error:?}").contains("secret"));
+    let error = none().reply_prefix("two words").unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Configuration);
+}
+
+async fn assert_logs_in(config: &str, options: NatsOptions) {
+    let server = NatsServer::with_config(&format!("jetstream {{}}\n{config}"));
+    let payments = Payments::new().await;
     let url = format!("nats://127.0.0.1:1, {}", server.url());
     let publisher = NatsPublisher::new(&url).unwrap();
     let rejected = publisher.publish(&[new_message(PAID)]).await;
@@ -134,11 +144,9 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
         "{rejected:?}"
     );
 
-    let options = ConnectOptions::with_token("secret".to_owned());
     let publisher = publisher.options(options.clone());
-    let nats = Nats::new(&url, "billing").unwrap().options(options);
-    let error = Nats::new("nats://user:secret@host", "billing").unwrap_err();
-    assert!(!format!("{publisher:?} {nats:?} {error:?}").contains("secret"));
+    let nats = Nats::new(&url, "billing").unwrap().options(options.clone());
+    assert!(!format!("{publisher:?} {nats:?} {options:?}").contains("secret"));
     let running = Running::start(nats, payments.consumer("billing", settings(1)).await);
     eventually("the stream exists", async || {
         publish(&publisher, [PAID]).await == [Ok(())]

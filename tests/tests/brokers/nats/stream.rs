@@ -13,7 +13,7 @@ use async_nats::{
 };
 use idempotent_runtime::{
     Error,
-    messages::{Consumer, Message, Nats, NatsPublisher},
+    messages::{Consumer, Message, Nats, NatsPublisher, RawMessage},
     store::SqlDatabase,
 };
 use idempotent_tests::{nats::NatsServer, wait::eventually};
@@ -222,8 +222,8 @@ impl Source for Nats {
         self.drain_timeout(limit)
     }
 
-    fn message_id(self, find: fn(Headers) -> Option<String>) -> Self {
-        self.message_id(move |message| find(strings(message.headers.as_ref()?)))
+    fn message_id(self, find: fn(&RawMessage<'_>) -> Option<String>) -> Self {
+        self.message_id(find)
     }
 
     fn run<DB: SqlDatabase>(

@@ -4,7 +4,7 @@ use std::{sync::Arc, thread, time::Duration};
 
 use idempotent_runtime::{
     Error,
-    messages::{Consumer, Message, RabbitMq, RabbitPublisher},
+    messages::{Consumer, Message, RabbitMq, RabbitPublisher, RawMessage},
     store::SqlDatabase,
 };
 use idempotent_tests::{rabbitmq::RabbitServer, wait::eventually};
@@ -256,8 +256,8 @@ impl Source for RabbitMq {
         self.drain_timeout(limit)
     }
 
-    fn message_id(self, find: fn(Headers) -> Option<String>) -> Self {
-        self.message_id(move |message| find(strings(&message.properties)))
+    fn message_id(self, find: fn(&RawMessage<'_>) -> Option<String>) -> Self {
+        self.message_id(find)
     }
 
     fn run<DB: SqlDatabase>(

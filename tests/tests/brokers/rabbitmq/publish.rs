@@ -105,25 +105,14 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
     );
 }
 
-/// The password would be readable on the network.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn an_address_with_tls_is_rejected_without_tls_support() {
+async fn an_ipv6_address_is_not_replaced_by_localhost() {
     let exchange = TestExchange::new().await;
-    for (url, reason) in [
-        (exchange.url().replace("amqp://", "amqps://"), "TLS"),
-        // The client must not replace this address by `localhost`.
-        ("amqp://guest:guest@[::1]:1".to_owned(), "refused"),
-    ] {
-        match publisher(&exchange, &url)
-            .publish(&[new_message("paid")])
-            .await
-        {
-            Err(Failure::Outage { reason: error, .. }) => {
-                assert!(error.contains(reason), "{error}");
-            }
-            other => panic!("{other:?}"),
-        }
+    let publisher = publisher(&exchange, "amqp://guest:guest@[::1]:1");
+    match publisher.publish(&[new_message("paid")]).await {
+        Err(Failure::Outage { reason, .. }) => assert!(reason.contains("refused"), "{reason}"),
+        other => panic!("{other:?}"),
     }
 }
 

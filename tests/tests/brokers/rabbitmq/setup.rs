@@ -49,7 +49,6 @@ async fn an_address_that_cannot_be_used_is_rejected() {
             format!("{url}/small"),
             ["PRECONDITION_FAILED", "queue limit"],
         ),
-        (url.replace("amqp:", "amqps:"), ["TLS", "`rustls`"]),
         (producer, ["ACCESS_REFUSED", "permission"]),
     ] {
         assert_rejected(exchange.source_at(&url, "billing"), &parts).await;

@@ -1,6 +1,6 @@
-//! Encrypted connections. The certificate of the server is trusted only in a process of its own.
+//! Encrypted connections. A provider and trusted certificates need a process of their own.
 
-use std::{env, path::Path};
+use std::env;
 
 use idempotent_runtime::{
     ErrorKind, RedisStore,
@@ -11,6 +11,7 @@ use idempotent_tests::{
     process::run_alone,
     redis::RedisServer,
     store::{claim, key, record},
+    tls::{file, install_provider},
 };
 
 use super::client::{Client, NAMESPACE, store_at};
@@ -18,11 +19,6 @@ use super::client::{Client, NAMESPACE, store_at};
 /// The address of the server and of the sentinel, for the process that trusts them.
 const URL: &str = "IDEMPOTENT_TESTS_URL";
 const SENTINEL: &str = "IDEMPOTENT_TESTS_SENTINEL";
-
-fn file(name: &str) -> String {
-    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/redis/tls");
-    files.join(name).display().to_string()
-}
 
 /// The configuration of a server with an encrypted port, and this port.
 fn config() -> (Vec<String>, u16) {
@@ -72,6 +68,7 @@ fn a_trusted_server_is_used() {
 #[tokio::test]
 #[ignore = "another test runs it in a process of its own"]
 async fn use_a_trusted_server() {
+    install_provider();
     let url = env::var(URL).unwrap();
     let store = store_at(&url).await;
     let client = Client {
@@ -96,12 +93,29 @@ async fn use_a_trusted_server() {
     assert_eq!(found, ClaimOutcome::Completed(record(100_000)));
 }
 
-#[tokio::test]
+#[test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn an_untrusted_server_is_rejected() {
-    let (_server, port) = server();
-    let error = RedisStore::connect(&format!("rediss://localhost:{port}"), NAMESPACE)
-        .await
-        .unwrap_err();
+fn only_tls_needs_a_provider_and_an_untrusted_server_is_rejected() {
+    drop(run_alone("tls::connect_before_and_after_the_provider", &[]));
+}
+
+#[tokio::test]
+#[ignore = "another test runs it in a process of its own"]
+async fn connect_before_and_after_the_provider() {
+    let (server, port) = server();
+    let url = format!("rediss://localhost:{port}");
+    drop(store_at(&server.url()).await);
+    for result in [
+        RedisStore::connect(&url, NAMESPACE).await,
+        RedisStore::connect_sentinel([&server.url(), &url], "orders", NAMESPACE).await,
+        RedisStore::connect_cluster([&url], NAMESPACE).await,
+    ] {
+        let error = result.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Configuration, "{error}");
+        assert!(error.to_string().contains("install_default"), "{error}");
+    }
+
+    install_provider();
+    let error = RedisStore::connect(&url, NAMESPACE).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
 }
