@@ -3,9 +3,12 @@
 use std::any::Any;
 
 use futures_util::future::BoxFuture;
-use idempotent_runtime::store::SqlDatabase;
+use idempotent_runtime::{
+    Error,
+    store::{Migration, SqlDatabase, Table},
+};
 use sqlx::{
-    AssertSqlSafe, Connection, Postgres, Sqlite, postgres::PgConnectOptions,
+    AssertSqlSafe, Connection, Executor as _, Pool, Postgres, Sqlite, postgres::PgConnectOptions,
     sqlite::SqliteConnectOptions,
 };
 
@@ -33,6 +36,9 @@ macro_rules! databases {
 
 /// What differs between PostgreSQL and SQLite.
 pub trait Backend: SqlDatabase {
+    /// The name of the folder with its migration files.
+    const FOLDER: &str;
+
     /// Creates a database, which exists as long as the second value.
     fn start() -> impl Future<Output = (<Self::Connection as Connection>::Options, Box<dyn Any>)>;
 
@@ -41,9 +47,14 @@ pub trait Backend: SqlDatabase {
         connection: &mut Self::Connection,
         sql: String,
     ) -> BoxFuture<'_, sqlx::Result<Vec<String>>>;
+
+    /// Runs any number of statements.
+    fn script(pool: &Pool<Self>, sql: String) -> BoxFuture<'_, sqlx::Result<()>>;
 }
 
 impl Backend for Postgres {
+    const FOLDER: &str = "postgres";
+
     async fn start() -> (PgConnectOptions, Box<dyn Any>) {
         let database = PostgresDatabase::new().await;
         (
@@ -58,9 +69,15 @@ impl Backend for Postgres {
     ) -> BoxFuture<'_, sqlx::Result<Vec<String>>> {
         Box::pin(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_all(connection))
     }
+
+    fn script(pool: &Pool<Self>, sql: String) -> BoxFuture<'_, sqlx::Result<()>> {
+        Box::pin(async move { pool.execute(AssertSqlSafe(sql)).await.map(drop) })
+    }
 }
 
 impl Backend for Sqlite {
+    const FOLDER: &str = "sqlite";
+
     async fn start() -> (SqliteConnectOptions, Box<dyn Any>) {
         let file = SqliteFile::new();
         (file.options(), Box::new(file))
@@ -72,4 +89,42 @@ impl Backend for Sqlite {
     ) -> BoxFuture<'_, sqlx::Result<Vec<String>>> {
         Box::pin(sqlx::query_scalar(AssertSqlSafe(sql)).fetch_all(connection))
     }
+
+    fn script(pool: &Pool<Self>, sql: String) -> BoxFuture<'_, sqlx::Result<()>> {
+        Box::pin(async move { pool.execute(AssertSqlSafe(sql)).await.map(drop) })
+    }
+}
+
+/// The function `migrations` of the store, the outbox or the inbox.
+pub type Render<DB> = fn(&Table) -> Result<Vec<Migration<DB>>, Error>;
+
+fn migrations<DB: SqlDatabase>(render: Render<DB>, table: &str) -> Vec<Migration<DB>> {
+    render(&Table::new(table).expect("a valid name")).expect("a name that the database allows")
+}
+
+/// The statements of all migrations of a table, for a test that changes them.
+#[must_use]
+pub fn migration_sql<DB: SqlDatabase>(render: Render<DB>, table: &str) -> String {
+    let migrations = migrations(render, table).into_iter();
+    migrations.map(|migration| migration.sql).collect()
+}
+
+/// A migration of a future release. It adds the columns `region` and `priority`, and an index.
+///
+/// # Panics
+///
+/// The name of the table is malformed.
+#[must_use]
+pub fn future_migration<DB: SqlDatabase>(render: Render<DB>, table: &str) -> Migration<DB> {
+    let mut migration = migrations(render, table).pop().expect("a migration");
+    migration.sql = format!(
+        "ALTER TABLE {table} ADD COLUMN region text;
+        ALTER TABLE {table} ADD COLUMN priority integer NOT NULL DEFAULT 0;
+        CREATE INDEX {table}_region ON {table} (region) WHERE region IS NOT NULL;
+        ALTER TABLE {table} RENAME COLUMN schema_version_{} TO schema_version_9000;",
+        migration.version
+    );
+    migration.version = 9000;
+    migration.file_name = "9000_add_region.sql";
+    migration
 }

@@ -75,6 +75,7 @@ pub mod settings {}
 /// [testing]: testing
 /// [tls]: servers#tls
 /// [transactions]: transactions
+/// [upgrades]: upgrades#migrations
 /// [workflows]: workflows
 #[cfg_attr(any(not(doctest), all(feature = "postgres", feature = "redis")), doc = include_str!("stores.md"))]
 pub mod stores {}
@@ -123,6 +124,7 @@ pub mod transactions {}
 ///
 /// [messages]: messages
 /// [transactions]: transactions
+/// [upgrades]: upgrades#other-table-names
 /// [workflows]: workflows
 #[cfg_attr(any(not(doctest), all(feature = "messages", feature = "postgres")), doc = include_str!("tenants.md"))]
 pub mod tenants {}
@@ -290,7 +292,40 @@ pub mod traces {}
 pub mod runbook {}
 
 /// The versions that must match yours, the migrations of the tables, and two releases side by side.
-#[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("upgrades.md"))]
+///
+/// [postgres-0001]: #postgresql-0001_create_storesql
+/// [postgres-0002]: #postgresql-0002_create_outboxsql
+/// [postgres-0003]: #postgresql-0003_create_inboxsql
+/// [sqlite-0001]: #sqlite-0001_create_storesql
+/// [sqlite-0002]: #sqlite-0002_create_outboxsql
+/// [sqlite-0003]: #sqlite-0003_create_inboxsql
+#[cfg_attr(any(not(doctest), all(feature = "messages", feature = "postgres")), doc = include_str!("upgrades.md"))]
+///
+/// ## The migration files
+/// ### PostgreSQL `0001_create_store.sql`
+/// ```sql
+#[doc = include_str!("../../migrations/postgres/0001_create_store.sql")]
+/// ```
+/// ### PostgreSQL `0002_create_outbox.sql`
+/// ```sql
+#[doc = include_str!("../../migrations/postgres/0002_create_outbox.sql")]
+/// ```
+/// ### PostgreSQL `0003_create_inbox.sql`
+/// ```sql
+#[doc = include_str!("../../migrations/postgres/0003_create_inbox.sql")]
+/// ```
+/// ### SQLite `0001_create_store.sql`
+/// ```sql
+#[doc = include_str!("../../migrations/sqlite/0001_create_store.sql")]
+/// ```
+/// ### SQLite `0002_create_outbox.sql`
+/// ```sql
+#[doc = include_str!("../../migrations/sqlite/0002_create_outbox.sql")]
+/// ```
+/// ### SQLite `0003_create_inbox.sql`
+/// ```sql
+#[doc = include_str!("../../migrations/sqlite/0003_create_inbox.sql")]
+/// ```
 pub mod upgrades {}
 
 /// Tests of handlers, and of a custom store.

@@ -16,21 +16,17 @@ use crate::{
     error::{Error, ErrorKind},
     settings::{IsolationLevel, MessageBusSettings, Transport, in_bounds},
     store::{
-        SqlDatabase, Table,
-        sql::{SqlTable, TIMEOUT},
+        Migration, SqlDatabase, Table,
+        sql::{Schema, SqlTable, TIMEOUT, migrate, migration_file, migrations},
     },
     transaction::{HandlerTransaction, Tx},
 };
 
 const TABLE: &str = "inbox_messages";
-const SCHEMA: Statement = statement!("inbox_schema.sql" in "sql");
-const COLUMNS: &[&str] = &[
-    "consumer",
-    "message_id",
-    "event_type",
-    "fact",
-    "processed_at",
-];
+const SCHEMA: Schema = Schema {
+    default_name: TABLE,
+    files: &[migration_file!(3, "0003_create_inbox.sql")],
+};
 const CHECK: Statement = statement!("inbox_check.sql" in "sql");
 /// Returns 1 if the message is new. Returns no row if its id is stored already, or if another
 /// message has reported the same [fact](super::Event::fact), such as `order-17-placed`.
@@ -83,8 +79,9 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 /// # Partitions
 ///
 /// In PostgreSQL the table may be partitioned by `consumer`: add `PARTITION BY LIST (consumer)` to
-/// the `CREATE TABLE` of [`SCHEMA`](Self::SCHEMA), and create a partition for each consumer. Do not
-/// partition it by another column: PostgreSQL could not find a duplicate in another partition.
+/// the `CREATE TABLE` of its first [migration](Self::migrations), and create a partition for each
+/// consumer. Do not partition it by another column: PostgreSQL could not find a duplicate in
+/// another partition.
 #[derive(Debug)]
 pub struct Inbox<DB: SqlDatabase> {
     database: Arc<Database<DB>>,
@@ -101,19 +98,13 @@ pub struct Inbox<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> Inbox<DB> {
-    /// The SQL that creates the table. Use it in your own migrations, instead of
-    /// [`migrate`](Self::migrate).
-    pub const SCHEMA: &'static str = SCHEMA.sql::<DB>();
-
-    /// Creates the table `inbox_messages` if it is missing.
-    ///
-    /// Several replicas can call this at the same time. It never changes or locks an existing
-    /// table.
+    /// Applies the [migrations](crate::guide::upgrades#migrations) that the table
+    /// `inbox_messages` lacks, like [`SqlStore::migrate`](crate::store::SqlStore::migrate).
     ///
     /// # Errors
     ///
-    /// [`Store`](ErrorKind::Store): the database cannot be reached, the table cannot be
-    /// created, or the existing table lacks columns.
+    /// [`Store`](ErrorKind::Store): the database cannot be reached, or a migration
+    /// [cannot be applied](Migration::apply).
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
         Self::migrate_table(pool, &Table::named(TABLE)).await
     }
@@ -124,8 +115,17 @@ impl<DB: SqlDatabase> Inbox<DB> {
     ///
     /// Same as [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        let table = SqlTable::new::<DB>(TABLE, table.clone())?;
-        table.migrate(pool, Self::SCHEMA, COLUMNS).await
+        migrate(pool, &SCHEMA, table).await
+    }
+
+    /// Renders the migration files of the inbox for this table, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](ErrorKind::Configuration): the table has a schema, but the database
+    /// is SQLite.
+    pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
+        migrations(&SCHEMA, table)
     }
 
     /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the
@@ -134,8 +134,8 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the name is empty or longer than 255 bytes.
-    /// [`Store`](ErrorKind::Store): the table is missing or cannot be used. If the database cannot
-    /// be reached, this logs a warning and returns no error.
+    /// [`Store`](ErrorKind::Store): the table is missing, too old or cannot be used. If the
+    /// database cannot be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, consumer: &str) -> Result<Self, Error> {
         Self::with_table(pool, consumer, Table::named(TABLE)).await
     }
@@ -182,7 +182,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
         check_name("name of the consumer", consumer)
             .map_err(|failure| Error::new(ErrorKind::Configuration, failure.to_string()))?;
         Ok(Self {
-            database: Arc::new(Database::new(pool, SqlTable::new::<DB>(TABLE, table)?)),
+            database: Arc::new(Database::new(pool, SqlTable::new::<DB>(&SCHEMA, table)?)),
             consumer: consumer.to_owned(),
             is_enabled: true,
             handler_timeout: MAX_HANDLER_TIMEOUT,

@@ -15,13 +15,19 @@ use crate::{
     error::{Error, ErrorKind},
     storage_key::Namespace,
     store::{
-        SqlDatabase, Table,
-        sql::{Dialect, SqlTable, is_access_denied, reason},
+        Migration, SqlDatabase, Table,
+        sql::{
+            Dialect, Schema, SqlTable, is_access_denied, migrate, migration_file, migrations,
+            reason,
+        },
     },
 };
 
 const TABLE: &str = "outbox_messages";
-const SCHEMA: Statement = statement!("outbox_schema.sql" in "sql");
+const SCHEMA: Schema = Schema {
+    default_name: TABLE,
+    files: &[migration_file!(2, "0002_create_outbox.sql")],
+};
 const CHECK: &str = include_str!("sql/outbox_check.sql");
 const INSERT: &str = include_str!("sql/outbox_insert.sql");
 const PREPARE_INSERT: &str = include_str!("sql/postgres/prepare_insert.sql");
@@ -30,25 +36,6 @@ const INSERT_AS_SERVICE: &str = include_str!("sql/postgres/insert_as_service.sql
 const INSERT_FROM_TEXT: Statement = statement!("insert_from_text.sql" in "sql");
 /// In bytes. The relay could not read a much larger row within the timeout of a statement.
 pub(super) const MAX_BODY_SIZE: u32 = 64 << 20;
-const COLUMNS: &[&str] = &[
-    "id",
-    "namespace",
-    "message_id",
-    "event_type",
-    "body",
-    "headers",
-    "ordering_key",
-    "enqueued_at",
-    "attempts",
-    "failures",
-    "crashes",
-    "due_at",
-    "leased_by",
-    "last_error",
-    "dead_at",
-    "waiting_since",
-    "unhandled_ms",
-];
 
 /// An [`Outbox`] in PostgreSQL.
 #[cfg(feature = "postgres")]
@@ -102,19 +89,13 @@ pub struct Outbox<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> Outbox<DB> {
-    /// The SQL that creates the table. Use it in your own migrations, instead of
-    /// [`migrate`](Self::migrate).
-    pub const SCHEMA: &'static str = SCHEMA.sql::<DB>();
-
-    /// Creates the table `outbox_messages` if it is missing.
-    ///
-    /// Several replicas can call this at the same time. It never changes or locks an existing
-    /// table.
+    /// Applies the [migrations](crate::guide::upgrades#migrations) that the table
+    /// `outbox_messages` lacks, like [`SqlStore::migrate`](crate::store::SqlStore::migrate).
     ///
     /// # Errors
     ///
-    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, the table cannot be
-    /// created, or the existing table lacks columns.
+    /// [`Store`](ErrorKind::Store): the database cannot be reached, or a migration
+    /// [cannot be applied](Migration::apply).
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
         Self::migrate_table(pool, &Table::named(TABLE)).await
     }
@@ -125,8 +106,17 @@ impl<DB: SqlDatabase> Outbox<DB> {
     ///
     /// Same as [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        let table = SqlTable::new::<DB>(TABLE, table.clone())?;
-        table.migrate(pool, Self::SCHEMA, COLUMNS).await
+        migrate(pool, &SCHEMA, table).await
+    }
+
+    /// Renders the migration files of the outbox for this table, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](ErrorKind::Configuration): the table has a schema, but the database
+    /// is SQLite.
+    pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
+        migrations(&SCHEMA, table)
     }
 
     /// Opens the outbox of a service.
@@ -138,7 +128,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
-    /// [`Store`](crate::ErrorKind::Store): the table is missing, lacks a column or cannot be used.
+    /// [`Store`](crate::ErrorKind::Store): the table is missing, too old or cannot be used.
     /// If the database cannot be reached, this logs a warning and returns no error.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         Self::with_table(pool, namespace, Table::named(TABLE)).await
@@ -151,7 +141,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// Same as [`new`](Self::new).
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
-        let database = Database::new(pool, SqlTable::new::<DB>(TABLE, table)?);
+        let database = Database::new(pool, SqlTable::new::<DB>(&SCHEMA, table)?);
         database.check(CHECK).await?;
         Ok(Self {
             database: Arc::new(database),

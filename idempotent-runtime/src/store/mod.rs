@@ -125,7 +125,7 @@ pub use self::sql::PostgresStore;
 pub use self::sql::SqliteStore;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
-pub use self::sql::{SqlDatabase, SqlStore, Table};
+pub use self::sql::{Migration, SqlDatabase, SqlStore, Table};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
     journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition, Schedule},

@@ -18,7 +18,7 @@ use sqlx::{AssertSqlSafe, PgPool, postgres::PgPoolOptions};
 use tokio::runtime::Builder;
 
 use super::PostgresServer;
-use crate::{proxy::Proxy, wait::eventually};
+use crate::{database::migration_sql, proxy::Proxy, wait::eventually};
 
 /// Two ways to partition the table of claims and records: the key of the partitions, and the rows
 /// of two partitions.
@@ -143,7 +143,8 @@ impl PostgresDatabase {
     pub async fn partitioned([by, first, second]: [&str; 3]) -> Self {
         let database = Self::new().await;
         let end = "PRIMARY KEY (namespace, key)\n)";
-        let schema = PostgresStore::SCHEMA.replace(end, &format!("{end} PARTITION BY {by}"));
+        let schema = migration_sql(PostgresStore::migrations, "idempotency_records");
+        let schema = schema.replace(end, &format!("{end} PARTITION BY {by}"));
         let schema = format!(
             "{schema}
             CREATE TABLE first PARTITION OF idempotency_records {first};

@@ -7,7 +7,7 @@ use idempotent_runtime::{
     Tx,
     messages::{Failure, Inbox, Message, NoopInbox},
 };
-use idempotent_tests::cause;
+use idempotent_tests::{cause, database::migration_sql};
 use sqlx::{
     AssertSqlSafe, Postgres, Sqlite, SqlitePool,
     sqlite::{SqliteConnectOptions, SqlitePoolOptions},
@@ -326,7 +326,8 @@ async fn a_message_without_a_valid_id_is_rejected() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     let shop = Shop::postgres().await;
-    let schema = Inbox::<Postgres>::SCHEMA.replace("\n);", "\n) PARTITION BY LIST (consumer);");
+    let schema = migration_sql(Inbox::<Postgres>::migrations, "inbox_messages")
+        .replace("\n);", "\n) PARTITION BY LIST (consumer);");
     let partitions = "CREATE TABLE of_billing PARTITION OF inbox_messages FOR VALUES IN ('billing'); CREATE TABLE of_mail PARTITION OF inbox_messages FOR VALUES IN ('mail')";
     let create = AssertSqlSafe(format!("DROP TABLE inbox_messages; {schema} {partitions}"));
     sqlx::raw_sql(create).execute(&shop.pool).await.unwrap();
@@ -401,7 +402,8 @@ fn a_write_after_sqlite_has_rolled_back_is_not_committed_during_shutdown() {
 #[tokio::test]
 async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
     let shop = Shop::sqlite().await;
-    let schema = Inbox::<Sqlite>::SCHEMA.replace("\n);", "\n) WITHOUT ROWID;");
+    let schema = migration_sql(Inbox::<Sqlite>::migrations, "inbox_messages")
+        .replace("\n);", "\n) WITHOUT ROWID;");
     let create = AssertSqlSafe(format!("DROP TABLE inbox_messages; {schema}"));
     sqlx::raw_sql(create).execute(&shop.pool).await.unwrap();
     let inbox = shop.inbox().await.retention(MIN_RETENTION).unwrap();

@@ -240,22 +240,14 @@ async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDa
         .await;
     shop.run("ALTER TABLE idempotency_records DROP COLUMN replaced_token")
         .await;
-    let outbox = [
-        Outbox::migrate(pool).await.unwrap_err(),
-        Outbox::new(pool.clone(), "tests").await.unwrap_err(),
-    ];
-    let store = [
-        SqlStore::migrate(pool).await.unwrap_err(),
-        SqlStore::new(pool.clone(), "tests").await.unwrap_err(),
-    ];
-    for (errors, table, column) in [
+    let outbox = Outbox::new(pool.clone(), "tests").await.unwrap_err();
+    let store = SqlStore::new(pool.clone(), "tests").await.unwrap_err();
+    for (error, table, column) in [
         (outbox, "outbox_messages", "waiting_since"),
         (store, "idempotency_records", "replaced_token"),
     ] {
-        for message in errors.map(|error| format!("{error:#}")) {
-            for part in [table, column, "`SCHEMA`"] {
-                assert!(message.contains(part), "{message}");
-            }
+        for part in [table, column, "migration files"] {
+            assert!(format!("{error:#}").contains(part), "{error:#}");
         }
     }
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod migrations;
 mod startup;
 mod privileges;
 mod postgres_settings;

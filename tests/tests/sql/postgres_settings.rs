@@ -28,7 +28,7 @@ async fn is_handled(inbox: &Inbox<Postgres>, message: &Message) -> Result<bool, 
     Ok(handled.await?.is_some())
 }
 
-struct Channel(UnboundedSender<Message>);
+pub(crate) struct Channel(pub(crate) UnboundedSender<Message>);
 
 #[async_trait]
 impl Publisher for Channel {

@@ -34,7 +34,7 @@ async fn migrate(pool: &SqlitePool) -> Result<(), Error> {
 fn must_advise(error: Option<Error>, cure: &str) {
     let error = error.ok_or(cure).unwrap();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
-    assert!(error.to_string().contains(cure), "{cure}: {error}");
+    assert!(format!("{error:#}").contains(cure), "{cure}: {error:#}");
 }
 
 #[tokio::test]

@@ -5,7 +5,10 @@ use idempotent_runtime::{
     messages::{Inbox, Outbox},
     store::Table,
 };
-use idempotent_tests::postgres::{PARTITIONS, PostgresDatabase};
+use idempotent_tests::{
+    database::migration_sql,
+    postgres::{PARTITIONS, PostgresDatabase},
+};
 use sqlx::{PgPool, Postgres};
 
 use super::tables::{
@@ -167,8 +170,18 @@ async fn a_role_that_may_not_create_the_table_is_told_so() {
         .run("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
         .await;
     let error = PostgresStore::migrate(&roles.service).await.unwrap_err();
-    let cure = "permission denied for schema public. Grant USAGE on the schema";
+    let cure = "Grant USAGE on the schema, and CREATE";
     assert!(format!("{error:#}").contains(cure), "{error}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_role_that_only_uses_the_tables_can_call_migrate_if_nothing_is_missing() {
+    let roles = Roles::migrated().await;
+    roles
+        .run("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+        .await;
+    migrate(&roles.service).await;
 }
 
 /// Tools for migrations often write `bigserial` instead of an identity column.
@@ -177,7 +190,8 @@ async fn a_role_that_may_not_create_the_table_is_told_so() {
 async fn a_sequence_without_usage_is_an_error_with_the_cure() {
     let roles = Roles::new().await;
     let identity = "bigint GENERATED ALWAYS AS IDENTITY";
-    let schema = Outbox::<Postgres>::SCHEMA.replace(identity, "bigserial");
+    let schema =
+        migration_sql(Outbox::<Postgres>::migrations, OUTBOX).replace(identity, "bigserial");
     roles.run(schema).await;
     roles.assert_curable(OUTBOX, "USAGE ON SEQUENCE").await;
 }
@@ -220,7 +234,7 @@ async fn row_security_that_hides_or_rejects_rows_is_an_error_with_the_cure() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn row_security_applies_to_an_owner_only_if_it_is_forced() {
     let roles = Roles::new().await;
-    roles.run(Inbox::<Postgres>::SCHEMA).await;
+    Inbox::migrate(&roles.admin).await.unwrap();
     let role = &roles.role;
     let own = format!("ALTER TABLE {INBOX} OWNER TO {role}, ENABLE ROW LEVEL SECURITY");
     roles.run(own).await;

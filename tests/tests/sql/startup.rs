@@ -8,6 +8,7 @@ use idempotent_runtime::{
     store::{Store as _, StoreErrorKind, Table, Token, claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
+    database::migration_sql,
     log::Log,
     postgres::{PostgresDatabase, PostgresServer},
     sqlite::SqliteFile,
@@ -69,7 +70,7 @@ async fn a_missing_table_is_an_error_that_says_how_to_create_it_in_sqlite() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_table_of_another_version_is_an_error_in_postgres() {
+async fn a_table_that_was_changed_by_hand_is_an_error_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
     for change in [
@@ -79,17 +80,23 @@ async fn a_table_of_another_version_is_an_error_in_postgres() {
         "ALTER TABLE idempotency_records ALTER token TYPE text",
     ] {
         pool.execute(change).await.unwrap();
-        must_advise(PostgresStore::new(pool.clone(), "tests").await, "`SCHEMA`");
+        must_advise(
+            PostgresStore::new(pool.clone(), "tests").await,
+            "migration files",
+        );
     }
 }
 
 #[tokio::test]
-async fn a_table_of_another_version_is_an_error_in_sqlite() {
+async fn a_table_that_was_changed_by_hand_is_an_error_in_sqlite() {
     let file = SqliteFile::new();
     SqliteStore::migrate(&file.pool()).await.unwrap();
     let change = "ALTER TABLE idempotency_records RENAME record TO response";
     file.pool().execute(change).await.unwrap();
-    must_advise(SqliteStore::new(file.pool(), "tests").await, "`SCHEMA`");
+    must_advise(
+        SqliteStore::new(file.pool(), "tests").await,
+        "migration files",
+    );
 }
 
 #[tokio::test]
@@ -99,7 +106,7 @@ async fn a_table_without_the_columns_of_journals_is_an_error_in_postgres() {
     let database = PostgresDatabase::new().await;
     let pool = stores::migrated(database.pool(1)).await;
     pool.execute(change).await.unwrap();
-    must_advise(PostgresStore::new(pool, "tests").await, "`SCHEMA`");
+    must_advise(PostgresStore::new(pool, "tests").await, "migration files");
 }
 
 #[tokio::test]
@@ -108,7 +115,10 @@ async fn a_table_without_the_columns_of_journals_is_an_error_in_sqlite() {
     let file = SqliteFile::new();
     SqliteStore::migrate(&file.pool()).await.unwrap();
     file.pool().execute(change).await.unwrap();
-    must_advise(SqliteStore::new(file.pool(), "tests").await, "`SCHEMA`");
+    must_advise(
+        SqliteStore::new(file.pool(), "tests").await,
+        "migration files",
+    );
 }
 
 #[tokio::test]
@@ -121,9 +131,10 @@ async fn an_inbox_that_cannot_find_duplicates_is_an_error_in_sqlite() {
         ("UNIQUE INDEX", "INDEX"),
     ] {
         let file = SqliteFile::new();
-        let schema = Inbox::<Sqlite>::SCHEMA.replace(unique, plain);
+        let schema =
+            migration_sql(Inbox::<Sqlite>::migrations, "inbox_messages").replace(unique, plain);
         file.pool().execute(AssertSqlSafe(schema)).await.unwrap();
-        must_advise(Inbox::new(file.pool(), "tests").await, "`SCHEMA`");
+        must_advise(Inbox::new(file.pool(), "tests").await, "migration files");
     }
 }
 
@@ -175,23 +186,6 @@ async fn many_processes_can_create_the_table_at_the_same_time() {
         .await
         .unwrap();
     assert_eq!(tables, ["idempotency_records"]);
-}
-
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn the_schema_can_be_part_of_other_migrations_in_postgres() {
-    let database = PostgresDatabase::new().await;
-    let pool = database.pool(1);
-    pool.execute(PostgresStore::SCHEMA).await.unwrap();
-    PostgresStore::new(pool, "tests").await.unwrap();
-}
-
-#[tokio::test]
-async fn the_schema_can_be_part_of_other_migrations_in_sqlite() {
-    let file = SqliteFile::new();
-    let pool = file.pool();
-    pool.execute(SqliteStore::SCHEMA).await.unwrap();
-    SqliteStore::new(pool, "tests").await.unwrap();
 }
 
 #[tokio::test]

@@ -20,6 +20,7 @@ mod parking;
 mod pause;
 mod refunds;
 mod transactions;
+mod upgrade;
 mod visibility;
 mod metrics;
 mod interference;

@@ -26,14 +26,14 @@ databases! {
 const CONNECTIONS: u32 = 4;
 
 /// A database with the journals and a table `events`.
-struct Database<DB: Backend> {
-    pool: Pool<DB>,
-    shop: Shop,
+pub(crate) struct Database<DB: Backend> {
+    pub(crate) pool: Pool<DB>,
+    pub(crate) shop: Shop,
     _server: Box<dyn Any>,
 }
 
 impl<DB: Backend> Database<DB> {
-    async fn new() -> Self {
+    pub(crate) async fn new() -> Self {
         let (options, server) = DB::start().await;
         let pool = PoolOptions::new()
             .max_connections(CONNECTIONS)
@@ -55,12 +55,12 @@ impl<DB: Backend> Database<DB> {
     }
 
     /// The committed events of an order. `reserve` comes before `release`.
-    async fn events(&self, order: &str) -> String {
+    pub(crate) async fn events(&self, order: &str) -> String {
         let sql = format!("SELECT name FROM events WHERE number = '{order}' ORDER BY name DESC");
         self.query(sql).await.join(", ")
     }
 
-    async fn query(&self, sql: String) -> Vec<String> {
+    pub(crate) async fn query(&self, sql: String) -> Vec<String> {
         let mut connection = self.pool.acquire().await.unwrap();
         DB::strings(&mut connection, sql).await.unwrap()
     }
@@ -77,7 +77,7 @@ async fn record<DB: Backend>(attempt: &mut Attempt<'_>, name: &str) -> Result<()
     attempt.steps.transaction(name, insert).await
 }
 
-fn with_stock<DB: Backend>(mut attempt: Attempt<'_>) -> BoxFuture<'_, Outcome> {
+pub(crate) fn with_stock<DB: Backend>(mut attempt: Attempt<'_>) -> BoxFuture<'_, Outcome> {
     Box::pin(async move {
         attempt.call("check-fraud").await?;
         record::<DB>(&mut attempt, "reserve").await?;

@@ -22,7 +22,7 @@ pub(crate) enum Dialect {
 }
 
 /// An SQL statement in both dialects. Both have the same values in the same order.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Statement {
     pub(crate) postgres: &'static str,
     pub(crate) sqlite: &'static str,
@@ -48,7 +48,7 @@ impl Statement {
 /// The [`Statement`] in the files with this name in the folders `postgres` and `sqlite`. The
 /// folders are beside the calling file, or in `$parent`.
 macro_rules! statement {
-    ($file:literal $(in $parent:literal)?) => {
+    ($file:literal $(in $parent:expr)?) => {
         $crate::store::sql::Statement {
             postgres: include_str!(concat!($($parent, "/",)? "postgres/", $file)),
             sqlite: include_str!(concat!($($parent, "/",)? "sqlite/", $file)),

@@ -6,6 +6,9 @@ use sqlx::error::DatabaseError;
 
 use crate::error::StoreError;
 
+pub(super) const MISSING_TABLE_ADVICE: &str = "If the table has another name or schema, pass it to `with_table`. \
+    Otherwise create it with `migrate` or `migrate_table`";
+
 /// The kinds of errors that are treated differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SqlErrorKind {
@@ -106,17 +109,16 @@ pub(crate) fn explain(error: &sqlx::Error) -> String {
 
 /// PostgreSQL has a code for each cause. SQLite has one code for most, so its message decides.
 fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
-    const MISSING_TABLE: &str = "If the table has another name or schema, pass it to `with_table`. Otherwise create it with `migrate` or `migrate_table`";
-    const OTHER_COLUMNS: &str = "Compare the table with `SCHEMA`";
+    const OTHER_COLUMNS: &str = "Compare the table with its migration files, and add what it lacks";
     let code = error.as_database_error().and_then(DatabaseError::code);
     let says = |parts: &[&str]| parts.iter().any(|part| reason.contains(part));
     Some(match (SqlErrorKind::of(error), code.as_deref()) {
-        (SqlErrorKind::Table, Some("42P01")) => MISSING_TABLE,
+        (SqlErrorKind::Table, Some("42P01")) => MISSING_TABLE_ADVICE,
         (SqlErrorKind::Table, Some("3F000")) => {
             "Create the schema, because `migrate_table` creates only the table"
         }
         (SqlErrorKind::Table, Some("42703" | "42804" | "42883" | "42P10")) => OTHER_COLUMNS,
-        (SqlErrorKind::Table, _) if says(&["no such table"]) => MISSING_TABLE,
+        (SqlErrorKind::Table, _) if says(&["no such table"]) => MISSING_TABLE_ADVICE,
         (SqlErrorKind::Table, _) if says(&["no such column", "has no column", "ON CONFLICT"]) => {
             OTHER_COLUMNS
         }
@@ -189,6 +191,12 @@ fn has_wrong_values(error: &dyn DatabaseError) -> bool {
 pub(super) fn is_file_locked(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(DatabaseError::code);
     code.as_deref() == Some("5")
+}
+
+/// True if a statement has given up its wait for a lock on a table or on the SQLite file.
+pub(super) fn is_lock_timeout(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    code.as_deref() == Some("55P03") || is_file_locked(error)
 }
 
 impl From<sqlx::Error> for StoreError {

@@ -9,7 +9,9 @@ mod group_commit;
 mod batch;
 mod entries;
 mod startup;
+mod migration;
 mod table;
+mod schema;
 #[cfg(feature = "sqlite")]
 mod pragmas;
 mod inspection;
@@ -42,12 +44,14 @@ pub(crate) use self::{
     connection::{TIMEOUT, within, within_or_close},
     dialect::{CommitGuard, Dialect, Statement, statement},
     errors::{SqlErrorKind, is_access_denied, reason, source},
+    migration::{migrate, migrations},
     pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TRANSACTION_QUEUE_TIMEOUT, WritePermit},
     queries::Value,
+    schema::{MigrationFile, Schema, migration_file},
     startup::is_ready,
     table::{Role, SqlTable},
 };
-pub use self::{queries::SqlDatabase, table::Table};
+pub use self::{migration::Migration, queries::SqlDatabase, table::Table};
 use crate::{
     error::{Error, StoreError},
     record::Token,
@@ -67,27 +71,12 @@ pub type PostgresStore = SqlStore<sqlx::Postgres>;
 pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 
 const TABLE: &str = "idempotency_records";
-const SCHEMA: Statement = statement!("schema.sql");
+const SCHEMA: Schema = Schema {
+    default_name: TABLE,
+    files: &[migration_file!(1, "0001_create_store.sql")],
+};
 const RESTART_LEASE: Statement = statement!("restart_lease.sql");
 const PURGE: Statement = statement!("purge.sql");
-const COLUMNS: &[&str] = &[
-    "namespace",
-    "key",
-    "token",
-    "fingerprint",
-    "leased_until",
-    "expires_at",
-    "record",
-    "lease",
-    "replaced_token",
-    "journal",
-    "journal_state",
-    "caller",
-    "opened_at",
-    "written_at",
-    "workflow",
-    "due_at",
-];
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The backoff after a write conflict starts at one millisecond and doubles up to this limit.
@@ -127,9 +116,9 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 /// read an entry, it never overwrites the entry, and requests with this key get a 503. The database
 /// user needs the `SELECT`, `INSERT`, `UPDATE` and `DELETE` privileges.
 ///
-/// Create the table with [`migrate`](Self::migrate). Each replica can call it at every
-/// start. Or paste [`SCHEMA`](Self::SCHEMA) into your own migrations. The store ignores expired
-/// rows, and the runtime purges them periodically.
+/// Create and upgrade the table with [`migrate`](Self::migrate), or apply the [migration
+/// files](crate::guide::upgrades#migrations) with your own tool. The store ignores expired rows,
+/// and the runtime purges them periodically.
 ///
 /// # PostgreSQL
 ///
@@ -163,14 +152,9 @@ pub struct SqlStore<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
-    /// The statements that create the table, to paste into your own migrations.
-    pub const SCHEMA: &'static str = SCHEMA.sql::<DB>();
-
-    /// Opens a pool of up to 16 connections, and creates the table `idempotency_records` if it is
-    /// missing. The application can use any data layer, and needs no dependency on `sqlx`.
-    ///
-    /// `namespace` is as in [`new`](Self::new). If the table exists, the database user needs no
-    /// privilege to create tables.
+    /// Opens a pool of up to 16 connections, and calls [`migrate`](Self::migrate) and
+    /// [`new`](Self::new). The application can use any data layer, and needs no dependency on
+    /// `sqlx`.
     ///
     /// - PostgreSQL: `postgres://USER:PASSWORD@HOST:5432/DATABASE`. The guide explains
     ///   [TLS](crate::guide::servers#tls).
@@ -195,7 +179,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the URL or the namespace is malformed.
     /// [`Store`](crate::ErrorKind::Store): the login fails or takes more than five seconds, or the
-    /// table cannot be created or used. Errors never quote the URL, which may contain a password.
+    /// table cannot be migrated or used. Errors never quote the URL, which may contain a password.
     pub async fn connect(url: &str, namespace: &str) -> Result<Self, Error> {
         // Checked first, so that an invalid call creates nothing.
         Namespace::new(namespace)?;
@@ -211,15 +195,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         &self.pool.pool
     }
 
-    /// Creates the table if it is missing.
+    /// Applies the [migrations](crate::guide::upgrades#migrations) that the table
+    /// `idempotency_records` lacks. The first one creates it.
     ///
-    /// Several replicas can call this at the same time. It never changes or locks an existing
-    /// table.
+    /// Each replica can call this at every start, also at the same time. If no migration is
+    /// missing, it takes no lock and needs no privilege to create or change tables.
     ///
     /// # Errors
     ///
-    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, the table cannot be
-    /// created, or the existing table lacks columns.
+    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or a migration
+    /// [cannot be applied](Migration::apply).
     pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
         Self::migrate_table(pool, &Table::named(TABLE)).await
     }
@@ -230,8 +215,17 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// Same as [`migrate`](Self::migrate).
     pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        let table = SqlTable::new::<DB>(TABLE, table.clone())?;
-        table.migrate(pool, Self::SCHEMA, COLUMNS).await
+        migrate(pool, &SCHEMA, table).await
+    }
+
+    /// Renders the migration files of the store for this table, oldest first.
+    ///
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration): the table has a schema, but the database
+    /// is SQLite.
+    pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
+        migrations(&SCHEMA, table)
     }
 
     /// Creates a store that uses the table `idempotency_records`.
@@ -246,7 +240,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration): the namespace is malformed.
-    /// [`Store`](crate::ErrorKind::Store): the table is missing or lacks columns, the database
+    /// [`Store`](crate::ErrorKind::Store): the table is missing or too old, the database
     /// rejects access to it, a [setting](crate::guide::servers) is unsafe, or TLS is misconfigured.
     pub async fn new(pool: Pool<DB>, namespace: &str) -> Result<Self, Error> {
         Self::with_table(pool, namespace, Table::named(TABLE)).await
@@ -260,7 +254,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let store = Self {
             pool: Arc::new(SqlPool::new(pool)),
-            table: Arc::new(SqlTable::new::<DB>(TABLE, table)?),
+            table: Arc::new(SqlTable::new::<DB>(&SCHEMA, table)?),
             queue: Arc::new(WriteQueue::new()),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,

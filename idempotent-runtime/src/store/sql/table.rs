@@ -1,29 +1,22 @@
-//! A table: its name, where it is, and how it is created.
+//! A table: its name, where it is, and whether this release can use it.
 
 use std::{fmt, sync::OnceLock};
 
-use sqlx::{AssertSqlSafe, Pool, SqlSafeStr, SqlStr};
+use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
 
 use super::{
     connection::{TIMEOUT, within},
-    dialect::{Dialect, Statement, statement},
-    errors::{explain, is_permission_denied, reason},
+    dialect::Dialect,
     inspection::inspect,
     pool::{COMMAND_QUEUE_TIMEOUT, SqlPool},
     queries::{SqlDatabase, Value},
+    schema::{Schema, TableVersion},
 };
 use crate::error::{Error, ErrorKind};
 
 /// PostgreSQL truncates names after 63 bytes, and the name of an index is up to 13 bytes longer
 /// than the name of its table.
 const MAX_NAME_LENGTH: usize = 50;
-
-/// Begins a transaction that creates a table. Only one such transaction runs at a time.
-const BEGIN_MIGRATION: Statement = Statement {
-    postgres: include_str!("postgres/begin_migration.sql"),
-    sqlite: "BEGIN IMMEDIATE",
-};
-const COUNT_COLUMNS: Statement = statement!("count_columns.sql");
 
 /// A custom name for the table of a [`SqlStore`](super::SqlStore), an `Outbox` or an `Inbox`.
 ///
@@ -112,8 +105,7 @@ impl Role {
 /// A table in one database.
 #[derive(Debug)]
 pub(crate) struct SqlTable {
-    /// The name of this table in the SQL files.
-    default_name: &'static str,
+    schema: &'static Schema,
     table: Table,
     location: OnceLock<Location>,
 }
@@ -123,7 +115,7 @@ impl SqlTable {
     ///
     /// The table has a schema, but the database has no schemas.
     pub(crate) fn new<DB: SqlDatabase>(
-        default_name: &'static str,
+        schema: &'static Schema,
         table: Table,
     ) -> Result<Self, Error> {
         if DB::DIALECT == Dialect::Sqlite && table.schema.is_some() {
@@ -134,26 +126,21 @@ impl SqlTable {
             return Err(Error::new(ErrorKind::Configuration, message));
         }
         Ok(Self {
-            default_name,
+            schema,
             table,
             location: OnceLock::new(),
         })
     }
 
-    /// Inspects the table, and asks the database where it is. Call this before each use of the
-    /// table. It asks until it has succeeded once: at start-up, or later if the database was down.
+    /// Checks the table and its version, and asks the database where it is. Call this before each
+    /// use of the table. It asks until it has succeeded once: at start-up, or later if the database
+    /// was down.
     pub(crate) async fn locate<DB: SqlDatabase>(
         &self,
         pool: &SqlPool<DB>,
     ) -> sqlx::Result<&Location> {
         if let Some(location) = self.location.get() {
             return Ok(location);
-        }
-        if DB::DIALECT == Dialect::Sqlite {
-            return Ok(self.location.get_or_init(|| Location {
-                qualified_name: self.table.to_string(),
-                role: Role::default(),
-            }));
         }
         let found = async {
             let mut connection = pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
@@ -176,6 +163,14 @@ impl SqlTable {
         connection: &mut DB::Connection,
     ) -> sqlx::Result<(Location, Vec<String>)> {
         let table = self.table.to_string();
+        if DB::DIALECT == Dialect::Sqlite {
+            self.check_version::<DB>(connection, &table).await?;
+            let location = Location {
+                qualified_name: table,
+                role: Role::default(),
+            };
+            return Ok((location, Vec::new()));
+        }
         // Located first, so that a table that is created in between cannot miss its inspection.
         let locate = include_str!("postgres/locate.sql").into_sql_str();
         let found = DB::three_strings(connection, &locate, &[Value::Text(&table)]).await;
@@ -186,7 +181,18 @@ impl SqlTable {
             qualified_name: format!("{schema}.\"{}\"", self.table.name),
             role: Role { name, search_path },
         };
+        self.check_version::<DB>(connection, &location.qualified_name)
+            .await?;
         Ok((location, warnings))
+    }
+
+    async fn check_version<DB: SqlDatabase>(
+        &self,
+        connection: &mut DB::Connection,
+        table: &str,
+    ) -> sqlx::Result<()> {
+        let version = TableVersion::read::<DB>(connection, table).await?;
+        self.schema.check(version)
     }
 
     /// True if [`statement`](Self::statement) does not depend on the `search_path`.
@@ -198,7 +204,7 @@ impl SqlTable {
     /// [`locate`](Self::locate) first.
     pub(crate) fn statement(&self, text: &str) -> SqlStr {
         let table = self.to_string();
-        let mut parts = text.split(self.default_name);
+        let mut parts = text.split(self.schema.default_name);
         let mut statement = parts.next().unwrap_or_default().to_owned();
         for part in parts {
             // The name of an index has no schema: an index is always in the schema of its table.
@@ -207,46 +213,6 @@ impl SqlTable {
             statement.push_str(part);
         }
         AssertSqlSafe(statement).into_sql_str()
-    }
-
-    /// Creates the table with the statements `schema` if it is missing. Never changes or locks an
-    /// existing table.
-    ///
-    /// # Errors
-    ///
-    /// The table cannot be created, or it exists and lacks one of the `columns`.
-    pub(crate) async fn migrate<DB: SqlDatabase>(
-        &self,
-        pool: &Pool<DB>,
-        schema: &str,
-        columns: &[&str],
-    ) -> Result<(), Error> {
-        #[cfg(feature = "sqlite")]
-        super::pragmas::check(pool).await?;
-        let failed = |error: sqlx::Error| {
-            let cause = if is_permission_denied(&error) {
-                let cure = "Grant USAGE on the schema. If the table is missing, also grant CREATE, or let another role run `migrate`";
-                format!("{}. {cure}", reason(&error))
-            } else {
-                explain(&error)
-            };
-            let message = format!("the table {self} cannot be created: {cause}");
-            Error::new(ErrorKind::Store, message)
-        };
-        create_if_missing(pool, &self.table, self.statement(schema))
-            .await
-            .map_err(failed)?;
-        let missing = missing_columns(pool, &self.table, columns)
-            .await
-            .map_err(failed)?;
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let message = format!(
-            "the table {self} exists, but lacks columns ({}): `migrate` does not change an existing table. Change the table to match `SCHEMA`",
-            missing.join(", ")
-        );
-        Err(Error::new(ErrorKind::Store, message))
     }
 }
 
@@ -258,52 +224,4 @@ impl fmt::Display for SqlTable {
             None => self.table.fmt(f),
         }
     }
-}
-
-async fn create_if_missing<DB: SqlDatabase>(
-    pool: &Pool<DB>,
-    table: &Table,
-    schema: SqlStr,
-) -> sqlx::Result<()> {
-    // Even with `IF NOT EXISTS`, the schema would wait for all transactions that use the table.
-    if count_columns::<DB>(&mut *pool.acquire().await?, table, None).await? > 0 {
-        return Ok(());
-    }
-    // If several replicas start at the same time, one creates the table and the others wait here.
-    let mut transaction = pool.begin_with(BEGIN_MIGRATION.sql::<DB>()).await?;
-    if count_columns::<DB>(&mut transaction, table, None).await? == 0 {
-        DB::run(&mut transaction, schema).await?;
-    }
-    transaction.commit().await
-}
-
-async fn missing_columns<'a, DB: SqlDatabase>(
-    pool: &Pool<DB>,
-    table: &Table,
-    columns: &[&'a str],
-) -> sqlx::Result<Vec<&'a str>> {
-    let mut connection = pool.acquire().await?;
-    let mut missing = Vec::new();
-    for &column in columns {
-        if count_columns::<DB>(&mut connection, table, Some(column)).await? == 0 {
-            missing.push(column);
-        }
-    }
-    Ok(missing)
-}
-
-/// Counts the columns with this name, or all columns. A missing table has none.
-async fn count_columns<DB: SqlDatabase>(
-    connection: &mut DB::Connection,
-    table: &Table,
-    name: Option<&str>,
-) -> sqlx::Result<i64> {
-    let table = table.to_string();
-    let values = [Value::Text(&table), Value::OptionalText(name)];
-    DB::number(
-        connection,
-        &COUNT_COLUMNS.sql::<DB>().into_sql_str(),
-        &values,
-    )
-    .await
 }

@@ -1,4 +1,7 @@
-CREATE TABLE IF NOT EXISTS outbox_messages (
+-- The outbox of idempotent-runtime: the events that are not published yet.
+-- Apply this file once, in a transaction.
+
+CREATE TABLE outbox_messages (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     namespace text NOT NULL,
     message_id text NOT NULL,
@@ -28,8 +31,11 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
 WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_index_cleanup = true);
 -- Messages without an ordering key have their own range, so the backlog of a key does not hide
 -- them.
-CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, num_nulls(ordering_key), due_at, id) WHERE dead_at IS NULL;
+CREATE INDEX outbox_messages_due_at ON outbox_messages (namespace, num_nulls(ordering_key), due_at, id) WHERE dead_at IS NULL;
 -- `num_nulls(dead_at) = 1` means `dead_at IS NULL`. Queries by ordering key use this spelling, so
 -- that the planner cannot choose the index above for them.
-CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND num_nulls(dead_at) = 1;
-CREATE INDEX IF NOT EXISTS outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;
+CREATE INDEX outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND num_nulls(dead_at) = 1;
+CREATE INDEX outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;
+
+-- The name of this column is the version of the table. Its value is always NULL.
+ALTER TABLE outbox_messages ADD COLUMN schema_version_2 boolean;

@@ -1,4 +1,7 @@
-CREATE TABLE IF NOT EXISTS outbox_messages (
+-- The outbox of idempotent-runtime: the events that are not published yet.
+-- Apply this file once, in a transaction.
+
+CREATE TABLE outbox_messages (
     id INTEGER PRIMARY KEY AUTOINCREMENT,
     namespace TEXT NOT NULL,
     message_id TEXT NOT NULL,
@@ -24,6 +27,9 @@ CREATE TABLE IF NOT EXISTS outbox_messages (
 );
 -- Messages without an ordering key have their own range, so the backlog of a key does not hide
 -- them.
-CREATE INDEX IF NOT EXISTS outbox_messages_due_at ON outbox_messages (namespace, (ordering_key IS NULL), due_at, id) WHERE dead_at IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND dead_at IS NULL;
-CREATE INDEX IF NOT EXISTS outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;
+CREATE INDEX outbox_messages_due_at ON outbox_messages (namespace, (ordering_key IS NULL), due_at, id) WHERE dead_at IS NULL;
+CREATE INDEX outbox_messages_ordering_key ON outbox_messages (namespace, ordering_key, id) WHERE ordering_key IS NOT NULL AND dead_at IS NULL;
+CREATE INDEX outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;
+
+-- The name of this column is the version of the table. Its value is always NULL.
+ALTER TABLE outbox_messages ADD COLUMN schema_version_2 INTEGER;

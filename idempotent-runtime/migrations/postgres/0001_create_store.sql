@@ -1,4 +1,7 @@
-CREATE TABLE IF NOT EXISTS idempotency_records (
+-- The store of idempotent-runtime: a claim, a record or a journal for each key.
+-- Apply this file once, in a transaction.
+
+CREATE TABLE idempotency_records (
     namespace text NOT NULL,
     key bytea NOT NULL,
     token bytea NOT NULL,
@@ -23,10 +26,13 @@ CREATE TABLE IF NOT EXISTS idempotency_records (
     due_at bigint,
     PRIMARY KEY (namespace, key)
 );
-CREATE INDEX IF NOT EXISTS idempotency_records_expires_at ON idempotency_records (expires_at);
-CREATE INDEX IF NOT EXISTS idempotency_records_journals
+CREATE INDEX idempotency_records_expires_at ON idempotency_records (expires_at);
+CREATE INDEX idempotency_records_journals
     ON idempotency_records (namespace, opened_at, key) WHERE journal_state IN ('open', 'in_doubt');
-CREATE INDEX IF NOT EXISTS idempotency_records_callers
+CREATE INDEX idempotency_records_callers
     ON idempotency_records (namespace, caller) WHERE journal_state IN ('open', 'in_doubt');
-CREATE INDEX IF NOT EXISTS idempotency_records_due
+CREATE INDEX idempotency_records_due
     ON idempotency_records (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;
+
+-- The name of this column is the version of the table. Its value is always NULL.
+ALTER TABLE idempotency_records ADD COLUMN schema_version_1 boolean;

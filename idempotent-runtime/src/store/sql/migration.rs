@@ -1,0 +1,158 @@
+//! Renders the migrations for a table, and applies those that it lacks.
+
+use std::{marker::PhantomData, time::Duration};
+
+use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
+use tokio::time::sleep;
+
+use super::{
+    dialect::Statement,
+    errors::{is_lock_timeout, is_permission_denied},
+    queries::SqlDatabase,
+    schema::{MigrationFile, Schema, TableVersion, UNKNOWN_VERSION_ADVICE},
+    table::{SqlTable, Table},
+};
+use crate::{
+    clock,
+    error::{Error, ErrorKind, StoreError},
+};
+
+/// Begins the transaction of a migration. Only one such transaction runs at a time.
+const BEGIN: Statement = Statement {
+    postgres: include_str!("postgres/begin_migration.sql"),
+    sqlite: "BEGIN IMMEDIATE",
+};
+/// How long a migration is retried while other transactions use its table.
+const RETRY_TIMEOUT: Duration = Duration::from_mins(1);
+/// The running service has the table to itself for this time between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A [migration file](crate::guide::upgrades#migrations), rendered for one [`Table`].
+///
+/// [`SqlStore::migrations`](super::SqlStore::migrations) returns those of the store. The outbox and
+/// the inbox have the same function.
+#[derive(Debug)]
+pub struct Migration<DB: SqlDatabase> {
+    /// The number of the file. The table has this version afterwards.
+    pub version: u32,
+    /// The name of the file, such as `0001_create_store.sql`.
+    pub file_name: &'static str,
+    /// The statements, without `BEGIN` and `COMMIT`. The last one records the version.
+    pub sql: String,
+    table: Table,
+    database: PhantomData<fn() -> DB>,
+}
+
+impl<DB: SqlDatabase> Migration<DB> {
+    /// Runs [`sql`](Self::sql) in a transaction, unless the table has this version or a later one.
+    /// `migrate` calls this for each migration. Call it yourself to apply statements that you have
+    /// changed, for example to partition the table.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](ErrorKind::Store): the database cannot be reached, a statement fails, the
+    /// statements do not record the version, the table exists without a version, or other
+    /// transactions use the table for a minute. The table then has all of this migration or none.
+    pub async fn apply(&self, pool: &Pool<DB>) -> Result<(), Error> {
+        #[cfg(feature = "sqlite")]
+        super::pragmas::check(pool).await?;
+        let started = clock::now();
+        let applied = loop {
+            match self.apply_once(pool).await {
+                Err(error) if is_lock_timeout(&error) && started.elapsed() < RETRY_TIMEOUT => {
+                    sleep(RETRY_INTERVAL).await;
+                }
+                applied => break applied,
+            }
+        };
+        applied.map_err(|error| self.failure(error))
+    }
+
+    async fn apply_once(&self, pool: &Pool<DB>) -> sqlx::Result<()> {
+        // Checked before the transaction, so that the usual start takes no lock.
+        if !self.is_missing(&mut *pool.acquire().await?).await? {
+            return Ok(());
+        }
+        let mut transaction = pool.begin_with(BEGIN.sql::<DB>()).await?;
+        if !self.is_missing(&mut transaction).await? {
+            // Another replica was faster.
+            return transaction.commit().await;
+        }
+        let statements = AssertSqlSafe(self.sql.as_str()).into_sql_str();
+        DB::run(&mut transaction, statements).await?;
+        if self.read_version(&mut transaction).await? != TableVersion::Recorded(self.version) {
+            let problem = format!(
+                "its statements do not record the version {}. Keep the last statement of the file",
+                self.version
+            );
+            return Err(sqlx::Error::Configuration(problem.into()));
+        }
+        transaction.commit().await?;
+        tracing::info!("applied {} to the table {}", self.file_name, self.table);
+        Ok(())
+    }
+
+    async fn is_missing(&self, connection: &mut DB::Connection) -> sqlx::Result<bool> {
+        match self.read_version(connection).await? {
+            TableVersion::NoTable => Ok(true),
+            TableVersion::Recorded(version) => Ok(version < self.version),
+            TableVersion::Unknown => {
+                let problem = format!("it exists, but has no version. {UNKNOWN_VERSION_ADVICE}");
+                Err(sqlx::Error::Configuration(problem.into()))
+            }
+        }
+    }
+
+    async fn read_version(&self, connection: &mut DB::Connection) -> sqlx::Result<TableVersion> {
+        TableVersion::read::<DB>(connection, &self.table.to_string()).await
+    }
+
+    fn failure(&self, error: sqlx::Error) -> Error {
+        let message = format!(
+            "{} cannot be applied to the table {}",
+            self.file_name, self.table
+        );
+        let failure = Error::new(ErrorKind::Store, message);
+        if is_permission_denied(&error) {
+            let advice = "Grant USAGE on the schema, and CREATE if the table is missing. \
+                Or let the owner of the table run `migrate`";
+            return failure.with_source(error).with_advice(advice);
+        }
+        failure.with_source(StoreError::from(error))
+    }
+}
+
+/// Renders all migrations of `schema` for this table.
+///
+/// # Errors
+///
+/// The database does not allow this name.
+pub(crate) fn migrations<DB: SqlDatabase>(
+    schema: &'static Schema,
+    table: &Table,
+) -> Result<Vec<Migration<DB>>, Error> {
+    let sql_table = SqlTable::new::<DB>(schema, table.clone())?;
+    let render = |file: &MigrationFile| Migration {
+        version: file.version,
+        file_name: file.name,
+        sql: sql_table
+            .statement(file.sql.sql::<DB>())
+            .as_str()
+            .to_owned(),
+        table: table.clone(),
+        database: PhantomData,
+    };
+    Ok(schema.files.iter().map(render).collect())
+}
+
+/// Applies the migrations of `schema` that the table lacks, each in a transaction of its own.
+pub(crate) async fn migrate<DB: SqlDatabase>(
+    pool: &Pool<DB>,
+    schema: &'static Schema,
+    table: &Table,
+) -> Result<(), Error> {
+    for migration in migrations(schema, table)? {
+        migration.apply(pool).await?;
+    }
+    Ok(())
+}
