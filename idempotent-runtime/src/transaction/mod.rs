@@ -20,8 +20,10 @@ mod tx;
 
 use async_trait::async_trait;
 
+#[cfg(feature = "messages")]
+pub(crate) use self::commit::abandon;
 #[cfg(feature = "_sql")]
-pub(crate) use self::commit::{HandlerTransaction, OpenTransaction, abandon};
+pub(crate) use self::commit::{HandlerTransaction, OpenTransaction};
 #[cfg(feature = "_sea-orm")]
 #[cfg_attr(
     docsrs,

@@ -12,10 +12,6 @@ use std::{
 use sqlx::{Database, Pool};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(
-    not(all(feature = "postgres", feature = "sqlite")),
-    expect(dead_code, reason = "each database has a feature")
-)]
 pub(crate) enum Dialect {
     Postgres,
     Sqlite,
@@ -30,6 +26,7 @@ pub(crate) struct Statement {
 
 impl Statement {
     /// A statement that both databases understand.
+    #[cfg(feature = "messages")]
     pub(crate) const fn common(sql: &'static str) -> Self {
         Self {
             postgres: sql,

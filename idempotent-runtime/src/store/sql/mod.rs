@@ -30,7 +30,7 @@ use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 use tokio::time::sleep;
 
 #[cfg(feature = "messages")]
-pub(crate) use self::queries::OutboxRow;
+pub(crate) use self::queries::{OutboxRow, Value};
 use self::{
     batch::Condition,
     connection::ConnectionGuard,
@@ -46,7 +46,6 @@ pub(crate) use self::{
     errors::{SqlErrorKind, is_access_denied, reason, source},
     migration::{migrate, migrations},
     pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TRANSACTION_QUEUE_TIMEOUT, WritePermit},
-    queries::Value,
     schema::{MigrationFile, Schema, migration_file},
     startup::is_ready,
     table::{Role, SqlTable},

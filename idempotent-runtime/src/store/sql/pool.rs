@@ -138,7 +138,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
         if DB::DIALECT == Dialect::Sqlite {
             return self.begin_on_sqlite().await;
         }
-        let begin = format!(
+        let statement = format!(
             include_str!("postgres/begin.sql"),
             isolation = match isolation {
                 None => "",
@@ -150,7 +150,7 @@ impl<DB: SqlDatabase> SqlPool<DB> {
             check_client = self.checks_clients.get().unwrap_or(&""),
         );
         let begun = self.supervise(&self.pool, || async {
-            let begun = Box::pin(self.pool.begin_with(AssertSqlSafe(begin.as_str())));
+            let begun = Box::pin(self.pool.begin_with(AssertSqlSafe(statement.as_str())));
             guard(begun, close::<DB>).as_mut().await
         });
         Ok((self.queue(TRANSACTION_QUEUE_TIMEOUT, begun).await?, None))

@@ -196,6 +196,7 @@ impl SqlTable {
     }
 
     /// True if [`statement`](Self::statement) does not depend on the `search_path`.
+    #[cfg(feature = "messages")]
     pub(crate) fn is_located(&self) -> bool {
         self.location.get().is_some() || self.table.schema.is_some()
     }
