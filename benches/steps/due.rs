@@ -64,15 +64,14 @@ async fn fill(backend: &Backend, journal: &JournalEntry, others: usize) {
             } else {
                 Some(Duration::ZERO)
             };
-            let copy = Entry::Journal(Box::new(JournalEntry {
-                opened_at: None,
-                caller: None,
-                schedule: Some(Schedule {
-                    workflow: Payment::NAME.to_owned(),
-                    due_in,
-                }),
-                ..journal.clone()
-            }));
+            let mut copy = journal.clone();
+            copy.opened_at = None;
+            copy.caller = None;
+            copy.schedule = Some(Schedule {
+                workflow: Payment::NAME.to_owned(),
+                due_in,
+            });
+            let copy = Entry::Journal(Box::new(copy));
             let written = store.put(&storage_key(number), copy, Duration::MAX).await;
             assert!(matches!(written, Ok(Put::Written { .. })), "{written:?}");
         })

@@ -49,23 +49,19 @@ pub(crate) enum Comparison {
 }
 
 impl Fingerprint {
-    /// Restores a fingerprint from its two parts, [`scheme`](Self::scheme) and
-    /// [`digest`](Self::digest), which a store has kept.
+    /// Creates a fingerprint, for example in a test of a store. `scheme` says how the digest was
+    /// computed.
     #[must_use]
     pub const fn from_parts(scheme: u8, digest: [u8; 32]) -> Self {
         Self { scheme, digest }
     }
 
-    /// A number that says how the digest was computed. A store keeps this number together with the
-    /// digest, because a later release of this library may compute digests in another way.
-    #[must_use]
-    pub const fn scheme(&self) -> u8 {
+    /// Says how the digest was computed. A later release may compute digests in another way.
+    pub(crate) const fn scheme(&self) -> u8 {
         self.scheme
     }
 
-    /// The digest.
-    #[must_use]
-    pub const fn digest(&self) -> &[u8; 32] {
+    pub(crate) const fn digest(&self) -> &[u8; 32] {
         &self.digest
     }
 
@@ -505,50 +501,6 @@ mod tests {
                 json(one).compare(&json(other)),
                 Payloads::Different,
                 "{one}"
-            );
-        }
-    }
-
-    /// The next release must make the same fingerprints. Otherwise it would reject retries of
-    /// requests that this release has stored.
-    #[test]
-    fn fingerprints_never_change() {
-        let form = (
-            Some(&b"multipart/form-data; boundary=x"[..]),
-            "--x\r\na: b\r\n\r\nc\r\n--x--\r\n",
-        );
-        let json = r#"{"a":[1,{"b":"x"}],"sentAt":1,"long":"a text that makes the object longer than 64 bytes"}"#;
-        for (target, (content_type, body), ignored, digest) in [
-            (
-                "/a?b",
-                (None, "body"),
-                &[][..],
-                "1:803e2c0bf5fbafaf801822e6e86f9d61c9fe2f0501fa72a5afc76b868d9ee916",
-            ),
-            (
-                "/",
-                form,
-                &[],
-                "1:a4189e4594d295d1589df2f0f3c2aaa5a4254f4bfee1682d6a7b2bd1b44aec17",
-            ),
-            (
-                "/",
-                (None, json),
-                &IGNORED,
-                "2:63151ff8afa45779b45c95ad132ae36ca472a0c1a4aca35ac9e61f66a75fd88a",
-            ),
-        ] {
-            let fingerprint = Fingerprint::of(
-                target.as_bytes(),
-                content_type,
-                body.as_bytes(),
-                ignored,
-                Comparison::Literal,
-            );
-            assert_eq!(
-                format!("{fingerprint:?}"),
-                format!("Fingerprint({digest})"),
-                "{body}"
             );
         }
     }

@@ -19,7 +19,7 @@ pub struct Record {
     /// How the request has ended.
     pub outcome: RecordedOutcome,
     /// When the request has ended, in seconds since the Unix epoch.
-    pub completed_at_secs: u64,
+    pub(crate) completed_at_secs: u64,
     /// The label and the steps of the journal that this record has closed, as JSON. A store does
     /// not interpret them. It must not evict such a record, because a new request could then reuse
     /// the provider keys of that journal.
@@ -27,9 +27,8 @@ pub struct Record {
 }
 
 /// How a request has ended.
-///
-/// The enum is exhaustive, because a store must keep every variant.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RecordedOutcome {
     /// Retries get this response.
     Response(RecordedResponse),
@@ -40,9 +39,8 @@ pub enum RecordedOutcome {
 }
 
 /// The response in a [`Record`].
-///
-/// The struct is exhaustive, because a store must keep every field.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RecordedResponse {
     /// The status of the response.
     pub status: StatusCode,
@@ -74,8 +72,7 @@ impl Record {
     }
 
     /// Creates the record of an [unknown outcome](RecordedOutcome::Unknown).
-    #[must_use]
-    pub fn unknown(fingerprint: Fingerprint) -> Self {
+    pub(crate) fn unknown(fingerprint: Fingerprint) -> Self {
         Self {
             fingerprint,
             outcome: RecordedOutcome::Unknown,

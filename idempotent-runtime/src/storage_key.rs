@@ -293,20 +293,4 @@ mod tests {
         assert_ne!(base.digest(Some("/a")), base.digest(None));
         assert_ne!(with_subject("v"), base.digest(None));
     }
-
-    /// If storage keys changed, a new version of this library would not find the records of the old
-    /// version. Then retries would run their handlers again.
-    #[test]
-    fn storage_keys_never_change() {
-        let mut scope = scope(b"POST", b"k", b"/a", b"u");
-        assert_eq!(
-            scope.digest(None).to_string(),
-            "6d94dd3c96c75d7da6f619157c3320531b06a39a6429aae46cf9a22fb3f2edb9"
-        );
-        scope.set_subject("v");
-        assert_eq!(
-            scope.digest(Some("pay")).to_string(),
-            "0c877215e45fff33b9f84f7fc0f45f4dfa059b58e97cca77f0ed290cd70900bd"
-        );
-    }
 }

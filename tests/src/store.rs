@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use idempotent_runtime::store::{
-    Claim, Fingerprint, Record, StorageKey, Store, StoreError, Token,
+    Claim, Entry, Fingerprint, JournalEntry, JournalState, Record, StorageKey, Store, StoreError,
+    Token,
     claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
 };
 
@@ -48,6 +49,20 @@ pub fn claim(token: Token) -> Claim {
 pub fn record(bytes: usize) -> Arc<Record> {
     let body = Some(Bytes::from(vec![b'x'; bytes]));
     Arc::new(Record::new(fingerprint(), StatusCode::CREATED, [], body))
+}
+
+/// A journal without a caller, a schedule and content, which no store has stamped yet.
+#[must_use]
+#[expect(clippy::missing_panics_doc, reason = "the bytes are a journal")]
+pub fn journal(state: JournalState) -> Box<JournalEntry> {
+    let (version, digest) = ("00".repeat(16), "07".repeat(32));
+    let bytes = format!("IDP1J {version} now 0 empty none 1 {digest} none\n");
+    let Ok(Entry::Journal(mut journal)) = Entry::from_bytes(bytes, HOUR, 0) else {
+        panic!("the bytes are not a journal");
+    };
+    journal.version = Token::unique();
+    journal.state = state;
+    journal
 }
 
 /// The result of a command.

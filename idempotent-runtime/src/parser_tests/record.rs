@@ -1,16 +1,23 @@
-//! Claims and records as bytes.
+//! Entries as bytes.
 
 use std::{sync::Arc, time::Duration};
 
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use bytes::Bytes;
 use humantime::format_rfc3339_seconds;
-use proptest::{collection::vec, option, prelude::*, sample::Index, string::bytes_regex};
+use proptest::{
+    collection::vec,
+    option,
+    prelude::*,
+    sample::{Index, select},
+    string::bytes_regex,
+};
 
 use super::{damaged, fingerprint, token};
-use crate::store::{Claim, Entry, Record, format};
+use crate::store::{Claim, Entry, JournalEntry, JournalState, Record, Schedule, UnixMillis};
 
 const LEASE: Duration = Duration::from_secs(30);
+const NOW: UnixMillis = 456;
 
 prop_compose! {
     /// `HeaderName` accepts a quote in a name from HTTP/2. A value may be UTF-8 or not.
@@ -42,7 +49,39 @@ prop_compose! {
     }
 }
 
+prop_compose! {
+    fn journal()(
+        version in token(),
+        fingerprint in fingerprint(),
+        state in select(&[JournalState::Empty, JournalState::Open, JournalState::InDoubt][..]),
+        caller: Option<[u8; 16]>,
+        schedule in option::of(("none|[!-~]{1,9}", any::<Option<u64>>())),
+        content: Vec<u8>,
+        opened_at in option::of(0..UnixMillis::MAX),
+        written_at in 0..UnixMillis::MAX,
+    ) -> Entry {
+        Entry::Journal(Box::new(JournalEntry {
+            version,
+            fingerprint,
+            state,
+            caller,
+            schedule: schedule.map(|(workflow, millis)| Schedule {
+                workflow,
+                due_in: millis.map(Duration::from_millis),
+            }),
+            content: content.into(),
+            opened_at,
+            written_at,
+            read_at: NOW,
+        }))
+    }
+}
+
 fn entry() -> impl Strategy<Value = Entry> {
+    prop_oneof![claim_or_record(), journal()]
+}
+
+fn claim_or_record() -> impl Strategy<Value = Entry> {
     let claim = (token(), fingerprint()).prop_map(|(token, fingerprint)| Claim {
         token,
         fingerprint,
@@ -56,11 +95,11 @@ fn entry() -> impl Strategy<Value = Entry> {
 }
 
 fn write(entry: &Entry) -> Vec<u8> {
-    format::write(entry).unwrap().into()
+    entry.to_bytes().into()
 }
 
 fn read(value: &[u8]) -> Option<Entry> {
-    format::read("here", &Bytes::copy_from_slice(value), LEASE).ok()
+    Entry::from_bytes(value.to_vec(), LEASE, NOW).ok()
 }
 
 /// `==` does not compare these flags.
@@ -81,7 +120,7 @@ proptest! {
     }
 
     #[test]
-    fn a_truncated_entry_is_unreadable(entry in entry(), end: Index) {
+    fn a_truncated_claim_or_record_is_unreadable(entry in claim_or_record(), end: Index) {
         let value = write(&entry);
         prop_assert_eq!(read(&value[..end.index(value.len())]), None);
     }

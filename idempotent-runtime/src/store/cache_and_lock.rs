@@ -249,7 +249,7 @@ impl<C: Cache> LockedStore<C> {
         let Some(entry) = entry else {
             return finish(guard, async move { cache.remove(&key).await }).await;
         };
-        let value = format::write(&entry)?;
+        let value = entry.to_bytes();
         let change = async move { cache.set(&key, value, lifetime.max(MIN_EXPIRY)).await };
         finish(guard, change).await
     }
@@ -259,7 +259,7 @@ impl<C: Cache> LockedStore<C> {
         let Some(value) = counted("read", "the cache could not be read", value).await? else {
             return Ok(None);
         };
-        format::read(format_args!("{key} in the cache"), &value, LEASE_LEFT).map(Some)
+        format::read(format_args!("{key} in the cache"), &value, LEASE_LEFT, 0).map(Some)
     }
 }
 
@@ -302,6 +302,9 @@ impl<C: Cache> Store for LockedStore<C> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
+        if let Entry::Journal(_) = entry {
+            return Err(StoreError::unsupported("this store has no journals"));
+        }
         let key = key.to_string();
         let may_write = |stored: &Entry| entry.may_replace(stored);
         match self.read_locked(&key, may_write).await? {

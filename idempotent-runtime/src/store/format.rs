@@ -1,5 +1,5 @@
-//! Writes claims and records as bytes and reads them, for Redis, caches and databases.
-//! `redis-cli GET` shows such an entry as text:
+//! Writes entries as bytes and reads them. The fixtures in `tests/tests/formats` pin this format.
+//! `redis-cli GET` shows an entry as text:
 //!
 //! ```text
 //! IDP1P <token> <scheme>:<digest>                                   a claim
@@ -7,29 +7,37 @@
 //! IDP1C <token> <scheme>:<digest>                                   a record
 //! {"status":201,"headers":[["location","/orders/7"]],"body":12}
 //! <the body, 12 bytes>
+//!
+//! IDP1J <version> <opened> <written> <state> <caller> <scheme> <digest> <schedule>
+//! <the content>                                                     a journal
 //! ```
 //!
 //! The `1` in `IDP1` is the version of the format. `P` (pending) is a claim, `C` (completed) a
-//! record. The first line always has 107 bytes. All numbers in it are hexadecimal. `<scheme>` and
-//! `<digest>` are the fingerprint: the scheme says how the digest was computed.
+//! record. Their first line always has 107 bytes, and all numbers in it are hexadecimal. `<scheme>`
+//! and `<digest>` are the fingerprint: the scheme says how the digest was computed.
+//!
+//! In a journal, the scheme and the times are decimal. `<opened>` is `now` until the store has set
+//! it. The schedule is `none`, `<workflow>:parked`, or `<workflow>:<milliseconds until it is due>`.
 
 use std::{borrow::Cow, fmt, io::Write, sync::Arc, time::Duration};
 
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use bytes::Bytes;
-use const_hex::{decode_to_array, display};
+use const_hex::{decode_to_array, display, encode};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Claim, Entry, Fingerprint, Record, RecordedOutcome, RecordedResponse, StoreError, Token,
+    Claim, Entry, Fingerprint, JournalEntry, JournalState, Record, RecordedOutcome,
+    RecordedResponse, Schedule, StoreError, Token, UnixMillis,
 };
 
 pub(crate) const CLAIM: &str = "IDP1P";
 pub(crate) const RECORD: &str = "IDP1C";
+pub(crate) const JOURNAL: &str = "IDP1J";
 pub(crate) const FIRST_LINE: usize = 107;
 
-/// The second line of a record, as JSON. Unknown fields are ignored, so that a later version can
-/// add fields.
+/// The second line of a record, as JSON. Unknown fields are ignored, so that a later release can
+/// add fields. No field is lost, because a record is never rewritten.
 #[derive(Serialize, Deserialize)]
 struct Response<'a> {
     /// `null` if the outcome is unknown.
@@ -60,16 +68,48 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Writes a claim or a record as bytes.
-pub(crate) fn write(entry: &Entry) -> Result<Bytes, StoreError> {
-    match entry {
-        Entry::Claim(claim) => Ok(first_line(CLAIM, claim.token, claim.fingerprint).into()),
-        Entry::Record { token, record } => write_record(*token, record),
-        Entry::Journal(_) => Err(StoreError::unsupported("this store has no journals")),
+impl Entry {
+    /// Encodes this entry for a store. Keep the bytes unchanged: then the store also keeps the
+    /// fields that later releases add, and these releases can still read the entry.
+    ///
+    /// The store must handle what depends on its clock:
+    ///
+    /// * The bytes have no lifetime, and no [lease](Claim::lease). Let them expire in the store.
+    /// * [Stamp](JournalEntry::stamp) a journal before you encode it.
+    ///
+    /// A store that compares or lists entries on its server also needs their
+    /// [version](Self::version) and the index values of a [`JournalEntry`] beside the bytes.
+    #[must_use]
+    pub fn to_bytes(&self) -> Bytes {
+        match self {
+            Self::Claim(claim) => first_line(CLAIM, claim.token, claim.fingerprint).into(),
+            Self::Journal(journal) => write_journal(journal),
+            Self::Record { token, record } => write_record(*token, record),
+        }
+    }
+
+    /// Decodes the result of [`to_bytes`](Self::to_bytes). Both times come from the clock of the
+    /// store:
+    ///
+    /// * `time_left` is the remaining lifetime of the entry. It becomes the [lease](Claim::lease)
+    ///   of a claim, so round it up: it must not be zero.
+    /// * `now` becomes the [`read_at`](JournalEntry::read_at) of a journal. A store without
+    ///   journals can pass 0.
+    ///
+    /// # Errors
+    ///
+    /// [`Unreadable`](super::StoreErrorKind::Unreadable): the bytes are damaged, or have a newer
+    /// format. Return this error, and keep the bytes. The key is not free.
+    pub fn from_bytes(
+        bytes: impl Into<Bytes>,
+        time_left: Duration,
+        now: UnixMillis,
+    ) -> Result<Self, StoreError> {
+        read("this key", &bytes.into(), time_left, now)
     }
 }
 
-pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, StoreError> {
+fn write_record(token: Token, record: &Record) -> Bytes {
     let mut response = Response {
         status: record.response().map(|response| response.status.as_u16()),
         headers: Vec::with_capacity(record.headers().len()),
@@ -95,12 +135,11 @@ pub(crate) fn write_record(token: Token, record: &Record) -> Result<Bytes, Store
     let mut bytes = first_line(RECORD, token, record.fingerprint);
     // Most headers need less than 256 bytes, so the bytes are rarely copied.
     bytes.reserve(256 + response.body.unwrap_or_default());
-    serde_json::to_writer(&mut bytes, &response).map_err(|error| {
-        StoreError::unavailable("the response cannot be serialized as JSON").with_source(error)
-    })?;
+    // Serializing strings and integers cannot fail.
+    drop(serde_json::to_writer(&mut bytes, &response));
     bytes.push(b'\n');
     bytes.extend_from_slice(record.body().map_or(&[], |body| body));
-    Ok(bytes.into())
+    bytes.into()
 }
 
 fn first_line(kind: &str, token: Token, fingerprint: Fingerprint) -> Vec<u8> {
@@ -112,23 +151,22 @@ fn first_line(kind: &str, token: Token, fingerprint: Fingerprint) -> Vec<u8> {
     line
 }
 
-/// Reads an entry from bytes. Error messages say that the value is stored at `location`.
-///
-/// The bytes of a claim do not say how much of its lease is left. So the store passes `lease_left`.
-///
-/// # Errors
-///
-/// This version of the library cannot read the value. Do not treat the key as free, because the
-/// value may be a record.
+/// Like [`Entry::from_bytes`]. Error messages say that the value is stored at `location`.
 pub(crate) fn read(
     location: impl fmt::Display,
     value: &Bytes,
-    lease_left: Duration,
+    time_left: Duration,
+    now: UnixMillis,
 ) -> Result<Entry, StoreError> {
-    parse(value, lease_left).ok_or_else(|| unreadable(location, value))
+    let entry = if value.starts_with(JOURNAL.as_bytes()) {
+        parse_journal(value, now).map(|journal| Entry::Journal(Box::new(journal)))
+    } else {
+        parse_claim_or_record(value, time_left)
+    };
+    entry.ok_or_else(|| unreadable(location, value))
 }
 
-fn parse(value: &Bytes, lease_left: Duration) -> Option<Entry> {
+fn parse_claim_or_record(value: &Bytes, lease_left: Duration) -> Option<Entry> {
     let (line, rest) = value.split_at_checked(FIRST_LINE)?;
     let mut parts = line
         .strip_suffix(b"\n")?
@@ -186,154 +224,90 @@ fn parse(value: &Bytes, lease_left: Duration) -> Option<Entry> {
     })
 }
 
+fn write_journal(journal: &JournalEntry) -> Bytes {
+    let version = encode(journal.version.as_bytes());
+    let opened = journal
+        .opened_at
+        .map_or_else(|| "now".to_owned(), |opened| format!("{opened:015}"));
+    let written = journal.written_at;
+    let state = journal.state.name();
+    let caller = journal.caller.map_or_else(|| "none".to_owned(), encode);
+    let scheme = journal.fingerprint.scheme();
+    let digest = encode(journal.fingerprint.digest());
+    let schedule = match &journal.schedule {
+        None => "none".to_owned(),
+        Some(Schedule {
+            workflow,
+            due_in: None,
+        }) => format!("{workflow}:parked"),
+        Some(Schedule {
+            workflow,
+            due_in: Some(due_in),
+        }) => format!("{workflow}:{}", due_in.as_millis()),
+    };
+    let line = format!(
+        "{JOURNAL} {version} {opened} {written:015} {state} {caller} {scheme} {digest} {schedule}\n"
+    );
+    [line.as_bytes(), &journal.content].concat().into()
+}
+
+fn parse_journal(value: &Bytes, read_at: UnixMillis) -> Option<JournalEntry> {
+    let end = memchr::memchr(b'\n', value)?;
+    let fields: Vec<_> = str::from_utf8(value.get(..end)?).ok()?.split(' ').collect();
+    let [
+        JOURNAL,
+        version,
+        opened,
+        written,
+        state,
+        caller,
+        scheme,
+        digest,
+        schedule,
+    ] = *fields
+    else {
+        return None;
+    };
+    Some(JournalEntry {
+        version: Token::from_bytes(decode_to_array(version).ok()?),
+        fingerprint: Fingerprint::from_parts(scheme.parse().ok()?, decode_to_array(digest).ok()?),
+        state: JournalState::from_name(state)?,
+        caller: match caller {
+            "none" => None,
+            caller => Some(decode_to_array(caller).ok()?),
+        },
+        schedule: match schedule.rsplit_once(':') {
+            None if schedule == "none" => None,
+            None => return None,
+            Some((workflow, due_in)) => Some(Schedule {
+                workflow: workflow.to_owned(),
+                due_in: match due_in {
+                    "parked" => None,
+                    millis => Some(Duration::from_millis(millis.parse().ok()?)),
+                },
+            }),
+        },
+        content: value.slice(end + 1..),
+        opened_at: match opened {
+            "now" => None,
+            opened => Some(opened.parse().ok()?),
+        },
+        written_at: written.parse().ok()?,
+        read_at,
+    })
+}
+
 /// The error for a value that this version cannot read.
 pub(crate) fn unreadable(location: impl fmt::Display, value: &[u8]) -> StoreError {
     let reason = match value.strip_prefix(b"IDP") {
         None => "another program has written this value: give each service its own namespace",
+        Some([b'1', b'J', ..]) => {
+            "this journal is damaged, or a newer release wrote it: keep it, and upgrade all replicas"
+        }
         Some([b'1', ..]) => "this value is damaged: delete it if its request can safely run again",
         Some(_) => "another version of this library wrote this value: upgrade all replicas",
     };
     StoreError::unreadable(format!(
         "the value at {location} cannot be read, because {reason}"
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::error::StoreErrorKind;
-
-    const TOKEN: Token = Token::from_bytes([0xab; 16]);
-    const HOUR: Duration = Duration::from_hours(1);
-
-    /// Stored values, and the entries that they contain.
-    fn samples() -> [(String, Entry); 4] {
-        let first_line = |kind| format!("IDP1{kind} {0} fe:{0}{0}\n", "ab".repeat(16));
-        let fingerprint = Fingerprint::from_parts(0xfe, [0xab; 32]);
-        let claim = Entry::Claim(Claim {
-            token: TOKEN,
-            fingerprint,
-            lease: HOUR,
-        });
-        let record = |status, headers: &[(&'static str, &[u8])], body: Option<&'static [u8]>| {
-            let header = |&(name, value): &(_, &[u8])| {
-                let mut header = HeaderValue::from_bytes(value).unwrap();
-                header.set_sensitive(name == "authorization");
-                (HeaderName::from_static(name), header)
-            };
-            let headers: Vec<_> = headers.iter().map(header).collect();
-            let status = StatusCode::from_u16(status).unwrap();
-            let record = Record::new(fingerprint, status, headers, body.map(Bytes::from_static));
-            Entry::Record {
-                token: TOKEN,
-                record: Arc::new(record),
-            }
-        };
-        let headers: [(_, &[u8]); 6] = [
-            ("location", b"/orders/1"),
-            ("etag", b"\"\xe9\xff\t\""),
-            ("server", "é\\".as_bytes()),
-            ("link", b"</a>"),
-            ("link", b""),
-            ("authorization", b"s"),
-        ];
-        [
-            (first_line("P"), claim),
-            (
-                first_line("C") + "{\"status\":null,\"headers\":[],\"body\":null}\n",
-                Entry::Record {
-                    token: TOKEN,
-                    record: Arc::new(Record::unknown(fingerprint)),
-                },
-            ),
-            (
-                first_line("C")
-                    + r#"{"status":201,"headers":[["location","/orders/1"],["etag","\"éÿ\t\""],["server","é\\"],["link","</a>"],["link",""],["authorization","s"]],"latin1":[1],"sensitive":[5],"body":8}"#
-                    + "\n{\"id\":1}",
-                record(201, &headers, Some(b"{\"id\":1}")),
-            ),
-            (
-                first_line("C") + "{\"status\":204,\"headers\":[],\"body\":null}\n",
-                record(204, &[], None),
-            ),
-        ]
-    }
-
-    #[test]
-    fn entries_are_read_and_written_in_format_1() {
-        for (text, entry) in samples() {
-            assert_eq!(read("here", &text.clone().into(), HOUR).unwrap(), entry);
-            assert_eq!(write(&entry).unwrap(), text);
-            if let Entry::Record { record, .. } = entry {
-                let Entry::Record { record: read, .. } = read("here", &text.into(), HOUR).unwrap()
-                else {
-                    panic!("a claim");
-                };
-                let sensitive = |record: &Record| -> Vec<_> {
-                    record
-                        .headers()
-                        .iter()
-                        .map(|(_, value)| value.is_sensitive())
-                        .collect()
-                };
-                assert_eq!(sensitive(&read), sensitive(&record));
-            }
-        }
-    }
-
-    #[test]
-    fn fields_that_a_later_version_adds_are_ignored() {
-        let [.., (text, entry)] = samples();
-        let later = text.replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
-        assert_ne!(later, text);
-        assert_eq!(read("here", &later.into(), HOUR).unwrap(), entry);
-    }
-
-    #[track_caller]
-    fn assert_unreadable(value: impl Into<Bytes>, reason: &str) {
-        let error = read("this key", &value.into(), HOUR).unwrap_err();
-        assert_eq!(error.kind(), StoreErrorKind::Unreadable);
-        let text = error.to_string();
-        assert!(
-            text.starts_with("the value at this key ") && text.contains(reason),
-            "{text}"
-        );
-    }
-
-    #[test]
-    fn a_damaged_or_foreign_value_is_an_error_and_never_an_entry() {
-        for (text, _) in samples() {
-            for end in 0..text.len() {
-                // A value that was cut off is an error, even if the cut is between two lines.
-                assert_unreadable(text.as_bytes().get(..end).unwrap().to_vec(), "");
-            }
-            assert_unreadable(format!("{text}x"), "is damaged");
-            for position in 0..FIRST_LINE {
-                let mut changed = text.clone().into_bytes();
-                *changed.get_mut(position).unwrap() = b'+';
-                assert_unreadable(changed, "");
-            }
-        }
-        let [.., (text, _), _] = samples();
-        for (from, to) in [
-            ("\"status\":201", "\"status\":20"),
-            ("\"status\"", "\"x\""),
-            ("\"headers\"", "\"x\""),
-            ("\"latin1\":[1]", "\"latin1\":[-1]"),
-            ("\"body\":8", "\"body\":9"),
-            ("\"body\":8", "\"body\":null"),
-            ("\"body\":8", "\"x\":8"),
-            ("location", "loca tion"),
-            ("/orders", "\\n"),
-            ("IDP1C", "IDP1P"),
-        ] {
-            let changed = text.replacen(from, to, 1);
-            assert_ne!(changed, text, "{to}");
-            assert_unreadable(changed, "is damaged");
-        }
-        for foreign in ["", "42", "{\"status\":201}"] {
-            assert_unreadable(foreign, "another program has written this value");
-        }
-        assert_unreadable("IDP2C ", "another version of this library wrote this value");
-    }
 }

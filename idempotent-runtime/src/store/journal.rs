@@ -3,6 +3,9 @@
 //!
 //! All times come from the clock of the store. A writer leaves a time out to say "now", and the
 //! reader fills in the time of that write. So the clock costs no round trip.
+//!
+//! Each write replaces the whole journal. So a journal with an unknown field is unreadable:
+//! otherwise an older release would ignore this field, and then delete it.
 
 use std::time::Duration;
 
@@ -45,6 +48,7 @@ pub(crate) struct Journal {
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct Content {
     format: u32,
@@ -61,6 +65,7 @@ pub(crate) struct Content {
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct Owner {
     token: u128,
@@ -84,6 +89,7 @@ impl Owner {
 /// Tells an operator which request a journal belongs to. A subject or a reference of more than 256
 /// characters is cut off, and ends with `…`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JournalLabel {
     /// The method and the route, such as `POST /orders/{id}`, or `once`. For a handler without a
@@ -113,6 +119,7 @@ pub(crate) fn shorten(text: &str, max_chars: usize) -> String {
 
 /// A workflow, and how its attempts have ended.
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct StoredWorkflow {
     pub(crate) name: String,
@@ -173,6 +180,7 @@ pub enum StepKind {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct Step {
     pub(crate) kind: StepKind,

@@ -15,8 +15,9 @@ use crate::{
 /// unknown outcome.
 ///
 /// A store returns all fields as they were written, except the three times. It sets these from its
-/// own clock. The struct is exhaustive, because a store must keep every field.
+/// own clock. [`Entry::to_bytes`](super::Entry::to_bytes) encodes all fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct JournalEntry {
     /// Changes with every write, except with the renewal of a lease.
     pub version: Token,
@@ -97,8 +98,7 @@ impl JournalState {
     }
 
     /// Returns the name under which stores keep this state: `empty`, `open` or `in_doubt`.
-    #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Empty => "empty",
             Self::Open => "open",
@@ -107,8 +107,7 @@ impl JournalState {
     }
 
     /// Returns the state with this [`name`](Self::name).
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         let all = [Self::Empty, Self::Open, Self::InDoubt];
         all.into_iter().find(|state| state.name() == name)
     }

@@ -24,7 +24,8 @@
 //! # Custom stores
 //!
 //! Implement the three methods, and test your store with `testing::contract` (feature `testing`).
-//! This store keeps its entries in a map:
+//! Keep an entry as the bytes of [`Entry::to_bytes`], so that no field is lost. This store keeps
+//! them in a map:
 //!
 //! ```
 //! use std::{collections::HashMap, sync::{Mutex, PoisonError}, time::{Duration, Instant}};
@@ -34,24 +35,23 @@
 //! #[derive(Default)]
 //! struct MapStore(Mutex<HashMap<StorageKey, Stored>>);
 //!
-//! struct Stored { entry: Entry, written: Instant, lifetime: Duration }
+//! struct Stored { bytes: Vec<u8>, written: Instant, lifetime: Duration }
 //!
-//! impl Stored {
-//!     /// `None` if the entry has expired.
-//!     fn read(&self) -> Option<Entry> {
-//!         let mut entry = self.entry.clone();
-//!         if let Entry::Claim(claim) = &mut entry {
-//!             claim.lease = claim.lease.saturating_sub(self.written.elapsed());
-//!         }
-//!         (self.written.elapsed() < self.lifetime).then_some(entry)
+//! /// Returns `None` if the entry has expired.
+//! fn read(stored: Option<&Stored>) -> Result<Option<Entry>, StoreError> {
+//!     let Some(stored) = stored else { return Ok(None) };
+//!     let time_left = stored.lifetime.saturating_sub(stored.written.elapsed());
+//!     if time_left.is_zero() {
+//!         return Ok(None);
 //!     }
+//!     Entry::from_bytes(stored.bytes.clone(), time_left, 0).map(Some)
 //! }
 //!
 //! #[async_trait]
 //! impl Store for MapStore {
 //!     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
 //!         let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-//!         Ok(entries.get(key).and_then(Stored::read))
+//!         read(entries.get(key))
 //!     }
 //!
 //!     async fn put(
@@ -61,11 +61,12 @@
 //!         lifetime: Duration,
 //!     ) -> Result<Put, StoreError> {
 //!         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-//!         let stored = entries.get(key).and_then(Stored::read);
+//!         let stored = read(entries.get(key))?;
 //!         match stored {
 //!             Some(stored) if !entry.may_replace(&stored) => Ok(Put::Rejected { stored }),
 //!             stored => {
-//!                 entries.insert(*key, Stored { entry, written: Instant::now(), lifetime });
+//!                 let bytes = entry.to_bytes().into();
+//!                 entries.insert(*key, Stored { bytes, written: Instant::now(), lifetime });
 //!                 Ok(Put::Written { replaced: stored.map(|claim| claim.token()) })
 //!             }
 //!         }
@@ -77,7 +78,7 @@
 //!         token: Token,
 //!     ) -> Result<Option<Entry>, StoreError> {
 //!         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-//!         let stored = entries.get(key).and_then(Stored::read);
+//!         let stored = read(entries.get(key))?;
 //!         if matches!(&stored, Some(Entry::Claim(claim)) if claim.token == token) {
 //!             entries.remove(key);
 //!         }

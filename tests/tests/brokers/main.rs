@@ -27,6 +27,7 @@ macro_rules! on_each_broker {
 }
 
 mod consume;
+mod formats;
 mod killed;
 mod order;
 mod outage;

@@ -1,9 +1,8 @@
-//! The stored format, and how long entries exist.
+//! How long entries exist, and how large they can be.
 
 use std::{sync::Arc, time::Duration};
 
-use axum::http::{HeaderName, HeaderValue, StatusCode};
-use bytes::Bytes;
+use axum::http::StatusCode;
 use idempotent_runtime::store::{
     Claim, Record, Token,
     claim_rules::{ClaimOutcome, CompleteOutcome},
@@ -13,67 +12,7 @@ use idempotent_tests::{
     store::{claim, fingerprint, key, record},
 };
 
-use super::client::{Client, keys, store, stored};
-
-#[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn claims_and_records_are_readable_text() {
-    let server = RedisServer::start();
-    let store = store(&server).await;
-    let client = Client {
-        store: &store,
-        key: key(1),
-    };
-    let name = stored(&client.key);
-    let token = Token::from_bytes([0xab; 16]);
-    client.claim(claim(token)).await.unwrap();
-    let (token_digits, digest) = ("ab".repeat(16), "07".repeat(32));
-    assert_eq!(
-        server.cli(&["GET", &name]),
-        format!("IDP1P {token_digits} 01:{digest}\n")
-    );
-
-    let headers = [
-        (
-            HeaderName::from_static("location"),
-            HeaderValue::from_static("/orders/7"),
-        ),
-        (
-            HeaderName::from_static("x-name"),
-            HeaderValue::from_bytes(b"caf\xe9").unwrap(),
-        ),
-        (
-            HeaderName::from_static("x-name"),
-            HeaderValue::from_static("a \"b\" \t\\"),
-        ),
-        (
-            HeaderName::from_static("x-utf8"),
-            HeaderValue::from_bytes("é".as_bytes()).unwrap(),
-        ),
-    ];
-    let body = Some(Bytes::from_static(b"{\"id\":7}\n\xff"));
-    let record = Arc::new(Record::new(
-        fingerprint(),
-        StatusCode::CREATED,
-        headers,
-        body,
-    ));
-    client.complete(token, Arc::clone(&record)).await.unwrap();
-    let text = server.cli(&["GET", &name]);
-    let mut lines = text.lines();
-    let first = format!("IDP1C {token_digits} 01:{digest}");
-    assert_eq!(lines.next(), Some(&*first));
-    assert_eq!(
-        lines.next(),
-        Some(
-            r#"{"status":201,"headers":[["location","/orders/7"],["x-name","café"],["x-name","a \"b\" \t\\"],["x-utf8","é"]],"latin1":[1],"body":10}"#
-        )
-    );
-    assert_eq!(lines.next(), Some("{\"id\":7}"));
-    let found = client.claim(claim(Token::unique())).await.unwrap();
-    assert_eq!(found, ClaimOutcome::Completed(record));
-    assert_eq!(keys(&server).len(), 1);
-}
+use super::client::{Client, store, stored};
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]

@@ -55,11 +55,13 @@ enum Flaw {
     SchemeIsLost,
     ClosedJournalIsLost,
     UnknownIsResponse,
+    RecordIsRebuilt,
+    HeadersAreNotSensitive,
     GetHidesClaim,
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 31] = [
+const FOUND: [(Flaw, &str); 33] = [
     (
         Flaw::ClaimReplacesAnyClaim,
         "another request's claim while the first request's claim",
@@ -173,6 +175,11 @@ const FOUND: [(Flaw, &str); 31] = [
     (
         Flaw::ClosedJournalIsLost,
         "a record with a closed journal came back with changes",
+    ),
+    (Flaw::RecordIsRebuilt, "a record with a time came back"),
+    (
+        Flaw::HeadersAreNotSensitive,
+        "a record with a sensitive header came back",
     ),
     (
         Flaw::GetHidesClaim,
@@ -353,8 +360,12 @@ impl Flawed {
 fn change_record(flaw: Flaw, record: &mut Record) {
     match (flaw, &mut record.outcome) {
         (Flaw::ClosedJournalIsLost, _) => record.journal = None,
-        (Flaw::SchemeIsLost, _) => {
-            record.fingerprint = Fingerprint::from_parts(1, *record.fingerprint.digest());
+        (Flaw::SchemeIsLost, _) if record.fingerprint == Fingerprint::from_parts(255, [7; 32]) => {
+            record.fingerprint = Fingerprint::from_parts(1, [7; 32]);
+        }
+        (Flaw::RecordIsRebuilt, RecordedOutcome::Response(response)) => {
+            let (headers, body) = (response.headers.clone(), response.body.clone());
+            *record = Record::new(record.fingerprint, response.status, headers, body);
         }
         (Flaw::UnknownIsResponse, RecordedOutcome::Unknown) => {
             *record = Record::new(record.fingerprint, StatusCode::CONFLICT, [], None);
@@ -372,6 +383,11 @@ fn change_response(flaw: Flaw, response: &mut RecordedResponse) {
             for (_, value) in &mut response.headers {
                 let text = String::from_utf8_lossy(value.as_bytes()).into_owned();
                 *value = HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| value.clone());
+            }
+        }
+        Flaw::HeadersAreNotSensitive => {
+            for (_, value) in &mut response.headers {
+                value.set_sensitive(false);
             }
         }
         Flaw::BodyIsCut => {

@@ -11,7 +11,7 @@ use idempotent_runtime::{
     },
     testing::{self, LeasedStore},
 };
-use idempotent_tests::store::{fingerprint, key};
+use idempotent_tests::store::{journal, key};
 use parking_lot::Mutex;
 use tokio::task;
 
@@ -167,17 +167,9 @@ async fn each_mistake_is_found_and_named() {
 async fn the_checks_share_a_store_and_delete_only_their_own_journals() {
     let store = LeasedStore::new();
     for (number, opened_at) in [(1, Some(1)), (2, None)] {
-        let journal = Entry::Journal(Box::new(JournalEntry {
-            version: Token::unique(),
-            fingerprint: fingerprint(),
-            state: JournalState::InDoubt,
-            caller: None,
-            schedule: None,
-            content: "of a service".into(),
-            opened_at,
-            written_at: 0,
-            read_at: 0,
-        }));
+        let mut journal = journal(JournalState::InDoubt);
+        journal.opened_at = opened_at;
+        let journal = Entry::Journal(journal);
         store
             .put(&key(number), journal, Duration::MAX)
             .await

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    store::{Claim, Entry, JournalEntry, JournalState, Put, StorageKey, Store, StoreError, Token},
+    store::{Claim, Entry, JournalState, Put, StorageKey, Store, StoreError, Token},
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
-use idempotent_tests::store::{HOUR, fingerprint, key, record};
+use idempotent_tests::store::{HOUR, fingerprint, journal, key, record};
 use tokio::time::{Instant, sleep, timeout};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,17 +30,7 @@ async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError
         Operation::Complete => store.put(&key(1), record, HOUR).await.map(drop),
         Operation::Release => store.remove(&key(1), TOKEN).await.map(drop),
         Operation::Journal => {
-            let journal = Entry::Journal(Box::new(JournalEntry {
-                version: Token::unique(),
-                fingerprint: fingerprint(),
-                state: JournalState::Empty,
-                caller: None,
-                schedule: None,
-                content: "".into(),
-                opened_at: None,
-                written_at: 0,
-                read_at: 0,
-            }));
+            let journal = Entry::Journal(journal(JournalState::Empty));
             store
                 .journals()
                 .expect("the store has journals")

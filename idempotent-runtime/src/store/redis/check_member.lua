@@ -1,7 +1,10 @@
 -- Returns 1 if a member of the index belongs to the stored entry. Otherwise removes the member, for
 -- example because somebody has deleted the key by hand. Follows `index_members.lua`.
 -- KEYS: the key, and its index. ARGV: the member.
-for _, member in ipairs(index_members(redis.call('GET', KEYS[1]) or '')) do
+local stored = redis.call('GET', KEYS[1]) or ''
+-- A newer format has members that this script cannot compute. The newer worker needs them.
+if string.find(stored, '^IDP[^1]') then return 1 end
+for _, member in ipairs(index_members(stored)) do
   if member == ARGV[1] then return 1 end
 end
 redis.call('ZREM', KEYS[2], ARGV[1])

@@ -1,12 +1,5 @@
 //! Journals in Redis, and the index that lists the open ones.
 //!
-//! ```text
-//! IDP1J <version> <opened> <written> <state> <caller> <scheme> <digest> <schedule>
-//! <the content>
-//! ```
-//!
-//! The schedule is `none`, `<workflow>:parked`, or `<workflow>:<milliseconds until it is due>`.
-//!
 //! The keys of a namespace are spread over 64 hash tags. Each tag has a sorted set, so that one
 //! script can change an entry and its index, in a cluster too. All scores are zero, so the members
 //! are sorted as strings. An open journal has these members:
@@ -22,8 +15,7 @@
 use std::{any::Any, collections::BTreeMap, time::Duration};
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use const_hex::{decode_to_array, encode};
+use const_hex::encode;
 use futures_util::future::try_join_all;
 use once_cell::sync::Lazy;
 use redis::{Cmd, RedisResult, cmd};
@@ -33,9 +25,8 @@ use super::{
     write,
 };
 use crate::store::{
-    self, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, JournalState, Journals,
-    ListPosition, Schedule, StorageKey, Store, StoreError, StoreErrorKind, Swap, Token, UnixMillis,
-    format,
+    self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, StorageKey, Store,
+    StoreError, StoreErrorKind, Swap, UnixMillis, format,
 };
 
 static SWAP: Lazy<Script> = Lazy::new(|| {
@@ -54,7 +45,6 @@ static CHECK_MEMBER: Lazy<Script> = Lazy::new(|| {
 });
 static UNLIST: Lazy<Script> = Lazy::new(|| Script::new(include_str!("unlist.lua")));
 
-pub(super) const JOURNAL: &str = "IDP1J";
 /// More tags would spread the keys more evenly over a cluster, but a list has to read all indexes.
 const HASH_TAGS: u8 = 64;
 
@@ -98,7 +88,7 @@ impl RedisStore {
         let expected = expected.map_or_else(String::new, |expected| {
             let (kind, token) = match expected {
                 EntryVersion::Claim { token } => (format::CLAIM, token),
-                EntryVersion::Journal { version } => (JOURNAL, version),
+                EntryVersion::Journal { version } => (format::JOURNAL, version),
                 EntryVersion::Record { token } => (format::RECORD, token),
             };
             format!("{kind} {}", encode(token.as_bytes()))
@@ -325,130 +315,5 @@ impl Journals for RedisStore {
 
     fn sql_store(&self) -> Option<&dyn Any> {
         None
-    }
-}
-
-/// `swap.lua` replaces each `now` with the time of the server.
-pub(super) fn write_journal(journal: &JournalEntry) -> Bytes {
-    let version = encode(journal.version.as_bytes());
-    let opened = journal
-        .opened_at
-        .map_or_else(|| "now".to_owned(), |opened| format!("{opened:015}"));
-    let state = journal.state.name();
-    let caller = journal.caller.map_or_else(|| "none".to_owned(), encode);
-    let scheme = journal.fingerprint.scheme();
-    let digest = encode(journal.fingerprint.digest());
-    let schedule = match &journal.schedule {
-        None => "none".to_owned(),
-        Some(Schedule {
-            workflow,
-            due_in: None,
-        }) => format!("{workflow}:parked"),
-        Some(Schedule {
-            workflow,
-            due_in: Some(due_in),
-        }) => format!("{workflow}:{}", due_in.as_millis()),
-    };
-    let line =
-        format!("{JOURNAL} {version} {opened} now {state} {caller} {scheme} {digest} {schedule}\n");
-    [line.as_bytes(), &journal.content].concat().into()
-}
-
-pub(super) fn read_journal(value: &Bytes, now: UnixMillis) -> Option<JournalEntry> {
-    let end = memchr::memchr(b'\n', value)?;
-    let fields: Vec<_> = str::from_utf8(value.get(..end)?).ok()?.split(' ').collect();
-    let [
-        JOURNAL,
-        version,
-        opened,
-        written,
-        state,
-        caller,
-        scheme,
-        digest,
-        schedule,
-    ] = *fields
-    else {
-        return None;
-    };
-    Some(JournalEntry {
-        version: Token::from_bytes(decode_to_array(version).ok()?),
-        fingerprint: Fingerprint::from_parts(scheme.parse().ok()?, decode_to_array(digest).ok()?),
-        state: JournalState::from_name(state)?,
-        caller: match caller {
-            "none" => None,
-            caller => Some(decode_to_array(caller).ok()?),
-        },
-        schedule: match schedule.rsplit_once(':') {
-            None => None,
-            Some((workflow, due_in)) => Some(Schedule {
-                workflow: workflow.to_owned(),
-                due_in: match due_in {
-                    "parked" => None,
-                    millis => Some(Duration::from_millis(millis.parse().ok()?)),
-                },
-            }),
-        },
-        content: value.slice(end + 1..),
-        opened_at: Some(opened.parse().ok()?),
-        written_at: written.parse().ok()?,
-        read_at: now,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::{option, prelude::*, sample::select};
-
-    use super::*;
-    use crate::parser_tests::{damaged, fingerprint, token};
-
-    prop_compose! {
-        fn journal()(
-            version in token(),
-            fingerprint in fingerprint(),
-            state in select(&[JournalState::Empty, JournalState::Open, JournalState::InDoubt][..]),
-            caller: Option<[u8; 16]>,
-            schedule in option::of(("none|[!-~]{1,9}", any::<Option<u64>>())),
-            content: Vec<u8>,
-            opened_at in 0..UnixMillis::MAX,
-        ) -> JournalEntry {
-            JournalEntry {
-                version,
-                fingerprint,
-                state,
-                caller,
-                schedule: schedule.map(|(workflow, millis)| Schedule {
-                    workflow,
-                    due_in: millis.map(Duration::from_millis),
-                }),
-                content: content.into(),
-                opened_at: Some(opened_at),
-                written_at: 123,
-                read_at: 456,
-            }
-        }
-    }
-
-    /// Sets the time of the write, as `swap.lua` does.
-    fn stored(journal: &JournalEntry) -> Vec<u8> {
-        let mut value = write_journal(journal).to_vec();
-        let now = memchr::memmem::find(&value, b"now").unwrap();
-        value[now..now + 3].copy_from_slice(b"123");
-        value
-    }
-
-    proptest! {
-        #[test]
-        fn a_journal_is_read_as_it_was_written(journal in journal()) {
-            prop_assert_eq!(read_journal(&stored(&journal).into(), 456), Some(journal));
-        }
-
-        #[test]
-        fn a_damaged_journal_causes_no_panic(
-            value in damaged(journal().prop_map(|journal| stored(&journal))),
-        ) {
-            drop(read_journal(&value.into(), 456));
-        }
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     fingerprint::Fingerprint,
     lock::{DistributedLock, LockGuard},
     record::Token,
-    store::{Claim, Entry, Store, format},
+    store::{Claim, Entry, Store},
 };
 
 /// If a command has no reply after this time, it is sent once more on a new connection.
@@ -90,7 +90,7 @@ impl DistributedLock for RedisLock {
             store: self.0.clone(),
             key: format!("{}:lock:{key}", self.0.namespace.as_str()),
             token: claim.token,
-            claim: format::write(&Entry::Claim(claim))?,
+            claim: Entry::Claim(claim).to_bytes(),
             may_be_held: false,
             is_acquired: false,
             runtime: Handle::current(),

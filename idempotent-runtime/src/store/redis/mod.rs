@@ -24,7 +24,7 @@ use self::{
     connection::{Connection, Script},
     errors::{connect_failed, explain, is_read_only, is_rejection},
     given_connection::GivenConnection,
-    journals::{JOURNAL, hash_tag, read_journal, write_journal},
+    journals::hash_tag,
     server::{Server, parse, parse_all},
 };
 use super::{Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, format};
@@ -264,7 +264,7 @@ impl RedisStore {
                 // claim is valid.
                 Ok(Some(stored)) if stored.starts_with(format::CLAIM.as_bytes()) => {}
                 // The script also returns the time of the server, which a journal needs.
-                Ok(Some(stored)) if stored.starts_with(JOURNAL.as_bytes()) => {}
+                Ok(Some(stored)) if stored.starts_with(format::JOURNAL.as_bytes()) => {}
                 // The server accepts no writes at the moment. If there is a record, the script
                 // below writes nothing, and can still return this record.
                 Err(error) if is_read_only(&error) => {}
@@ -400,10 +400,7 @@ fn check_key(namespace: &str) -> String {
 }
 
 fn write(key: &str, entry: &Entry) -> Result<Bytes, StoreError> {
-    let value = match entry {
-        Entry::Journal(journal) => write_journal(journal),
-        entry => format::write(entry)?,
-    };
+    let value = entry.to_bytes();
     if value.len() > MAX_VALUE_BYTES {
         return Err(StoreError::full(format!(
             "the entry for {key} has {} bytes, which is more than Redis can store: lower `max_response_bytes`",
@@ -419,16 +416,11 @@ fn read(key: &str, stored: RedisResult<Stored>) -> Result<Option<Entry>, StoreEr
     let Some(value) = value.map(Bytes::from) else {
         return Ok(None);
     };
-    if value.starts_with(JOURNAL.as_bytes())
-        && let Some(journal) = read_journal(&value, time)
-    {
-        return Ok(Some(Entry::Journal(Box::new(journal))));
-    }
     let expires_in = u64::try_from(time).map_or(Duration::MAX, Duration::from_millis);
     // Redis removes a claim at the end of its lease. So the lease is still valid, even if Redis has
     // rounded the remaining time down to zero.
     let lease_left = expires_in.max(Duration::from_millis(1));
-    format::read(format_args!("{key} in Redis"), &value, lease_left).map(Some)
+    format::read(format_args!("{key} in Redis"), &value, lease_left, time).map(Some)
 }
 
 /// Rounds up, because Redis rejects an expiry of zero.

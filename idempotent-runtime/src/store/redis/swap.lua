@@ -1,5 +1,5 @@
 -- Replaces or deletes the entry under a key, and updates the index of open journals. Follows
--- `find.lua` and `index_members.lua`. `journals.rs` describes the formats.
+-- `find.lua` and `index_members.lua`. `../format.rs` and `journals.rs` describe the formats.
 -- KEYS: the key, and its index.
 -- ARGV: the expected kind and token (empty: no entry), the new value (empty: delete), and its
 -- lifetime in milliseconds. Returns the time of the write, or nil and what is stored.

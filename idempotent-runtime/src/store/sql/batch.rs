@@ -12,7 +12,6 @@ use super::{
 };
 use crate::{
     clock,
-    error::StoreError,
     storage_key::StorageKey,
     store::{Entry, EntryVersion},
 };
@@ -67,11 +66,11 @@ pub(super) fn encode(
     condition: Condition,
     entry: &Entry,
     lifetime: Duration,
-) -> Result<Option<String>, StoreError> {
+) -> Option<String> {
     if entry.size() > MAX_WRITTEN_BYTES {
-        return Ok(None);
+        return None;
     }
-    let row = NewRow::of(entry)?;
+    let row = NewRow::of(entry);
     let expected = match (condition, entry) {
         (Condition::Stored(version), _) => Some(version),
         (Condition::FreeOrOwnClaim, Entry::Journal(_)) => None,
@@ -103,7 +102,7 @@ pub(super) fn encode(
             }
         }),
     };
-    Ok(serde_json::to_string(&write).ok())
+    serde_json::to_string(&write).ok()
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {

@@ -68,7 +68,7 @@ pub(super) struct NewRow<'a> {
 }
 
 impl<'a> NewRow<'a> {
-    pub(super) fn of(entry: &'a Entry) -> Result<Self, StoreError> {
+    pub(super) fn of(entry: &'a Entry) -> Self {
         let fingerprint = entry.fingerprint();
         let mut row = Self {
             token: entry.token(),
@@ -81,11 +81,9 @@ impl<'a> NewRow<'a> {
             // The claim of a transactional handler has no lease. It ends with the transaction.
             Entry::Claim(claim) => row.lease = Some(claim.lease).filter(|lease| !lease.is_zero()),
             Entry::Journal(journal) => row.journal = Some(journal),
-            Entry::Record { token, record } => {
-                row.record = Some(format::write_record(*token, record)?);
-            }
+            Entry::Record { .. } => row.record = Some(entry.to_bytes()),
         }
-        Ok(row)
+        row
     }
 
     pub(super) fn values(
@@ -191,7 +189,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         entry: &Entry,
         lifetime: Duration,
     ) -> Result<Option<Put>, StoreError> {
-        let row = NewRow::of(entry)?;
+        let row = NewRow::of(entry);
         let values = row.values(self.namespace.as_str(), storage_key, lifetime);
         let is_transaction_claim = matches!(entry, Entry::Claim(claim) if claim.lease.is_zero());
         if DB::DIALECT == Dialect::Postgres && is_transaction_claim {
@@ -242,7 +240,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         record: &Entry,
     ) -> Result<bool, StoreError> {
         let token = record.token();
-        let bytes = format::write(record)?;
+        let bytes = record.to_bytes();
         let [namespace, key] = self.primary_key(key);
         let values = [
             namespace,
@@ -266,7 +264,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ) -> Result<Option<Swap>, StoreError> {
         let (kind, token) = kind_and_token(expected);
         let condition = [Value::Text(kind), Value::Bytes(token.as_bytes())];
-        let row = new.map(NewRow::of).transpose()?;
+        let row = new.map(NewRow::of);
         let (statement, values) = match &row {
             Some(row) => {
                 let values = row.values(self.namespace.as_str(), key, lifetime);
@@ -404,7 +402,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let location = format_args!("{key} in the table {}", self.table);
         if let Some(record) = row.record {
             let record = Bytes::from(record);
-            return match format::read(location, &record, Duration::ZERO)? {
+            return match format::read(location, &record, Duration::ZERO, 0)? {
                 entry @ Entry::Record { .. } => Ok(entry),
                 _ => Err(format::unreadable(location, &record)),
             };

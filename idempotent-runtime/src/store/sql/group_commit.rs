@@ -152,7 +152,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         entry: &Entry,
         lifetime: Duration,
     ) -> Result<Option<EntryRow>, StoreError> {
-        let Some(json) = batch::encode(key, condition, entry, lifetime)? else {
+        let Some(json) = batch::encode(key, condition, entry, lifetime) else {
             return Ok(None);
         };
         self.table.locate(&self.pool).await?;

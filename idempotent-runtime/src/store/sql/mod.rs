@@ -297,7 +297,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             fingerprint: Fingerprint::from_parts(0, [0; 32]),
             lease: Duration::ZERO,
         });
-        let row = NewRow::of(&claim)?;
+        let row = NewRow::of(&claim);
         let values = row.values("", &key, Duration::ZERO);
         DB::explain(connection, insert, &values).await?;
         let delete = format!("DELETE FROM {} WHERE false", self.table);

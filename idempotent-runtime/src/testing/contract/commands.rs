@@ -97,7 +97,7 @@ const RECORDS: [(&str, Change<Record>); 5] = [
 ];
 
 /// Unusual responses in a record.
-const RESPONSES: [(&str, Change<RecordedResponse>); 8] = [
+const RESPONSES: [(&str, Change<RecordedResponse>); 9] = [
     ("the status 599", |response| {
         response.status = StatusCode::from_u16(599).unwrap_or_default();
     }),
@@ -109,6 +109,12 @@ const RESPONSES: [(&str, Change<RecordedResponse>); 8] = [
     }),
     ("header values that are not ASCII", |response| {
         response.headers = headers(&[("etag", b"\"\x80\xff\t\""), ("server", "naïve".as_bytes())]);
+    }),
+    ("a sensitive header", |response| {
+        response.headers = headers(&[("x-secret", b"s")]);
+        for (_, value) in &mut response.headers {
+            value.set_sensitive(true);
+        }
     }),
     ("an empty body", |response| {
         response.body = Some(Bytes::new());
@@ -161,10 +167,13 @@ async fn check_record(
     let key = new_key();
     with_timeout(requests.store.put(&key, entry.clone(), LONG)).await?;
     let stored = with_timeout(requests.store.get(&key)).await?;
-    if stored == Some(entry) {
+    // The bytes have every field. `==` ignores whether a header is sensitive.
+    if stored.as_ref().map(Entry::to_bytes) == Some(entry.to_bytes()) {
         return Ok(());
     }
-    Err(format!("a record with {name} came back with changes"))
+    Err(format!(
+        "a record with {name} came back with changes: store the bytes of `Entry::to_bytes`"
+    ))
 }
 
 /// Checks that the store does not mix up keys that differ in one bit.

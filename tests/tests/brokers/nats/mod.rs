@@ -5,4 +5,4 @@ mod publish;
 mod setup;
 mod stream;
 
-pub(crate) use self::stream::TestStream;
+pub(crate) use self::stream::{TestStream, stream_name};

@@ -25,7 +25,7 @@ pub(crate) struct TestStream {
     server: NatsServer,
     url: String,
     ack_wait: Duration,
-    pub(super) jetstream: Context,
+    pub(crate) jetstream: Context,
 }
 
 impl TestStream {
@@ -244,7 +244,7 @@ fn durable_name(name: &str) -> String {
 }
 
 /// One stream does the work of the queues `billing.retry.1` and `billing.unhandled`.
-fn stream_name(queue: &str) -> String {
+pub(crate) fn stream_name(queue: &str) -> String {
     match queue.split_once('.') {
         Some((name, "dead")) => format!("{name}_dead"),
         Some((name, _)) => format!("{name}_retry"),

@@ -1,4 +1,4 @@
-//! What a queue stores of a published message, and the failures of queues and exchanges.
+//! When a message counts as published, and the failures of queues and exchanges.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use idempotent_tests::wait::eventually;
 use lapin::{
     ExchangeKind,
     options::{ExchangeDeclareOptions, ExchangeDeleteOptions},
-    types::{FieldTable, ShortString},
+    types::FieldTable,
 };
 
-use super::exchange::{TestExchange, header};
+use super::exchange::TestExchange;
 use crate::broker::{Broker as _, is_temporary, new_message, publish};
 
 fn publisher(exchange: &TestExchange, url: &str) -> RabbitPublisher {
@@ -34,23 +34,12 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
     );
 
     exchange.bind("billing", "paid", None).await;
-    let paid = new_message("paid").header("tenant", "a");
+    let paid = new_message("paid");
     assert_eq!(
         publisher.publish(std::slice::from_ref(&paid)).await,
         Ok(vec![Ok(())])
     );
-    let received = exchange.receive("billing").await;
-    let properties = &received.properties;
-    let text = |value: &Option<ShortString>| value.as_ref().map(ToString::to_string);
-    assert_eq!(text(properties.message_id()), Some(paid.id));
-    assert_eq!(text(properties.kind()).as_deref(), Some("paid"));
-    assert_eq!(
-        text(properties.content_type()).as_deref(),
-        Some("application/json")
-    );
-    assert_eq!(*properties.delivery_mode(), Some(2));
-    assert_eq!(header(properties, "tenant"), "a");
-    assert_eq!(received.data, b"{}");
+    assert_eq!(exchange.receive("billing").await.data, b"{}");
 }
 
 /// An administrator can add the permission later.

@@ -1,0 +1,95 @@
+//! Storage keys and fingerprints. With another storage key, a retry would run its handler again.
+//! With another fingerprint, it would be rejected.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use axum::{
+    Extension, Router,
+    extract::{ConnectInfo, Path},
+    routing::post,
+};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, MemoryStore, idempotent,
+    protocol::Protocol,
+    store::{Entry, Store as _},
+};
+use idempotent_tests::{
+    http::{self, Reply, send},
+    store::HOUR,
+};
+use serde::Deserialize;
+
+use crate::fixture::{self, encoded};
+
+#[derive(Deserialize)]
+struct Case {
+    runtime: String,
+    target: String,
+    headers: BTreeMap<String, String>,
+    body: String,
+    storage_key: String,
+    fingerprint: String,
+}
+
+#[idempotent]
+async fn plain(_body: String) {}
+
+#[idempotent(name = "pay", subject = "alice")]
+async fn named(_body: String) {}
+
+#[idempotent(ignore("/sentAt"))]
+async fn lenient(_body: String) {}
+
+#[idempotent(key = id, subject = "provider", compare = (id, id.len()))]
+async fn event(Path(id): Path<String>) {
+    drop(id);
+}
+
+impl Case {
+    async fn send(&self, store: &MemoryStore) -> Reply {
+        let shared = IdempotencyRuntime::builder(Caller::shared());
+        let builder = match self.runtime.as_str() {
+            "shared" => shared,
+            "authorization" => IdempotencyRuntime::builder(Caller::authorization()),
+            "peer" => IdempotencyRuntime::builder(Caller::peer()),
+            "scope_headers" => shared.scope_headers(["x-tenant", "host"]),
+            "compare_json" => shared.protocol(Protocol::default().compare_json(true)),
+            "keys_per_path" => shared.protocol(Protocol::default().keys_per_path(true)),
+            other => panic!("no runtime {other}"),
+        };
+        let app = Router::new()
+            .route("/orders/{id}", post(plain))
+            .route("/files/{*path}", post(plain))
+            .route("/named", post(named))
+            .route("/lenient", post(lenient))
+            .route("/events/{id}", post(event))
+            .layer(Extension(builder.store(store.clone()).build().unwrap()));
+        let peer = ConnectInfo(SocketAddr::from(([192, 0, 2, 1], 4711)));
+        let mut request = http::post(&self.target).extension(peer);
+        for (name, value) in &self.headers {
+            request = request.header(name, value);
+        }
+        send(&app, request.body(self.body.clone().into()).unwrap()).await
+    }
+}
+
+#[tokio::test]
+async fn storage_keys_and_fingerprints_never_change() {
+    for case in fixture::json::<Vec<Case>>("keys.json") {
+        let key = case.storage_key.parse().unwrap();
+        let store = MemoryStore::new();
+        case.send(&store).await.assert_fresh(200);
+        let written = store.get(&key).await.unwrap().as_ref().map(encoded);
+        let fingerprint = written
+            .as_ref()
+            .and_then(|record| record.split([' ', '\n']).nth(2));
+        assert_eq!(fingerprint, Some(&*case.fingerprint), "{key}");
+
+        let (token, response) = ("ab".repeat(16), r#"{"status":202,"headers":[],"body":0}"#);
+        let record = format!("IDP1C {token} {}\n{response}\n", case.fingerprint);
+        let record = Entry::from_bytes(record, HOUR, 0).unwrap();
+        let store = MemoryStore::new();
+        store.put(&key, record, HOUR).await.unwrap();
+        case.send(&store).await.assert_replayed(202);
+    }
+}

@@ -1,0 +1,21 @@
+//! What a release stores, the next release must read. `fixtures/1` has the bytes of format 1.
+//!
+//! Never change a fixture to make a test pass: stores in production have these bytes. A new format
+//! gets a new folder, and the old folder stays as long as the old format is read.
+
+#![expect(
+    clippy::indexing_slicing,
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod keys;
+mod entries;
+mod payments;
+mod newer_release;
+mod messages;
+mod intent;
+mod shop;
+mod store;
+mod fixture;

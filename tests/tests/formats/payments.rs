@@ -1,0 +1,123 @@
+//! Payments that an earlier release has left open.
+
+use idempotent_runtime::{
+    operator::{Decision, KeyState},
+    store::Entry,
+};
+use idempotent_tests::wait::eventually;
+use sqlx::Sqlite;
+
+use crate::{
+    fixture::Request,
+    shop::{RECEIPT, Shop},
+    store::{Database, RawStore, on_stores},
+};
+
+on_stores! { [redis, postgres, sqlite]
+    retries_finish_stored_payments_with_the_same_provider_keys
+    the_worker_finishes_stored_payments_with_the_same_provider_keys
+    stored_unknown_outcomes_wait_for_a_decision
+}
+
+const DUE: [&str; 4] = [
+    "open_running",
+    "open_failed",
+    "open_salted",
+    "open_cancelled",
+];
+const WAITING: [&str; 3] = ["open_paused", "open_crashes", "open_journal_full"];
+
+async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl RawStore) {
+    let shop = Shop::on(raw.open_loaded().await);
+    for request in WAITING.map(Request::named) {
+        let reply = shop.send("/payments", &request.name).await;
+        assert!(!reply.status.is_success(), "{}", request.name);
+        shop.runtime.resume(request.key()).await.unwrap();
+    }
+    for name in DUE.into_iter().chain(WAITING).chain(["record_of_payment"]) {
+        assert_eq!(shop.send("/payments", name).await.text(), RECEIPT, "{name}");
+        assert_eq!(shop.take_effects(), Request::named(name).calls, "{name}");
+    }
+    let closed = Request::named("record_of_payment");
+    closed.assert_like(&shop.entry(&Request::named("open_running")).await);
+    let journal = shop.runtime.closed_journal(closed.key()).await;
+    assert_eq!(journal.unwrap().unwrap().steps.len(), 5);
+}
+
+async fn the_worker_finishes_stored_payments_with_the_same_provider_keys(raw: impl RawStore) {
+    let shop = Shop::with_worker(raw.open_loaded().await);
+    let mut calls = Vec::new();
+    for request in DUE.map(Request::named) {
+        eventually("the worker finishes the payment", async || {
+            let state = shop.runtime.find_by_id(request.key()).await;
+            matches!(state, Ok(Some(KeyState::Finished { .. })))
+        })
+        .await;
+        assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
+        calls.extend(request.calls);
+    }
+    let mut effects = shop.take_effects();
+    effects.sort();
+    calls.sort();
+    assert_eq!(effects, calls);
+}
+
+async fn stored_unknown_outcomes_wait_for_a_decision(raw: impl RawStore) {
+    let shop = Shop::on(raw.open_loaded().await);
+    assert_eq!(shop.send("/transfers", "open_whole_run").await.status, 409);
+    let parked = Request::named("open_needs_decision");
+    assert_eq!(shop.send("/payments", &parked.name).await.status, 409);
+
+    let journal = shop.runtime.journal(parked.key()).await.unwrap().unwrap();
+    let (version, result) = (journal.version.unwrap(), Decision::step_result("ship-1"));
+    shop.runtime
+        .decide(parked.key(), version, result)
+        .await
+        .unwrap();
+    assert_eq!(shop.send("/payments", &parked.name).await.text(), RECEIPT);
+    assert_eq!(shop.take_effects(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_rewritten_journal_keeps_every_field() {
+    let content = |entry| match entry {
+        Entry::Journal(journal) => String::from_utf8(journal.content.to_vec()).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    let database = Database::<Sqlite>::new().await;
+    let shop = Shop::on(database.open_loaded().await);
+    // A pause would also remove the owner of `open_running`.
+    for name in DUE
+        .into_iter()
+        .skip(1)
+        .chain(WAITING)
+        .chain(["open_needs_decision"])
+    {
+        let request = Request::named(name);
+        shop.runtime.pause(request.key()).await.unwrap();
+        let paused =
+            content(request.entry()).replace(r#""is_paused":false"#, r#""is_paused":true"#);
+        assert_eq!(content(shop.entry(&request).await), paused);
+    }
+}
+
+#[tokio::test]
+async fn a_new_payment_writes_what_the_fixtures_have() {
+    let database = Database::<Sqlite>::new().await;
+    let shop = Shop::on(database.open().await);
+    let request = Request::named("open_running");
+    assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
+    request.assert_like(&shop.seen(&request.name));
+    Request::named("record_of_payment").assert_like(&shop.entry(&request).await);
+    shop.runtime.forget_by_id(request.key()).await.unwrap();
+    Request::named("empty_journal").assert_like(&shop.entry(&request).await);
+}
+
+#[tokio::test]
+async fn a_forgotten_payment_runs_again_with_the_stored_salt() {
+    let database = Database::<Sqlite>::new().await;
+    let shop = Shop::on(database.open_loaded().await);
+    let request = Request::named("empty_journal");
+    assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
+    assert_eq!(shop.take_effects(), request.calls);
+}
