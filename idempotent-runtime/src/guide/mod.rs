@@ -299,7 +299,7 @@ pub mod runbook {}
 /// [sqlite-0001]: #sqlite-0001_create_storesql
 /// [sqlite-0002]: #sqlite-0002_create_outboxsql
 /// [sqlite-0003]: #sqlite-0003_create_inboxsql
-#[cfg_attr(any(not(doctest), all(feature = "messages", feature = "postgres")), doc = include_str!("upgrades.md"))]
+#[cfg_attr(any(not(doctest), all(feature = "messages", all(feature = "messages", feature = "postgres"))), doc = include_str!("upgrades.md"))]
 ///
 /// ## The migration files
 /// ### PostgreSQL `0001_create_store.sql`
