@@ -73,7 +73,7 @@ impl Connection {
         });
         let client = Box::pin(options.connect(self.servers.clone()))
             .await
-            .map_err(|error| connect_failure(&error))?;
+            .map_err(|error| connect_failure(&error).with_source(error))?;
         Ok(open.insert(jetstream::new(client)).clone())
     }
 

@@ -110,7 +110,8 @@ impl Publisher for NatsPublisher {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
         // Wrong credentials must not make dead letters.
         let jetstream = self.connection.jetstream().await;
-        let mut jetstream = jetstream.map_err(|failure| Failure::outage(failure.to_string()))?;
+        let mut jetstream = jetstream
+            .map_err(|failure| Failure::outage(failure.to_string()).with_source_of(failure))?;
         jetstream.set_timeout(self.confirm_timeout);
         let outcomes = messages.iter().map(|message| async {
             let event = Publishing::event(&self.prefix, message)?;
@@ -141,7 +142,7 @@ pub(super) async fn send(
         Ok(_) => return Ok(()),
         Err(error) => error,
     };
-    Err(match error.kind() {
+    let failure = match error.kind() {
         PublishErrorKind::StreamNotFound if !jetstream.client().server_info().jetstream => {
             Failure::temporary(format!("NATS has no JetStream: {ENABLE_JETSTREAM}"))
         }
@@ -164,7 +165,8 @@ pub(super) async fn send(
         _ => Failure::temporary(format!(
             "NATS has rejected the message for `{subject}`: {error}"
         )),
-    })
+    };
+    Err(failure.with_source(error))
 }
 
 fn is_too_large(error: &PublishError) -> bool {

@@ -212,7 +212,7 @@ impl RabbitPublisher {
                         .then_some(())
                         .ok_or_else(|| Failure::temporary(full))
                 }
-                Ok(Err(error)) => Err(failure(&error)),
+                Ok(Err(error)) => Err(failure(&error).with_source(error)),
                 Err(_) => Err(Failure::temporary(format!(
                     "RabbitMQ has not confirmed the message within {:?}",
                     self.confirm_timeout
@@ -258,7 +258,7 @@ impl RabbitPublisher {
                 .await?;
             Ok(channel)
         };
-        open.await.map_err(|error| outage(setup_failure(error)))
+        open.await.map_err(setup_outage)
     }
 
     /// Returns the open connection. If there is none, opens a new one.
@@ -270,15 +270,19 @@ impl RabbitPublisher {
             return Ok(Arc::clone(open));
         }
         let name = format!("publisher to `{}`", self.exchange);
-        let open = connect(&self.uri, &name)
-            .await
-            .map_err(|error| outage(setup_failure(error)))?;
+        let open = connect(&self.uri, &name).await.map_err(setup_outage)?;
         Ok(Arc::clone(connection.insert(Arc::new(open))))
     }
 }
 
 fn outage(reason: impl fmt::Display) -> Failure {
     Failure::outage(format!("RabbitMQ cannot be used: {reason}"))
+}
+
+/// A wrong set-up is an outage too, because it must not make dead letters.
+fn setup_outage(error: lapin::Error) -> Failure {
+    let failure = setup_failure(error);
+    outage(&failure).with_source_of(failure)
 }
 
 /// Converts an error of the client library lapin. If the message has not caused the error, returns

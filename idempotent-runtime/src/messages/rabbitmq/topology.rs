@@ -282,9 +282,12 @@ where
 
 /// Converts an error of connecting, declaring or subscribing. The failure is permanent if only an
 /// operator can fix it.
-#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
 pub(super) fn setup_failure(error: lapin::Error) -> Failure {
-    let reason = server_reason(&error);
+    explain(&error).with_source(error)
+}
+
+fn explain(error: &lapin::Error) -> Failure {
+    let reason = server_reason(error);
     let ErrorKind::ProtocolError(rejection) = error.kind() else {
         return Failure::outage(reason);
     };
@@ -293,7 +296,7 @@ pub(super) fn setup_failure(error: lapin::Error) -> Failure {
             "check the user and the password in the address"
         }
         Soft(ACCESSREFUSED) if reason.contains("for user") => "give the user this permission",
-        Soft(NOTFOUND) if is_missing(&error) => "create it",
+        Soft(NOTFOUND) if is_missing(error) => "create it",
         Soft(ACCESSREFUSED | PRECONDITIONFAILED | RESOURCELOCKED) => {
             return Failure::permanent(reason);
         }
