@@ -194,7 +194,9 @@ impl Caller {
             .iter()
             .any(|source| matches!(source, Source::Shared));
         let combined_shared = (has_shared && self.sources.len() > 1).then(|| {
-            "`Caller::shared()` is combined with `or`, so different callers would get each other's responses: remove it, and use the option `shared_scope` on the routes for guests".to_owned()
+            "`Caller::shared()` is combined with `or`, so different callers would get each other's \
+             responses: remove it, and use the option `shared_scope` on the routes for guests"
+                .to_owned()
         });
         invalid
             .map(|name| format!("`credential_headers` has {name:?}, which is not a header name"))
@@ -273,12 +275,29 @@ impl Caller {
     /// Says why `source` has found no caller, and what to do.
     fn explain(&self, source: &Source, parts: &Parts) -> String {
         match (source, self.shared_address_header(parts)) {
-            (Source::Subject, _) => "`Caller::subject()` found no `Subject`, or one that is blank or `null`: insert a `Subject` into the extensions of the request, in a layer that is added to the router after its routes".to_owned(),
-            (Source::Authorization, _) => "`Caller::authorization()` found no `Bearer` or `Basic` credentials".to_owned(),
-            (Source::Peer, None) => "`Caller::peer()` found no address (serve the router with `into_make_service_with_connect_info::<SocketAddr>()`), or the handler has the option `key` (use `Caller::subject()`)".to_owned(),
-            (Source::Peer, Some(header)) => format!("`Caller::peer()` does not use the address of a request with the header `{header}`, because several users can share one address: use `Caller::subject()` for such requests, or the option `shared_scope` on a route for guests"),
-            (Source::Function(_), _) => "the function of `Caller::from_fn` returned no subject".to_owned(),
-            (Source::Shared, _) => "`Caller::shared()` cannot be used if the handler has the option `key`, because two senders may use the same id for different events: use `Caller::subject()`".to_owned(),
+            (Source::Subject, _) => "`Caller::subject()` found no `Subject`, or one that is blank \
+                or `null`: insert a `Subject` into the extensions of the request, in a layer that \
+                is added to the router after its routes"
+                .to_owned(),
+            (Source::Authorization, _) => "`Caller::authorization()` found no `Bearer` or `Basic` \
+                credentials"
+                .to_owned(),
+            (Source::Peer, None) => "`Caller::peer()` found no address (serve the router with \
+                `into_make_service_with_connect_info::<SocketAddr>()`), or the handler has the \
+                option `key` (use `Caller::subject()`)"
+                .to_owned(),
+            (Source::Peer, Some(header)) => format!(
+                "`Caller::peer()` does not use the address of a request with the header \
+                 `{header}`, because several users can share one address: use `Caller::subject()` \
+                 for such requests, or the option `shared_scope` on a route for guests"
+            ),
+            (Source::Function(_), _) => {
+                "the function of `Caller::from_fn` returned no subject".to_owned()
+            }
+            (Source::Shared, _) => "`Caller::shared()` cannot be used if the handler has the \
+                option `key`, because two senders may use the same id for different events: use \
+                `Caller::subject()`"
+                .to_owned(),
         }
     }
 }

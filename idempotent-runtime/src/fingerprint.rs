@@ -429,7 +429,8 @@ mod tests {
 
     fn form(boundary: &str, value: &str) -> Fingerprint {
         let body = format!(
-            "--{boundary}\r\ncontent-disposition: form-data; name=\"a\"\r\n\r\n{value}\r\n--{boundary}--\r\n"
+            "--{boundary}\r\ncontent-disposition: form-data; \
+             name=\"a\"\r\n\r\n{value}\r\n--{boundary}--\r\n"
         );
         let content_type = format!("Multipart/Form-Data; charset=utf-8; boundary=\"{boundary}\"");
         Fingerprint::of(

@@ -32,7 +32,8 @@ pub(crate) fn describe() {
         ),
         (
             "idempotency.double_effect",
-            "Requests that succeeded although another one with the same key had succeeded or was running",
+            "Requests that succeeded although another one with the same key had succeeded or was \
+             running",
         ),
         (
             "idempotency.lease_lost",

@@ -91,7 +91,11 @@ where
         );
         Box::pin(async move {
             if request.policy.on_lost_run == OnLostRun::Unknown && !request.engine.has_journals() {
-                tracing::error!(%key, "`OnLostRun::Unknown` needs a store with journals, so the work did not run: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`");
+                tracing::error!(
+                    %key,
+                    "`OnLostRun::Unknown` needs a store with journals, so the work did not run: \
+                     remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`"
+                );
                 return Err(OnceError::StoreUnavailable);
             }
             match admit(&request).await {
@@ -145,11 +149,19 @@ async fn run<T: Serialize + DeserializeOwned, E>(
 
 fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result<T, OnceError<E>> {
     let Some(json) = json else {
-        tracing::error!(%key, "the result of `once` was not stored: return a value that can be written as JSON within `max_response_bytes`");
+        tracing::error!(
+            %key,
+            "the result of `once` was not stored: return a value that can be written as JSON \
+             within `max_response_bytes`"
+        );
         return Err(OnceError::ResultUnavailable);
     };
     serde_json::from_slice(json).map_err(|error| {
-        tracing::error!(%key, %error, "the result of `once` cannot be read back from its JSON: change its type so that it can");
+        tracing::error!(
+            %key,
+            %error,
+            "the result of `once` cannot be read back from its JSON: change its type so that it can"
+        );
         OnceError::ResultUnavailable
     })
 }

@@ -148,7 +148,8 @@ impl IdempotencyRuntime {
         INSTALLED.set(self.clone()).map_err(|_| {
             Error::new(
                 ErrorKind::AlreadyInstalled,
-                "an idempotency runtime is installed already: call `install` only once, and add further runtimes to their routers with `.layer(Extension(runtime))`",
+                "an idempotency runtime is installed already: call `install` only once, and add \
+                 further runtimes to their routers with `.layer(Extension(runtime))`",
             )
         })
     }
@@ -241,7 +242,10 @@ impl IdempotencyRuntime {
         self.inner.engine.drain(timeout).await.map_err(|running| {
             Error::new(
                 ErrorKind::StillRunning,
-                format!("after {timeout:?}, {running} handlers are still running or their results are not stored"),
+                format!(
+                    "after {timeout:?}, {running} handlers are still running or their results are \
+                     not stored"
+                ),
             )
         })
     }
@@ -444,7 +448,8 @@ impl RuntimeBuilder {
             let has_scheme = base.starts_with("https://") || base.starts_with("urn:");
             if !has_scheme || !base.ends_with(['/', '#', ':', '=']) {
                 problems.push(format!(
-                    "`problem_base` is `{base}`, but it must begin with `https://` or `urn:`, and end with `/`, `#`, `:` or `=`, because the name of an error is added to it"
+                    "`problem_base` is `{base}`, but it must begin with `https://` or `urn:`, and \
+                     end with `/`, `#`, `:` or `=`, because the name of an error is added to it"
                 ));
             }
         }
@@ -463,7 +468,8 @@ impl RuntimeBuilder {
         let kinds = self.transactions.iter().map(|store| (**store).type_id());
         if kinds.collect::<HashSet<_>>().len() < self.transactions.len() {
             problems.push(
-                "`transactions` is called twice for the same kind of database, so it is unclear which store a `Tx` uses: remove one of the calls"
+                "`transactions` is called twice for the same kind of database, so it is unclear \
+                 which store a `Tx` uses: remove one of the calls"
                     .to_owned(),
             );
         }
@@ -489,7 +495,11 @@ impl RuntimeBuilder {
             .as_ref()
             .is_some_and(|store| store.journals().is_none())
         {
-            problems.push("a workflow needs a store with journals: use `PostgresStore`, `SqliteStore` or `RedisStore`".to_owned());
+            problems.push(
+                "a workflow needs a store with journals: use `PostgresStore`, `SqliteStore` or \
+                 `RedisStore`"
+                    .to_owned(),
+            );
         }
         if self.settings.worker && Handle::try_current().is_err() {
             problems.push(
@@ -510,7 +520,9 @@ impl RuntimeBuilder {
             warn_of_process_local();
             if !self.workflows.is_empty() {
                 tracing::warn!(
-                    "workflows are kept in the memory of this process, so a restart loses the unfinished ones: outside of tests, use `PostgresStore`, `SqliteStore` or `RedisStore`"
+                    "workflows are kept in the memory of this process, so a restart loses the \
+                     unfinished ones: outside of tests, use `PostgresStore`, `SqliteStore` or \
+                     `RedisStore`"
                 );
             }
         } else {
@@ -559,7 +571,8 @@ fn warn_of_process_local() {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
         tracing::warn!(
-            "idempotency records are kept in the memory of this process, so other replicas do not see them and a restart loses them: use `SqliteStore`, `PostgresStore` or `RedisStore`"
+            "idempotency records are kept in the memory of this process, so other replicas do not \
+             see them and a restart loses them: use `SqliteStore`, `PostgresStore` or `RedisStore`"
         );
     });
 }

@@ -251,7 +251,8 @@ impl Namespace {
             return Ok(Self(name.into()));
         }
         let reason = format!(
-            "the namespace {name:?} cannot be used: write 1 to {MAX_LENGTH} characters of printable ASCII without spaces and braces, such as `orders-api`"
+            "the namespace {name:?} cannot be used: write 1 to {MAX_LENGTH} characters of \
+             printable ASCII without spaces and braces, such as `orders-api`"
         );
         Err(Error::new(ErrorKind::Configuration, reason))
     }

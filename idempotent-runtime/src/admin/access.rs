@@ -61,10 +61,12 @@ pub(super) async fn reject_cross_origin(request: Request, next: Next) -> Result<
     let origin = request.headers().get(header::ORIGIN);
     tracing::warn!(
         ?origin,
-        "the admin router has rejected a cross-origin request: if it came from the admin pages, let the proxy keep the header `Host`"
+        "the admin router has rejected a cross-origin request: if it came from the admin pages, \
+         let the proxy keep the header `Host`"
     );
     Err(Problem::forbidden(
-        "this request may come from another site: use the form on the admin page, or send `Content-Type: application/json` from a program. A proxy must keep the header `Host`",
+        "this request may come from another site: use the form on the admin page, or send \
+         `Content-Type: application/json` from a program. A proxy must keep the header `Host`",
     ))
 }
 

@@ -34,7 +34,8 @@ impl Lookup {
             (None, Some(key), None) => {
                 let caller = filled(&self.caller).map(Subject::new);
                 let id = runtime.id_of(caller.as_ref(), &self.route, key).await?;
-                let detail = "nothing is stored for this caller, route and key. If all three are exact, the key is unused, its request has failed, or its record has expired";
+                let detail = "nothing is stored for this caller, route and key. If all three are \
+                    exact, the key is unused, its request has failed, or its record has expired";
                 id.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, detail))
             }
             (None, None, Some(key)) => Ok(IdempotencyRuntime::id_of_once(key)),

@@ -41,7 +41,10 @@ impl Problem {
     pub(super) fn stale() -> Self {
         Self::new(
             StatusCode::CONFLICT,
-            "this request has changed since you read it, so nothing was stored now. An attempt or another change came first, possibly your own if you sent it twice. Pause a workflow to stop its attempts. Read the request again, and ask the provider again before you decide",
+            "this request has changed since you read it, so nothing was stored now. An attempt or \
+             another change came first, possibly your own if you sent it twice. Pause a workflow \
+             to stop its attempts. Read the request again, and ask the provider again before you \
+             decide",
         )
     }
 
@@ -56,7 +59,8 @@ impl Problem {
             ErrorKind::Store => Self::new(
                 StatusCode::SERVICE_UNAVAILABLE,
                 format!(
-                    "{error:#}. Nothing was changed, unless only the reply was lost. It is safe to send the same change again"
+                    "{error:#}. Nothing was changed, unless only the reply was lost. It is safe to \
+                     send the same change again"
                 ),
             ),
             _ => error.into(),

@@ -95,7 +95,8 @@ impl Intent {
             body.as_bytes().ok_or_else(|| {
                 Error::new(
                     ErrorKind::Request,
-                    "the request cannot be stored and sent later: its body is a stream, so buffer it (`Body::from(bytes)`)",
+                    "the request cannot be stored and sent later: its body is a stream, so buffer \
+                     it (`Body::from(bytes)`)",
                 )
             })
         });

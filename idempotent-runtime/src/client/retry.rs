@@ -278,7 +278,8 @@ fn copy(request: &Request) -> Result<Request, error::Error> {
     request.try_clone().ok_or_else(|| {
         error::Error::new(
             ErrorKind::Request,
-            "the request was not sent: its body is a stream, which cannot be sent again in a retry; buffer it (`Body::from(bytes)`), or send it with a client without `Retry`",
+            "the request was not sent: its body is a stream, which cannot be sent again in a \
+             retry; buffer it (`Body::from(bytes)`), or send it with a client without `Retry`",
         )
     })
 }

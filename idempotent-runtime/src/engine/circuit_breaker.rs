@@ -324,7 +324,11 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
         let has_answered = this.answers.load(Ordering::Relaxed) != answers;
         if error.kind() != StoreErrorKind::Unavailable || has_answered {
             // The circuit closes, because existing connections may still work.
-            this.log_failure("is not down, but a probe has failed: requests get a 503 if their commands fail too", &error);
+            this.log_failure(
+                "is not down, but a probe has failed: requests get a 503 if their commands fail \
+                 too",
+                &error,
+            );
             break this;
         }
         is_down |= !error.is_no_answer() || since.elapsed() >= this.grace_period;

@@ -46,10 +46,12 @@ pub(super) fn completed(request: &Request, outcome: &CompleteOutcome) {
             return;
         }
         CompleteOutcome::ReplacedOther => {
-            "two requests with the same idempotency key were running at the same time: look for a duplicate write"
+            "two requests with the same idempotency key were running at the same time: look for a \
+             duplicate write"
         }
         CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_) => {
-            "two requests with the same idempotency key have run, and both may have taken effect: look for a duplicate write"
+            "two requests with the same idempotency key have run, and both may have taken effect: \
+             look for a duplicate write"
         }
     };
     request.policy.metrics.double_effect();
@@ -61,7 +63,8 @@ pub(super) fn claim_lost(request: &Request, reason: &str) {
     log!(
         error,
         request,
-        "a running handler has lost its claim, so a retry can run at the same time: {reason}. Look for a duplicate write, and raise `lease` if this happens again"
+        "a running handler has lost its claim, so a retry can run at the same time: {reason}. Look \
+         for a duplicate write, and raise `lease` if this happens again"
     );
 }
 
@@ -69,7 +72,8 @@ pub(super) fn claim_restored(request: &Request) {
     log!(
         warn,
         request,
-        "the claim of a running handler was missing in the idempotency store and was written again: check the store for data loss or an outage"
+        "the claim of a running handler was missing in the idempotency store and was written \
+         again: check the store for data loss or an outage"
     );
 }
 
@@ -77,7 +81,8 @@ pub(super) fn retry_queue_full(request: &Request) {
     log!(
         warn,
         request,
-        "a request gets a 503, because too many results of other requests wait for the idempotency store: check why the store does not accept them"
+        "a request gets a 503, because too many results of other requests wait for the idempotency \
+         store: check why the store does not accept them"
     );
 }
 
@@ -85,7 +90,8 @@ pub(super) fn record_expired(request: &Request) {
     log!(
         error,
         request,
-        "the record of a request could not be stored before its expiry, so a retry runs the handler again: check for duplicate writes"
+        "the record of a request could not be stored before its expiry, so a retry runs the \
+         handler again: check for duplicate writes"
     );
 }
 
@@ -94,7 +100,8 @@ pub(super) fn incomparable(request: &Request, stored: &Fingerprint) {
         error,
         request,
         scheme = stored.scheme(),
-        "a request gets a 503, because another version of this library has stored its entry and the fingerprint cannot be compared: run that version, or wait until the entry expires"
+        "a request gets a 503, because another version of this library has stored its entry and \
+         the fingerprint cannot be compared: run that version, or wait until the entry expires"
     );
 }
 
@@ -103,7 +110,8 @@ pub(super) fn outcome_unknown(request: &Request) {
     log!(
         warn,
         request,
-        "the outcome of a request is unknown, so its retries get a 409: find out what has happened, and call `IdempotencyRuntime::decide`"
+        "the outcome of a request is unknown, so its retries get a 409: find out what has \
+         happened, and call `IdempotencyRuntime::decide`"
     );
 }
 
@@ -116,7 +124,8 @@ pub(super) fn workflow_unavailable(request: &Request, journal: &Journal) {
             .workflow
             .as_ref()
             .map(|workflow| &*workflow.name),
-        "a request gets a 503, because its key belongs to a workflow that this release does not run: keep the option `workflow` and the registration until all its journals have ended"
+        "a request gets a 503, because its key belongs to a workflow that this release does not \
+         run: keep the option `workflow` and the registration until all its journals have ended"
     );
 }
 
@@ -124,7 +133,8 @@ pub(super) fn too_many_journals(request: &Request) {
     log!(
         warn,
         request,
-        "a request gets a 429, because its caller has too many unfinished requests: find out why they do not end, or raise `max_open_journals_per_caller`"
+        "a request gets a 429, because its caller has too many unfinished requests: find out why \
+         they do not end, or raise `max_open_journals_per_caller`"
     );
 }
 
@@ -132,7 +142,9 @@ pub(super) fn outcome_unlisted(request: &Request) {
     log!(
         error,
         request,
-        "an unknown outcome cannot be listed or decided, because the store has no journals, and after a week a retry runs the handler again: use `PostgresStore`, `SqliteStore` or `RedisStore`"
+        "an unknown outcome cannot be listed or decided, because the store has no journals, and \
+         after a week a retry runs the handler again: use `PostgresStore`, `SqliteStore` or \
+         `RedisStore`"
     );
 }
 
@@ -146,7 +158,8 @@ pub(crate) fn transaction_failed(
     let error = error as &(dyn Error + 'static);
     let message = match rejection {
         Rejection::StoreUnavailable => {
-            "the transaction of a handler could not begin or may not have been committed, so the request gets a 503"
+            "the transaction of a handler could not begin or may not have been committed, so the \
+             request gets a 503"
         }
         _ => "the commit of a transaction has failed or got no answer, so the request gets a 500",
     };

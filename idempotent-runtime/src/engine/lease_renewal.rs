@@ -231,7 +231,8 @@ async fn renew(renewal: Arc<RunningClaim>) {
                     .lose("another request with the same key has run meanwhile and succeeded");
             }
             Err(error) => {
-                let consequence = "the claim of a running handler was not renewed, and the renewal is sent again soon";
+                let consequence = "the claim of a running handler was not renewed, and the renewal \
+                    is sent again soon";
                 events::store_failed(request, "renew", &error, consequence);
                 // While the lease is valid, several attempts must fit into it.
                 let max_backoff = if renewal.is_lost() { lease } else { lease / 5 };

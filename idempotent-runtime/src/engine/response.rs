@@ -90,7 +90,9 @@ fn unreplayable(reason: &'static str, request: &Request) -> Option<Bytes> {
         tracing::warn!(
             key = %request.key,
             reason,
-            "the body of a response is not recorded, so a retry gets a 409: return a complete body within `max_response_bytes`. Only the metric `idempotency.unreplayable` shows further cases"
+            "the body of a response is not recorded, so a retry gets a 409: return a complete body \
+             within `max_response_bytes`. Only the metric `idempotency.unreplayable` shows further \
+             cases"
         );
     });
     None

@@ -107,7 +107,8 @@ impl LastWrite {
             ),
             Self::Release => (
                 "release",
-                "the claim of a failed request is not removed yet, and the removal is sent to the store again. Until then a retry may have to wait",
+                "the claim of a failed request is not removed yet, and the removal is sent to the \
+                 store again. Until then a retry may have to wait",
             ),
         };
         events::store_failed(request, operation, error, consequence);

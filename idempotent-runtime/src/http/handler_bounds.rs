@@ -91,8 +91,10 @@ impl<P, T, E: RedirectWithVerdict<P>> CheckRedirect<P> for &&Probe<Result<T, E>>
 #[diagnostic::on_unimplemented(
     message = "`#[idempotent]` can't store and replay a response of the type `{Self}`",
     label = "a retry could not get this response",
-    note = "a redirect needs a verdict, e.g. `(Verdict::Store, Redirect::to(..))`, and a stream, raw body or file download may never end",
-    note = "return a response that can be stored, e.g. `(StatusCode, Json<T>)`, or write `#[non_idempotent(\"why\")]` instead of `#[idempotent]`"
+    note = "a redirect needs a verdict, e.g. `(Verdict::Store, Redirect::to(..))`, and a stream, \
+        raw body or file download may never end",
+    note = "return a response that can be stored, e.g. `(StatusCode, Json<T>)`, or write \
+        `#[non_idempotent(\"why\")]` instead of `#[idempotent]`"
 )]
 pub trait Replayable {}
 #[diagnostic::do_not_recommend]
@@ -105,7 +107,8 @@ pub fn require_replayable<T: Replayable>(_: Probe<T>) {}
 #[diagnostic::on_unimplemented(
     message = "the compiler can't infer the type of this handler's response",
     label = "this handler never returns a response",
-    note = "`impl IntoResponse` names no type, so return a response, or write a type such as `StatusCode` instead"
+    note = "`impl IntoResponse` names no type, so return a response, or write a type such as \
+        `StatusCode` instead"
 )]
 pub trait RedirectWithVerdict<Position> {}
 
@@ -192,7 +195,8 @@ impl<T> CheckTx for Probe<T> {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` needs `#[idempotent(transaction)]`",
     label = "this handler has no transaction for a `Tx`",
-    note = "write `#[idempotent(transaction)]`. If the type is an alias of `Tx`, name the argument: `#[idempotent(transaction = tx)]`"
+    note = "write `#[idempotent(transaction)]`. If the type is an alias of `Tx`, name the \
+        argument: `#[idempotent(transaction = tx)]`"
 )]
 pub trait NeedsNoOption {}
 #[diagnostic::do_not_recommend]
@@ -204,7 +208,8 @@ pub fn require_no_tx<T: NeedsNoOption>(_: Probe<T>) {}
 #[diagnostic::on_unimplemented(
     message = "a handler can't have two `Tx` arguments",
     label = "this is a second `Tx`",
-    note = "remove the second `Tx`. To roll back only a part of the transaction, use `tx.savepoint()`"
+    note = "remove the second `Tx`. To roll back only a part of the transaction, use \
+        `tx.savepoint()`"
 )]
 pub trait OnlyTransaction {}
 #[diagnostic::do_not_recommend]
@@ -216,7 +221,8 @@ pub fn require_one_tx<T: OnlyTransaction>(_: Probe<T>) {}
 #[diagnostic::on_unimplemented(
     message = "a handler with the option `workflow` can't take a `Tx`",
     label = "this handler only reads and validates",
-    note = "remove this argument, and write to the database in `steps.transaction(..)` of the workflow"
+    note = "remove this argument, and write to the database in `steps.transaction(..)` of the \
+        workflow"
 )]
 pub trait FitsWorkflow {}
 #[diagnostic::do_not_recommend]
@@ -243,7 +249,8 @@ impl<T> CheckSteps for Probe<T> {
 #[diagnostic::on_unimplemented(
     message = "a handler can't take `Steps`",
     label = "`Steps` is not an extractor",
-    note = "move the steps into `Workflow::run`, and return the workflow from a handler with `#[idempotent(workflow)]`"
+    note = "move the steps into `Workflow::run`, and return the workflow from a handler with \
+        `#[idempotent(workflow)]`"
 )]
 pub trait RunsNoSteps {}
 #[diagnostic::do_not_recommend]
@@ -440,7 +447,8 @@ impl<T: JsonValue> ReadKey for &&&&&KeyValue<'_, T> {
             _ if is_exact(value) => sorted_json(value).parse(),
             _ => Err(Error::new(
                 ErrorKind::Request,
-                "the idempotency key has a number that may have been rounded: send a string, or an integer of 64 bits",
+                "the idempotency key has a number that may have been rounded: send a string, or an \
+                 integer of 64 bits",
             )),
         })
     }
@@ -489,7 +497,8 @@ fn header_key(value: &HeaderValue) -> ArgumentKey {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the `key` of `#[idempotent]`",
     label = "this `key` can't be formatted as a string",
-    note = "the key is a string, a number, a `Uuid`, a `&HeaderValue` or an `Option` of these, e.g. `key = event.id`"
+    note = "the key is a string, a number, a `Uuid`, a `&HeaderValue` or an `Option` of these, \
+        e.g. `key = event.id`"
 )]
 pub trait IsKey {}
 

@@ -144,7 +144,8 @@ impl IdempotencyLayer {
             let mut escapes = pointer.split('~').skip(1);
             if !pointer.starts_with('/') || !escapes.all(|rest| rest.starts_with(['0', '1'])) {
                 let message = format!(
-                    "`IdempotencyLayer::ignore` has {pointer:?}, which is not a JSON pointer to a field: start with `/`, and write `~0` for `~`"
+                    "`IdempotencyLayer::ignore` has {pointer:?}, which is not a JSON pointer to a \
+                     field: start with `/`, and write `~0` for `~`"
                 );
                 return Err(Error::new(ErrorKind::Configuration, message));
             }

@@ -80,7 +80,8 @@ impl Problem<'_> {
                 name: "key-missing",
                 title: "Idempotency key missing",
                 detail: format!(
-                    "This operation needs the `{header}` header: send a new key with each new request, and the same key with its retries."
+                    "This operation needs the `{header}` header: send a new key with each new \
+                     request, and the same key with its retries."
                 ),
             },
             Self::KeyMalformed(why) => Description {
@@ -93,34 +94,43 @@ impl Problem<'_> {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-missing",
                 title: "Idempotency key missing",
-                detail: "This operation uses an id from the request, such as the id of an event, as the idempotency key. This request does not contain the id.".to_owned(),
+                detail: "This operation uses an id from the request, such as the id of an event, \
+                    as the idempotency key. This request does not contain the id."
+                    .to_owned(),
             },
             Self::ArgumentKeyMalformed(error) => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-malformed",
                 title: "Idempotency key malformed",
                 detail: format!(
-                    "The service cannot use the idempotency key that it has found in this request: {error}."
+                    "The service cannot use the idempotency key that it has found in this request: \
+                     {error}."
                 ),
             },
             Self::KeyGuessable => Description {
                 status: StatusCode::BAD_REQUEST,
                 name: "key-malformed",
                 title: "Idempotency key malformed",
-                detail: "The idempotency key of this operation must be a random UUID (version 4 or 7). Keep it secret.".to_owned(),
+                detail:
+                    "The idempotency key of this operation must be a random UUID (version 4 or 7). \
+                     Keep it secret."
+                        .to_owned(),
             },
             Self::UploadStalled => Description {
                 status: StatusCode::REQUEST_TIMEOUT,
                 name: BLANK,
                 title: "Request Timeout",
-                detail: "The request body did not arrive in time. Send the request again with the same key.".to_owned(),
+                detail: "The request body did not arrive in time. Send the request again with the \
+                    same key."
+                    .to_owned(),
             },
             Self::BodyTooLarge(limit) => Description {
                 status: StatusCode::PAYLOAD_TOO_LARGE,
                 name: BLANK,
                 title: "Content Too Large",
                 detail: format!(
-                    "The request body is larger than {limit} bytes, which is the limit for requests with an idempotency key."
+                    "The request body is larger than {limit} bytes, which is the limit for \
+                     requests with an idempotency key."
                 ),
             },
             Self::BodyOverLimit => Description {
@@ -145,37 +155,51 @@ impl Problem<'_> {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 name: "caller-unidentified",
                 title: "Caller unidentified",
-                detail: "The service cannot identify the caller, so it cannot use the key. The request was not processed.".to_owned(),
+                detail: "The service cannot identify the caller, so it cannot use the key. The \
+                    request was not processed."
+                    .to_owned(),
             },
             Self::Misconfigured => Description {
                 status: StatusCode::INTERNAL_SERVER_ERROR,
                 name: "misconfigured",
                 title: "Service misconfigured",
-                detail: "The service is misconfigured, and its log says why. A request that has begun may still finish. When this is fixed, retry with the same key to get the result. If the request has no key, first find out whether it has taken effect.".to_owned(),
+                detail: "The service is misconfigured, and its log says why. A request that has \
+                    begun may still finish. When this is fixed, retry with the same key to get the \
+                    result. If the request has no key, first find out whether it has taken effect."
+                    .to_owned(),
             },
             Self::WorkflowFailed => Description {
                 status: StatusCode::BAD_GATEWAY,
                 name: "workflow-failed",
                 title: "Workflow failed",
-                detail: "This request has not finished, and the service may continue it. Do not use a new key: send it again with the same key to get the result.".to_owned(),
+                detail: "This request has not finished, and the service may continue it. Do not \
+                    use a new key: send it again with the same key to get the result."
+                    .to_owned(),
             },
             Self::StepsDiverged => Description {
                 status: StatusCode::CONFLICT,
                 name: "steps-diverged",
                 title: "Steps diverged",
-                detail: "This request has taken effect in part, and the service may continue it later. Do not use a new key: retry later with the same key to get the result, or contact the service.".to_owned(),
+                detail: "This request has taken effect in part, and the service may continue it \
+                    later. Do not use a new key: retry later with the same key to get the result, \
+                    or contact the service."
+                    .to_owned(),
             },
             Self::InputTooLarge => Description {
                 status: StatusCode::PAYLOAD_TOO_LARGE,
                 name: BLANK,
                 title: "Content Too Large",
-                detail: "This request has more data than the operation can store. It was not processed.".to_owned(),
+                detail: "This request has more data than the operation can store. It was not \
+                    processed."
+                    .to_owned(),
             },
             Self::ResponseUnavailable(_) => Description {
                 status: StatusCode::CONFLICT,
                 name: "response-unavailable",
                 title: "Response unavailable",
-                detail: "This request has taken effect, at least in part, but its result is not available: look up what has happened, and do not send the request again.".to_owned(),
+                detail: "This request has taken effect, at least in part, but its result is not \
+                    available: look up what has happened, and do not send the request again."
+                    .to_owned(),
             },
             Self::Rejected(rejection) => describe_rejection(*rejection),
         }
@@ -271,55 +295,75 @@ fn describe_rejection(rejection: Rejection) -> Description {
             status: StatusCode::UNPROCESSABLE_ENTITY,
             name: "key-reused",
             title: "Idempotency key reused",
-            detail: "This key was used with a different payload, and that request may have taken effect. To retry that request, send it unchanged.".to_owned(),
+            detail: "This key was used with a different payload, and that request may have taken \
+                effect. To retry that request, send it unchanged."
+                .to_owned(),
         },
         Rejection::InFlight => Description {
             status: StatusCode::CONFLICT,
             name: "in-flight",
             title: "Request in flight",
-            detail: "A request with this key is still being processed, or was interrupted a moment ago and may continue: retry with the same key to get the result.".to_owned(),
+            detail:
+                "A request with this key is still being processed, or was interrupted a moment ago \
+                 and may continue: retry with the same key to get the result."
+                    .to_owned(),
         },
         Rejection::OutcomeUnknown => Description {
             status: StatusCode::CONFLICT,
             name: "outcome-unknown",
             title: "Outcome unknown",
-            detail: "This request may have taken effect, and the service has to find out first. Do not use a new key: retry later with the same key.".to_owned(),
+            detail:
+                "This request may have taken effect, and the service has to find out first. Do not \
+                 use a new key: retry later with the same key."
+                    .to_owned(),
         },
         Rejection::WorkflowParked => Description {
             status: StatusCode::CONFLICT,
             name: "workflow-parked",
             title: "Workflow parked",
-            detail: "This request waits for an operator of the service, and may continue. Do not use a new key: retry later with the same key to get the result.".to_owned(),
+            detail: "This request waits for an operator of the service, and may continue. Do not \
+                use a new key: retry later with the same key to get the result."
+                .to_owned(),
         },
         Rejection::WorkflowUnavailable => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "workflow-unavailable",
             title: "Workflow unavailable",
-            detail: "This server cannot continue the request, but another one may. Do not use a new key: retry with the same key to get the result.".to_owned(),
+            detail: "This server cannot continue the request, but another one may. Do not use a \
+                new key: retry with the same key to get the result."
+                .to_owned(),
         },
         Rejection::TooManyJournals => Description {
             status: StatusCode::TOO_MANY_REQUESTS,
             name: "too-many-unfinished",
             title: "Too many unfinished requests",
-            detail: "You have too many unfinished requests, so this one was not processed. Send it again when the others have finished.".to_owned(),
+            detail:
+                "You have too many unfinished requests, so this one was not processed. Send it \
+                 again when the others have finished."
+                    .to_owned(),
         },
         Rejection::StoreUnavailable | Rejection::RecordUnreadable => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "store-unavailable",
             title: "Idempotency store unavailable",
-            detail: "The service cannot use its idempotency store now. A request that has begun may still finish. Send this one again, with the same key if it has one.".to_owned(),
+            detail: "The service cannot use its idempotency store now. A request that has begun \
+                may still finish. Send this one again, with the same key if it has one."
+                .to_owned(),
         },
         Rejection::Overloaded => Description {
             status: StatusCode::SERVICE_UNAVAILABLE,
             name: "overloaded",
             title: "Overloaded",
-            detail: "The service is processing too many requests: retry with the same key.".to_owned(),
+            detail: "The service is processing too many requests: retry with the same key."
+                .to_owned(),
         },
         Rejection::TransactionFailed => Description {
             status: StatusCode::INTERNAL_SERVER_ERROR,
             name: "transaction-failed",
             title: "Transaction failed",
-            detail: "The changes of this request were probably not saved. Send it again with the same key to find out. If it has no key, look up whether it has taken effect.".to_owned(),
+            detail: "The changes of this request were probably not saved. Send it again with the \
+                same key to find out. If it has no key, look up whether it has taken effect."
+                .to_owned(),
         },
     }
 }
@@ -352,9 +396,9 @@ pub(super) fn no_runtime(method: &Method, extensions: &Extensions) -> Response {
     tracing::error!(
         %method,
         route = route.unwrap_or("none"),
-        "a request has an idempotency key or needs a transaction, but there is no runtime, so it gets a 500: call \
-         `IdempotencyRuntime::in_memory(..).install()` at start-up, or add `.layer(Extension(runtime))` to the \
-         router, after its routes"
+        "a request has an idempotency key or needs a transaction, but there is no runtime, so it \
+         gets a 500: call `IdempotencyRuntime::in_memory(..).install()` at start-up, or add \
+         `.layer(Extension(runtime))` to the router, after its routes"
     );
     Problem::Misconfigured.response(None)
 }
@@ -364,7 +408,8 @@ pub(super) fn reject_grpc(extensions: &Extensions, runtime: &Runtime) -> Respons
     const UNIMPLEMENTED: HeaderValue = HeaderValue::from_static("12");
     tracing::error!(
         route = extensions.get::<MatchedPath>().map(MatchedPath::as_str),
-        "a gRPC request with an idempotency key is rejected: take gRPC routes out of `IdempotencyLayer`, and call `IdempotencyRuntime::once` in their methods"
+        "a gRPC request with an idempotency key is rejected: take gRPC routes out of \
+         `IdempotencyLayer`, and call `IdempotencyRuntime::once` in their methods"
     );
     let mut response = Problem::Grpc.response(Some(runtime));
     let headers = response.headers_mut();
@@ -380,9 +425,10 @@ pub(super) fn warn_of_missing_runtime() {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
         tracing::warn!(
-            "no idempotency runtime is installed: a handler with `#[idempotent]` is not guarded, and \
-             a request with an idempotency key gets a 500. Call `IdempotencyRuntime::in_memory(..).install()` at start-up, or \
-             add `.layer(Extension(runtime))` to the router, after its routes"
+            "no idempotency runtime is installed: a handler with `#[idempotent]` is not guarded, \
+             and a request with an idempotency key gets a 500. Call \
+             `IdempotencyRuntime::in_memory(..).install()` at start-up, or add \
+             `.layer(Extension(runtime))` to the router, after its routes"
         );
     });
 }

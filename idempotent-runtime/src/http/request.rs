@@ -137,7 +137,9 @@ impl KeyedRequest {
         }
         let caller = match subject {
             Some(subject) if subject.name().is_none() => Ok(Identity::Unknown(
-                "the value of the option `subject` is blank, or is JSON with a number that may have been rounded".to_owned(),
+                "the value of the option `subject` is blank, or is JSON with a number that may \
+                 have been rounded"
+                    .to_owned(),
             )),
             Some(_) => Ok(Identity::Known),
             None => mem::replace(&mut self.caller, Ok(Identity::Known)),
@@ -145,7 +147,8 @@ impl KeyedRequest {
         if let Identity::Unknown(why) = caller.map_err(|response| *response)? {
             tracing::error!(
                 handler = options.handler,
-                "the caller of a request is unknown, so its idempotency key cannot be used and it gets a 500: {why}"
+                "the caller of a request is unknown, so its idempotency key cannot be used and it \
+                 gets a 500: {why}"
             );
             return Err(Problem::CallerUnidentified.response(Some(&self.runtime)));
         }
@@ -171,7 +174,8 @@ impl KeyedRequest {
         if let Some(option) = options.conflict_with(protocol) {
             tracing::error!(
                 handler = options.handler,
-                "the option `{option}` conflicts with the protocol of the runtime, so the request gets a 500: remove the option"
+                "the option `{option}` conflicts with the protocol of the runtime, so the request \
+                 gets a 500: remove the option"
             );
             return Err(Problem::Misconfigured.response(Some(&self.runtime)));
         }
@@ -186,7 +190,8 @@ impl KeyedRequest {
         if options.on_lost_run == OnLostRun::Unknown && !self.runtime.engine.has_journals() {
             tracing::error!(
                 handler = options.handler,
-                "`on_lost_run = \"unknown\"` needs a store with journals, so the request gets a 500: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`"
+                "`on_lost_run = \"unknown\"` needs a store with journals, so the request gets a \
+                 500: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`"
             );
             return Err(Problem::Misconfigured.response(Some(&self.runtime)));
         }

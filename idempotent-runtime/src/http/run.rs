@@ -174,7 +174,8 @@ impl<F, D> HandlerFuture<F, D> {
                 ..
             } => handler,
             _ => panic!(
-                "`HandlerFuture::into_inner` was called too late: call it before you poll the `HandlerFuture`"
+                "`HandlerFuture::into_inner` was called too late: call it before you poll the \
+                 `HandlerFuture`"
             ),
         }
     }
@@ -312,12 +313,15 @@ impl Key {
 fn log_guarded_twice(options: &Options<'_>) {
     if options.verdict.is_layer() {
         tracing::error!(
-            "a route is below two `IdempotencyLayer`s, so its requests get a 500: keep one of them, and run authentication outside it"
+            "a route is below two `IdempotencyLayer`s, so its requests get a 500: keep one of \
+             them, and run authentication outside it"
         );
     } else {
         tracing::error!(
             handler = options.handler,
-            "a handler with `#[idempotent]` is below an `IdempotencyLayer`, so its requests get a 500: take the route out of the layer. Removing the attribute is safe only if authentication runs outside the layer"
+            "a handler with `#[idempotent]` is below an `IdempotencyLayer`, so its requests get a \
+             500: take the route out of the layer. Removing the attribute is safe only if \
+             authentication runs outside the layer"
         );
     }
 }

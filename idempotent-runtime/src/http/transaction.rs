@@ -23,7 +23,8 @@ use crate::{
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not the transaction of `#[idempotent(transaction)]`",
     label = "expected `Tx<Postgres>` or `Tx<Sqlite>`",
-    note = "if several arguments have a type `Tx`, name the one with the transaction: `#[idempotent(transaction = tx)]`"
+    note = "if several arguments have a type `Tx`, name the one with the transaction: \
+        `#[idempotent(transaction = tx)]`"
 )]
 pub trait IsTx {}
 
@@ -78,8 +79,9 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
         let Some(store) = runtime.transactions::<DB>() else {
             tracing::error!(
                 database = DB::NAME,
-                "a handler needs a transaction, but the runtime has no store in a database of this kind, so the request \
-                 gets a 500: add `.store(..)` or `.transactions(..)` with such a store to the builder of the runtime"
+                "a handler needs a transaction, but the runtime has no store in a database of this \
+                 kind, so the request gets a 500: add `.store(..)` or `.transactions(..)` with \
+                 such a store to the builder of the runtime"
             );
             return Err(Problem::Misconfigured.response(Some(runtime)));
         };

@@ -55,7 +55,8 @@ impl<F, D> WorkflowFuture<F, D> {
     #[must_use]
     pub fn into_inner(self) -> F {
         let ready = self.ready.expect(
-            "`WorkflowFuture::into_inner` was called too late: call it before you poll the `WorkflowFuture`",
+            "`WorkflowFuture::into_inner` was called too late: call it before you poll the \
+             `WorkflowFuture`",
         );
         ready.1
     }
@@ -119,14 +120,17 @@ impl Start {
             ..*options
         };
         let Some(mut keyed) = key.resolve(options, values.key, values.compared)? else {
-            let mistake = "it has no idempotency key: route the handler with POST, PUT, PATCH or DELETE, or add the option `key`. A unit test calls `into_inner`";
+            let mistake = "it has no idempotency key: route the handler with POST, PUT, PATCH or \
+                DELETE, or add the option `key`. A unit test calls `into_inner`";
             return Err(misconfigured(options.handler, None, mistake));
         };
         let attempt = Attempt::for_request(&keyed.runtime.workflows);
         let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
         let request = keyed.identify(options, values.subject.as_ref(), kind)?;
         if request.scope.individual_caller().is_some() && request.scope.subject().is_none() {
-            let mistake = "its caller is identified by a token or an address, which can change before a retry: add the option `subject`, such as `subject = user.id`, or `shared_scope`";
+            let mistake = "its caller is identified by a token or an address, which can change \
+                before a retry: add the option `subject`, such as `subject = user.id`, or \
+                `shared_scope`";
             return Err(misconfigured(
                 options.handler,
                 Some(&keyed.runtime),
@@ -145,7 +149,8 @@ impl Start {
         let runtime = &self.keyed.runtime;
         if !runtime.workflows.contains::<W>() {
             let mistake = format!(
-                "its workflow is not registered: add `.workflow::<{}>(state)` to the builder of the runtime",
+                "its workflow is not registered: add `.workflow::<{}>(state)` to the builder of \
+                 the runtime",
                 type_name::<W>()
             );
             return Err(misconfigured(
@@ -214,12 +219,18 @@ fn reject_input(error: OpenError, request: &Request, runtime: &Runtime) -> Respo
     let handler = request.policy.handler;
     match error {
         OpenError::TooLarge => {
-            tracing::warn!(key = %request.key, handler, "a request gets a 413, because the input of its workflow is larger than a quarter of `max_journal_bytes`: make the input smaller, or raise the setting");
+            tracing::warn!(
+                key = %request.key,
+                handler,
+                "a request gets a 413, because the input of its workflow is larger than a quarter \
+                 of `max_journal_bytes`: make the input smaller, or raise the setting"
+            );
             Problem::InputTooLarge.response(Some(runtime))
         }
         OpenError::Invalid(reason) => {
             let mistake = format!(
-                "its input does not round-trip through JSON: {reason}. Change the type of the workflow"
+                "its input does not round-trip through JSON: {reason}. Change the type of the \
+                 workflow"
             );
             misconfigured(handler, Some(runtime), &mistake)
         }

@@ -100,7 +100,8 @@ impl DistributedLock for InProcessLock {
         static WARNING: Once = Once::new();
         WARNING.call_once(|| {
             tracing::warn!(
-                "`InProcessLock` works within this process only: if several replicas serve the same keys, use a lock that they share, such as `RedisLock`"
+                "`InProcessLock` works within this process only: if several replicas serve the \
+                 same keys, use a lock that they share, such as `RedisLock`"
             );
         });
         Ok(acquire(self.get(key), wait).await)

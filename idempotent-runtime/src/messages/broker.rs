@@ -157,7 +157,8 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
     ) -> Result<(), FailedDelivery> {
         if earlier_deliveries >= DELIVERY_LIMIT {
             let failure = Failure::permanent(format!(
-                "the message was delivered {earlier_deliveries} times without an acknowledgement: its handler may crash the process"
+                "the message was delivered {earlier_deliveries} times without an acknowledgement: \
+                 its handler may crash the process"
             ));
             return Err(FailedDelivery {
                 failure,
@@ -237,7 +238,9 @@ impl<DB: SqlDatabase> Dispatcher<DB> {
         self.tasks.close();
         if timeout(limit, self.tasks.wait()).await.is_err() {
             tracing::warn!(
-                "the drain timeout has expired, but {} messages of `{name}` are still being handled: the broker delivers them again. To let them finish, raise `drain_timeout`",
+                "the drain timeout has expired, but {} messages of `{name}` are still being \
+                 handled: the broker delivers them again. To let them finish, raise \
+                 `drain_timeout`",
                 self.tasks.len()
             );
         }

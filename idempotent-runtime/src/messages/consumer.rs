@@ -133,7 +133,9 @@ impl<DB: SqlDatabase> Consumer<DB> {
         let limit = inbox.max_concurrency();
         if settings.prefetch > limit {
             tracing::warn!(
-                "`prefetch` is {}, but the consumer handles only {limit} messages at a time, because its database pool is too small: lower `prefetch`, or give the pool more connections than `prefetch`",
+                "`prefetch` is {}, but the consumer handles only {limit} messages at a time, \
+                 because its database pool is too small: lower `prefetch`, or give the pool more \
+                 connections than `prefetch`",
                 settings.prefetch
             );
             settings.prefetch = limit;
@@ -201,7 +203,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
             metrics::inbox("inbox.unhandled");
             span.record("unhandled");
             return Err(Failure::temporary(format!(
-                "this process has no handler for `{}`: add one with `Consumer::on`, or do not subscribe to these events",
+                "this process has no handler for `{}`: add one with `Consumer::on`, or do not \
+                 subscribe to these events",
                 message.event_type
             )));
         };
@@ -292,7 +295,8 @@ impl<DB: SqlDatabase> Consumer<DB> {
     pub(super) fn check(&self) -> Result<(), Error> {
         self.conflict.map_or(Ok(()), |event_type| {
             Err(Error::new(ErrorKind::Configuration, format!(
-                "the consumer `{}` has two handlers for `{event_type}`: put both into one handler, or add the second one to another consumer",
+                "the consumer `{}` has two handlers for `{event_type}`: put both into one handler, \
+                 or add the second one to another consumer",
                 self.inbox.consumer
             )))
         })

@@ -172,7 +172,8 @@ impl<DB: SqlDatabase> Inbox<DB> {
         if transport == Transport::Broker {
             tracing::warn!(
                 consumer,
-                "the inbox is off, so a message that the broker delivers twice is handled twice: remove `enable_inbox = false`, unless all handlers may run twice for one message"
+                "the inbox is off, so a message that the broker delivers twice is handled twice: \
+                 remove `enable_inbox = false`, unless all handlers may run twice for one message"
             );
         }
         NoopInbox::new(pool, consumer)

@@ -226,7 +226,8 @@ impl<DB: SqlDatabase> Leases<DB> {
         if backoff.is_none() {
             metrics::outbox_dead_letter();
             tracing::error!(
-                "the {message:?} has failed and is now a dead letter. To publish it again, use the admin pages or `Outbox::retry`: {failure}"
+                "the {message:?} has failed and is now a dead letter. To publish it again, use the \
+                 admin pages or `Outbox::retry`: {failure}"
             );
         } else if is_first || Some(counted.unhandled_for) == backoff {
             tracing::warn!("the {message:?} has failed and is published again later: {failure}");
@@ -251,7 +252,9 @@ impl<DB: SqlDatabase> Leases<DB> {
             if left > 0 {
                 metrics::background_errors("relay").increment(1);
                 tracing::warn!(
-                    "{left} published messages were not deleted from the outbox, and may be published again: unless another relay has taken them over, check the policies and triggers of the table"
+                    "{left} published messages were not deleted from the outbox, and may be \
+                     published again: unless another relay has taken them over, check the policies \
+                     and triggers of the table"
                 );
             }
         }

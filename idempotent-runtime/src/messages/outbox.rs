@@ -217,7 +217,9 @@ impl<DB: SqlDatabase> Outbox<DB> {
             // Without a transaction the event would be published even if the other writes of the
             // caller fail.
             return Err(sqlx::Error::Encode(
-                "an event can only be published in a transaction, and this connection has no open transaction".into(),
+                "an event can only be published in a transaction, and this connection has no open \
+                 transaction"
+                    .into(),
             ));
         }
         within(TIMEOUT, self.insert(transaction, &values)).await?;
@@ -244,7 +246,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
             && is_access_denied(error)
         {
             tracing::error!(
-                "an event was not stored: {}. If the transaction has changed its role, call `Outbox::handlers_change_role`",
+                "an event was not stored: {}. If the transaction has changed its role, call \
+                 `Outbox::handlers_change_role`",
                 reason(error)
             );
         }
@@ -279,7 +282,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
             let database = Arc::clone(&self.database);
             let locate = async move { database.table.locate(&database.pool).await.map(drop) };
             drop(Handle::try_current().map(|runtime| runtime.spawn(locate)));
-            let message = "the schema of the outbox is not known yet, because the database was down at start-up: try again";
+            let message = "the schema of the outbox is not known yet, because the database was \
+                down at start-up: try again";
             return Err(Error::new(ErrorKind::Store, message));
         }
         let values = vec![

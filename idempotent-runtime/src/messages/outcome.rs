@@ -174,7 +174,8 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
         let database_error = causes(&*error).find_map(|error| error.downcast_ref());
         let failure = match database_error {
             Some(error) if is_locked_file(error) => Self::temporary(format!(
-                "{reason}: only one transaction at a time can write to an SQLite file, and the handler already has a transaction. Write through the `Tx` of the handler"
+                "{reason}: only one transaction at a time can write to an SQLite file, and the \
+                 handler already has a transaction. Write through the `Tx` of the handler"
             )),
             Some(error) if is_outage(error) => Self::outage(reason),
             _ => Self::temporary(reason),

@@ -176,7 +176,8 @@ impl<DB: SqlDatabase> Relay<DB> {
             never = self.maintain() => match never {},
         }
         tracing::warn!(
-            "the relay stops before all of its messages are published and deleted: other relays publish these messages again"
+            "the relay stops before all of its messages are published and deleted: other relays \
+             publish these messages again"
         );
         Box::pin(relay.release(self.settings.lease / 3)).await;
     }

@@ -167,7 +167,8 @@ impl<'a, DB: SqlDatabase> RelayLoop<'a, DB> {
         {
             let time = started.elapsed();
             self.slow_warning.log(format_args!(
-                "the {message:?} still has no outcome after {time:.0?}, and later messages with its ordering key wait"
+                "the {message:?} still has no outcome after {time:.0?}, and later messages with \
+                 its ordering key wait"
             ));
         }
         Ok(())

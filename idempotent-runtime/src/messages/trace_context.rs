@@ -42,7 +42,8 @@ pub(super) fn headers_with_context(message: &Message) -> Vec<(String, String)> {
         } else {
             tracing::warn!(
                 header = name,
-                "the {message:?} is stored without a header of its trace context, because the header is malformed or too large: check where this context comes from"
+                "the {message:?} is stored without a header of its trace context, because the \
+                 header is malformed or too large: check where this context comes from"
             );
         }
     }

@@ -25,7 +25,8 @@ pub(crate) const RESPONSES: [(u16, &str); 4] = [
     ),
     (
         409,
-        "A request with this idempotency key is in flight, its outcome is unknown, or its response cannot be replayed.",
+        "A request with this idempotency key is in flight, its outcome is unknown, or its response \
+         cannot be replayed.",
     ),
     (
         422,
@@ -33,7 +34,8 @@ pub(crate) const RESPONSES: [(u16, &str); 4] = [
     ),
     (
         503,
-        "The idempotency store is unavailable, or the service is overloaded. Retry with the same key.",
+        "The idempotency store is unavailable, or the service is overloaded. Retry with the same \
+         key.",
     ),
 ];
 
@@ -73,7 +75,8 @@ pub fn problem<T: DeserializeOwned>() -> T {
             },
             "reference": {
                 "type": "string",
-                "description": "What the service calls an unfinished request, such as an order number.",
+                "description": "What the service calls an unfinished request, such as an order \
+                    number.",
             },
         },
     }))
@@ -100,6 +103,7 @@ pub(crate) fn response<T: DeserializeOwned>(description: &str, schema: &Value) -
 )]
 fn convert<T: DeserializeOwned>(json: Value) -> T {
     serde_json::from_value(json).expect(
-        "`#[idempotent]` does not support this version of the OpenAPI library: add the option `openapi = false`",
+        "`#[idempotent]` does not support this version of the OpenAPI library: add the option \
+         `openapi = false`",
     )
 }

@@ -151,11 +151,25 @@ impl IdempotencyRuntime {
             let step = journal.content.steps.last().map(|step| step.name.clone());
             reference.clone_from(&journal.content.label.reference);
             apply(store, id, entry.version(), journal, decision).await?;
-            tracing::info!(key = %id, %version, reference, step, decision = summary, "an operator has decided a journal");
+            tracing::info!(
+                key = %id,
+                %version,
+                reference,
+                step,
+                decision = summary,
+                "an operator has decided a journal"
+            );
             Ok(())
         };
         decided.await.inspect_err(|error| {
-            tracing::warn!(key = %id, %version, reference, decision = summary, ?error, "a decision about a journal has failed");
+            tracing::warn!(
+                key = %id,
+                %version,
+                reference,
+                decision = summary,
+                ?error,
+                "a decision about a journal has failed"
+            );
         })
     }
 }
@@ -182,7 +196,8 @@ async fn apply(
         Decision::StepResult { result } => {
             if !journal.decide_result(result) {
                 return invalid(format!(
-                    "the journal {id} has no step, or its last step was skipped: cancel the workflow, or close the journal"
+                    "the journal {id} has no step, or its last step was skipped: cancel the \
+                     workflow, or close the journal"
                 ));
             }
         }
@@ -208,7 +223,8 @@ async fn close(
     // The response is the result of a whole run, so that step is no longer in doubt.
     if let Some(step) = journal.step_in_doubt().filter(|_| !journal.is_whole_run()) {
         let message = format!(
-            "the journal {id} cannot be closed, because its step `{}` is in doubt: ask the provider, and decide this step first",
+            "the journal {id} cannot be closed, because its step `{}` is in doubt: ask the \
+             provider, and decide this step first",
             step.name
         );
         return Err(Error::new(ErrorKind::InvalidArgument, message));

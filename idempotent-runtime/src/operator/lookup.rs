@@ -149,7 +149,11 @@ impl IdempotencyRuntime {
                     require_written(id, &swap)?;
                 }
                 let reference = closed.and_then(|closed| closed.label.reference);
-                tracing::info!(key = %id, reference, "an operator has removed a record, so its request can run again");
+                tracing::info!(
+                    key = %id,
+                    reference,
+                    "an operator has removed a record, so its request can run again"
+                );
             }
             return Ok(Some(state));
         }
@@ -195,7 +199,9 @@ impl IdempotencyRuntime {
         };
         if !self.inner.scope_headers.is_empty() {
             return reject(
-                "the key cannot be looked up: the runtime has `scope_headers`, so the key also depends on the headers of its request. Use the id from a log line or from `journals`",
+                "the key cannot be looked up: the runtime has `scope_headers`, so the key also \
+                 depends on the headers of its request. Use the id from a log line or from \
+                 `journals`",
             );
         }
         let name = (!place.starts_with('/')).then_some(place);

@@ -76,7 +76,8 @@ impl IdempotencyRuntime {
 
 fn conflict(id: StorageKey) -> Error {
     let message = format!(
-        "the request {id} has no entry with this version, or is running: check the id, and read it again"
+        "the request {id} has no entry with this version, or is running: check the id, and read it \
+         again"
     );
     Error::new(ErrorKind::Conflict, message)
 }

@@ -63,7 +63,12 @@ impl IdempotencyRuntime {
         match &result {
             Ok(()) => tracing::info!(key = %id, reference, "an operator has {action} a workflow"),
             Err(error) => {
-                tracing::warn!(key = %id, reference, ?error, "a workflow may not have been {action}");
+                tracing::warn!(
+                    key = %id,
+                    reference,
+                    ?error,
+                    "a workflow may not have been {action}"
+                );
             }
         }
         result

@@ -143,7 +143,8 @@ impl MessageBusSettings {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if prefix.len() > MAX_PREFIX_LENGTH || !prefix.bytes().all(is_allowed) {
             problems.push(format!(
-                "`endpoint_prefix` is {prefix:?}, not up to {MAX_PREFIX_LENGTH} letters, digits, `-`, `_` and `.`"
+                "`endpoint_prefix` is {prefix:?}, not up to {MAX_PREFIX_LENGTH} letters, digits, \
+                 `-`, `_` and `.`"
             ));
         }
         problems

@@ -417,7 +417,8 @@ impl Settings {
     pub(crate) fn warn_of_short_timeout(&self, needed: Duration) {
         if self.store_timeout < needed && self.store_timeout != Self::default().store_timeout {
             tracing::warn!(
-                "`store_timeout` is {:?}, but this store needs {needed:?}, which applies instead: raise or remove the setting",
+                "`store_timeout` is {:?}, but this store needs {needed:?}, which applies instead: \
+                 raise or remove the setting",
                 self.store_timeout
             );
         }
@@ -431,7 +432,8 @@ impl Settings {
             tracing::warn!(
                 ?store_timeout,
                 lease = ?self.lease,
-                "one slow command of the store can let the claim of a running request expire, because `store_timeout` is more than a third of `lease`: raise `lease`"
+                "one slow command of the store can let the claim of a running request expire, \
+                 because `store_timeout` is more than a third of `lease`: raise `lease`"
             );
         }
     }

@@ -199,7 +199,8 @@ impl<C: Cache> LockedStore<C> {
     async fn acquire(&self, key: &str) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
         static PROCESS_LOCK: Lazy<StripedLock> = Lazy::new(|| {
             tracing::warn!(
-                "a `LockedStore` without a lock protects only one process: if there are several replicas, add a lock that they share, such as `RedisLock`"
+                "a `LockedStore` without a lock protects only one process: if there are several \
+                 replicas, add a lock that they share, such as `RedisLock`"
             );
             StripedLock::new()
         });

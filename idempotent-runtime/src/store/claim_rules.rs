@@ -166,7 +166,8 @@ pub async fn complete(
             Entry::Record { record, .. } => Ok(CompleteOutcome::Completed(record)),
             Entry::Journal(journal) => Ok(CompleteOutcome::Journal(journal)),
             Entry::Claim(_) => Err(StoreError::unavailable(
-                "the store did not replace a claim with a record: its `put` must follow the rules of `Entry::may_replace`",
+                "the store did not replace a claim with a record: its `put` must follow the rules \
+                 of `Entry::may_replace`",
             )),
         },
         Put::Locked => Err(StoreError::unavailable(

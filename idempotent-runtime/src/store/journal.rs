@@ -472,7 +472,8 @@ impl Journal {
 
 fn unreadable() -> StoreError {
     StoreError::unreadable(
-        "a journal cannot be read, because it is damaged or another version of this library wrote it",
+        "a journal cannot be read, because it is damaged or another version of this library wrote \
+         it",
     )
 }
 
@@ -482,5 +483,9 @@ pub(crate) fn too_many_conflicts() -> StoreError {
 
 /// One unreadable journal must not hide all others, so a list reports it and goes on.
 pub(crate) fn report_unlisted(key: &StorageKey, error: &StoreError) {
-    tracing::error!(%key, %error, "an open journal is left out of the list: look at its entry in the store");
+    tracing::error!(
+        %key,
+        %error,
+        "an open journal is left out of the list: look at its entry in the store"
+    );
 }

@@ -303,13 +303,15 @@ impl MemoryStore {
         match (new, stored) {
             (_, Some(Entry::Journal(stored))) if stored.state.is_open() => Ok(()),
             (Entry::Claim(_), None) if rejects_new_keys => Err(StoreError::full(
-                "the memory store is full: raise `max_bytes`, shorten the retention, or choose `WhenFull::Evict`",
+                "the memory store is full: raise `max_bytes`, shorten the retention, or choose \
+                 `WhenFull::Evict`",
             )),
             (Entry::Journal(new), _)
                 if has_no_room_for_journals && Journal::read(new)?.content.owner.is_some() =>
             {
                 Err(StoreError::full(
-                    "the memory store has no room for another journal: raise `max_bytes`, or use a store on a server",
+                    "the memory store has no room for another journal: raise `max_bytes`, or use a \
+                     store on a server",
                 ))
             }
             _ => Ok(()),

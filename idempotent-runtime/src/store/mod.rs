@@ -280,7 +280,8 @@ pub trait Journals: Send + Sync {
 pub(crate) fn journals_of(store: &(impl Store + ?Sized)) -> Result<&dyn Journals> {
     store.journals().ok_or_else(|| {
         StoreError::unsupported(
-            "the store has no journals: use `PostgresStore`, `SqliteStore`, `RedisStore` or `MemoryStore`",
+            "the store has no journals: use `PostgresStore`, `SqliteStore`, `RedisStore` or \
+             `MemoryStore`",
         )
     })
 }

@@ -45,7 +45,8 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
             || !matches!(blocking_delay, Ok(Ok(delay)) if delay <= MAX_EXECUTOR_DELAY)
         {
             return Err(StoreError::busy(
-                "this process is too overloaded to probe the store: look for tasks that block their thread, and for a full blocking pool",
+                "this process is too overloaded to probe the store: look for tasks that block \
+                 their thread, and for a full blocking pool",
             ));
         }
         if !PROGRESS.with(Cell::get).is_reachable {

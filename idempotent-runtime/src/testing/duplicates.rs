@@ -102,11 +102,13 @@ fn explain_unguarded(reply: &Reply) -> String {
     if reply.is_problem("misconfigured") {
         // The extractor of a `Tx` rejects the request before the observer sees it.
         format!(
-            "the route has no runtime, or its setup does not fit the handler: {ADD_RUNTIME}, and read the log of `idempotent_runtime`"
+            "the route has no runtime, or its setup does not fit the handler: {ADD_RUNTIME}, and \
+             read the log of `idempotent_runtime`"
         )
     } else if reply.is_error() {
         format!(
-            "the request has reached no handler with `#[idempotent]`: check its path and its credentials. It got {reply}"
+            "the request has reached no handler with `#[idempotent]`: check its path and its \
+             credentials. It got {reply}"
         )
     } else if reply.head.status.is_redirection() {
         "the request is redirected: check its credentials, or add `#[idempotent]` to the handler"
@@ -118,17 +120,22 @@ fn explain_unguarded(reply: &Reply) -> String {
 
 fn explain_missing_replay(concurrent: &[Reply], retry: &Reply) -> String {
     let reason = if retry.is_problem("caller-unidentified") {
-        "the caller is unidentified: add the option `subject = ..` to the attribute, or insert a `Subject` in your authentication middleware"
+        "the caller is unidentified: add the option `subject = ..` to the attribute, or insert a \
+         `Subject` in your authentication middleware"
     } else if retry.is_problem("response-unavailable") {
-        "the response cannot be replayed: check that it is not a stream, and fits into `max_response_bytes`"
+        "the response cannot be replayed: check that it is not a stream, and fits into \
+         `max_response_bytes`"
     } else if retry.head.status.is_redirection() {
         "a redirect is not recorded, so the handler runs again: return `(Verdict::Store, redirect)`"
     } else if !retry.is_error() {
-        "the handler runs again for a retry: check that the store is up, that the caller and the key stay the same, and that the verdict is `Store`"
+        "the handler runs again for a retry: check that the store is up, that the caller and the \
+         key stay the same, and that the verdict is `Store`"
     } else if concurrent.iter().all(Reply::is_error) {
-        "the request does not succeed, so there is nothing to replay: send a valid request with a new key"
+        "the request does not succeed, so there is nothing to replay: send a valid request with a \
+         new key"
     } else {
-        "a retry of a successful request fails: check that the response is recorded, and that no extractor or middleware rejects duplicates"
+        "a retry of a successful request fails: check that the response is recorded, and that no \
+         extractor or middleware rejects duplicates"
     };
     format!("{reason}. The retry got {retry}")
 }
@@ -149,14 +156,17 @@ fn check_replays(
     };
     if let Some(other) = others.first() {
         return Err(format!(
-            "concurrent duplicates do not share one response: check that the handler succeeds at its first run, and that no middleware rejects duplicates. One got {other}, and another got {first}"
+            "concurrent duplicates do not share one response: check that the handler succeeds at \
+             its first run, and that no middleware rejects duplicates. One got {other}, and \
+             another got {first}"
         ));
     }
     let differs =
         |replay: &&Reply| replay.head.status != first.head.status || replay.body != first.body;
     if let Some(replay) = replays.iter().find(differs) {
         return Err(format!(
-            "a middleware changes the response after it is recorded: move that work into the handler. The request got {first}, but its replay was {replay}"
+            "a middleware changes the response after it is recorded: move that work into the \
+             handler. The request got {first}, but its replay was {replay}"
         ));
     }
     Ok(first)
@@ -216,20 +226,26 @@ impl Client {
                 StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
             ) {
                 return Err(format!(
-                    "authentication rejects a different payload before it is compared: test the route without its signature check. It got {reply}"
+                    "authentication rejects a different payload before it is compared: test the \
+                     route without its signature check. It got {reply}"
                 ));
             }
             if reply.head.status.is_client_error() {
                 return Ok(());
             }
             return Err(format!(
-                "the same key with a different payload is not rejected: check that the caller does not depend on the body. It got {reply}"
+                "the same key with a different payload is not rejected: check that the caller does \
+                 not depend on the body. It got {reply}"
             ));
         }
         if changed.is_empty() {
             return Ok(());
         }
-        Err("the same key with a different payload is replayed: check that the option `ignore` does not cover every field".into())
+        Err(
+            "the same key with a different payload is replayed: check that the option `ignore` \
+             does not cover every field"
+                .into(),
+        )
     }
 }
 

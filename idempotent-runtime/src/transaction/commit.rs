@@ -54,8 +54,11 @@ const COMMIT: Statement = Statement {
     sqlite: "RELEASE idempotent; COMMIT",
 };
 
-const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still has the `Tx`: drop the `Tx` before the handler returns";
-const ENDED_EARLY: &str = "the transaction of a handler has ended too early: remove any COMMIT or ROLLBACK from the handler, return an error if a statement fails, and check which of its writes the database has kept";
+const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still \
+    has the `Tx`: drop the `Tx` before the handler returns";
+const ENDED_EARLY: &str = "the transaction of a handler has ended too early: remove any COMMIT or \
+    ROLLBACK from the handler, return an error if a statement fails, and check which of its writes \
+    the database has kept";
 
 /// The transaction that a handler uses through its [`Tx`]. If this value is dropped, the
 /// transaction is rolled back.
@@ -389,7 +392,13 @@ impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
             {
                 Ok(swap) => return Ok(swap),
                 Err(error) => {
-                    tracing::error!(%key, %error, "a request may have had an effect on another service, but its database transaction was probably not committed, so its retries are rejected: check both, and call `IdempotencyRuntime::decide`");
+                    tracing::error!(
+                        %key,
+                        %error,
+                        "a request may have had an effect on another service, but its database \
+                         transaction was probably not committed, so its retries are rejected: \
+                         check both, and call `IdempotencyRuntime::decide`"
+                    );
                 }
             }
         }
@@ -456,7 +465,9 @@ fn check_savepoints<DB: SqlDatabase>(connection: &DB::Connection) -> Result<(), 
         return Ok(());
     }
     Err(StoreError::rolled_back(
-        "the transaction of a handler cannot be committed, because one of its savepoints is still open, has failed or was cancelled: commit or drop each savepoint, and return an error if `savepoint` fails",
+        "the transaction of a handler cannot be committed, because one of its savepoints is still \
+         open, has failed or was cancelled: commit or drop each savepoint, and return an error if \
+         `savepoint` fails",
     ))
 }
 
@@ -477,7 +488,8 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
             StoreError::rolled_back(ENDED_EARLY)
         }
         _ if code.as_deref() == Some("25P02") => StoreError::rolled_back(format!(
-            "{reason}. If a statement fails outside of a savepoint, the handler must return an error"
+            "{reason}. If a statement fails outside of a savepoint, the handler must return an \
+             error"
         )),
         // A deferred constraint or trigger of the application can fail in any way.
         _ => StoreError::rolled_back(reason),

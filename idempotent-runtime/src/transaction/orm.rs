@@ -28,8 +28,12 @@ use crate::store::{
     },
 };
 
-const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its savepoints is open: use the savepoint instead, or end it first. Saving a model with its relations opens a savepoint, so do not run it concurrently with other queries";
-const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access mode: remove the option, and choose the level for the whole transaction, for example with `#[idempotent(transaction, isolation = ..)]`";
+const SAVEPOINT_IS_OPEN: &str = "this connection cannot be used while one of its savepoints is \
+    open: use the savepoint instead, or end it first. Saving a model with its relations opens a \
+    savepoint, so do not run it concurrently with other queries";
+const NO_OPTIONS: &str = "a savepoint in a `Tx` cannot have its own isolation level or access \
+    mode: remove the option, and choose the level for the whole transaction, for example with \
+    `#[idempotent(transaction, isolation = ..)]`";
 
 impl<DB: Database> Tx<DB> {
     /// Borrows this transaction as a SeaORM 2 connection (feature `sea-orm-postgres` or

@@ -78,7 +78,8 @@ pub struct Tx<DB: Database> {
     pub(super) commit_guard: Option<CommitGuard>,
 }
 
-pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has failed or was cancelled, or the database has rolled it back: return an error from the handler";
+pub(super) const ENDED: &str = "the `Tx` cannot be used any more, because an earlier savepoint has \
+    failed or was cancelled, or the database has rolled it back: return an error from the handler";
 const DROPPED: &str = "the `Tx` was used after it was dropped";
 
 impl<DB: Database> Tx<DB> {
@@ -158,7 +159,8 @@ impl<DB: Database> Tx<DB> {
 /// `tx.commit()` or `tx.rollback()`.
 #[diagnostic::on_unimplemented(
     message = "the response of the handler commits or rolls back the `Tx`: remove this call",
-    label = "by default, a 2xx response commits the transaction, and any other response rolls it back"
+    label = "by default, a 2xx response commits the transaction, and any other response rolls it \
+        back"
 )]
 pub trait EndedByHand {}
 

@@ -267,7 +267,8 @@ fn report_parked(request: &Request, journal: &Journal) {
     let advice = match workflow.parked {
         None => return,
         Some(ParkReason::NeedsDecision) => {
-            "a call may have taken effect and must not be sent again: ask its provider, and decide the step"
+            "a call may have taken effect and must not be sent again: ask its provider, and decide \
+             the step"
         }
         Some(ParkReason::Crashes) => {
             "its attempts keep crashing or panicking: fix the cause, and resume it"

@@ -166,7 +166,8 @@ pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a workflow",
     label = "a handler with the option `workflow` returns a workflow",
-    note = "return a type that implements `Workflow`, or a `Result` of it whose error implements `IntoResponse`"
+    note = "return a type that implements `Workflow`, or a `Result` of it whose error implements \
+        `IntoResponse`"
 )]
 #[expect(private_bounds, reason = "no other crate may implement this trait")]
 pub trait IntoWorkflow: Sealed {

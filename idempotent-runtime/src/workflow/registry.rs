@@ -120,7 +120,8 @@ impl Registry {
         {
             if !(1..=MAX_NAME_LENGTH).contains(&name.len()) || !name.bytes().all(is_allowed) {
                 problems.push(format!(
-                    "the workflow `{type_name}` has the name {name:?}: use 1 to {MAX_NAME_LENGTH} ASCII letters, digits, `.`, `_` or `-`"
+                    "the workflow `{type_name}` has the name {name:?}: use 1 to {MAX_NAME_LENGTH} \
+                     ASCII letters, digits, `.`, `_` or `-`"
                 ));
             }
             if let Some(earlier) = self
@@ -130,7 +131,8 @@ impl Registry {
                 .find(|other| other.name == *name)
             {
                 problems.push(format!(
-                    "the workflows `{}` and `{type_name}` both have the name `{name}`: register each workflow once, with a `NAME` of its own",
+                    "the workflows `{}` and `{type_name}` both have the name `{name}`: register \
+                     each workflow once, with a `NAME` of its own",
                     earlier.type_name
                 ));
             }

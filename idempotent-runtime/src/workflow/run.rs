@@ -153,7 +153,8 @@ impl Attempt {
                 Err(Failure::new(FailureKind::Panic, message))
             }),
             () = stalled => {
-                let message = format!("the attempt was cancelled, because it has ended no step for {limit:?}");
+                let message = format!("the attempt was cancelled, because it has ended no step for \
+                    {limit:?}");
                 Err(Failure::new(FailureKind::Workflow, message))
             }
         }
@@ -172,14 +173,16 @@ impl Steps {
             returned.map_err(|error| Failure::new(FailureKind::Workflow, with_sources(&*error)))?;
         if let Some(step) = &self.unfinished {
             let message = format!(
-                "the workflow has returned `Ok`, but the step `{}` was dropped and may have taken effect: await each step",
+                "the workflow has returned `Ok`, but the step `{}` was dropped and may have taken \
+                 effect: await each step",
                 step.name
             );
             return Err(Failure::new(FailureKind::Workflow, message));
         }
         if let Some(step) = self.journal.content.steps.get(self.position) {
             let message = format!(
-                "the attempt has diverged: it returned before the recorded step `{}`. Read what can change between attempts in `steps.value`",
+                "the attempt has diverged: it returned before the recorded step `{}`. Read what \
+                 can change between attempts in `steps.value`",
                 step.name
             );
             return step_failure(StepErrorKind::Diverged, message);
@@ -220,13 +223,28 @@ fn report_failure(request: &Request, workflow: &'static str, failure: &Failure) 
     let (key, reference, error) = (request.key, request.reference(), &failure.message);
     match failure.kind {
         Step(ShuttingDown) => {
-            tracing::info!(%key, workflow, reference, "an attempt of a workflow has stopped for a shutdown");
+            tracing::info!(
+                %key,
+                workflow,
+                reference,
+                "an attempt of a workflow has stopped for a shutdown"
+            );
         }
         Step(InvalidResult | Misuse) | Panic => {
-            tracing::error!(%key, workflow, reference, "an attempt of a workflow has failed: {error}");
+            tracing::error!(
+                %key,
+                workflow,
+                reference,
+                "an attempt of a workflow has failed: {error}"
+            );
         }
         _ => {
-            tracing::warn!(%key, workflow, reference, "an attempt of a workflow has failed: {error}");
+            tracing::warn!(
+                %key,
+                workflow,
+                reference,
+                "an attempt of a workflow has failed: {error}"
+            );
         }
     }
 }

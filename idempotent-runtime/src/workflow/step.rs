@@ -43,7 +43,9 @@ impl<'a> CurrentStep<'a> {
         };
         if !unfinished.is_same(&current.step) {
             let message = format!(
-                "did not run, because the step `{}` has failed or was dropped, and may have taken effect: return its error, repeat it with the same input, or use `no_effect_if` with `or_result`",
+                "did not run, because the step `{}` has failed or was dropped, and may have taken \
+                 effect: return its error, repeat it with the same input, or use `no_effect_if` \
+                 with `or_result`",
                 unfinished.name
             );
             // The first error decides whether the journal is parked, and tells operators the cause.
@@ -124,11 +126,13 @@ impl<'a> CurrentStep<'a> {
 
     pub(super) fn read_result<T: DeserializeOwned>(&mut self) -> Result<T, StepError> {
         let StepState::Result(json) = &self.step.state else {
-            let message = "did not run, because this attempt has diverged: an earlier attempt skipped it, and now it has no `skip_after`";
+            let message = "did not run, because this attempt has diverged: an earlier attempt \
+                skipped it, and now it has no `skip_after`";
             return Err(self.error(StepErrorKind::Diverged, message));
         };
         serde_json::from_str(json).map_err(|error| {
-            let message = "has a result that cannot be read back from its JSON: change its type, or correct the result with a decision";
+            let message = "has a result that cannot be read back from its JSON: change its type, \
+                or correct the result with a decision";
             self.error_from(StepErrorKind::InvalidResult, message, error)
         })
     }
@@ -258,7 +262,8 @@ impl<'a> CurrentStep<'a> {
             "ran it with a different input".to_owned()
         };
         let message = format!(
-            "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll back a release that has changed the steps, or read what can change in `steps.value`"
+            "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll \
+             back a release that has changed the steps, or read what can change in `steps.value`"
         );
         self.error(StepErrorKind::Diverged, &message)
     }

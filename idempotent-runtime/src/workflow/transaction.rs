@@ -129,11 +129,14 @@ fn journal_database<DB: SqlDatabase>(
 ) -> Result<SqlStore<DB>, StepError> {
     let journals = step.steps.request.store().journals();
     let store = journals.and_then(Journals::sql_store);
-    store.and_then(|store| store.downcast_ref().cloned()).ok_or_else(|| {
-        let message = format!(
-            "did not run, because its transaction must also write the journal, which is not in {0}: give `RuntimeBuilder::store` a store in your {0} database",
-            DB::NAME
-        );
-        step.error(StepErrorKind::Misuse, &message)
-    })
+    store
+        .and_then(|store| store.downcast_ref().cloned())
+        .ok_or_else(|| {
+            let message = format!(
+                "did not run, because its transaction must also write the journal, which is not in \
+                 {0}: give `RuntimeBuilder::store` a store in your {0} database",
+                DB::NAME
+            );
+            step.error(StepErrorKind::Misuse, &message)
+        })
 }

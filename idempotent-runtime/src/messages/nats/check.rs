@@ -88,7 +88,8 @@ pub(super) fn api_failure(action: &str, error: &jetstream::Error) -> Failure {
             "create the stream yourself, with `max_bytes` and `discard: new`"
         }
         ErrorCode::CONSUMER_WQ_MULTIPLE_UNFILTERED | ErrorCode::CONSUMER_WQ_CONSUMER_NOT_UNIQUE => {
-            "a work queue gives each subject to one consumer only, so use the retention policy `limits`"
+            "a work queue gives each subject to one consumer only, so use the retention policy \
+             `limits`"
         }
         ErrorCode::MAXIMUM_STREAMS_LIMIT
         | ErrorCode::MAXIMUM_CONSUMERS_LIMIT

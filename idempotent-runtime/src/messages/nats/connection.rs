@@ -33,7 +33,8 @@ impl Connection {
             (url.contains("://") && !server.host().is_empty() && !has_credentials).then_some(server)
         };
         // The error does not quote the address, which may contain a password.
-        let reason = "the address of NATS is not valid: it must look like `nats://host:4222`, with commas between several servers. Pass credentials to `options`, not in the address";
+        let reason = "the address of NATS is not valid: it must look like `nats://host:4222`, with \
+            commas between several servers. Pass credentials to `options`, not in the address";
         let servers: Option<Vec<_>> = url.split(',').map(parse).collect();
         let servers = servers.ok_or_else(|| Error::new(ErrorKind::Configuration, reason))?;
         if servers.iter().any(ServerAddr::tls_required) {

@@ -235,7 +235,8 @@ impl Nats {
         }
         if self.order == Order::Strict && self.bindings.len() > 1 {
             let reason = format!(
-                "the consumer `{}` has several bindings, but `in_order` needs one binding: call `bind` once, with a pattern for all its event types",
+                "the consumer `{}` has several bindings, but `in_order` needs one binding: call \
+                 `bind` once, with a pattern for all its event types",
                 self.name
             );
             return Err(Error::new(ErrorKind::Configuration, reason));
@@ -407,7 +408,8 @@ impl<DB: SqlDatabase> Worker<DB> {
                 self.dispatcher.errors.increment(1);
                 tracing::error!(
                     task = "consumer",
-                    "the {message:?} has failed ({}), and is delivered again because NATS has not stored its retry or dead letter: {error}",
+                    "the {message:?} has failed ({}), and is delivered again because NATS has not \
+                     stored its retry or dead letter: {error}",
                     failed.failure
                 );
             }

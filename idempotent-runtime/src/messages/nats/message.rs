@@ -54,7 +54,9 @@ impl Publishing {
                 }
                 _ => {
                     return reject(&format!(
-                        "the header {name:?}: use an ASCII name without spaces and colons that does not begin with `Nats-` or `{HEADER_PREFIX}`, and a value of one line without whitespace around it"
+                        "the header {name:?}: use an ASCII name without spaces and colons that \
+                         does not begin with `Nats-` or `{HEADER_PREFIX}`, and a value of one line \
+                         without whitespace around it"
                     ));
                 }
             }

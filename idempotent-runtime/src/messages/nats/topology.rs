@@ -50,7 +50,9 @@ impl Subscription {
             || durable_name.len() > MAX_NAME_LENGTH
         {
             let reason = format!(
-                "the consumer `{name}` cannot subscribe to {filter:?}: use words without whitespace between dots, `*` for one word, and `>` only at the end. The name and the subject together must have less than {MAX_NAME_LENGTH} bytes"
+                "the consumer `{name}` cannot subscribe to {filter:?}: use words without \
+                 whitespace between dots, `*` for one word, and `>` only at the end. The name and \
+                 the subject together must have less than {MAX_NAME_LENGTH} bytes"
             );
             return Err(Error::new(ErrorKind::Configuration, reason));
         }
@@ -98,7 +100,9 @@ impl Subscription {
             && stream.consumer_info(durable_name).await.is_err()
         {
             tracing::warn!(
-                "the stream for `{filter}` has the retention policy `interest`, so the new durable consumer `{durable_name}` may miss the events that were published before now: start it before the publishers, or use the policy `limits`"
+                "the stream for `{filter}` has the retention policy `interest`, so the new durable \
+                 consumer `{durable_name}` may miss the events that were published before now: \
+                 start it before the publishers, or use the policy `limits`"
             );
         }
         let config = pull::Config {
@@ -116,11 +120,13 @@ impl Subscription {
         };
         let durable = stream.get_or_create_consumer(durable_name, config).await;
         let durable = durable.map_err(|error| match error.kind() {
-            ConsumerErrorKind::JetStream(error) => {
-                api_failure(&format!("create the durable consumer `{durable_name}`"), &error)
-            }
+            ConsumerErrorKind::JetStream(error) => api_failure(
+                &format!("create the durable consumer `{durable_name}`"),
+                &error,
+            ),
             ConsumerErrorKind::InvalidConsumerType => Failure::permanent(format!(
-                "the durable consumer `{durable_name}` pushes its messages: create it again as a pull consumer"
+                "the durable consumer `{durable_name}` pushes its messages: create it again as a \
+                 pull consumer"
             )),
             _ => error.into(),
         })?;
@@ -165,7 +171,8 @@ async fn declare_stream(
         [name] => jetstream.get_stream(name).await?,
         several => {
             return Err(Failure::permanent(format!(
-                "the streams {several:?} all store subjects of `{filter}`: call `bind` once for each stream"
+                "the streams {several:?} all store subjects of `{filter}`: call `bind` once for \
+                 each stream"
             )));
         }
     };
@@ -268,7 +275,8 @@ pub(super) fn check_name(kind: &str, name: &str) -> Result<(), Error> {
         return Ok(());
     }
     let reason = format!(
-        "{name:?} is not a valid {kind} for NATS: use 1 to {MAX_LENGTH} letters, digits, `-` and `_`, with dots only between words"
+        "{name:?} is not a valid {kind} for NATS: use 1 to {MAX_LENGTH} letters, digits, `-` and \
+         `_`, with dots only between words"
     );
     Err(Error::new(ErrorKind::Configuration, reason))
 }

@@ -245,7 +245,8 @@ impl RabbitMq {
         }
         self.check_names()?;
         if self.order == Order::Strict && self.queue_type == QueueType::Classic {
-            let reason = "`in_order` needs a quorum queue, which counts the deliveries of a message that crashes the process: remove `classic`";
+            let reason = "`in_order` needs a quorum queue, which counts the deliveries of a \
+                message that crashes the process: remove `classic`";
             return Err(Error::new(error::ErrorKind::Configuration, reason));
         }
         let worker = Arc::new(Worker {
@@ -277,7 +278,10 @@ impl RabbitMq {
         Err(Error::new(
             error::ErrorKind::Configuration,
             format!(
-                "RabbitMQ does not accept one of the names: the name of the queue, {:?}, must have 1 to {MAX_QUEUE_LENGTH} bytes and not begin with `amq.`, the name of an exchange must have 1 to {MAX_NAME_LENGTH} bytes, and a routing key at most {MAX_NAME_LENGTH}",
+                "RabbitMQ does not accept one of the names: the name of the queue, {:?}, must have \
+                 1 to {MAX_QUEUE_LENGTH} bytes and not begin with `amq.`, the name of an exchange \
+                 must have 1 to {MAX_NAME_LENGTH} bytes, and a routing key at most \
+                 {MAX_NAME_LENGTH}",
                 self.queue
             ),
         ))
@@ -360,7 +364,8 @@ impl<DB: SqlDatabase> Worker<DB> {
         let mut subscription = self.subscribe(&first, 1).await.map_err(setup_failure)?;
         attempts.has_started = true;
         tracing::info!(
-            "this process handles the messages of the queue `{queue}`, up to {prefetch} at the same time"
+            "this process handles the messages of the queue `{queue}`, up to {prefetch} at the \
+             same time"
         );
         let isolation = self.dispatcher.stop.child_token();
         let rest = async {
@@ -556,7 +561,8 @@ impl<DB: SqlDatabase> Worker<DB> {
                     if last_error.as_ref() != Some(&error) {
                         tracing::warn!(
                             task = "consumer",
-                            "the {message:?} has failed, but could not be moved to the queue `{other_queue}`, and this is tried again: {error}"
+                            "the {message:?} has failed, but could not be moved to the queue \
+                             `{other_queue}`, and this is tried again: {error}"
                         );
                     }
                     // Creates the retry queues and the dead-letter queue again, because somebody

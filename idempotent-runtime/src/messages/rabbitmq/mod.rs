@@ -29,7 +29,9 @@ fn parse(url: &str) -> Result<AMQPUri, Error> {
     let mut uri: AMQPUri = url.parse().map_err(|_| {
         // The error of the parser is not shown, because it may quote the address, which contains a
         // password.
-        let reason = "the address of RabbitMQ is not valid: it must look like `amqp://user:password@host:5672/vhost`, with special characters of the password encoded as in any URL";
+        let reason = "the address of RabbitMQ is not valid: it must look like \
+            `amqp://user:password@host:5672/vhost`, with special characters of the password \
+            encoded as in any URL";
         Error::new(ErrorKind::Configuration, reason)
     })?;
     if uri.scheme == AMQPScheme::AMQPS {

@@ -227,7 +227,8 @@ impl RabbitPublisher {
                     && message.properties.message_id() == returned.properties.message_id();
                 if is_returned {
                     *outcome = Err(Failure::temporary(format!(
-                        "the exchange `{}` has no queue for the routing key `{}`: bind a queue to the exchange, or create the missing queue",
+                        "the exchange `{}` has no queue for the routing key `{}`: bind a queue to \
+                         the exchange, or create the missing queue",
                         self.exchange, message.routing_key
                     )));
                 }

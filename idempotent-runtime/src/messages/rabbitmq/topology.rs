@@ -96,13 +96,15 @@ pub(super) async fn declare(
     check_properties(&declared)?;
     if order == Order::Strict && matches!(declared, Declared::Unchecked) {
         return Err(Failure::permanent(format!(
-            "the user may not configure the queue `{queue}`, so `in_order` cannot check that it has a single active consumer: give the user this permission"
+            "the user may not configure the queue `{queue}`, so `in_order` cannot check that it \
+             has a single active consumer: give the user this permission"
         )));
     }
     if let Declared::Different { reason } = declared {
         if order == Order::Strict {
             return Err(Failure::permanent(format!(
-                "{reason}: `in_order` needs a queue that it has created, so use a new name, or empty this queue and delete it"
+                "{reason}: `in_order` needs a queue that it has created, so use a new name, or \
+                 empty this queue and delete it"
             )));
         }
         tracing::warn!(
@@ -118,7 +120,8 @@ pub(super) async fn declare(
         let declared = declare_exchange(connection, exchange).await;
         if let Declared::Different { reason } = declared.map_err(setup_failure)? {
             tracing::warn!(
-                "the exchange `{exchange}` is not a durable exchange of the type `topic`, and is used as it is: {reason}"
+                "the exchange `{exchange}` is not a durable exchange of the type `topic`, and is \
+                 used as it is: {reason}"
             );
         }
         let options = QueueBindOptions::default();
@@ -132,7 +135,9 @@ pub(super) async fn declare(
         {
             Err(error) if soft_error(&error) == Some(ACCESSREFUSED) => {
                 tracing::warn!(
-                    "the RabbitMQ user of this process may not bind the queue `{queue}` to `{routing_key}`: give it this permission or bind the queue yourself, otherwise these events do not arrive: {error}"
+                    "the RabbitMQ user of this process may not bind the queue `{queue}` to \
+                     `{routing_key}`: give it this permission or bind the queue yourself, \
+                     otherwise these events do not arrive: {error}"
                 );
             }
             bound => bound.map_err(setup_failure)?,
@@ -163,7 +168,8 @@ pub(super) async fn declare_failure_queues(
         let declared = declare_queue(connection, &waiting, &arguments).await;
         if let Declared::Different { reason } = declared.map_err(setup_failure)? {
             return Err(Failure::permanent(format!(
-                "{reason}: this queue could drop a message after its backoff, so delete it, and the consumer creates it again"
+                "{reason}: this queue could drop a message after its backoff, so delete it, and \
+                 the consumer creates it again"
             )));
         }
     }
@@ -176,7 +182,8 @@ fn check_properties(declared: &Declared) -> Outcome {
             if UNSAFE_PROPERTIES.iter().any(|name| reason.contains(name)) =>
         {
             Err(Failure::permanent(format!(
-                "{reason}: this queue could lose messages while no consumer runs, so delete it, and the consumer creates it again"
+                "{reason}: this queue could lose messages while no consumer runs, so delete it, \
+                 and the consumer creates it again"
             )))
         }
         _ => Ok(()),

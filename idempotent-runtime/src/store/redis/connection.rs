@@ -225,7 +225,8 @@ impl Connection {
         let advice = match (error.code(), &self.server) {
             (Some("MOVED"), Server::Single(_)) => "use `connect_cluster`",
             _ if is_rejection(&error) => {
-                "grant the user the commands that the documentation of `RedisStore` lists, under their usual names"
+                "grant the user the commands that the documentation of `RedisStore` lists, under \
+                 their usual names"
             }
             _ => return Ok(()),
         };

@@ -85,7 +85,8 @@ async fn log_in(
     }
     match connect().await {
         Err(error) if is_closed(&error) => Err(unusable(
-            "the server answers `PING`, but closes the connection after `HELLO`: the store needs RESP3. Behind a proxy without RESP3, use `RedisStore::from_connection`",
+            "the server answers `PING`, but closes the connection after `HELLO`: the store needs \
+             RESP3. Behind a proxy without RESP3, use `RedisStore::from_connection`",
         )),
         connection => connection,
     }

@@ -242,7 +242,11 @@ impl RedisStore {
                     .await
                     .map_err(|error| explain(keys[0], error))?;
                 if is_lost {
-                    tracing::error!(key = %id, "an open journal was evicted or deleted from Redis, so its request may be half done: check it by hand, and set `maxmemory-policy noeviction`");
+                    tracing::error!(
+                        key = %id,
+                        "an open journal was evicted or deleted from Redis, so its request may be \
+                         half done: check it by hand, and set `maxmemory-policy noeviction`"
+                    );
                 }
             }
             Err(error) if error.kind() == StoreErrorKind::Unreadable => {

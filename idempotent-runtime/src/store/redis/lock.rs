@@ -149,7 +149,8 @@ impl RedisGuard {
         if self.is_acquired && !was_held {
             tracing::warn!(
                 key = self.key,
-                "a lock was lost before it was released, so another owner may have had it at the same time: choose a longer `ttl`, or renew the lock sooner"
+                "a lock was lost before it was released, so another owner may have had it at the \
+                 same time: choose a longer `ttl`, or renew the lock sooner"
             );
         }
         Ok(was_held)

@@ -232,7 +232,8 @@ impl RedisStore {
                 return Err(Error::new(ErrorKind::Store, message).with_source(error));
             }
             Err(error) => tracing::warn!(
-                "{} cannot be reached, so the service starts without it and connects later: {error}",
+                "{} cannot be reached, so the service starts without it and connects later: \
+                 {error}",
                 connection.server
             ),
             Ok(()) => {}
@@ -403,7 +404,8 @@ fn write(key: &str, entry: &Entry) -> Result<Bytes, StoreError> {
     let value = entry.to_bytes();
     if value.len() > MAX_VALUE_BYTES {
         return Err(StoreError::full(format!(
-            "the entry for {key} has {} bytes, which is more than Redis can store: lower `max_response_bytes`",
+            "the entry for {key} has {} bytes, which is more than Redis can store: lower \
+             `max_response_bytes`",
             value.len()
         )));
     }

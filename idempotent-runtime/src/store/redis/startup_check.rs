@@ -9,7 +9,8 @@ use super::errors::unusable;
 /// The first version whose command `SET` can have the options `NX` and `GET` together.
 const MIN_MAJOR_VERSION: u32 = 7;
 
-pub(super) const WRITABLE_REPLICA: &str = "as a replica, this server accepts claims that the master never gets: set `replica-read-only yes`";
+pub(super) const WRITABLE_REPLICA: &str = "as a replica, this server accepts claims that the \
+    master never gets: set `replica-read-only yes`";
 
 /// When a server is checked. Only the first connection logs warnings.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,7 +67,8 @@ pub(super) fn check(
     }
     if role.is_replica && reason == CheckReason::FirstConnection {
         tracing::warn!(
-            "{server} is a replica, so requests with new keys get a 503 until its address leads to a master"
+            "{server} is a replica, so requests with new keys get a 503 until its address leads to \
+             a master"
         );
     }
     if let Some(policy) = field("maxmemory_policy")
@@ -74,7 +76,8 @@ pub(super) fn check(
         && reason == CheckReason::FirstConnection
     {
         tracing::warn!(
-            "{server} deletes claims and records when its memory is full, so requests can run a second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"
+            "{server} deletes claims and records when its memory is full, so requests can run a \
+             second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"
         );
     }
     Ok(role)

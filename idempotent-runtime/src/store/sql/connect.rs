@@ -69,7 +69,8 @@ fn parse_url<DB: SqlDatabase>(url: &str) -> Result<<DB::Connection as Connection
         Dialect::Sqlite => "sqlite://app.db?mode=rwc",
     };
     let message = format!(
-        "the URL of the idempotency store is malformed or has an invalid parameter: write it like `{example}`, and percent-encode special characters"
+        "the URL of the idempotency store is malformed or has an invalid parameter: write it like \
+         `{example}`, and percent-encode special characters"
     );
     Err(Error::new(ErrorKind::Configuration, message))
 }

@@ -6,8 +6,8 @@ use sqlx::error::DatabaseError;
 
 use crate::error::StoreError;
 
-pub(super) const MISSING_TABLE_ADVICE: &str = "If the table has another name or schema, pass it to `with_table`. \
-    Otherwise create it with `migrate` or `migrate_table`";
+pub(super) const MISSING_TABLE_ADVICE: &str = "If the table has another name or schema, pass it to \
+    `with_table`. Otherwise create it with `migrate` or `migrate_table`";
 
 /// The kinds of errors that are treated differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,28 +123,33 @@ fn advice(error: &sqlx::Error, reason: &str) -> Option<&'static str> {
             OTHER_COLUMNS
         }
         _ if is_permission_denied(error) => {
-            "Either the service has lost this privilege, or a handler has left its role on the connection with `SET ROLE` instead of `SET LOCAL ROLE`"
+            "Either the service has lost this privilege, or a handler has left its role on the \
+             connection with `SET ROLE` instead of `SET LOCAL ROLE`"
         }
         (_, Some("26000" | "42P05")) => {
             "Do not run `DISCARD ALL`, and set `max_prepared_statements` of PgBouncer above 0"
         }
         (SqlErrorKind::NoFreeConnection, None) => {
-            "The database is down, the pool's `max_connections` is too low, or a handler takes a second connection beside its `Tx`"
+            "The database is down, the pool's `max_connections` is too low, or a handler takes a \
+             second connection beside its `Tx`"
         }
         (SqlErrorKind::Busy, None) => {
-            "Other commands use the whole pool, or write to the SQLite file: look for a handler that waits while it holds a transaction"
+            "Other commands use the whole pool, or write to the SQLite file: look for a handler \
+             that waits while it holds a transaction"
         }
         (SqlErrorKind::Busy, Some("55P03")) => {
             "Another transaction holds a lock that this command needs"
         }
         (SqlErrorKind::Busy, Some("5")) => {
-            "Another connection uses the file. With `journal_mode` WAL, only writers wait for each other"
+            "Another connection uses the file. With `journal_mode` WAL, only writers wait for each \
+             other"
         }
         (SqlErrorKind::Conflict, _) => {
             "After a serialization failure or a deadlock, a retry can succeed"
         }
         (SqlErrorKind::ReadOnly, Some("25006")) => {
-            "Check that the server is not a replica, and that `default_transaction_read_only` is off"
+            "Check that the server is not a replica, and that `default_transaction_read_only` is \
+             off"
         }
         (SqlErrorKind::ReadOnly, _) => {
             "Check `mode`, `immutable` and `query_only`, and the permissions of the file"

@@ -317,7 +317,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         {
             self.queue.limit_warning.call_once(|| {
                 tracing::warn!(
-                    "the idempotency store is slower, because it cannot open its own connections: {}. Allow five connections more than the pool has",
+                    "the idempotency store is slower, because it cannot open its own connections: \
+                     {}. Allow five connections more than the pool has",
                     reason(error)
                 );
             });

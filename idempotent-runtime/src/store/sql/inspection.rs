@@ -64,7 +64,8 @@ impl Finding {
             ),
             Self::MissingPrivileges(privileges) => {
                 format!(
-                    "permission denied for table {table}. Run `GRANT {privileges} ON {table} TO {role}`"
+                    "permission denied for table {table}. Run `GRANT {privileges} ON {table} TO \
+                     {role}`"
                 )
             }
             Self::ForbiddenSequence(sequence) => format!(

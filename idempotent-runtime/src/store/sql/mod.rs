@@ -409,7 +409,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         match restarted.await {
             Ok(Some(1..)) => tracing::warn!(
                 %key,
-                "the clock of the database was set back: a claim would have lasted for another {lease_left:?}, so it now ends after one lease from now"
+                "the clock of the database was set back: a claim would have lasted for another \
+                 {lease_left:?}, so it now ends after one lease from now"
             ),
             // The clock was not set back. The other request only has a longer `lease` than this
             // request.
@@ -418,7 +419,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             // lease. The next request with this key tries again to shorten the lease.
             Err(error) => tracing::debug!(
                 %key,
-                "the clock of the database may have been set back, so a claim may last too long, and its lease could not be corrected: {error}"
+                "the clock of the database may have been set back, so a claim may last too long, \
+                 and its lease could not be corrected: {error}"
             ),
         }
     }

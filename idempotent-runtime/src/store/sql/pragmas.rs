@@ -38,7 +38,8 @@ async fn find_problem(pool: &SqlitePool) -> sqlx::Result<Option<&'static str>> {
         .starts_with("file:");
     if !is_file && !is_uri && has_several_connections {
         return Ok(Some(
-            "each connection of the pool has a database of its own. Use a file, or set `max_connections` to 1",
+            "each connection of the pool has a database of its own. Use a file, or set \
+             `max_connections` to 1",
         ));
     }
     let locking_mode: String = read(&mut connection, "PRAGMA locking_mode")
@@ -46,7 +47,8 @@ async fn find_problem(pool: &SqlitePool) -> sqlx::Result<Option<&'static str>> {
         .try_get(0)?;
     if locking_mode == "exclusive" && has_several_connections {
         return Ok(Some(
-            "`locking_mode` is EXCLUSIVE, so one connection locks out the others. Set it to NORMAL, or set `max_connections` to 1",
+            "`locking_mode` is EXCLUSIVE, so one connection locks out the others. Set it to \
+             NORMAL, or set `max_connections` to 1",
         ));
     }
     if read(&mut connection, "PRAGMA read_uncommitted")
@@ -54,7 +56,8 @@ async fn find_problem(pool: &SqlitePool) -> sqlx::Result<Option<&'static str>> {
         .try_get(0)?
     {
         return Ok(Some(
-            "`read_uncommitted` is on, so a response could be replayed although its transaction is rolled back. Turn it off",
+            "`read_uncommitted` is on, so a response could be replayed although its transaction is \
+             rolled back. Turn it off",
         ));
     }
     Ok(
@@ -66,7 +69,8 @@ async fn find_problem(pool: &SqlitePool) -> sqlx::Result<Option<&'static str>> {
                 Some("`journal_mode` is OFF, so a transaction cannot be rolled back. Set it to WAL")
             }
             "memory" if is_file => Some(
-                "`journal_mode` is MEMORY, so a crash can leave half of a transaction in the file. Set it to WAL",
+                "`journal_mode` is MEMORY, so a crash can leave half of a transaction in the file. \
+                 Set it to WAL",
             ),
             _ => None,
         },

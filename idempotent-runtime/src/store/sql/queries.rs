@@ -13,7 +13,8 @@ use crate::clock;
 /// A database that can keep claims, records and messages: `Postgres` or `Sqlite`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot keep claims, records and messages",
-    note = "the database must be `Postgres` or `Sqlite`: turn on the feature `postgres` or `sqlite` of `idempotent-runtime`"
+    note = "the database must be `Postgres` or `Sqlite`: turn on the feature `postgres` or \
+        `sqlite` of `idempotent-runtime`"
 )]
 #[expect(private_bounds, reason = "no other crate may implement this trait")]
 pub trait SqlDatabase: Queries {}

@@ -16,8 +16,9 @@ const COLUMNS: Statement = statement!("columns.sql");
 const VERSION_PREFIX: &str = "schema_version_";
 
 /// The cure for a table whose version is [`Unknown`](TableVersion::Unknown).
-pub(super) const UNKNOWN_VERSION_ADVICE: &str = "If another program owns the table, pass another name to `migrate_table` and `with_table`. \
-    Otherwise compare it with the migration files, and apply the statements that it lacks";
+pub(super) const UNKNOWN_VERSION_ADVICE: &str = "If another program owns the table, pass another \
+    name to `migrate_table` and `with_table`. Otherwise compare it with the migration files, and \
+    apply the statements that it lacks";
 
 /// The definition of the table of the store, the outbox or the inbox.
 #[derive(Debug)]

@@ -47,7 +47,8 @@ impl Table {
             return Err(Error::new(
                 ErrorKind::Configuration,
                 format!(
-                    "{name:?} is not the name of a table: use 1 to {MAX_NAME_LENGTH} lower-case letters, digits and underscores, and write the name of a schema before a dot"
+                    "{name:?} is not the name of a table: use 1 to {MAX_NAME_LENGTH} lower-case \
+                     letters, digits and underscores, and write the name of a schema before a dot"
                 ),
             ));
         }

@@ -83,7 +83,8 @@ async fn race(
         return Ok(());
     }
     Err(format!(
-        "put of {RACING_REQUESTS} {name} at once: {} were written, but the store must write exactly one, and must return it when it rejects the others",
+        "put of {RACING_REQUESTS} {name} at once: {} were written, but the store must write \
+         exactly one, and must return it when it rejects the others",
         written.len()
     ))
 }

@@ -95,7 +95,8 @@ async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, 
         for (key, journal) in page {
             let position = journal.position(key).ok_or("an empty journal is listed")?;
             if position <= after {
-                let rule = "a page must begin after the given position, and be sorted by time and then by key";
+                let rule = "a page must begin after the given position, and be sorted by time and \
+                    then by key";
                 return Err(format!("the list is out of order: {rule}"));
             }
             after = position;

@@ -253,8 +253,8 @@ pub(super) async fn with_timeout<T>(
     match time::timeout(COMMAND_TIMEOUT, answer).await {
         Ok(answer) => answer.map_err(|error| format!("the store failed: {error}")),
         Err(_) => Err(format!(
-            "the store did not answer within {COMMAND_TIMEOUT:?}: a command must not wait for another \
-             request"
+            "the store did not answer within {COMMAND_TIMEOUT:?}: a command must not wait for \
+             another request"
         )),
     }
 }

@@ -150,7 +150,8 @@ async fn list(
         }
         for position in page {
             if position <= after {
-                let rule = "a page must begin after the given position, and be sorted by due time and then by key";
+                let rule = "a page must begin after the given position, and be sorted by due time \
+                    and then by key";
                 return Err(format!("the due journals are out of order: {rule}"));
             }
             after = position;

@@ -128,7 +128,8 @@ async fn race(requests: &TestRequests, key: StorageKey, stored: Entry) -> Result
         return Ok(());
     }
     Err(format!(
-        "{RACING_SWAPS} swaps at once: {} were written, but the store must write exactly one, and must return it when it rejects the others",
+        "{RACING_SWAPS} swaps at once: {} were written, but the store must write exactly one, and \
+         must return it when it rejects the others",
         written.len()
     ))
 }
