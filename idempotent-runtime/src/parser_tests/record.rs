@@ -20,9 +20,9 @@ const LEASE: Duration = Duration::from_secs(30);
 const NOW: UnixMillis = 456;
 
 prop_compose! {
-    /// `HeaderName` accepts a quote in a name from HTTP/2. A value may be UTF-8 or not.
+    /// A value may be UTF-8 or not.
     fn header()(
-        name in r##"[a-z0-9!"#$%&'*+.^_`|~-]{1,9}"##,
+        name in "[a-z0-9!#$%&'*+.^_`|~-]{1,9}",
         value in bytes_regex(r"[\t -~é😀]{0,9}|(?-u:[\t -~\x80-\xff]{0,9})").unwrap(),
         is_sensitive: bool,
     ) -> (HeaderName, HeaderValue) {

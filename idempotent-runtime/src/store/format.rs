@@ -201,7 +201,7 @@ fn parse_claim_or_record(value: &Bytes, lease_left: Duration) -> Option<Entry> {
         };
         let mut header = HeaderValue::from_maybe_shared(Bytes::from(bytes)).ok()?;
         header.set_sensitive(response.sensitive.contains(&position));
-        // `from_bytes` would reject a quote, which a name from HTTP/2 can contain.
+        // Before http 1.6, a name from HTTP/2 can contain a quote, which `from_bytes` would reject.
         headers.push((HeaderName::from_lowercase(name.as_bytes()).ok()?, header));
     }
     let outcome = match response.status {

@@ -100,8 +100,10 @@ async fn what_is_sent_is_what_was_stored() {
         headers.insert("authorization", "Bearer secret".parse().unwrap());
         headers.insert("cookie", "session=secret".parse().unwrap());
         *request.body_mut() = body.clone().map(Body::from);
-        let tenant = ("x-tenant".parse().unwrap(), "t\u{fc}r".parse().unwrap());
-        let intent = Intent::new(&request).unwrap().header(tenant.0, tenant.1);
+        let tenant = "t\u{fc}r".as_bytes().try_into().unwrap();
+        let intent = Intent::new(&request)
+            .unwrap()
+            .header("x-tenant".parse().unwrap(), tenant);
 
         let stored = serde_json::to_string(&intent).unwrap();
         assert!(

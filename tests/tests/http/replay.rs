@@ -115,21 +115,24 @@ async fn decorated(State(runs): State<Runs>) -> impl IntoResponse {
     let _ = runs.add();
     (
         StatusCode::CREATED,
-        AppendHeaders([
-            ("location", "/orders/1"),
-            ("etag", "\"abc\""),
-            ("link", "</a>; rel=next"),
-            ("link", "</b>; rel=prev"),
-            ("content-language", "de"),
-            ("x-custom", "caf\u{e9}"),
-            ("set-cookie", "session=secret"),
-            ("www-authenticate", "Basic"),
-            ("date", "Tue, 01 Jan 2030 00:00:00 GMT"),
-            ("connection", "keep-alive, x-hop"),
-            ("keep-alive", "timeout=5"),
-            ("x-hop", "for this connection only"),
-            ("upgrade", "h2c"),
-        ]),
+        AppendHeaders(
+            [
+                ("location", "/orders/1"),
+                ("etag", "\"abc\""),
+                ("link", "</a>; rel=next"),
+                ("link", "</b>; rel=prev"),
+                ("content-language", "de"),
+                ("x-custom", "caf\u{e9}"),
+                ("set-cookie", "session=secret"),
+                ("www-authenticate", "Basic"),
+                ("date", "Tue, 01 Jan 2030 00:00:00 GMT"),
+                ("connection", "keep-alive, x-hop"),
+                ("keep-alive", "timeout=5"),
+                ("x-hop", "for this connection only"),
+                ("upgrade", "h2c"),
+            ]
+            .map(|(name, value)| (name, value.as_bytes())),
+        ),
         "body",
     )
 }
