@@ -94,7 +94,6 @@ async fn orders(client: &Client) -> Vec<String> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn tokio_postgres_publishes_only_committed_messages_unchanged_and_in_order() {
     let database = PostgresDatabase::new().await;
     let (mut client, outbox) = open_shop(database.url()).await;
@@ -130,7 +129,6 @@ async fn sqlite_publishes_only_committed_messages_unchanged_and_in_order() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_of_a_request_store_one_order_and_one_event() {
     #[idempotent]
     async fn create(State(url): State<String>, Extension(outbox): Extension<PostgresOutbox>) {
@@ -161,7 +159,6 @@ async fn producer() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_killed_process_leaves_the_events_of_exactly_its_committed_orders() {
     let database = PostgresDatabase::new().await;
     let producer = Process::start("producer", &database.url()).await;
@@ -172,7 +169,6 @@ async fn a_killed_process_leaves_the_events_of_exactly_its_committed_orders() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_statement_wakes_an_idle_relay() {
     let database = PostgresDatabase::new().await;
     let (mut client, outbox) = open_shop(database.url()).await;

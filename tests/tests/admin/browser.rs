@@ -81,7 +81,6 @@ async fn service() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a browser")]
 async fn a_killed_payment_is_decided_and_finishes_with_one_charge() {
     let file = SqliteFile::new();
     let pool = file.pool();

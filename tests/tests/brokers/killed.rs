@@ -190,7 +190,6 @@ async fn a_message_that_ends_its_consumer_is_the_only_dead_letter<B: Broker>() {
 
 /// A classic queue does not count deliveries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_ends_its_consumer_leaves_a_classic_queue() {
     let mut exchange = TestExchange::new().await;
     exchange.bind("billing", "#", None).await;
@@ -227,7 +226,6 @@ async fn assert_only_the_fatal_message_is_a_dead_letter(mut broker: impl Broker)
 
 /// Each hundredth event fails once, so the kills also hit the retry stream.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn ten_thousand_events_have_one_effect_each_when_nats_and_the_consumer_are_killed() {
     let database = PostgresDatabase::new().await;
     let mut broker = TestStream::with_own_server().await;

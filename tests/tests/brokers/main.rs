@@ -17,7 +17,6 @@ macro_rules! on_each_broker {
         mod $module {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
                 async fn $test() {
                     Box::pin(super::$test::<$broker>()).await;
                 }

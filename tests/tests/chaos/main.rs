@@ -39,7 +39,6 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_order_is_created_twice_except_in_the_documented_cases() {
     let seed = number("CHAOS_SEED").unwrap_or_else(|| RandomState::new().hash_one(()));
     println!("CHAOS_SEED={seed}");

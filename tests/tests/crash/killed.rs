@@ -117,14 +117,12 @@ async fn kill_during_payments(storage: Storage) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_payment_on_postgres_is_charged_once_and_finished_by_a_retry_or_the_worker() {
     let database = PostgresDatabase::new().await;
     kill_during_payments(Storage::postgres(database.url(), database.pool(10)).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_payment_on_redis_is_charged_once_and_finished_by_a_retry_or_the_worker() {
     kill_during_payments(Storage::Redis(RedisServer::start())).await;
 }
@@ -136,7 +134,6 @@ async fn kill_at_every_point_on_postgres(mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_transaction_on_postgres_has_one_effect_after_a_crash() {
     kill_at_every_point_on_postgres(Mode::Transactional).await;
 }
@@ -147,7 +144,6 @@ async fn a_transaction_on_sqlite_has_one_effect_after_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_stored_response_on_postgres_is_replayed_after_a_crash() {
     kill_at_every_point_on_postgres(Mode::Leased).await;
 }
@@ -158,7 +154,6 @@ async fn a_stored_response_on_sqlite_is_replayed_after_a_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_stored_response_on_redis_is_replayed_after_a_crash() {
     kill_at_every_point(Storage::Redis(RedisServer::start()), Mode::Leased).await;
 }

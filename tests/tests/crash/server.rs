@@ -50,7 +50,6 @@ async fn check(database: &ServiceDatabase, mode: Mode, fault: impl Future<Output
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_order_exists_once_when_the_server_closes_its_connections() {
     let shared = PostgresDatabase::new().await;
     let storage = Storage::postgres(shared.url(), shared.pool(10)).await;
@@ -61,7 +60,6 @@ async fn an_order_exists_once_when_the_server_closes_its_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_order_exists_once_when_the_server_is_killed() {
     let mut server = PostgresServer::start();
     let storage = Storage::postgres(&server.url(), server.pool(10)).await;
@@ -73,7 +71,6 @@ async fn an_order_exists_once_when_the_server_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_order_exists_once_when_the_reply_to_its_commit_is_lost() {
     let server = PostgresServer::start();
     let storage = Storage::postgres(&server.url(), server.pool(10)).await;

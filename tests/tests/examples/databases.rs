@@ -16,7 +16,6 @@ macro_rules! on_both {
         mod postgres {
             $(
                 #[tokio::test]
-                #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
                 async fn $test() {
                     let database = super::PostgresDatabase::new().await;
                     super::$test(database.url()).await;

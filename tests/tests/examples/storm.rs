@@ -57,7 +57,6 @@ fn replicas_without_a_common_store_are_reported() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 fn replicas_on_redis_create_each_order_once_when_one_is_killed() {
     let redis = RedisServer::start();
     let args = ["--store", &redis.url(), "--lease", "2s"];

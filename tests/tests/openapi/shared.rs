@@ -104,7 +104,6 @@ async fn the_schema_describes_a_real_problem() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs Python")]
 fn the_document_is_valid_openapi() {
     let output = validate(&document());
     assert!(output.status.success(), "{output:?}");

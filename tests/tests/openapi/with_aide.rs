@@ -248,7 +248,6 @@ async fn a_described_handler_is_guarded() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs Python")]
 fn the_validator_rejects_a_missing_component() {
     let mut document = document();
     let schemas = document["components"]["schemas"].as_object_mut().unwrap();

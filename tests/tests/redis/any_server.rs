@@ -14,7 +14,6 @@ use super::{journals::the_worker_finishes_payments, lock::locks_and_caches_work}
 /// The server may have other data. So this test has a namespace of its own, and uses only the
 /// commands of the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_stores_keep_their_contract() {
     let server;
     let url = if let Ok(url) = env::var("TEST_REDIS_URL") {

@@ -14,7 +14,6 @@ use tokio::time::sleep;
 use super::client::{store, stored};
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_idle_service_sends_no_command() {
     Reports::of(async |reports| {
         let server = RedisServer::start();
@@ -45,7 +44,6 @@ async fn an_idle_service_sends_no_command() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_denied_command_is_reported_with_its_reason() {
     Reports::of(async |reports| {
         let server = RedisServer::start();
@@ -68,7 +66,6 @@ async fn a_denied_command_is_reported_with_its_reason() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_foreign_value_in_the_place_of_a_due_journal_holds_up_no_other() {
     let server = RedisServer::start();
     let store = store(&server).await;

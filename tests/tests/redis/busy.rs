@@ -42,7 +42,6 @@ async fn with_record(store: RedisStore) -> Replica {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_distant_server_replays_after_its_connections_were_lost() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -62,7 +61,6 @@ async fn a_distant_server_replays_after_its_connections_were_lost() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_replays_after_a_pause() {
     let server = RedisServer::start();
     let replica = with_record(store(&server).await).await;
@@ -73,7 +71,6 @@ async fn a_server_replays_after_a_pause() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_rejects_new_connections_is_not_down() {
     for (setting, cause) in [
         (["maxclients", "1"], "max number of clients"),
@@ -101,7 +98,6 @@ fn set_and_close_connections(server: &RedisServer, setting: [&str; 2]) -> redis:
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_master_is_not_down_because_its_sentinels_hang() {
     let sentinel = RedisSentinel::start();
     let store = RedisStore::connect_sentinel(sentinel.urls(), sentinel.name(), NAMESPACE).await;
@@ -114,7 +110,6 @@ async fn a_master_is_not_down_because_its_sentinels_hang() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_connection_of_the_application_is_down_only_after_it_is_refused() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -130,7 +125,6 @@ async fn a_connection_of_the_application_is_down_only_after_it_is_refused() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_is_not_down_for_a_connection_of_the_application() {
     let server = RedisServer::start();
     let replica = with_record(store_with_manager(&server.url()).await).await;
@@ -151,7 +145,6 @@ async fn store_with_manager(url: &str) -> RedisStore {
 
 /// The proxy accepts each connection and closes it, like a load balancer without a server.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn closed_connections_are_an_outage_only_after_the_grace_period() {
     let mut server = RedisServer::start();
     let (_proxy, url) = proxied(&server);
@@ -163,7 +156,6 @@ async fn closed_connections_are_an_outage_only_after_the_grace_period() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_flood_of_large_replays_repeats_no_request() {
     #[idempotent]
     async fn download(State(runs): State<Runs>) -> Vec<u8> {
@@ -195,7 +187,6 @@ async fn a_flood_of_large_replays_repeats_no_request() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slow_sentinel_names_its_master() {
     let master = RedisServer::start();
     let address = format!(
@@ -227,7 +218,6 @@ async fn a_slow_cluster_node_is_busy() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_sentinel_that_hangs_does_not_hide_a_full_one() {
     let hung = RedisServer::start();
     hung.freeze();
@@ -263,7 +253,6 @@ async fn a_server_that_answers_the_handshake_is_not_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_webhook_does_not_run_again_while_the_server_pauses_or_hangs() {
     #[idempotent(key = event_id, subject = "provider")]
     async fn webhook(State(runs): State<Runs>, event_id: String) -> String {

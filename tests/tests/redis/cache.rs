@@ -24,7 +24,6 @@ async fn store(url: &str) -> LockedStore<RedisCache> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replay_takes_one_round_trip() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -50,7 +49,6 @@ async fn a_replay_takes_one_round_trip() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_value_of_another_program_is_unreadable_and_not_overwritten() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
@@ -89,7 +87,6 @@ fn fill(server: &RedisServer) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_replays_records_and_rejects_new_claims() {
     let server = RedisServer::start();
     let store = store(&server.url()).await;
@@ -132,7 +129,6 @@ async fn a_full_server_replays_records_and_rejects_new_claims() {
 
 /// Only in an outage may a handler run without a claim.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_is_no_outage() {
     let server = RedisServer::start();
     let service = Service::on([store(&server.url()).await]);
@@ -158,7 +154,6 @@ async fn a_full_server_is_no_outage() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_cache_keeps_a_value_until_it_expires() {
     let server = RedisServer::start();
     let cache = RedisCache::connect(&server.url(), NAMESPACE).await.unwrap();
@@ -180,7 +175,6 @@ async fn until_guarded(replica: &Replica) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_lock_can_have_a_server_of_its_own_that_fails_or_hangs() {
     let (cache, mut server) = (RedisServer::start(), RedisServer::start());
     let lock = RedisLock::connect(&server.url(), NAMESPACE).await.unwrap();

@@ -45,7 +45,6 @@ fn every_key_expires(server: &RedisServer) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_command_that_was_given_up_leaves_no_endless_key() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -56,7 +55,6 @@ async fn a_command_that_was_given_up_leaves_no_endless_key() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_broken_connection_leaves_no_endless_key() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);

@@ -37,7 +37,6 @@ fn owned_by(cluster: &RedisCluster, node: usize) -> StorageKey {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_keys_of_other_nodes_can_be_used_while_one_node_is_down() {
     let mut cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
     let store = store(&cluster).await;
@@ -63,7 +62,6 @@ async fn the_keys_of_other_nodes_can_be_used_while_one_node_is_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_cluster_may_be_down_at_the_start_but_wrong_credentials_are_an_error() {
     let mut cluster = RedisCluster::with(&["user app on >secret ~* +@all"]);
     let with = |credentials: &str| {
@@ -122,7 +120,6 @@ impl<'a> Move<'a> {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slot_that_moves_is_no_outage() {
     let cluster = RedisCluster::start();
     let store = store(&cluster).await;
@@ -160,7 +157,6 @@ async fn a_slot_that_moves_is_no_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn stores_and_locks_keep_their_rules_in_a_cluster() {
     let cluster = RedisCluster::start();
     let store = store(&cluster).await;
@@ -170,7 +166,6 @@ async fn stores_and_locks_keep_their_rules_in_a_cluster() {
 
 /// For example a machine that is gone. The cluster works without it.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_address_that_never_answers_does_not_hide_the_cluster() {
     let cluster = RedisCluster::start();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -185,7 +180,6 @@ async fn an_address_that_never_answers_does_not_hide_the_cluster() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
     let cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
     let replica = Service::on([store(&cluster).await]).replica();
@@ -214,7 +208,6 @@ async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_worker_finishes_abandoned_payments_on_all_nodes() {
     let cluster = RedisCluster::start();
     the_worker_finishes_payments(&store(&cluster).await, async || {

@@ -67,7 +67,6 @@ async fn client(app: Router) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_key_takes_effect_once() {
     let server = Arc::new(RedisServer::with(&["enable-debug-command yes"]));
     let effects = Effects::default();

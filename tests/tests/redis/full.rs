@@ -12,7 +12,6 @@ use idempotent_tests::{
 use super::client::{Client, keys, store};
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_replays_records_and_rejects_new_claims() {
     let server = RedisServer::start();
     let store = store(&server).await;

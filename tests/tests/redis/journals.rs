@@ -45,7 +45,6 @@ pub(crate) async fn the_worker_finishes_payments(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_open_journal_never_expires_and_its_record_lasts_a_week() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
@@ -62,7 +61,6 @@ async fn an_open_journal_never_expires_and_its_record_lasts_a_week() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_rejects_a_new_payment_and_lets_an_open_one_finish() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
@@ -101,7 +99,6 @@ async fn fill_and_pay(Extension(server): Extension<Arc<RedisServer>>) -> Charge 
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_fills_up_after_the_claim_rejects_the_first_call() {
     let server = Arc::new(RedisServer::start());
     let calls = Runs::default();
@@ -121,7 +118,6 @@ async fn a_server_that_fills_up_after_the_claim_rejects_the_first_call() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_worker_finishes_open_payments_on_a_full_server() {
     let server = RedisServer::start();
     let fill = async || drop(server.cli(&["CONFIG", "SET", "maxmemory", "1"]));
@@ -129,7 +125,6 @@ async fn the_worker_finishes_open_payments_on_a_full_server() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_due_journal_that_is_deleted_by_hand_leaves_the_due_index_and_does_not_run() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -156,7 +151,6 @@ async fn a_due_journal_that_is_deleted_by_hand_leaves_the_due_index_and_does_not
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -170,7 +164,6 @@ async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();
@@ -201,7 +194,6 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);

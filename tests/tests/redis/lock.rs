@@ -68,7 +68,6 @@ async fn until_free(server: &RedisServer, within: Duration) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_has_one_owner_until_it_is_released_or_dropped() {
     let server = RedisServer::start();
     let (one, two) = (connect(&server.url()).await, connect(&server.url()).await);
@@ -96,7 +95,6 @@ async fn a_lock_has_one_owner_until_it_is_released_or_dropped() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_waiting_owner_gets_the_lock_at_once_or_gives_up_in_time() {
     let server = RedisServer::start();
     let (one, two) = (connect(&server.url()).await, connect(&server.url()).await);
@@ -117,7 +115,6 @@ async fn a_waiting_owner_gets_the_lock_at_once_or_gives_up_in_time() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_first_owner_cannot_renew_or_release_a_lock_that_it_has_lost() {
     let (log, _logging) = Log::begin();
     let server = RedisServer::start();
@@ -142,7 +139,6 @@ async fn the_first_owner_cannot_renew_or_release_a_lock_that_it_has_lost() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_is_held_while_it_is_renewed() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -164,7 +160,6 @@ async fn a_lock_is_held_while_it_is_renewed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_has_one_owner_although_tasks_give_up() {
     let server = RedisServer::start();
     let mut locks = Vec::new();
@@ -217,7 +212,6 @@ async fn a_lock_has_one_owner_although_tasks_give_up() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_is_an_error_and_not_a_busy_lock() {
     let mut server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -242,7 +236,6 @@ async fn an_outage_is_an_error_and_not_a_busy_lock() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lost_answer_leaves_no_lock_behind() {
     for then in [Then::Close, Then::Hang] {
         let server = RedisServer::start();
@@ -278,7 +271,6 @@ async fn hold_a_lock_until_the_process_is_killed() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_lock_of_a_dead_process_expires() {
     let server = RedisServer::start();
     let test = "lock::hold_a_lock_until_the_process_is_killed";
@@ -289,7 +281,6 @@ async fn a_lock_of_a_dead_process_expires() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_rejects_new_locks_and_keeps_old_ones() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -305,7 +296,6 @@ async fn a_full_server_rejects_new_locks_and_keeps_old_ones() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_value_of_another_program_is_not_overwritten() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;
@@ -347,7 +337,6 @@ pub(crate) async fn locks_and_caches_work(store: &RedisStore) {
 
 /// Another owner may have had the lock in the meantime.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_renewal_does_not_take_an_expired_lock_again() {
     let server = RedisServer::start();
     let lock = connect(&server.url()).await;

@@ -28,7 +28,6 @@ fn must_be_unavailable<T: std::fmt::Debug>(answer: Result<T, StoreError>) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_command_can_be_sent_twice() {
     let (server, proxy, store) = behind_a_proxy().await;
     let client = Client {
@@ -80,7 +79,6 @@ async fn every_command_can_be_sent_twice() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_command_ends_when_all_its_replies_are_lost() {
     let (server, proxy, store) = behind_a_proxy().await;
     let client = Client {
@@ -98,7 +96,6 @@ async fn a_command_ends_when_all_its_replies_are_lost() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_command_fails_because_an_idle_connection_was_closed() {
     let (server, _proxy, store) = behind_a_proxy().await;
     let client = Client {
@@ -118,7 +115,6 @@ async fn no_command_fails_because_an_idle_connection_was_closed() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_is_sent_twice_has_its_whole_lease() {
     let (server, _proxy, store) = behind_a_proxy().await;
     let client = Client {
@@ -135,7 +131,6 @@ async fn a_claim_that_is_sent_twice_has_its_whole_lease() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_late_reply_is_not_taken_for_the_reply_to_another_command() {
     let (_server, proxy, store) = behind_a_proxy().await;
     let client = |n| Client {

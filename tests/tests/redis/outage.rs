@@ -19,7 +19,6 @@ use super::client::{Client, proxied, store, store_at, stored};
 const TIMEOUT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn running_requests_restore_their_claims_after_a_restart_without_data() {
     let mut server = RedisServer::start();
     let store = store(&server).await;
@@ -39,7 +38,6 @@ async fn running_requests_restore_their_claims_after_a_restart_without_data() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_the_server_has_removed_is_restored() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -58,7 +56,6 @@ async fn a_claim_that_the_server_has_removed_is_restored() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
     let mut server = RedisServer::start();
     let store = store(&server).await;
@@ -84,7 +81,6 @@ async fn commands_fail_at_once_after_a_crash_and_work_after_the_restart() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_probe_succeeds_only_after_a_hung_server_works_again() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -111,7 +107,6 @@ async fn a_probe_succeeds_only_after_a_hung_server_works_again() {
 
 /// The later command is sent on a new connection, and could overtake the first one.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_command_that_was_given_up_does_not_arrive_after_a_later_one() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -133,7 +128,6 @@ async fn a_command_that_was_given_up_does_not_arrive_after_a_later_one() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_dead_connection_is_replaced_and_closed() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);

@@ -52,13 +52,11 @@ async fn works_with(rules: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_needed_permissions_are_enough() {
     works_with(NEEDED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn with_all_listed_permissions_nothing_is_denied() {
     let rules = format!("{NEEDED} {WANTED}");
     works_with(&rules).await;
@@ -79,7 +77,6 @@ async fn with_all_listed_permissions_nothing_is_denied() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_error_explains_a_missing_permission() {
     let server = RedisServer::with(&["user app on >secret ~tests:* +@all"]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;

@@ -138,7 +138,6 @@ fn begin(server: &RedisServer, command: &str) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_old_master_replays_after_a_failover() {
     let [old, _new] = pair().await;
     let change = async || fail_over(&old).await;
@@ -146,20 +145,17 @@ async fn the_old_master_replays_after_a_failover() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_without_its_master_replays() {
     no_handler_runs_after(&RedisServer::start(), &DEMOTE, Retry::Replay).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_that_hides_its_role_replays() {
     let server = RedisServer::with(&["rename-command INFO hidden"]);
     no_handler_runs_after(&server, &DEMOTE, Retry::Replay).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_replays_over_a_connection_of_the_application() {
     let server = RedisServer::start();
     let connect = async || {
@@ -171,14 +167,12 @@ async fn a_replica_replays_over_a_connection_of_the_application() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_that_serves_no_stale_data_is_not_down() {
     let server = RedisServer::with(&["replica-serve-stale-data no"]);
     no_handler_runs_after(&server, &DEMOTE, Retry::ReplayOrRejection).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_that_the_sentinels_name_is_not_down() {
     let sentinel = RedisSentinel::start();
     let connect = async || {
@@ -196,20 +190,17 @@ async fn a_replica_that_the_sentinels_name_is_not_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_master_with_too_few_replicas_replays() {
     no_handler_runs_after(&RedisServer::start(), &REQUIRE_A_REPLICA, Retry::Replay).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_server_replays() {
     let fill = ["CONFIG", "SET", "maxmemory", "1"];
     no_handler_runs_after(&RedisServer::start(), &fill, Retry::Replay).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_cannot_save_replays() {
     let server = RedisServer::with(&["save 3600 1000000"]);
     let change = async || {
@@ -222,7 +213,6 @@ async fn a_server_that_cannot_save_replays() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_loads_its_data_is_not_down() {
     let server = RedisServer::with(&[
         "enable-debug-command yes",
@@ -239,7 +229,6 @@ async fn a_server_that_loads_its_data_is_not_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_runs_a_long_script_is_not_down() {
     let server = RedisServer::with(&["busy-reply-threshold 10"]);
     let change = async || {
@@ -253,7 +242,6 @@ async fn a_server_that_runs_a_long_script_is_not_down() {
 
 /// The pause is much longer than the grace period.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_paused_server_is_not_down() {
     join_all(["ALL", "WRITE"].map(async |mode| {
         let pause = ["CLIENT", "PAUSE", "600000", mode];
@@ -264,7 +252,6 @@ async fn a_paused_server_is_not_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_cluster_is_down_only_if_no_node_answers() {
     let mut cluster = RedisCluster::start();
     let urls = cluster.urls();
@@ -284,7 +271,6 @@ async fn a_cluster_is_down_only_if_no_node_answers() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_ends_when_the_server_returns_as_a_replica() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -304,7 +290,6 @@ async fn an_outage_ends_when_the_server_returns_as_a_replica() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_store_finds_the_new_master_when_the_address_leads_to_it() {
     for is_isolated in [false, true] {
         let [old, new] = pair().await;
@@ -340,7 +325,6 @@ async fn the_store_finds_the_new_master_when_the_address_leads_to_it() {
 
 /// The write of a claim would go to the new master, and would replace the record there.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_key_is_not_free_because_a_stale_replica_lacks_it() {
     let [old, new, locks] = [(); 3].map(|()| RedisServer::start());
     let (proxy, url) = proxied(&old);
@@ -359,7 +343,6 @@ async fn a_key_is_not_free_because_a_stale_replica_lacks_it() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_workflow_waits_until_the_server_is_a_master_again() {
     let server = RedisServer::start();
     let payments = Payments::on(store(&server).await);
@@ -378,7 +361,6 @@ async fn a_workflow_waits_until_the_server_is_a_master_again() {
 
 /// Its claims would never reach the master.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_that_accepts_writes_is_not_used() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();

@@ -18,7 +18,6 @@ use tokio::time::sleep;
 use super::client::{Client, proxied, store, store_at};
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -45,7 +44,6 @@ async fn a_first_request_needs_two_round_trips_and_a_replay_one() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_is_one_command_and_a_record_one_or_two() {
     // The script writes a small record with `SET`. A large one is sent by `SET`, and the script
     // renames it.
@@ -83,7 +81,6 @@ async fn commands_of(bytes: usize, sets: u32, renames: u32) {
 
 /// Most duplicates wait for another request of their process, and do not ask the server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_on_two_replicas_need_few_round_trips() {
     let server = RedisServer::start();
     let [one, two] = [proxied(&server), proxied(&server)];
@@ -106,7 +103,6 @@ async fn duplicates_on_two_replicas_need_few_round_trips() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_call_adds_two_round_trips_and_the_input_none() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -117,7 +113,6 @@ async fn each_call_adds_two_round_trips_and_the_input_none() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -133,7 +128,6 @@ async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_idle_worker_needs_one_command_to_look_for_due_journals() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);

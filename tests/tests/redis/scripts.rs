@@ -15,7 +15,6 @@ use super::{
 };
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn scripts_are_sent_again_after_the_server_has_lost_them() {
     let server = RedisServer::start();
     let store = store(&server).await;

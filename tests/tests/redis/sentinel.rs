@@ -27,7 +27,6 @@ async fn store(sentinel: &RedisSentinel) -> RedisStore {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn commands_go_to_the_new_master_after_a_failover_or_a_crash() {
     let mut sentinel = RedisSentinel::start();
     let store = store(&sentinel).await;
@@ -60,7 +59,6 @@ async fn commands_go_to_the_new_master_after_a_failover_or_a_crash() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_sentinel_that_hangs_does_not_delay_the_start() {
     let sentinel = RedisSentinel::start();
     let unknown = RedisStore::connect_sentinel(sentinel.urls(), "nobody", NAMESPACE).await;
@@ -81,7 +79,6 @@ async fn a_sentinel_that_hangs_does_not_delay_the_start() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn commands_go_to_the_new_master_when_the_old_one_hangs() {
     let sentinel = RedisSentinel::start();
     let store = store(&sentinel).await;
@@ -109,7 +106,6 @@ async fn commands_go_to_the_new_master_when_the_old_one_hangs() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn credentials_are_for_the_master() {
     // The sentinels need no credentials, and do not know this user.
     let sentinel = RedisSentinel::with(&["user app on >secret ~* +@all"]);
@@ -133,7 +129,6 @@ async fn credentials_are_for_the_master() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn stores_and_locks_keep_their_rules_after_a_failover() {
     let mut sentinel = RedisSentinel::start();
     let store = store(&sentinel).await;
@@ -146,7 +141,6 @@ async fn stores_and_locks_keep_their_rules_after_a_failover() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_worker_finishes_abandoned_payments_after_a_failover() {
     let sentinel = RedisSentinel::start();
     let store = store(&sentinel).await;

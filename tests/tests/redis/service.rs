@@ -19,7 +19,6 @@ async fn until_guarded(replica: &Replica) {
 
 /// Connections are refused in the first case. In the second one nothing arrives any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_outage_delays_only_the_first_request() {
     for is_silent in [false, true] {
         let server = RedisServer::start();
@@ -62,7 +61,6 @@ async fn an_outage_delays_only_the_first_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_response_is_stored_after_the_server_has_lost_its_data() {
     let mut server = RedisServer::start();
     let service = Service::on([store(&server).await]);

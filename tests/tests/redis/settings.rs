@@ -14,7 +14,6 @@ use idempotent_tests::{
 use super::client::{NAMESPACE, store, store_at};
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_store_works_without_the_commands_of_an_administrator() {
     let hidden = ["CONFIG", "INFO", "CLIENT", "SCRIPT", "RENAME", "EXISTS"];
     let hidden = hidden.map(|command| format!("rename-command {command} \"\""));
@@ -36,7 +35,6 @@ async fn the_store_works_without_the_commands_of_an_administrator() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_may_close_idle_connections() {
     let server = RedisServer::with(&["timeout 1"]);
     let payments = Payments::on(store(&server).await);
@@ -47,7 +45,6 @@ async fn a_server_may_close_idle_connections() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_record_above_a_size_limit_of_the_server_frees_no_key_and_is_no_outage() {
     for (setting, limit) in [
         ("proto-max-bulk-len", "1mb"),
@@ -67,7 +64,6 @@ async fn a_record_above_a_size_limit_of_the_server_frees_no_key_and_is_no_outage
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_setting_that_cannot_work_is_rejected_with_its_cure() {
     let mut wrong = Vec::new();
     for (config, database, cure) in [
@@ -99,7 +95,6 @@ async fn a_setting_that_cannot_work_is_rejected_with_its_cure() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_of_another_kind_is_rejected_with_the_right_function() {
     let (single, sentinel) = (RedisServer::start(), RedisServer::sentinel(&[]));
     for (store, cure) in [
@@ -123,7 +118,6 @@ async fn a_server_of_another_kind_is_rejected_with_the_right_function() {
 
 /// One of the nodes has the key with which the store checks its permissions.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_node_of_a_cluster_is_rejected_as_a_single_server() {
     for url in RedisCluster::start().urls() {
         let error = RedisStore::connect(&url, NAMESPACE).await.unwrap_err();

@@ -86,7 +86,6 @@ async fn valkey_and_servers_with_an_unknown_version_are_accepted() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn wrong_credentials_are_an_error() {
     let server = RedisServer::with(&["requirepass right", "user app on >secret ~* +@all"]);
     let (host, kind) = (server.address(), ErrorKind::Store);
@@ -114,7 +113,6 @@ async fn wrong_credentials_are_an_error() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_log_warns_of_a_server_that_may_remove_records() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();
@@ -133,7 +131,6 @@ async fn the_log_warns_of_a_server_that_may_remove_records() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_may_be_down_at_the_start() {
     let (log, _guard) = Log::begin();
     let mut server = RedisServer::start();
@@ -184,7 +181,6 @@ async fn a_server_that_is_too_old_is_logged_once_if_it_was_down_at_the_start() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_accepts_no_claim_until_it_is_a_master() {
     let (log, _guard) = Log::begin();
     let master = RedisServer::start();
@@ -203,7 +199,6 @@ async fn a_replica_accepts_no_claim_until_it_is_a_master() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_application_can_pass_a_connection_of_its_own() {
     let server = RedisServer::start();
     let client = redis::Client::open(server.url()).unwrap();
@@ -222,7 +217,6 @@ async fn the_application_can_pass_a_connection_of_its_own() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_can_never_keep_a_record_is_an_error() {
     for config in [
         "user default on nopass ~* +@all -@scripting",
@@ -255,7 +249,6 @@ async fn a_proxy_without_resp3_needs_a_connection_of_the_application() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_handler_runs_on_a_server_without_scripts_that_was_down_at_the_start() {
     let mut server = RedisServer::with(&["user default on nopass ~* +@all -@scripting"]);
     server.kill();

@@ -15,7 +15,6 @@ use idempotent_tests::{
 use super::client::{Client, store, stored};
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn records_and_claims_expire_in_time() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -72,7 +71,6 @@ async fn records_and_claims_expire_in_time() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn bodies_of_every_size_are_stored() {
     let server = RedisServer::start();
     let store = store(&server).await;

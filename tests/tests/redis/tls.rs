@@ -49,7 +49,6 @@ fn sentinel(master: u16) -> (RedisServer, u16) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 fn a_trusted_server_is_used() {
     let (server, port) = server();
     let (_sentinel, sentinel) = sentinel(port);
@@ -94,7 +93,6 @@ async fn use_a_trusted_server() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 fn only_tls_needs_a_provider_and_an_untrusted_server_is_rejected() {
     drop(run_alone("tls::connect_before_and_after_the_provider", &[]));
 }

@@ -15,7 +15,6 @@ fn must_be_unreadable<T: std::fmt::Debug>(what: &str, key: &str, answer: Result<
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_value_that_cannot_be_read_is_an_error_and_is_not_changed() {
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -73,7 +72,6 @@ async fn a_value_that_cannot_be_read_is_an_error_and_is_not_changed() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn fields_of_a_later_release_are_ignored() {
     let server = RedisServer::start();
     let store = store(&server).await;

@@ -42,7 +42,6 @@ async fn is_woken(waiting: BoxFuture<'_, ()>) -> Duration {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_waiting_request_is_woken_when_the_claim_is_released_completed_or_expired() {
     let server = RedisServer::start();
     let (store, other) = (store(&server).await, store(&server).await);
@@ -63,7 +62,6 @@ async fn a_waiting_request_is_woken_when_the_claim_is_released_completed_or_expi
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_broken_connection_wakes_all_requests_and_is_replaced() {
     let server = RedisServer::start();
     let (proxy, url) = proxied(&server);
@@ -80,7 +78,6 @@ async fn a_broken_connection_wakes_all_requests_and_is_replaced() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_request_does_not_wait_for_a_server_that_sends_no_messages() {
     let server = RedisServer::with(&["user app on >secret ~* +@all -client|tracking"]);
     let store = store_at(&format!("redis://app:secret@{}", server.address())).await;
@@ -89,7 +86,6 @@ async fn a_request_does_not_wait_for_a_server_that_sends_no_messages() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_connection_is_closed_together_with_the_store() {
     let server = RedisServer::start();
     let store = store(&server).await;

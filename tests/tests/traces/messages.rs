@@ -140,7 +140,6 @@ async fn a_delivery_and_its_retry_continue_the_trace_in_process() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_delivery_and_its_retry_continue_the_trace_over_rabbitmq() {
     let (file, server) = (SqliteFile::new(), RabbitServer::start());
     let shop = Shop::new(&file).await;
@@ -151,7 +150,6 @@ async fn a_delivery_and_its_retry_continue_the_trace_over_rabbitmq() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_delivery_and_its_retry_continue_the_trace_over_nats() {
     let (file, server) = (SqliteFile::new(), NatsServer::start(&[]));
     let shop = Shop::new(&file).await;

@@ -17,7 +17,6 @@ use crate::{
 };
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_is_delivered_once_although_its_handler_outlasts_the_ack_wait() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(2)).await;
@@ -33,7 +32,6 @@ async fn a_message_is_delivered_once_although_its_handler_outlasts_the_ack_wait(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn by_default_a_consumer_receives_only_the_events_that_it_handles() {
     let (broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments
@@ -53,7 +51,6 @@ async fn by_default_a_consumer_receives_only_the_events_that_it_handles() {
 
 /// The retry stream would reject a copy with the header `Nats-Expected-Stream`.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_for_an_existing_stream_is_retried() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     broker.bind("PAYMENTS", ">", None).await;
@@ -71,7 +68,6 @@ async fn a_message_for_an_existing_stream_is_retried() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let (log, _guard) = Log::begin();
@@ -85,7 +81,6 @@ async fn a_failed_message_that_is_too_large_to_copy_is_not_lost() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_setup_that_could_lose_messages_is_not_used() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     broker.bind("first", PAID, None).await;
@@ -117,7 +112,6 @@ async fn a_setup_that_could_lose_messages_is_not_used() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn credentials_come_from_the_options_and_are_not_shown() {
     let none = NatsOptions::default;
     assert_logs_in("authorization { token: secret }", none().token("secret")).await;
@@ -157,7 +151,6 @@ async fn assert_logs_in(config: &str, options: NatsOptions) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_invalid_name_ends_the_consumer_at_once() {
     let payments = Payments::new().await;
     let nats = |name: &str| Nats::new(TestStream::UNREACHABLE, name).unwrap();
@@ -177,7 +170,6 @@ async fn an_invalid_name_ends_the_consumer_at_once() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_new_binding_skips_the_events_that_the_inbox_may_have_forgotten() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
@@ -193,7 +185,6 @@ async fn a_new_binding_skips_the_events_that_the_inbox_may_have_forgotten() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_durable_consumer_that_is_created_again_also_skips_old_events() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
@@ -216,7 +207,6 @@ async fn a_durable_consumer_that_is_created_again_also_skips_old_events() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
     let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
     let nats = broker.source("billing").bind("outlet", PAID);
@@ -247,14 +237,12 @@ async fn a_shutdown_starts_no_handler_for_the_messages_of_other_bindings() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unreadable_message_does_not_block_the_rest_of_its_batch() {
     handle_the_message_after(b"NATS/1.0\r\na: \xff\r\n\r\n").await;
 }
 
 /// The client library takes this status for the end of the batch.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_with_a_status_does_not_block_the_rest_of_its_batch() {
     handle_the_message_after(b"NATS/1.0 408\r\n\r\n").await;
 }

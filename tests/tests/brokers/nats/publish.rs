@@ -13,7 +13,6 @@ use crate::{
 };
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_is_published_twice_is_stored_once() {
     let mut broker = TestStream::new().await;
     broker.bind("billing", PAID, None).await;
@@ -29,7 +28,6 @@ async fn a_message_that_is_published_twice_is_stored_once() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_rejected_message_is_not_confirmed_as_a_duplicate() {
     let mut broker = TestStream::new().await;
     broker.bind("small", PAID, Some(1)).await;
@@ -42,7 +40,6 @@ async fn a_rejected_message_is_not_confirmed_as_a_duplicate() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
     let mut broker = TestStream::new().await;
     broker.bind("billing", ">", None).await;
@@ -71,7 +68,6 @@ async fn a_message_that_nats_cannot_carry_unchanged_fails_permanently() {
 
 /// A subscriber that is no stream receives the first event, and never confirms it.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_missing_confirmation_delays_no_other_ordering_key() {
     let mut broker = TestStream::new().await;
     broker.bind("billing", PAID, None).await;

@@ -68,7 +68,6 @@ async fn assert_handles_events(mut broker: TestStream) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_retention_policy_works() {
     let (log, _guard) = Log::begin();
     for retention in ["limits", "workqueue", "interest"] {
@@ -79,14 +78,12 @@ async fn each_retention_policy_works() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_second_consumer_of_a_work_queue_is_rejected() {
     let mut broker = with_durable(json!({"retention": "workqueue"}), json!({})).await;
     assert_rejected(broker.source("shipping"), &["10100", "`limits`"]).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn limits_that_lose_no_message_work() {
     let stream = json!({"max_msgs": 100, "max_bytes": 100_000, "discard": "new"});
     let durable = json!({"max_batch": 1, "max_ack_pending": 2, "deliver_policy": "new"});
@@ -94,7 +91,6 @@ async fn limits_that_lose_no_message_work() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_stream_that_could_lose_messages_or_is_in_the_way_is_rejected() {
     let retry = json!({"name": "billing_retry", "subjects": ["idempotent.billing.retry"]});
     let dead = json!({"name": "billing_dead", "subjects": ["idempotent.billing.dead"]});
@@ -131,7 +127,6 @@ async fn a_stream_that_could_lose_messages_or_is_in_the_way_is_rejected() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_durable_consumer_that_could_lose_messages_or_cannot_be_pulled_is_rejected() {
     let cases = [
         (json!({"ack_policy": "all"}), "`ack_policy: explicit`"),
@@ -164,7 +159,6 @@ fn account(limits: &str, permissions: &str) -> String {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_does_not_let_the_consumer_work_is_rejected() {
     let denied = |subject| {
         account(
@@ -206,7 +200,6 @@ async fn a_server_that_does_not_let_the_consumer_work_is_rejected() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_publisher_says_why_the_server_stores_nothing() {
     let denied = account("jetstream: enabled", r#"publish: { deny: "events.>" }"#);
     for (config, reason) in [
@@ -222,7 +215,6 @@ async fn a_publisher_says_why_the_server_stores_nothing() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn two_bindings_cannot_keep_one_order() {
     let nats = Nats::new(TestStream::UNREACHABLE, "billing").unwrap();
     let nats = nats.bind("shop", PAID).bind("shop", "cancelled");

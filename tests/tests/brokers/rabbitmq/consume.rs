@@ -21,7 +21,6 @@ use crate::{
 };
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_dead_letter_keeps_its_properties_and_the_types_of_its_headers() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(10)).await;
@@ -45,7 +44,6 @@ async fn a_dead_letter_keeps_its_properties_and_the_types_of_its_headers() {
 /// RabbitMQ makes a dead letter when a queue is too long, for example. This message has no property
 /// with its event type.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_event_type_of_a_dead_letter_of_rabbitmq_is_found_in_its_history() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let consumer = payments
@@ -74,7 +72,6 @@ async fn the_event_type_of_a_dead_letter_of_rabbitmq_is_found_in_its_history() {
 
 /// Other producers may use the property `type` for something else.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_routing_key_names_the_event_if_the_type_is_unknown() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
@@ -92,7 +89,6 @@ async fn the_routing_key_names_the_event_if_the_type_is_unknown() {
 
 /// There is no space for the header that counts the failures.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_whose_headers_are_full_is_a_dead_letter_without_them() {
     /// The maximum size of all headers.
     const FRAME: usize = 131_064;
@@ -119,7 +115,6 @@ async fn a_message_whose_headers_are_full_is_a_dead_letter_without_them() {
 /// An administrator may have created the queue with other options. A service can also ask for
 /// classic queues.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn existing_queues_are_used_as_they_are() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let rabbit = exchange.source("billing");
@@ -151,7 +146,6 @@ async fn existing_queues_are_used_as_they_are() {
 /// RabbitMQ does not accept messages then. A consumer publishes a failed message again, so this
 /// message has to wait. More messages fail than the prefetch limit allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
     let server = block_in_place(RabbitServer::start);
     let payments = Payments::new().await;
@@ -195,7 +189,6 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_invalid_name_ends_the_consumer_at_once() {
     let payments = Payments::new().await;
     let rabbit = |queue: &str| RabbitMq::new("amqp://127.0.0.1:1", queue).unwrap();

@@ -19,7 +19,6 @@ fn publisher(exchange: &TestExchange, url: &str) -> RabbitPublisher {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_is_published_when_a_queue_has_stored_it() {
     let mut exchange = TestExchange::new().await;
     // An address can end with a slash.
@@ -44,7 +43,6 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
 
 /// An administrator can add the permission later.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_without_permission_is_a_temporary_failure() {
     let exchange = TestExchange::new().await;
     let name = format!("{}.internal", exchange.name());
@@ -69,7 +67,6 @@ async fn a_message_without_permission_is_a_temporary_failure() {
 
 /// For example, most replicas of the queue are down.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_queue_without_confirmations_does_not_delay_others() {
     let mut exchange = TestExchange::new().await;
     exchange.bind("stuck", "few", None).await;
@@ -95,7 +92,6 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_ipv6_address_is_not_replaced_by_localhost() {
     let exchange = TestExchange::new().await;
     let publisher = publisher(&exchange, "amqp://guest:guest@[::1]:1");

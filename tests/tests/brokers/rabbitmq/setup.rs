@@ -29,7 +29,6 @@ async fn create_queue(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_address_that_cannot_be_used_is_rejected() {
     let mut exchange = TestExchange::new().await;
     let (url, server) = (exchange.url(), exchange.server.as_ref().unwrap());
@@ -57,7 +56,6 @@ async fn an_address_that_cannot_be_used_is_rejected() {
 
 /// Without the queue for retries, a failed message would run again at once, for ever.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_user_who_cannot_create_queues_needs_all_of_them() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let consumer = payments.consumer("billing", settings(1)).await;
@@ -81,7 +79,6 @@ async fn a_user_who_cannot_create_queues_needs_all_of_them() {
 
 /// For example, the directory of users is down, or a restarted broker has no users yet.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_consumer_that_has_started_outlasts_a_rejection() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let (log, _guard) = Log::begin();
@@ -110,7 +107,6 @@ async fn a_consumer_that_has_started_outlasts_a_rejection() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_queue_that_could_lose_messages_is_rejected() {
     let durable = QueueDeclareOptions::durable();
     let expires = Some(("x-expires", AMQPValue::LongInt(600_000)));
@@ -134,7 +130,6 @@ async fn a_queue_that_could_lose_messages_is_rejected() {
 
 /// RabbitMQ 3 would deliver the message for ever, and RabbitMQ 4 would drop it.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_existing_queue_needs_no_delivery_limit_and_no_dead_letter_exchange() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let (log, _guard) = Log::begin();
@@ -168,7 +163,6 @@ async fn an_existing_queue_needs_no_delivery_limit_and_no_dead_letter_exchange()
 
 /// By default, a full queue drops its oldest message.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_policy_with_a_maximum_length_drops_no_dead_letter() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let dead = exchange.queue("billing.dead");
@@ -191,7 +185,6 @@ async fn a_policy_with_a_maximum_length_drops_no_dead_letter() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_classic_queue_cannot_be_in_order() {
     let rabbit = RabbitMq::new(TestExchange::UNREACHABLE, "billing").unwrap();
     assert_rejected(rabbit.classic().in_order(), &["`classic`"]).await;

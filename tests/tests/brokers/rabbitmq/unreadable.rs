@@ -16,7 +16,6 @@ use crate::{
 };
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_whose_id_is_not_utf8_is_a_dead_letter() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let settings = MessageBusSettings::default();
@@ -50,7 +49,6 @@ async fn a_message_whose_id_is_not_utf8_is_a_dead_letter() {
 
 /// The client library can receive such an id, but cannot send it.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_with_a_nul_in_its_id_is_a_dead_letter() {
     let (mut exchange, payments) = (TestExchange::new().await, Payments::new().await);
     let settings = MessageBusSettings::default();

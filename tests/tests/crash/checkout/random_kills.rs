@@ -25,14 +25,12 @@ const KILLS: u16 = CHECKOUTS / GROUP;
 const MAX_KILLS_PER_JOURNAL: u16 = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_checkout_on_postgres_ends_by_itself_and_the_books_balance() {
     let database = PostgresDatabase::new().await;
     check(Shop::on_postgres(database.url()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_checkout_on_redis_ends_by_itself_and_the_books_balance() {
     let server = RedisServer::start();
     check(Shop::on_redis(&server).await).await;

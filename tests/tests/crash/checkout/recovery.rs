@@ -27,14 +27,12 @@ macro_rules! on_both_stores {
             use super::{PostgresDatabase, RedisServer, Shop};
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
             async fn postgres() {
                 let database = PostgresDatabase::new().await;
                 super::$test(Shop::on_postgres(database.url()).await).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
             async fn redis() {
                 let server = RedisServer::start();
                 super::$test(Shop::on_redis(&server).await).await;
@@ -67,7 +65,6 @@ async fn another_replica_finishes_the_checkout_of_a_killed_one(shop: Shop) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn all_checkouts_finish_when_postgres_restarts_during_their_recovery() {
     let mut server = PostgresServer::start();
     let shop = Shop::on_postgres(&server.url()).await;
@@ -111,7 +108,6 @@ async fn a_replica_that_was_frozen_in_a_call_starts_no_further_step(shop: Shop) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_replica_that_was_frozen_in_a_transaction_commits_nothing() {
     let database = PostgresDatabase::new().await;
     let shop = Shop::on_postgres(database.url()).await;

@@ -41,7 +41,6 @@ const TABLES: &str = "
     CREATE TABLE invoices (order_id bigint NOT NULL)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_order_has_one_invoice_when_all_parts_are_killed() {
     let orders = env::var("SHOP_ORDERS").map_or(ORDERS, |orders| orders.parse().unwrap());
     let (postgres, rabbit) = (PostgresServer::start(), RabbitServer::start());
