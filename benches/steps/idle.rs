@@ -14,9 +14,7 @@ use tokio::time::sleep;
 
 use super::{
     backend::{Backend, proxied_postgres, proxied_redis},
-    postgres_server,
-    proxy::Proxy,
-    redis_server,
+    postgres_server, redis_server,
     service::Service,
 };
 

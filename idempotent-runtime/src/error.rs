@@ -130,8 +130,8 @@ pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
 ///
 /// The error of a driver, such as `sqlx::Error` or `redis::RedisError`, is one of the
 /// [sources](StdError::source). The `StoreError` that explains it quotes the reason of the server.
+/// As with [`Error`], `{error:#}` also names the other causes.
 #[derive(Debug, thiserror::Error)]
-#[error("{message}")]
 pub struct StoreError {
     kind: StoreErrorKind,
     message: Cow<'static, str>,
@@ -167,6 +167,15 @@ pub enum StoreErrorKind {
     /// has written it. The request is rejected, even with `on_store_failure = "open"`, because the
     /// entry may be a record.
     Unreadable,
+}
+
+impl fmt::Display for StoreError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if f.alternate() {
+            return f.write_str(&with_sources(self));
+        }
+        f.write_str(&self.message)
+    }
 }
 
 impl StoreError {

@@ -121,8 +121,7 @@ pub fn future_migration<DB: SqlDatabase>(render: Render<DB>, table: &str) -> Mig
         "ALTER TABLE {table} ADD COLUMN region text;
         ALTER TABLE {table} ADD COLUMN priority integer NOT NULL DEFAULT 0;
         CREATE INDEX {table}_region ON {table} (region) WHERE region IS NOT NULL;
-        ALTER TABLE {table} RENAME COLUMN schema_version_{} TO schema_version_9000;",
-        migration.version
+        ALTER TABLE {table} ADD COLUMN schema_version_9000 boolean;"
     );
     migration.version = 9000;
     migration.file_name = "9000_add_region.sql";

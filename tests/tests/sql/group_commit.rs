@@ -182,10 +182,12 @@ async fn each_write_of_a_batch_gets_its_own_outcome(store: impl Store) {
         complete(&store, 2, 2),
         async { store.complete(&key(3), other, record(3), HOUR).await },
     );
-    assert!(matches!(claims[0], ClaimOutcome::InProgress { .. }));
+    let (running, others) = claims.split_first().unwrap();
+    assert!(matches!(running, ClaimOutcome::InProgress { .. }));
+    let (recorded, free) = others.split_at(3);
     let replays = [4, 5, LARGE].map(|bytes| ClaimOutcome::Completed(record(bytes)));
-    assert_eq!(claims[1..4], replays);
-    assert_eq!(claims[4..], [ClaimOutcome::Claimed, ClaimOutcome::Claimed]);
+    assert_eq!(recorded, replays);
+    assert_eq!(free, [ClaimOutcome::Claimed, ClaimOutcome::Claimed]);
     assert_eq!(renewals, [RenewOutcome::Renewed, RenewOutcome::Restored]);
     assert_eq!(own.unwrap(), CompleteOutcome::Stored);
     assert_eq!(replaced.unwrap(), CompleteOutcome::ReplacedOther);

@@ -65,7 +65,7 @@ async fn check_in_order(
         );
         let wanted = model.send(&key, request, command.clone()).await?;
         let answer = requests.send(&key, request, command).await;
-        let answer = answer.map_err(|error| format!("{situation}: {error}"))?;
+        let answer = answer.map_err(|error| format!("{situation}: {error:#}"))?;
         compare(&situation, &answer, &wanted)?;
         let wanted = model.read(&key).await?;
         compare(

@@ -251,7 +251,7 @@ pub(super) async fn with_timeout<T>(
     answer: impl Future<Output = Result<T, StoreError>>,
 ) -> Result<T, String> {
     match time::timeout(COMMAND_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(|error| format!("the store failed: {error}")),
+        Ok(answer) => answer.map_err(|error| format!("the store failed: {error:#}")),
         Err(_) => Err(format!(
             "the store did not answer within {COMMAND_TIMEOUT:?}: a command must not wait for \
              another request"

@@ -66,7 +66,7 @@ async fn check_swaps(
             (format!("Rejected {{ stored: {before} }}"), &before)
         };
         let answer = requests.swap(key, expected.version(), new.clone()).await;
-        let answer = answer.map_err(|error| format!("{situation}: {error}"))?;
+        let answer = answer.map_err(|error| format!("{situation}: {error:#}"))?;
         compare(&situation, &describe(requests, &answer), &wanted_answer)?;
         let situation = format!("stored after a {situation}");
         compare(&situation, &requests.read(key).await?, wanted_entry)?;
