@@ -2,7 +2,7 @@
 
 use tokio_rustls::rustls::crypto::ring;
 
-/// Returns the path of a PEM file. `authority.pem` has signed `server.pem`, which is valid for
+/// Returns the path of a test file. `authority.pem` has signed `server.pem`, which is valid for
 /// `localhost` and `127.0.0.1`. `client.pem` is self-signed.
 #[must_use]
 pub fn file(name: &str) -> String {

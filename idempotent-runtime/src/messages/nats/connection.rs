@@ -61,7 +61,7 @@ impl Connection {
         {
             return Ok(open.clone());
         }
-        let options = self.options.for_client()?;
+        let options = self.options.for_client().await?;
         let denial = Arc::clone(&self.denial);
         *denial.lock() = None;
         let options = options.event_callback(move |event| {

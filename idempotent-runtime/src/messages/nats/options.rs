@@ -27,6 +27,7 @@ use crate::{error::Error, messages::outcome::Failure, tls};
 #[derive(Clone, Default)]
 pub struct NatsOptions {
     client: ConnectOptions,
+    credentials_file: Option<PathBuf>,
     requires_tls: bool,
 }
 
@@ -46,6 +47,20 @@ impl NatsOptions {
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.client = self.client.token(token.into());
+        self
+    }
+
+    /// Logs in with the seed of a user's key pair, which begins with `SU`.
+    #[must_use]
+    pub fn nkey(mut self, seed: impl Into<String>) -> Self {
+        self.client = self.client.nkey(seed.into());
+        self
+    }
+
+    /// Logs in with the JWT and the seed in a `.creds` file.
+    #[must_use]
+    pub fn credentials_file(mut self, file: impl Into<PathBuf>) -> Self {
+        self.credentials_file = Some(file.into());
         self
     }
 
@@ -94,8 +109,13 @@ impl NatsOptions {
     }
 
     /// Returns the options of the client library for one new connection.
-    pub(super) fn for_client(&self) -> Result<ConnectOptions, Failure> {
-        let client = self.client.clone();
+    pub(super) async fn for_client(&self) -> Result<ConnectOptions, Failure> {
+        let mut client = self.client.clone();
+        if let Some(file) = &self.credentials_file {
+            client = client.credentials_file(file).await.map_err(|error| {
+                Failure::permanent(format!("{error}: check the `credentials_file` for NATS"))
+            })?;
+        }
         match tls::require_provider("NATS") {
             Ok(()) => Ok(client),
             Err(error) if self.requires_tls => Err(Failure::permanent(error.to_string())),

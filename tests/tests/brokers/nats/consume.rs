@@ -7,12 +7,12 @@ use idempotent_runtime::{
     ErrorKind,
     messages::{Failure, Message, Nats, NatsOptions, NatsPublisher, Publisher as _},
 };
-use idempotent_tests::{log::Log, nats::NatsServer, wait::eventually};
+use idempotent_tests::{log::Log, nats::NatsServer, tls::file, wait::eventually};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::sleep};
 
 use super::TestStream;
 use crate::{
-    broker::{Broker as _, Running, new_message, publish},
+    broker::{Broker as _, Running, assert_rejected, new_message, publish},
     payments::{PAID, Payments, paid, settings},
 };
 
@@ -125,6 +125,21 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
     assert!(!format!("{error:?}").contains("secret"));
     let error = none().reply_prefix("two words").unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Configuration);
+}
+
+#[tokio::test]
+async fn a_user_logs_in_with_an_nkey_or_a_credentials_file() {
+    let none = NatsOptions::default;
+    let key = "UCEQXETU2BI3AEHWGROTTGSYBNXRCTZLKIBIRRJ77BS5KUAV7B7VZ7OK";
+    let seed = "SUACTONS4PEFCKDMTRMYMJNP622MBY47P375C2EYDM47CHTQTIKJVDJP6I";
+    let user = format!("authorization {{ users: [{{ nkey: {key} }}] }}");
+    assert_logs_in(&user, none().nkey(seed)).await;
+    let operator = include_str!("../../../certificates/nats-operator.conf");
+    assert_logs_in(operator, none().credentials_file(file("nats-user.creds"))).await;
+
+    let nats = Nats::new(TestStream::UNREACHABLE, "billing").unwrap();
+    let nats = nats.options(none().credentials_file("missing.creds"));
+    assert_rejected(nats, &["missing.creds"]).await;
 }
 
 async fn assert_logs_in(config: &str, options: NatsOptions) {
