@@ -116,6 +116,7 @@ async fn a_name_that_is_unknown_is_tried_again_unless_it_cannot_exist() {
 }
 
 /// A server for `localhost`, which speaks TLS and nothing else.
+#[expect(deprecated, reason = "ring is the only provider in this workspace")]
 async fn tls_server() -> SocketAddr {
     let certificate = include_bytes!("../../certificates/server.pem");
     let key = include_bytes!("../../certificates/server-key.pem");
@@ -163,6 +164,7 @@ async fn connect_after<C>(
     connecting.await
 }
 
+#[expect(deprecated, reason = "ring is the only provider in this workspace")]
 fn trusting(roots: RootCertStore) -> ClientConfig {
     let config = ClientConfig::builder().with_root_certificates(roots);
     config.with_no_client_auth()
