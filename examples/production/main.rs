@@ -22,6 +22,8 @@ use sqlx::PgPool;
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
+    sync::oneshot,
+    time::timeout,
 };
 
 use self::{payment::Payment, provider::Provider};
@@ -29,9 +31,10 @@ use self::{payment::Payment, provider::Provider};
 /// All replicas and all releases of the service must use the same namespace.
 const NAMESPACE: &str = "shop";
 
-/// Longer than the `call_timeout` of 30 s, so that a running charge can store its result. The
-/// server first waits for open requests, so allow 90 s between SIGTERM and SIGKILL.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long the service waits for its clients, and then again for its own work. This is longer than
+/// the `call_timeout` of 30 s, so that a running charge can store its result. Allow 90 s between
+/// SIGTERM and SIGKILL.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A shop on PostgreSQL. Each command needs the environment variable `DATABASE_URL`.
 #[derive(Parser)]
@@ -53,7 +56,7 @@ async fn main() -> Result<(), BoxError> {
     // The default level is `INFO`, which the audit log of the admin pages needs.
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let command = Command::parse();
-    // For a remote database, add `?sslmode=verify-full` to the URL.
+    // For a remote database, add `?sslmode=verify-full` to the URL. sqlx only warns about a typo.
     let pool = PgPool::connect(&variable("DATABASE_URL")?).await?;
     match command {
         Command::Migrate => database::migrate(&pool).await?,
@@ -80,17 +83,21 @@ async fn serve(pool: PgPool) -> Result<(), BoxError> {
         .build()?;
 
     println!("Listening on http://{}", listener.local_addr()?);
-    axum::serve(listener, router(pool, runtime.clone()))
-        .with_graceful_shutdown(async move {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-            println!("Stopping: waiting for running requests");
-        })
-        .await?;
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = axum::serve(listener, router(pool, runtime.clone()))
+        .with_graceful_shutdown(async { _ = stopped.await });
+    let server = tokio::spawn(server.into_future());
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    drop(stop);
+    println!("Stopping: waiting for running requests");
+    if timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
+        tracing::warn!("some clients are still connected");
+    }
     // The server does not wait for the worker, or for a handler whose client has disconnected.
-    Ok(runtime.drain(DRAIN_TIMEOUT).await?)
+    Ok(runtime.drain(SHUTDOWN_TIMEOUT).await?)
 }
 
 fn router(pool: PgPool, runtime: IdempotencyRuntime) -> Router {

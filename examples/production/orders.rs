@@ -30,6 +30,10 @@ pub(crate) async fn create(
     mut tx: Tx<Postgres>,
     Json(order): Json<NewOrder>,
 ) -> Result<(StatusCode, Json<Order>), StatusCode> {
+    // PostgreSQL rejects a NUL in text.
+    if order.item.contains('\0') {
+        return Err(StatusCode::NOT_FOUND);
+    }
     let row = sqlx::query_as(
         "INSERT INTO orders (customer, item, cents)
          SELECT $1, item, cents FROM products WHERE item = $2

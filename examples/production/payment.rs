@@ -44,7 +44,8 @@ impl Workflow for Payment {
             order: self.order,
             cents,
         };
-        // After an `Err` the card may have been charged, so the order stays taken.
+        // After an `Err` the card may have been charged, so the order stays taken. An operator
+        // should decide the result of this step: a payment that is closed by hand keeps its order.
         let charge = steps
             .call("charge", &request, PROVIDER_KEYS, |key| {
                 provider.charge(key, &request)

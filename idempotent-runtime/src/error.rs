@@ -132,6 +132,7 @@ pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
 /// [sources](StdError::source). The `StoreError` that explains it quotes the reason of the server.
 /// As with [`Error`], `{error:#}` also names the other causes.
 #[derive(Debug, thiserror::Error)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct StoreError {
     kind: StoreErrorKind,
     message: Cow<'static, str>,

@@ -117,11 +117,16 @@ pub fn migration_sql<DB: SqlDatabase>(render: Render<DB>, table: &str) -> String
 #[must_use]
 pub fn future_migration<DB: SqlDatabase>(render: Render<DB>, table: &str) -> Migration<DB> {
     let mut migration = migrations(render, table).pop().expect("a migration");
+    let (_, kind) = migration
+        .file_name
+        .rsplit_once('_')
+        .expect("a kind of table");
+    let kind = kind.trim_end_matches(".sql");
     migration.sql = format!(
         "ALTER TABLE {table} ADD COLUMN region text;
         ALTER TABLE {table} ADD COLUMN priority integer NOT NULL DEFAULT 0;
         CREATE INDEX {table}_region ON {table} (region) WHERE region IS NOT NULL;
-        ALTER TABLE {table} ADD COLUMN schema_version_9000 boolean;"
+        ALTER TABLE {table} ADD COLUMN {kind}_version_9000 boolean;"
     );
     migration.version = 9000;
     migration.file_name = "9000_add_region.sql";

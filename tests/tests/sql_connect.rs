@@ -136,6 +136,15 @@ async fn the_error_of_a_store_has_the_error_of_sqlx_as_source() {
 }
 
 #[tokio::test]
+async fn an_unknown_parameter_of_the_url_is_rejected() {
+    for parameter in ["ssl_mode=verify-full", "port=1&sslpassword=secret"] {
+        let url = format!("postgres://127.0.0.1:1/shop?{parameter}");
+        let error = PostgresStore::connect(&url, "tests").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Configuration, "{parameter}");
+    }
+}
+
+#[tokio::test]
 async fn a_missing_file_is_an_error_that_says_how_to_create_it() {
     let file = SqliteFile::new();
     let error = SqliteStore::connect(&file.url(), "shop").await.unwrap_err();

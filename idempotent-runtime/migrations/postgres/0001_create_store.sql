@@ -35,4 +35,4 @@ CREATE INDEX idempotency_records_due
     ON idempotency_records (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;
 
 -- The name of this column is the version of the table. Its value is always NULL.
-ALTER TABLE idempotency_records ADD COLUMN schema_version_1 boolean;
+ALTER TABLE idempotency_records ADD COLUMN store_version_1 boolean;

@@ -38,4 +38,4 @@ CREATE INDEX outbox_messages_ordering_key ON outbox_messages (namespace, orderin
 CREATE INDEX outbox_messages_dead_at ON outbox_messages (dead_at) WHERE dead_at IS NOT NULL;
 
 -- The name of this column is the version of the table. Its value is always NULL.
-ALTER TABLE outbox_messages ADD COLUMN schema_version_2 boolean;
+ALTER TABLE outbox_messages ADD COLUMN outbox_version_2 boolean;

@@ -13,4 +13,4 @@ CREATE UNIQUE INDEX inbox_messages_fact ON inbox_messages (consumer, event_type,
 CREATE INDEX inbox_messages_age ON inbox_messages (consumer, processed_at);
 
 -- The name of this column is the version of the table. Its value is always NULL.
-ALTER TABLE inbox_messages ADD COLUMN schema_version_3 INTEGER;
+ALTER TABLE inbox_messages ADD COLUMN inbox_version_3 INTEGER;

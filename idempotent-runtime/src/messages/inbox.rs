@@ -25,6 +25,7 @@ use crate::{
 const TABLE: &str = "inbox_messages";
 const SCHEMA: Schema = Schema {
     default_name: TABLE,
+    version_prefix: "inbox_version_",
     files: &[migration_file!(3, "0003_create_inbox.sql")],
 };
 const CHECK: Statement = statement!("inbox_check.sql" in "sql");

@@ -26,6 +26,7 @@ use crate::{
 const TABLE: &str = "outbox_messages";
 const SCHEMA: Schema = Schema {
     default_name: TABLE,
+    version_prefix: "outbox_version_",
     files: &[migration_file!(2, "0002_create_outbox.sql")],
 };
 const CHECK: &str = include_str!("sql/outbox_check.sql");

@@ -120,8 +120,8 @@ async fn messages_are_stored_as_in_the_fixtures<B: RawBroker>() {
     let (mut broker, payments) = (B::new().await, Payments::new().await);
     broker.bind("plain", PAID, None).await;
     let publisher = broker.publisher(broker.url(), Duration::from_mins(1));
-    let published = publisher.publish(&[message("published", PAID)]).await;
-    assert_eq!(published, Ok(vec![Ok(())]));
+    let outcomes = publisher.publish(&[message("published", PAID)]).await;
+    assert_eq!(outcomes, Ok(vec![Ok(())]));
     assert_eq!(broker.take("plain").await, broker.fixture("published"));
     broker.delete("plain").await;
 

@@ -117,3 +117,23 @@ async fn connect_before_and_after_the_provider() {
     let error = RedisStore::connect(&url, NAMESPACE).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store, "{error}");
 }
+
+/// Otherwise the server would count as down, and handlers would fail open.
+#[test]
+fn a_url_with_the_wrong_scheme_for_its_port_is_rejected() {
+    drop(run_alone("tls::connect_with_the_wrong_schemes", &[]));
+}
+
+#[tokio::test]
+#[ignore = "another test runs it in a process of its own"]
+async fn connect_with_the_wrong_schemes() {
+    install_provider();
+    let (server, port) = server();
+    for (url, advice) in [
+        (format!("redis://127.0.0.1:{port}"), "expects TLS"),
+        (server.url().replace("redis:", "rediss:"), "has no TLS"),
+    ] {
+        let error = RedisStore::connect(&url, NAMESPACE).await.unwrap_err();
+        assert!(error.to_string().contains(advice), "{error:#}");
+    }
+}

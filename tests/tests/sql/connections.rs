@@ -291,7 +291,7 @@ async fn a_command_does_not_wait_for_a_spare_connection_when_the_pool_has_room_a
     let lock = locker.execute("SELECT FROM idempotency_records FOR UPDATE");
     lock.await.unwrap();
     let only_connection = store.pool().acquire().await.unwrap();
-    let locked = join_all((0..3).map(async |n| store.release(&key(n), token).await));
+    let releases = join_all((0..3).map(async |n| store.release(&key(n), token).await));
     let other = async {
         eventually("all spare connections wait for the lock", async || {
             let waiting = "SELECT FROM pg_stat_activity
@@ -303,5 +303,5 @@ async fn a_command_does_not_wait_for_a_spare_connection_when_the_pool_has_room_a
         found.unwrap();
         locker.rollback().await.unwrap();
     };
-    join(locked, other).await;
+    join(releases, other).await;
 }

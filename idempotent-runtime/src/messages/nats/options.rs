@@ -114,6 +114,7 @@ impl NatsOptions {
         if let Some(file) = &self.credentials_file {
             client = client.credentials_file(file).await.map_err(|error| {
                 Failure::permanent(format!("{error}: check the `credentials_file` for NATS"))
+                    .with_source(error)
             })?;
         }
         match tls::require_provider("NATS") {

@@ -7,7 +7,12 @@ use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError,
     RedisResult, aio::MultiplexedConnection, cmd,
 };
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    task::spawn_blocking,
+    time::timeout,
+};
 
 use super::errors::{busy, connect_failed, explain_handshake, is_closed, is_rejection, unusable};
 use crate::{error::StoreErrorKind, store::probe};
@@ -102,6 +107,31 @@ async fn ping(server: ConnectionInfo) -> RedisResult<()> {
         cmd("PING").exec(&mut connection)
     });
     reply.await.map_err(io::Error::other)?
+}
+
+/// Returns the cure if the server expects TLS and the URL does not, or the reverse. Such a server
+/// closes connections or stays silent, which looks like an outage.
+pub(super) async fn find_tls_mismatch(server: &ConnectionInfo) -> Option<&'static str> {
+    /// A TLS server answers this empty `ClientHello` with an alert.
+    const CLIENT_HELLO: &[u8] = &[0x16, 3, 1, 0, 4, 1, 0, 0, 0];
+    const TLS_ALERT: u8 = 0x15;
+    let (host, port, request) = match server.addr() {
+        ConnectionAddr::Tcp(host, port) => (host, port, CLIENT_HELLO),
+        ConnectionAddr::TcpTls { host, port, .. } => (host, port, &b"PING\r\n"[..]),
+        _ => return None,
+    };
+    let first_byte = async {
+        let mut socket = TcpStream::connect((host.as_str(), *port)).await?;
+        socket.write_all(request).await?;
+        socket.read_u8().await
+    };
+    let first_byte = timeout(PING_TIMEOUT, first_byte).await.ok()?.ok()?;
+    match (request, first_byte) {
+        (CLIENT_HELLO, TLS_ALERT) => Some("The server expects TLS: use `rediss://`"),
+        (CLIENT_HELLO, _) => None,
+        (_, b'+' | b'-') => Some("The server has no TLS on this port: check the URL"),
+        _ => None,
+    }
 }
 
 /// Runs all attempts at once, and returns the first success. If all fail, returns the error that is

@@ -226,17 +226,21 @@ impl RedisStore {
     async fn open(server: Server, namespace: &str) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
         let connection = Connection::new(server, check_key(namespace.as_str()));
-        match connection.reconnect().await {
-            Err(error) if is_rejection(&error) => {
-                let message = format!("{} cannot be used", connection.server);
-                return Err(Error::new(ErrorKind::Store, message).with_source(error));
+        if let Err(error) = connection.reconnect().await {
+            let server = &connection.server;
+            let unusable = Error::new(ErrorKind::Store, format!("{server} cannot be used"));
+            if is_rejection(&error) {
+                return Err(unusable.with_source(error));
             }
-            Err(error) => tracing::warn!(
-                "{} cannot be reached, so the service starts without it and connects later: \
-                 {error}",
-                connection.server
-            ),
-            Ok(()) => {}
+            if let Server::Single(server) = server
+                && let Some(advice) = handshake::find_tls_mismatch(server).await
+            {
+                return Err(unusable.with_source(error).with_advice(advice));
+            }
+            tracing::warn!(
+                "{server} cannot be reached, so the service starts without it and connects later: \
+                 {error}"
+            );
         }
         Ok(Self {
             connection: Arc::new(connection),

@@ -60,8 +60,12 @@ fn parse_url<DB: SqlDatabase>(url: &str) -> Result<<DB::Connection as Connection
     let has_scheme = url
         .split_once(':')
         .is_some_and(|(scheme, _)| DB::URL_SCHEMES.contains(&scheme));
+    let has_known_parameters = DB::DIALECT == Dialect::Sqlite || has_known_parameters(url);
     // The error of the parser is discarded, because it can quote a password.
-    if has_scheme && let Ok(options) = url.parse() {
+    if has_scheme
+        && has_known_parameters
+        && let Ok(options) = url.parse()
+    {
         return Ok(options);
     }
     let example = match DB::DIALECT {
@@ -69,8 +73,23 @@ fn parse_url<DB: SqlDatabase>(url: &str) -> Result<<DB::Connection as Connection
         Dialect::Sqlite => "sqlite://app.db?mode=rwc",
     };
     let message = format!(
-        "the URL of the idempotency store is malformed or has an invalid parameter: write it like \
-         `{example}`, and percent-encode special characters"
+        "the URL of the idempotency store is malformed, or has an unknown or invalid parameter: \
+         write it like `{example}`, and percent-encode special characters"
     );
     Err(Error::new(ErrorKind::Configuration, message))
+}
+
+/// `sqlx` ignores an unknown parameter for PostgreSQL, and logs its value. So `ssl_mode` instead of
+/// `sslmode` would connect without TLS, and the log would get an `sslpassword`.
+fn has_known_parameters(url: &str) -> bool {
+    const KNOWN: &str = "application_name dbname host hostaddr options password port ssl-ca \
+        ssl-cert ssl-key ssl-mode ssl-root-cert sslcert sslkey sslmode sslrootcert \
+        statement-cache-capacity user";
+    let (_, query) = url.split_once('?').unwrap_or_default();
+    let mut parameters = query.split('&').filter(|parameter| !parameter.is_empty());
+    parameters.all(|parameter| {
+        // Also `options[name]=value`, with or without percent-encoding.
+        let name = parameter.split(['=', '[', '%']).next();
+        KNOWN.split(' ').any(|known| Some(known) == name)
+    })
 }

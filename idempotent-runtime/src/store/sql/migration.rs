@@ -39,6 +39,7 @@ pub struct Migration<DB: SqlDatabase> {
     pub file_name: &'static str,
     /// The statements, without `BEGIN` and `COMMIT`. The last one records the version.
     pub sql: String,
+    schema: &'static Schema,
     table: Table,
     database: PhantomData<fn() -> DB>,
 }
@@ -104,7 +105,7 @@ impl<DB: SqlDatabase> Migration<DB> {
     }
 
     async fn read_version(&self, connection: &mut DB::Connection) -> sqlx::Result<TableVersion> {
-        TableVersion::read::<DB>(connection, &self.table.to_string()).await
+        TableVersion::read::<DB>(connection, self.schema, &self.table.to_string()).await
     }
 
     fn failure(&self, error: sqlx::Error) -> Error {
@@ -139,6 +140,7 @@ pub(crate) fn migrations<DB: SqlDatabase>(
             .statement(file.sql.sql::<DB>())
             .as_str()
             .to_owned(),
+        schema,
         table: table.clone(),
         database: PhantomData,
     };

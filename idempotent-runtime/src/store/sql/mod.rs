@@ -72,6 +72,7 @@ pub type SqliteStore = SqlStore<sqlx::Sqlite>;
 const TABLE: &str = "idempotency_records";
 const SCHEMA: Schema = Schema {
     default_name: TABLE,
+    version_prefix: "store_version_",
     files: &[migration_file!(1, "0001_create_store.sql")],
 };
 const RESTART_LEASE: Statement = statement!("restart_lease.sql");

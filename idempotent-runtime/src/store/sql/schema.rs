@@ -1,6 +1,6 @@
 //! The migration files of a table, and the version that they have recorded in the database.
 //!
-//! The version is the name of a column, such as `schema_version_1`. Unlike a row in a history
+//! The version is the name of a column, such as `store_version_1`. Unlike a row in a history
 //! table, a column follows its table through a rename, a copy and a restore, and is dropped with
 //! it. So it cannot claim a version that the table lacks. Reading it needs no further privilege.
 
@@ -13,7 +13,6 @@ use super::{
 };
 
 const COLUMNS: Statement = statement!("columns.sql");
-const VERSION_PREFIX: &str = "schema_version_";
 
 /// The cure for a table whose version is [`Unknown`](TableVersion::Unknown).
 pub(super) const UNKNOWN_VERSION_ADVICE: &str = "If another program owns the table, pass another \
@@ -25,6 +24,8 @@ pub(super) const UNKNOWN_VERSION_ADVICE: &str = "If another program owns the tab
 pub(crate) struct Schema {
     /// The name of the table in all SQL files.
     pub(crate) default_name: &'static str,
+    /// How the names of the version columns begin. So an inbox does not pass for a store.
+    pub(crate) version_prefix: &'static str,
     /// Oldest first. A released file never changes.
     pub(crate) files: &'static [MigrationFile],
 }
@@ -91,6 +92,7 @@ impl TableVersion {
     /// `table` is the name as it appears in SQL.
     pub(super) async fn read<DB: SqlDatabase>(
         connection: &mut DB::Connection,
+        schema: &Schema,
         table: &str,
     ) -> sqlx::Result<Self> {
         let select = COLUMNS.sql::<DB>().into_sql_str();
@@ -100,7 +102,7 @@ impl TableVersion {
         };
         let columns: Vec<String> =
             serde_json::from_str(&json).map_err(|error| sqlx::Error::Decode(error.into()))?;
-        let version = |column: &String| column.strip_prefix(VERSION_PREFIX)?.parse().ok();
+        let version = |column: &String| column.strip_prefix(schema.version_prefix)?.parse().ok();
         let newest = columns.iter().filter_map(version).max();
         Ok(newest.map_or(Self::Unknown, Self::Recorded))
     }

@@ -192,7 +192,7 @@ impl SqlTable {
         connection: &mut DB::Connection,
         table: &str,
     ) -> sqlx::Result<()> {
-        let version = TableVersion::read::<DB>(connection, table).await?;
+        let version = TableVersion::read::<DB>(connection, self.schema, table).await?;
         self.schema.check(version)
     }
 
