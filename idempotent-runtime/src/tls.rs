@@ -10,10 +10,16 @@ pub(crate) fn require_provider(server: &str) -> Result<(), Error> {
     if CryptoProvider::get_default().is_some() {
         return Ok(());
     }
+    // A second provider would make the application's own `ClientConfig::builder` panic.
+    let provider = if cfg!(feature = "postgres-rustls-ring") {
+        "ring"
+    } else {
+        "aws_lc_rs"
+    };
     let reason = format!(
         "the connection to {server} needs TLS, but no rustls provider is installed: add the crate \
          `rustls`, and begin `main` with \
-         `rustls::crypto::aws_lc_rs::default_provider().install_default().unwrap();`"
+         `rustls::crypto::{provider}::default_provider().install_default().unwrap();`"
     );
     Err(Error::new(ErrorKind::Configuration, reason))
 }

@@ -248,7 +248,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
         {
             tracing::error!(
                 "an event was not stored: {}. If the transaction has changed its role, call \
-                 `Outbox::handlers_change_role`",
+                 `Outbox::handlers_change_role`. Otherwise grant `INSERT` on the outbox",
                 reason(error)
             );
         }

@@ -177,7 +177,7 @@ async fn read(stream: &mut TcpStream, connection: usize) -> Option<Attempt> {
     let mut headers = HeaderMap::new();
     for line in lines {
         let (name, value) = line.split_once(':').unwrap();
-        let value = HeaderValue::from_str(value.trim()).unwrap();
+        let value = HeaderValue::from_bytes(value.trim().as_bytes()).unwrap();
         headers.append(name.parse::<HeaderName>().unwrap(), value);
     }
     let length = headers.get("content-length");

@@ -27,6 +27,9 @@ pub(super) async fn open_pool<DB: SqlDatabase>(url: &str) -> Result<Pool<DB>, Er
             sqlx::Error::Tls(_) if !cfg!(feature = "postgres-rustls-ring") => {
                 "For TLS, turn on the feature `postgres-rustls-ring` of `idempotent-runtime`"
             }
+            _ if error.to_string().contains("certificate") => {
+                "Check the name of the host, and `sslrootcert`"
+            }
             _ => login_advice(&error.to_string())
                 .unwrap_or("Check the URL, and that the server is running"),
         };

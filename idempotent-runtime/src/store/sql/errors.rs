@@ -7,7 +7,8 @@ use sqlx::error::DatabaseError;
 use crate::error::StoreError;
 
 pub(super) const MISSING_TABLE_ADVICE: &str = "If the table has another name or schema, pass it to \
-    `with_table`. Otherwise create it with `migrate` or `migrate_table`";
+    `with_table`. Otherwise create it with `migrate` or `migrate_table`, or apply \
+    its migration file";
 
 /// The kinds of errors that are treated differently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

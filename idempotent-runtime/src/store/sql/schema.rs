@@ -17,7 +17,7 @@ const COLUMNS: Statement = statement!("columns.sql");
 /// The cure for a table whose version is [`Unknown`](TableVersion::Unknown).
 pub(super) const UNKNOWN_VERSION_ADVICE: &str = "If another program owns the table, pass another \
     name to `migrate_table` and `with_table`. Otherwise compare it with the migration files, and \
-    apply the statements that it lacks";
+    apply the statements that it lacks. The last one adds the version column";
 
 /// The definition of the table of the store, the outbox or the inbox.
 #[derive(Debug)]
