@@ -128,6 +128,9 @@ async fn an_error_has_its_cause_as_source_and_names_it_once() {
 #[tokio::test]
 async fn the_error_of_a_store_has_the_error_of_sqlx_as_source() {
     let pool = sqlx::SqlitePool::connect("sqlite::memory:").await.unwrap();
+    SqliteStore::migrate(&pool).await.unwrap();
+    let damage = sqlx::raw_sql("ALTER TABLE idempotency_records DROP COLUMN lease");
+    damage.execute(&pool).await.unwrap();
     let error = SqliteStore::new(pool, "shop").await.unwrap_err();
     let explained: &StoreError = cause::find(&error);
     let original: &sqlx::Error = cause::find(explained);

@@ -102,10 +102,15 @@ async fn a_plan_from_a_time_when_the_table_was_small_is_discarded_under_load() {
 async fn a_purge_is_planned_for_the_table_as_it_is() {
     let database = PostgresDatabase::new().await;
     let store = analyzed_with(&database, 3, "1 hour").await;
-    store.purge().await.unwrap();
+    let purge = async || {
+        // Both purges use the same connection.
+        eventually("the pool is idle", async || store.pool().num_idle() == 1).await;
+        store.purge().await.unwrap()
+    };
+    purge().await;
     insert_rows(&store, ROWS, "1 hour").await;
     insert_rows(&store, 10, "-1 hour").await;
-    assert_eq!(store.purge().await.unwrap(), 10);
+    assert_eq!(purge().await, 10);
     let read = rows_read(&database, store).await;
     assert!(read < ROWS, "{read}");
 }

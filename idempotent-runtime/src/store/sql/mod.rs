@@ -300,14 +300,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         });
         let row = NewRow::of(&claim);
         let values = row.values("", &key, Duration::ZERO);
-        DB::explain(connection, insert, &values).await?;
         let delete = format!("DELETE FROM {} WHERE false", self.table);
-        DB::explain(connection, &delete, &[]).await?;
         if DB::DIALECT == Dialect::Sqlite {
-            // Only a write shows that the file is read-only. Then all new keys would get a 503.
-            DB::run(connection, AssertSqlSafe(delete).into_sql_str()).await?;
+            // Only a write shows that the file is read-only. It comes first, because it also makes
+            // the connection read a changed schema, which `EXPLAIN` does not.
+            DB::run(connection, AssertSqlSafe(delete.as_str()).into_sql_str()).await?;
         }
-        Ok(())
+        DB::explain(connection, insert, &values).await?;
+        Ok(DB::explain(connection, &delete, &[]).await?)
     }
 
     async fn reader(&self) -> sqlx::Result<ConnectionGuard<DB>> {
