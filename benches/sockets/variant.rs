@@ -103,9 +103,9 @@ fn with_store(route: MethodRouter<PgPool>, store: impl Store) -> MethodRouter<Pg
     // A request that fails open skips the store, and would make a slow store look fast.
     let settings = Settings::default()
         .on_store_failure(OnStoreFailure::Closed)
-        .store_timeout(Duration::from_secs(5))
+        .store_timeout(Duration::from_secs(10))
         // No payment is abandoned, and the polls of a worker would count as round trips.
-        .worker(false);
+        .workflows(|workflows| workflows.worker_concurrency(0));
     let runtime = IdempotencyRuntime::builder(Caller::authorization())
         .settings(settings)
         .store(store)

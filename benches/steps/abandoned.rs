@@ -36,13 +36,25 @@ async fn measure(store: &str, has_worker: bool) -> f64 {
     sleep(FIRST_BACKOFF).await;
 
     let start = Instant::now();
-    let service = Service::with(backend.store(), Settings::default().worker(has_worker));
+    let service = Service::with(
+        backend.store(),
+        Settings::default()
+            .workflows(|workflows| workflows.worker_concurrency(if has_worker { 8 } else { 0 })),
+    );
     if !has_worker {
         service.pay(PAYMENTS, 200).await;
     }
     // A count of the journals would slow down the store, so it is only the last check.
     let calls = || service.provider.answered_calls.load(Ordering::Relaxed);
-    while calls() < 2 * PAYMENTS || service.runtime.journal_stats().await.expect("counts").open > 0
+    while calls() < 2 * PAYMENTS
+        || service
+            .runtime
+            .operator()
+            .journal_stats()
+            .await
+            .expect("counts")
+            .open
+            > 0
     {
         sleep(Duration::from_millis(1)).await;
     }

@@ -8,7 +8,10 @@ use std::{
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
     Workflow as _,
-    store::{Entry, JournalEntry, ListPosition, Put, Schedule},
+    store::{
+        Entry, Put,
+        unstable::{JournalEntry, ListPosition, Schedule},
+    },
 };
 
 use super::{

@@ -22,7 +22,11 @@ use super::{
 const WARM_UP: Duration = Duration::from_secs(7);
 
 pub(crate) async fn report() {
-    measure("no_worker", &Settings::default().worker(false)).await;
+    measure(
+        "no_worker",
+        &Settings::default().workflows(|workflows| workflows.worker_concurrency(0)),
+    )
+    .await;
     measure("worker", &Settings::default()).await;
 }
 

@@ -37,7 +37,11 @@ async fn compare(store: &str, services: [Service; 2]) {
     for _ in 0..ROUNDS {
         for (service, times) in services.iter().zip(&mut times) {
             let start = Instant::now();
-            let page = service.runtime.journals(&JournalFilter::new()).await;
+            let page = service
+                .runtime
+                .operator()
+                .journals(&JournalFilter::new())
+                .await;
             times.push(start.elapsed().as_secs_f64());
             assert_eq!(page.expect("a page").journals.len(), JOURNALS);
         }

@@ -80,14 +80,17 @@ pub(crate) struct Service {
 impl Service {
     /// A service without a worker. Its open journals stay open, and only requests use the store.
     pub(crate) fn new(store: impl Store) -> Self {
-        Self::with(store, Settings::default().worker(false))
+        Self::with(
+            store,
+            Settings::default().workflows(|workflows| workflows.worker_concurrency(0)),
+        )
     }
 
     pub(crate) fn with(store: impl Store, settings: Settings) -> Self {
         let provider = Arc::default();
         let runtime = IdempotencyRuntime::builder(Caller::subject())
             // A short stall of the machine must not cause probes and repeated commands.
-            .settings(settings.store_timeout(Duration::from_secs(5)))
+            .settings(settings.store_timeout(Duration::from_secs(10)))
             .store(store)
             .workflow::<Payment>(Arc::clone(&provider))
             .build()

@@ -28,9 +28,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = humantime::parse_duration)]
     wait: Duration,
 
-    /// How long a request waits for one command of the store.
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
-    store_timeout: Duration,
+    /// How long a request waits for one command of the store [default: depends on the store].
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    store_timeout: Option<Duration>,
 
     /// While the store is down: fail open, or reject orders with a 503.
     #[arg(long, value_name = "MODE", default_value = "open", value_parser = ["open", "closed"])]
@@ -59,10 +59,13 @@ impl Args {
             "closed" => OnStoreFailure::Closed,
             _ => OnStoreFailure::Open,
         };
-        Settings::default()
+        let settings = Settings::default()
             .lease(self.lease)
             .wait(self.wait)
-            .store_timeout(self.store_timeout)
-            .on_store_failure(on_store_failure)
+            .on_store_failure(on_store_failure);
+        match self.store_timeout {
+            Some(timeout) => settings.store_timeout(timeout),
+            None => settings,
+        }
     }
 }

@@ -92,7 +92,10 @@ async fn main() -> Result<(), BoxError> {
     // A real payment must survive a restart: use a file (`sqlite://app.db?mode=rwc`) or PostgreSQL.
     let store = SqliteStore::connect("sqlite::memory:", "workflow-example").await?;
     let runtime = IdempotencyRuntime::builder(Caller::subject())
-        .settings(Settings::default().worker_interval(Duration::from_millis(200))) // for the demo
+        .settings(
+            Settings::default()
+                .workflows(|workflows| workflows.worker_interval(Duration::from_millis(200))),
+        ) // for the demo
         .store(store)
         .workflow::<TopUp>(Services::default()) // also starts the worker
         .build()?;
@@ -103,7 +106,7 @@ async fn main() -> Result<(), BoxError> {
     send_top_up(&app).await?;
     println!("client: leaves, and the worker continues");
     let all = JournalFilter::new();
-    while !runtime.journals(&all).await?.journals.is_empty() {
+    while !runtime.operator().journals(&all).await?.journals.is_empty() {
         sleep(Duration::from_millis(100)).await;
     }
     send_top_up(&app).await // a late retry

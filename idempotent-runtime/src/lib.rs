@@ -196,7 +196,7 @@ pub use self::{
     http::{IdempotencyContext, IdempotencyLayer},
     idempotency_key::IdempotencyKey,
     runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
-    settings::{IsolationLevel, OnLostRun, OnStoreFailure, Settings},
+    settings::{IsolationLevel, OnLostRun, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,
     workflow::{KeyLifetime, StepError, Steps, Workflow},
 };
@@ -205,7 +205,9 @@ pub use self::{
 #[doc(hidden)]
 pub mod __private {
     pub use crate::__idempotent_database as database;
-    pub use crate::http::{FromArguments, Judge, Options, RunIn, Via, handler_bounds};
+    pub use crate::http::{
+        FromArguments, HandlerTransaction, Options, VerdictRule, Via, handler_bounds,
+    };
     #[cfg(feature = "_sql")]
     pub use crate::http::{IsTx, PendingTx};
     pub use crate::openapi::document;

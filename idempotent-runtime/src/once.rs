@@ -175,7 +175,7 @@ pub enum OnceError<E> {
     #[error("{0}")]
     Failed(E),
     /// The work has no result yet. Another call still runs it, the store has failed while this call
-    /// waited, or more than `max_waiters_per_key` calls wait. Try again later.
+    /// waited, or more than 1,000 calls wait. Try again later.
     #[error("the work has no result yet, because another call still runs it")]
     StillRunning,
     /// The work did not run, because the store cannot be used, or because `max_in_flight` handlers

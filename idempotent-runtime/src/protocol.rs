@@ -1,11 +1,11 @@
 //! Rules for idempotency keys from API standards, such as the Agentic Commerce Protocol.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use axum::http::{HeaderMap, HeaderName, StatusCode};
 use serde::Serialize;
 
-use crate::settings::Settings;
+use crate::settings::{OnStoreFailure, Settings};
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -41,13 +41,14 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap, settings: &Settings) {
 pub struct Protocol {
     pub(crate) requires_key: bool,
     pub(crate) returns_key: bool,
-    pub(crate) replay_header: Option<HeaderName>,
     pub(crate) compares_json: bool,
     pub(crate) has_keys_per_path: bool,
     pub(crate) reused_status: Option<StatusCode>,
+    pub(crate) error_body: Option<fn(&ProblemDetails) -> String>,
+    // What a preset requires of the settings. These fields have no setters.
+    replay_header: Option<HeaderName>,
     pub(crate) needs_store: bool,
     pub(crate) min_retention: Duration,
-    pub(crate) error_body: Option<fn(&ProblemDetails) -> String>,
 }
 
 impl Protocol {
@@ -98,13 +99,6 @@ impl Protocol {
         self
     }
 
-    /// The header that marks a replay, instead of the setting `replay_header`.
-    #[must_use]
-    pub fn replay_header(mut self, header: HeaderName) -> Self {
-        self.replay_header = Some(header);
-        self
-    }
-
     /// Compares bodies as JSON values instead of bytes. The order of fields and the spelling of
     /// numbers do not matter: `1.0` is `1`. `null` and a missing field differ. Default `false`.
     #[must_use]
@@ -129,27 +123,48 @@ impl Protocol {
         self
     }
 
-    /// No request with a key runs while the store is down. This replaces the setting
-    /// `on_store_failure`. If a handler has the option `on_store_failure = "open"`, its requests
-    /// with a key get a 500, because the option contradicts this rule. Default `false`.
-    #[must_use]
-    pub fn fail_closed(mut self, enable: bool) -> Self {
-        self.needs_store = enable;
-        self
-    }
-
-    /// The lowest value that the setting and the option `retention` may have.
-    #[must_use]
-    pub fn min_retention(mut self, retention: Duration) -> Self {
-        self.min_retention = retention;
-        self
-    }
-
     /// Writes the body of an error response as JSON. Default: a problem (RFC 9457).
     #[must_use]
     pub fn error_body(mut self, write: fn(&ProblemDetails) -> String) -> Self {
         self.error_body = Some(write);
         self
+    }
+
+    /// Makes the values that the protocol requires the defaults of `settings`. Returns an error message
+    /// for each invalid rule, and for each setting in which the application has chosen otherwise.
+    pub(crate) fn apply(&self, settings: &mut Settings) -> Vec<String> {
+        let mut problems = Vec::new();
+        if let Some(required) = &self.replay_header {
+            let chosen = mem::replace(&mut settings.replay_header, required.clone());
+            if settings.is_chosen("replay_header") && chosen != required {
+                problems.push(format!(
+                    "`replay_header` is `{chosen}`, but the protocol requires `{required}`: remove \
+                     the setting"
+                ));
+            }
+        }
+        if self.needs_store || self.requires_key {
+            let chosen = mem::replace(&mut settings.on_store_failure, OnStoreFailure::Closed);
+            if settings.is_chosen("on_store_failure") && chosen != OnStoreFailure::Closed {
+                problems.push(
+                    "`on_store_failure` is `open`, but the protocol requires `closed`: remove the \
+                     setting"
+                        .to_owned(),
+                );
+            }
+        }
+        let (retention, min) = (settings.retention, self.min_retention);
+        if retention < min {
+            problems.push(format!(
+                "`retention` is {retention:?}, but the protocol requires at least {min:?}"
+            ));
+        }
+        if let Some(status) = self.reused_status
+            && !status.is_client_error()
+        {
+            problems.push(format!("`reused_status` is {status}, but it must be a 4xx"));
+        }
+        problems
     }
 }
 

@@ -58,7 +58,7 @@ pub enum Verdict {
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
     Release,
     /// The outcome is unknown, for example because a payment provider has not answered. A retry
-    /// gets a 409 until an operator [decides](IdempotencyRuntime::decide). On a store without
+    /// gets a 409 until an operator [decides](crate::operator::OperatorHandle::decide). On a store without
     /// journals, nobody can decide, and the 409 ends after a week. If the handler has a
     /// transaction, the transaction is committed, so that the database shows what was tried.
     Withhold,
@@ -194,8 +194,7 @@ impl IdempotencyRuntime {
     /// Checks whether the store accepts claims, for a readiness check.
     ///
     /// This claims a key that no request uses, and releases the key again. So it sends two commands
-    /// to the store. Each command may take as long as `store_timeout`, or as the [timeout of the
-    /// store](Store::timeout) if that is longer. Stores that are only for
+    /// to the store. Each command may take as long as `store_timeout`. Stores that are only for
     /// [transactions](RuntimeBuilder::transactions) are not checked.
     ///
     /// While [`Health::is_guarded`] is `false`, new requests fail open or get a 503. If your
@@ -264,7 +263,7 @@ impl fmt::Debug for IdempotencyRuntime {
 impl Runtime {
     /// Decides whether a response is stored: with the function of [`RuntimeBuilder::verdict`], or
     /// by default if it is a 2xx.
-    pub(crate) fn judge(&self, response: &Parts) -> Verdict {
+    pub(crate) fn verdict(&self, response: &Parts) -> Verdict {
         match &self.verdict {
             Some(verdict) => verdict(response),
             None if response.status.is_success() => Verdict::Store,
@@ -431,10 +430,14 @@ impl RuntimeBuilder {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Configuration`] if values are out of range, or if a workflow cannot run. The
-    /// message names all mistakes.
-    pub fn build(self) -> Result<IdempotencyRuntime, Error> {
-        let mut problems = self.settings.problems();
+    /// [`ErrorKind::Configuration`] if values are out of range, if a setting contradicts the
+    /// protocol or the store, or if a workflow cannot run. The message names all mistakes.
+    pub fn build(mut self) -> Result<IdempotencyRuntime, Error> {
+        let mut problems = self.protocol.apply(&mut self.settings);
+        problems.extend(self.settings.problems());
+        if let Some(store) = &self.store {
+            problems.extend(self.settings.require_store_timeout(store.timeout()));
+        }
         problems.extend(self.caller.problems());
         problems.extend(self.workflow_problems());
         for name in &self.scope_headers {
@@ -452,18 +455,6 @@ impl RuntimeBuilder {
                      end with `/`, `#`, `:` or `=`, because the name of an error is added to it"
                 ));
             }
-        }
-        let retention = self.settings.retention;
-        let min = self.protocol.min_retention;
-        if retention < min {
-            problems.push(format!(
-                "`retention` is {retention:?}, but the protocol requires at least {min:?}"
-            ));
-        }
-        if let Some(status) = self.protocol.reused_status
-            && !status.is_client_error()
-        {
-            problems.push(format!("`reused_status` is {status}, but it must be a 4xx"));
         }
         let kinds = self.transactions.iter().map(|store| (**store).type_id());
         if kinds.collect::<HashSet<_>>().len() < self.transactions.len() {
@@ -501,7 +492,7 @@ impl RuntimeBuilder {
                     .to_owned(),
             );
         }
-        if self.settings.worker && Handle::try_current().is_err() {
+        if self.settings.workflows.has_worker() && Handle::try_current().is_err() {
             problems.push(
                 "the worker of the workflows needs a Tokio runtime: call `build` inside of one"
                     .to_owned(),
@@ -511,10 +502,7 @@ impl RuntimeBuilder {
     }
 
     /// Builds the runtime without checking the values.
-    fn assemble(mut self) -> IdempotencyRuntime {
-        if let Some(header) = &self.protocol.replay_header {
-            self.settings.replay_header = header.clone();
-        }
+    fn assemble(self) -> IdempotencyRuntime {
         let store = self.store.unwrap_or_else(|| Arc::new(MemoryStore::new()));
         if store.is_in_process() {
             warn_of_process_local();
@@ -526,8 +514,7 @@ impl RuntimeBuilder {
                 );
             }
         } else {
-            self.settings.warn_of_short_timeout(store.timeout());
-            self.settings.warn_of_short_leases(store.timeout());
+            self.settings.warn_of_short_leases();
         }
         metrics::describe();
         let has_workflows = !self.workflows.is_empty();

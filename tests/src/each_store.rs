@@ -133,9 +133,7 @@ async fn on_stores<S: Store>(
     connect: impl AsyncFn() -> Result<S, Error>,
     test: Test<'_>,
 ) -> Result<(), Error> {
-    let mut service = Service::on(try_join_all((0..REPLICAS).map(|_| connect())).await?);
-    // A busy machine is no outage.
-    service.settings = service.settings.store_timeout(Duration::from_secs(1));
+    let service = Service::on(try_join_all((0..REPLICAS).map(|_| connect())).await?);
     test(service).await;
     Ok(())
 }

@@ -17,6 +17,7 @@ pub mod replay;
 pub mod http;
 pub mod background;
 pub mod log;
+pub mod by_key;
 pub mod cause;
 pub mod store;
 pub mod database;

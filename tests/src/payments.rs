@@ -84,7 +84,10 @@ pub struct Payments {
 impl Payments {
     /// A replica without a worker, so that only a retry continues a payment.
     pub fn on(store: impl Store) -> Self {
-        Self::with(store, settings().worker(false))
+        Self::with(
+            store,
+            settings().workflows(|workflows| workflows.worker_concurrency(0)),
+        )
     }
 
     /// A replica whose worker looks for due journals every 50 ms.
@@ -94,8 +97,10 @@ impl Payments {
 
     fn with(store: impl Store, settings: Settings) -> Self {
         let provider = Provider::default();
+        // A busy machine is no outage.
+        let timeout = store.timeout().max(Duration::from_secs(2));
         let runtime = IdempotencyRuntime::builder(Caller::shared())
-            .settings(settings)
+            .settings(settings.store_timeout(timeout))
             .store(store)
             .workflow::<Payment>(provider.clone())
             .build()
@@ -135,7 +140,11 @@ impl Payments {
         self.provider.is_down.store(false, Relaxed);
         self.drain().await;
         let alice = Subject::new("alice");
-        let id = self.runtime.id_of(Some(&alice), "POST /{calls}", key).await;
+        let id = self
+            .runtime
+            .operator()
+            .id_of(Some(&alice), "POST /{calls}", key)
+            .await;
         id.expect("the store works").expect("the journal is open")
     }
 
@@ -148,7 +157,7 @@ impl Payments {
     /// Waits until the payment with this id has its response.
     pub async fn wait_until_finished(&self, id: StorageKey) {
         eventually("the worker finishes the payment", async || {
-            let state = self.runtime.find_by_id(id).await;
+            let state = self.runtime.operator().find(id).await;
             matches!(state, Ok(Some(KeyState::Finished { .. })))
         })
         .await;
@@ -156,7 +165,11 @@ impl Payments {
 
     /// The ids of the open journals.
     pub async fn listed(&self) -> Vec<StorageKey> {
-        let page = self.runtime.journals(&JournalFilter::new()).await;
+        let page = self
+            .runtime
+            .operator()
+            .journals(&JournalFilter::new())
+            .await;
         let journals = page.expect("the store works").journals;
         journals.iter().map(|journal| journal.id).collect()
     }
@@ -186,9 +199,9 @@ impl Payments {
 /// Settings with a worker that finds a failed payment soon.
 #[must_use]
 pub fn settings() -> Settings {
-    Settings::default()
-        // A busy machine is no outage.
-        .store_timeout(Duration::from_secs(2))
-        .worker_interval(Duration::from_millis(50))
-        .max_workflow_backoff(Duration::from_millis(50))
+    Settings::default().workflows(|workflows| {
+        workflows
+            .worker_interval(Duration::from_millis(50))
+            .max_backoff(Duration::from_millis(50))
+    })
 }

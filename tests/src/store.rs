@@ -5,9 +5,11 @@ use std::{sync::Arc, time::Duration};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use idempotent_runtime::store::{
-    Claim, Entry, Fingerprint, JournalEntry, JournalState, Record, StorageKey, Store, StoreError,
-    Token,
-    claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
+    Claim, Entry, Fingerprint, Record, StorageKey, Store, StoreError, Token,
+    unstable::{
+        JournalEntry, JournalState,
+        claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
+    },
 };
 
 /// A retention that ends after the test.

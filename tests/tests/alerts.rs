@@ -84,7 +84,7 @@ async fn each_metric_in_the_rules_is_exported_under_that_name() {
     let prometheus = PrometheusBuilder::new().install_recorder().unwrap();
     // The alert about a worker that does not run must not depend on that worker.
     let _runtime = IdempotencyRuntime::builder(Caller::shared())
-        .settings(Settings::default().worker(false))
+        .settings(Settings::default().workflows(|workflows| workflows.worker_concurrency(0)))
         .store(MemoryStore::new())
         .workflow::<Checkout>(())
         .build()

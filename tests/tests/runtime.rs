@@ -37,8 +37,7 @@ fn bounds_are_inclusive() {
         Settings::default()
             .max_request_bytes(1)
             .max_response_bytes(1)
-            .max_in_flight(1)
-            .max_waiters_per_key(1),
+            .max_in_flight(1),
     ];
     for settings in good {
         assert!(build(settings.clone()).is_ok(), "{settings:?}");
@@ -74,8 +73,8 @@ fn bounds_are_inclusive() {
         ),
         ("max_in_flight", Settings::default().max_in_flight(0)),
         (
-            "max_waiters_per_key",
-            Settings::default().max_waiters_per_key(0),
+            "max_journal_steps",
+            Settings::default().workflows(|workflows| workflows.max_journal_steps(0)),
         ),
         (
             "replay_header",
@@ -93,7 +92,8 @@ fn bounds_are_inclusive() {
 fn one_error_names_every_bad_value() {
     let json = r#"{
         "retention": "8d", "lease": "fast", "wait": "90s", "store_timeout": 100,
-        "max_request_bytes": "many", "on_store_failure": "ajar", "header": "no header"
+        "max_request_bytes": "many", "on_store_failure": "ajar", "header": "no header",
+        "workflows": { "call_timeout": "2h", "worker_concurrency": false }
     }"#;
     let settings: Settings = serde_json::from_str(json).unwrap();
     let error = IdempotencyRuntime::builder(Caller::shared())
@@ -112,6 +112,8 @@ fn one_error_names_every_bad_value() {
         "`max_request_bytes` is \"many\"",
         "`on_store_failure` is \"ajar\"",
         "`header` is \"no header\"",
+        "`call_timeout` is 2h, not between",
+        "`worker_concurrency` is false",
         "\"x tenant\"",
         "`problem_base` is `problems`, but it must begin",
         "`reused_status` is 200 OK",
@@ -151,14 +153,15 @@ fn a_wrong_credential_header_is_an_error() {
 
 #[test]
 fn settings_are_read_from_a_section_of_a_toml_file() {
-    let file =
-        "[idempotency]\nretention = \"48h\"\nmax_in_flight = 8\non_store_failure = \"closed\"";
+    let file = "[idempotency]\nretention = \"48h\"\nmax_in_flight = 8\non_store_failure = \"closed\"\n\
+         [idempotency.workflows]\nworker_concurrency = 0";
     let file = File::from_str(file, FileFormat::Toml);
     let config = Config::builder().add_source(file).build().unwrap();
     let expected = Settings::default()
         .retention(48 * HOUR)
         .max_in_flight(8)
-        .on_store_failure(OnStoreFailure::Closed);
+        .on_store_failure(OnStoreFailure::Closed)
+        .workflows(|workflows| workflows.worker_concurrency(0));
     assert_eq!(config.get::<Settings>("idempotency").unwrap(), expected);
 }
 
@@ -166,8 +169,8 @@ fn settings_are_read_from_a_section_of_a_toml_file() {
 fn settings_are_read_from_texts_and_numbers() {
     let json = r#"{
         "retention": "1h 30m", "lease": "15s", "wait": "0s", "store_timeout": "250ms", "max_request_bytes": 1024,
-        "max_response_bytes": "2048", "max_in_flight": 8, "max_waiters_per_key": 9, "on_store_failure": "closed",
-        "header": "X-Request-Key", "replay_header": "X-Replayed"
+        "max_response_bytes": "2048", "max_in_flight": 8, "on_store_failure": "closed",
+        "header": "X-Request-Key", "replay_header": "X-Replayed", "workflows": { "max_journal_steps": 9 }
     }"#;
     let settings: Settings = serde_json::from_str(json).unwrap();
     let expected = Settings::default()
@@ -178,7 +181,7 @@ fn settings_are_read_from_texts_and_numbers() {
         .max_request_bytes(1024)
         .max_response_bytes(2048)
         .max_in_flight(8)
-        .max_waiters_per_key(9)
+        .workflows(|workflows| workflows.max_journal_steps(9))
         .on_store_failure(OnStoreFailure::Closed)
         .header("x-request-key".parse().unwrap())
         .replay_header("x-replayed".parse().unwrap());

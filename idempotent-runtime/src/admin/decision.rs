@@ -133,7 +133,7 @@ async fn decide(
         Decision::NoEffect => format!("record no effect for {id}"),
         Decision::Close { status, .. } => format!("close {id} with {status}"),
     };
-    let change = runtime.decide(id, version, decision);
+    let change = runtime.operator().decide(id, version, decision);
     operator
         .change_journal(runtime, id, &action, reason, change)
         .await

@@ -109,7 +109,7 @@ pub(super) async fn json(
 }
 
 async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> {
-    let page = admin.runtime.journals(&query.parse()?).await?;
+    let page = admin.runtime.operator().journals(&query.parse()?).await?;
     Ok(JournalList {
         journals: page
             .journals

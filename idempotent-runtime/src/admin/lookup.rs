@@ -15,7 +15,9 @@ use super::{
     problem::Problem,
     request::RequestView,
 };
-use crate::{caller::Subject, runtime::IdempotencyRuntime, storage_key::StorageKey};
+use crate::{
+    caller::Subject, operator::OperatorHandle, runtime::IdempotencyRuntime, storage_key::StorageKey,
+};
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -33,12 +35,15 @@ impl Lookup {
             (Some(id), None, None) => Ok(id.trim().parse()?),
             (None, Some(key), None) => {
                 let caller = filled(&self.caller).map(Subject::new);
-                let id = runtime.id_of(caller.as_ref(), &self.route, key).await?;
+                let id = runtime
+                    .operator()
+                    .id_of(caller.as_ref(), &self.route, key)
+                    .await?;
                 let detail = "nothing is stored for this caller, route and key. If all three are \
                     exact, the key is unused, its request has failed, or its record has expired";
                 id.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, detail))
             }
-            (None, None, Some(key)) => Ok(IdempotencyRuntime::id_of_once(key)),
+            (None, None, Some(key)) => Ok(OperatorHandle::id_of_once(key)),
             _ => Err(Problem::invalid(
                 "a lookup needs exactly one of `id`, `key` and `once`",
             )),

@@ -52,9 +52,13 @@ impl Operator {
         reason: &str,
         change: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Problem> {
-        let label = match runtime.journal(id).await? {
+        let label = match runtime.operator().journal(id).await? {
             Some(open) => Some(open.label),
-            None => runtime.closed_journal(id).await?.map(|closed| closed.label),
+            None => runtime
+                .operator()
+                .closed_journal(id)
+                .await?
+                .map(|closed| closed.label),
         };
         let reference = label.and_then(|label| label.reference);
         self.perform(action, reference.as_deref(), reason, change)

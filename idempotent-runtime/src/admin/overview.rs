@@ -90,9 +90,9 @@ async fn read(admin: &Admin) -> Overview {
 }
 
 async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
-    let stats = admin.runtime.journal_stats().await?;
+    let stats = admin.runtime.operator().journal_stats().await?;
     let filter = JournalFilter::new().page_size(OLDEST_JOURNALS);
-    let oldest = admin.runtime.journals(&filter).await?.journals;
+    let oldest = admin.runtime.operator().journals(&filter).await?.journals;
     Ok(JournalSummary {
         open: stats.open,
         parked: stats.parked,

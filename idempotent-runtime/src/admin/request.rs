@@ -55,14 +55,14 @@ impl RequestView {
         runtime: &IdempotencyRuntime,
         id: StorageKey,
     ) -> Result<Self, Problem> {
-        let journal = runtime.journal(id).await?.map(JournalView::from);
+        let journal = runtime.operator().journal(id).await?.map(JournalView::from);
         let mut closed_journal = None;
         let mut response = None;
         let state = match &journal {
             Some(journal) => journal.state,
-            None => match runtime.find_by_id(id).await? {
+            None => match runtime.operator().find(id).await? {
                 Some(KeyState::Finished { status, at }) => {
-                    closed_journal = runtime.closed_journal(id).await?.map(Into::into);
+                    closed_journal = runtime.operator().closed_journal(id).await?.map(Into::into);
                     response = Some(ResponseView {
                         status: status.as_u16(),
                         at: Timestamp(at),

@@ -69,9 +69,9 @@ async fn steer(
 ) -> Result<(), Problem> {
     let change = async {
         match action {
-            WorkflowAction::Pause => runtime.pause(id).await,
-            WorkflowAction::Resume => runtime.resume(id).await,
-            WorkflowAction::Cancel => runtime.cancel(id).await,
+            WorkflowAction::Pause => runtime.operator().pause(id).await,
+            WorkflowAction::Resume => runtime.operator().resume(id).await,
+            WorkflowAction::Cancel => runtime.operator().cancel(id).await,
         }
     };
     let action = format!("{} {id}", action.as_str());

@@ -111,7 +111,7 @@ pub(super) fn outcome_unknown(request: &Request) {
         warn,
         request,
         "the outcome of a request is unknown, so its retries get a 409: find out what has \
-         happened, and call `IdempotencyRuntime::decide`"
+         happened, and call `operator().decide`"
     );
 }
 

@@ -42,7 +42,11 @@ impl JournalLimit {
         let estimate = *self.estimates.lock().peek(&caller)?;
         // Other requests rarely leave a journal, so they do not pay for a newer estimate.
         let opens_journal = request.workflow.is_some() || request.is_unknown_if_lost();
-        let limit = request.engine.settings.max_open_journals_per_caller;
+        let limit = request
+            .engine
+            .settings
+            .workflows
+            .max_open_journals_per_caller;
         (estimate.open >= limit || estimate.is_stale && opens_journal).then_some(caller)
     }
 
@@ -69,7 +73,12 @@ impl JournalLimit {
                 },
             );
         }
-        Ok(open >= request.engine.settings.max_open_journals_per_caller)
+        Ok(open
+            >= request
+                .engine
+                .settings
+                .workflows
+                .max_open_journals_per_caller)
     }
 
     pub(crate) fn left_open(&self, journal: &Journal) {

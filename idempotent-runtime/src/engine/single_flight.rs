@@ -27,6 +27,9 @@ use crate::{
     storage_key::StorageKey,
 };
 
+/// How many duplicates may wait for one key. Further ones get a 409 at once.
+const MAX_FOLLOWERS: usize = 1000;
+
 #[derive(Default)]
 pub(super) struct SingleFlight(Mutex<HashMap<StorageKey, Arc<Flight>>>);
 
@@ -187,7 +190,7 @@ impl Flight {
             // The map and the leader have one reference each. All other references belong to
             // followers.
             let followers = Arc::strong_count(&self).saturating_sub(2);
-            let is_full = !is_waiting && followers > request.engine.settings.max_waiters_per_key;
+            let is_full = !is_waiting && followers > MAX_FOLLOWERS;
             is_waiting = true;
             let deadline = timer.deadline();
             if is_full || clock::now() >= deadline || timeout_at(deadline, change).await.is_err() {

@@ -26,7 +26,9 @@ impl Request {
 
     fn whole_run(&self) -> Journal {
         let mut journal = self.new_journal();
-        journal.content.steps = vec![Step::whole_run(self.engine.settings.call_margin())];
+        journal.content.steps = vec![Step::whole_run(
+            self.engine.settings.workflows.call_margin(),
+        )];
         journal
     }
 

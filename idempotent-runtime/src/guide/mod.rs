@@ -58,6 +58,8 @@ pub mod existing_service {}
 /// [`Caller`](crate::Caller), [`#[idempotent]`](macro@crate::idempotent).
 ///
 /// [attribute]: macro@crate::idempotent#options
+/// [reference]: crate::Settings
+/// [workflow_reference]: crate::WorkflowSettings
 /// [errors]: errors
 /// [recipes]: recipes
 /// [stores]: stores

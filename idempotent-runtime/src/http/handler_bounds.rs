@@ -32,7 +32,7 @@ use axum::{
 };
 use serde_json::Value;
 
-use super::judge::Judge;
+use super::verdict_rule::VerdictRule;
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
 use crate::{
@@ -515,8 +515,8 @@ pub fn compared(values: &[&dyn Display]) -> Vec<u8> {
 /// Checks the function of the option `verdict`, which decides whether a response is stored. If its
 /// signature is wrong, the compiler shows the signature of the parameter `decide`.
 #[must_use]
-pub const fn verdict(decide: fn(&Parts) -> Verdict) -> Judge {
-    Judge::Attribute(Some(decide))
+pub const fn verdict(decide: fn(&Parts) -> Verdict) -> VerdictRule {
+    VerdictRule::Attribute(Some(decide))
 }
 
 /// Rejects `#[idempotent(transaction)]` if this crate has no database feature. The attribute cannot

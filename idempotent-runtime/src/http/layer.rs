@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use tower_layer::Layer;
 use tower_service::Service;
 
-use super::{FromArguments, HandlerFuture, Idempotent, Judge, Options, context::BelowLayer};
+use super::{FromArguments, HandlerFuture, Idempotent, Options, VerdictRule, context::BelowLayer};
 use crate::{
     error::{Error, ErrorKind},
     runtime::{IdempotencyRuntime, Verdict},
@@ -70,7 +70,7 @@ pub struct IdempotencyLayer {
     runtime: Option<IdempotencyRuntime>,
     name: Option<String>,
     ignore: Vec<String>,
-    judge: Judge,
+    verdict_rule: VerdictRule,
     /// The options that borrow nothing.
     options: Options<'static>,
 }
@@ -83,7 +83,7 @@ impl Default for IdempotencyLayer {
             runtime: None,
             name: None,
             ignore: Vec::new(),
-            judge: Judge::Layer(None),
+            verdict_rule: VerdictRule::Layer(None),
             options: Options::new("IdempotencyLayer"),
         }
     }
@@ -172,7 +172,7 @@ impl IdempotencyLayer {
     /// # drop(layer);
     /// ```
     pub fn verdict(mut self, verdict: impl Fn(&Parts) -> Verdict + Send + Sync + 'static) -> Self {
-        self.judge = Judge::Layer(Some(Arc::new(verdict)));
+        self.verdict_rule = VerdictRule::Layer(Some(Arc::new(verdict)));
         self
     }
 
@@ -236,7 +236,7 @@ impl IdempotencyLayer {
         let options = Options {
             name: self.name.as_deref(),
             ignore: &ignore,
-            verdict: &self.judge,
+            verdict: &self.verdict_rule,
             ..self.options
         };
         let run: HandlerFuture<_> =

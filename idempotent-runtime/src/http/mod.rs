@@ -25,7 +25,7 @@ mod observer;
 mod options;
 #[doc(hidden)]
 pub mod handler_bounds;
-mod judge;
+mod verdict_rule;
 mod problem;
 
 #[cfg(feature = "testing")]
@@ -35,9 +35,9 @@ pub use self::transaction::{IsTx, PendingTx};
 pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
-    judge::Judge,
     layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
     options::Options,
-    run::{FromArguments, HandlerFuture, HandlerResponse, RunIn},
+    run::{FromArguments, HandlerFuture, HandlerResponse, HandlerTransaction},
+    verdict_rule::VerdictRule,
     workflow::WorkflowFuture,
 };

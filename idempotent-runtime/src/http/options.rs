@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::judge::Judge;
+use super::verdict_rule::VerdictRule;
 use crate::{
     engine::{HandlerKind, Policy},
     idempotency_key::KeySource,
@@ -28,7 +28,7 @@ pub struct Options<'a> {
     /// JSON pointers to the fields of the request body that a retry may change.
     pub ignore: &'a [&'a str],
     /// Decides which responses are stored.
-    pub verdict: &'a Judge,
+    pub verdict: &'a VerdictRule,
     /// See [`Settings::retention`](crate::Settings::retention).
     pub retention: Option<Duration>,
     /// See [`Settings::wait`](crate::Settings::wait).
@@ -55,7 +55,7 @@ impl Options<'_> {
             shared_scope: false,
             name: None,
             ignore: &[],
-            verdict: &Judge::Attribute(None),
+            verdict: &VerdictRule::Attribute(None),
             retention: None,
             wait: None,
             lease: None,
@@ -85,7 +85,7 @@ impl Options<'_> {
     ///
     /// 1. what the kind of the handler needs,
     /// 2. the attribute or the layer,
-    /// 3. the default that follows from another option or from the protocol,
+    /// 3. the default that follows from another option,
     /// 4. the settings of the runtime.
     pub(super) fn policy(
         &self,
@@ -94,12 +94,9 @@ impl Options<'_> {
         runtime: &Runtime,
         metrics: &'static RouteMetrics,
     ) -> Policy {
-        let Runtime {
-            settings, protocol, ..
-        } = runtime;
+        let settings = &runtime.settings;
         let is_argument = key_source == KeySource::Argument;
-        let needs_protection =
-            self.required || is_argument || protocol.requires_key || protocol.needs_store;
+        let needs_protection = self.required || is_argument;
         Policy {
             retention: match (kind, self.retention) {
                 // The provider keys of its steps must not come back within their week.

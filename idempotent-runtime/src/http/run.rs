@@ -20,7 +20,7 @@ use pin_project_lite::pin_project;
 use tracing::{Instrument as _, Span};
 
 use super::{
-    Idempotent, Judge, Options,
+    Idempotent, Options, VerdictRule,
     context::KeyedRun,
     extract::Key,
     problem::{Problem, reject, rejection_name},
@@ -120,13 +120,13 @@ enum Start {
     Keyed {
         request: Arc<engine::Request>,
         keyed: Box<KeyedRequest>,
-        judge: Judge,
+        verdict_rule: VerdictRule,
     },
     /// The request has no key, but the handler needs a transaction.
     Transaction {
         transaction: PendingTransaction,
         handler_name: &'static str,
-        judge: Judge,
+        verdict_rule: VerdictRule,
     },
     Rejected(Box<Response>),
 }
@@ -137,7 +137,7 @@ enum Start {
     missing_debug_implementations,
     reason = "only generated code uses this type"
 )]
-pub struct RunIn(pub(super) Option<PendingTransaction>);
+pub struct HandlerTransaction(pub(super) Option<PendingTransaction>);
 
 /// A transaction that has not begun yet, and the runtime that it belongs to.
 pub(super) struct PendingTransaction {
@@ -191,24 +191,24 @@ impl<F, D> HandlerFuture<F, D> {
     ) -> Self {
         Self::transactional(options, last, |last, is_keyed| {
             let (values, handler) = make(last, is_keyed);
-            (values, RunIn(None), handler)
+            (values, HandlerTransaction(None), handler)
         })
     }
 
     /// Like [`new`](Self::new), for a handler in a transaction. `make` also returns the object that
-    /// begins the transaction before the handler runs. In a unit test this is `RunIn(None)`,
+    /// begins the transaction before the handler runs. In a unit test this is `HandlerTransaction(None)`,
     /// because the test has begun the transaction itself.
     #[doc(hidden)]
     pub fn transactional<L, const K: bool>(
         options: &Options<'_>,
         last: Idempotent<L, K>,
-        make: impl FnOnce(L, bool) -> (FromArguments, RunIn, F),
+        make: impl FnOnce(L, bool) -> (FromArguments, HandlerTransaction, F),
     ) -> Self {
         let is_keyed = matches!(last.key, Key::Present(_));
         // `make` is called in only one place of the code, because a debug build reserves memory for
         // the handler's future at each such place.
-        let (values, run_in, handler) = make(last.inner, is_keyed);
-        let start = Start::new(options, last.key, values, run_in);
+        let (values, handler_transaction, handler) = make(last.inner, is_keyed);
+        let start = Start::new(options, last.key, values, handler_transaction);
         let state = match start.unwrap_or_else(|rejected| Some(Start::Rejected(Box::new(rejected))))
         {
             None => State::Plain { handler },
@@ -231,7 +231,7 @@ impl Start {
         options: &Options<'_>,
         key: Key,
         values: FromArguments,
-        RunIn(transaction): RunIn,
+        HandlerTransaction(transaction): HandlerTransaction,
     ) -> Result<Option<Self>, Response> {
         let FromArguments {
             subject,
@@ -248,7 +248,7 @@ impl Start {
             return Ok(transaction.map(|transaction| Self::Transaction {
                 transaction,
                 handler_name: options.handler,
-                judge: options.verdict.clone(),
+                verdict_rule: options.verdict.clone(),
             }));
         };
         let kind = transaction.map_or(HandlerKind::Plain, |transaction| {
@@ -258,7 +258,7 @@ impl Start {
         Ok(Some(Self::Keyed {
             request,
             keyed,
-            judge: options.verdict.clone(),
+            verdict_rule: options.verdict.clone(),
         }))
     }
 }
@@ -362,20 +362,25 @@ where
                 Start::Keyed {
                     request,
                     keyed,
-                    judge,
+                    verdict_rule,
                 } => Box::pin(run_with_key(
                     request,
                     keyed,
                     async |request, lease, keyed| {
                         let response = handler.await.into_response();
-                        finish(&request, lease, keyed, judge, response).await
+                        finish(&request, lease, keyed, verdict_rule, response).await
                     },
                 )),
                 Start::Transaction {
                     transaction,
                     handler_name,
-                    judge,
-                } => Box::pin(run_without_key(transaction, handler_name, judge, handler)),
+                    verdict_rule,
+                } => Box::pin(run_without_key(
+                    transaction,
+                    handler_name,
+                    verdict_rule,
+                    handler,
+                )),
                 Start::Rejected(response) => return Poll::Ready(*response),
             };
             state.set(State::Running { response });
@@ -464,14 +469,14 @@ async fn finish(
     request: &engine::Request,
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
-    judge: Judge,
+    verdict_rule: VerdictRule,
     mut response: Response,
 ) -> Response {
     let runtime = &*keyed.runtime;
     let metrics = keyed.metrics;
     remove_own_headers(response.headers_mut(), &runtime.settings);
     let (mut parts, body) = response.into_parts();
-    let verdict = match catch_unwind(AssertUnwindSafe(|| judge.verdict(runtime, &parts))) {
+    let verdict = match catch_unwind(AssertUnwindSafe(|| verdict_rule.verdict(runtime, &parts))) {
         _ if keyed.context.is_guarded_twice() => Verdict::Release,
         Ok(verdict) => verdict,
         Err(panic) => {
@@ -481,7 +486,7 @@ async fn finish(
             resume_unwind(panic)
         }
     };
-    let is_timeout = judge.is_timeout_without_verdict(&parts);
+    let is_timeout = verdict_rule.is_timeout_without_verdict(&parts);
     // Another handler may pass this response on, and the verdict says nothing about its effects.
     parts.extensions.remove::<Verdict>();
     let mut response = Response::from_parts(parts, body);
@@ -515,7 +520,7 @@ async fn finish(
 async fn run_without_key<F>(
     PendingTransaction { runtime, store }: PendingTransaction,
     name: &'static str,
-    judge: Judge,
+    verdict_rule: VerdictRule,
     handler: F,
 ) -> Response
 where
@@ -534,7 +539,7 @@ where
     let run = async move {
         let _token = token;
         let (parts, body) = handler.await.into_response().into_parts();
-        if judge.verdict(&runtime, &parts) == Verdict::Release {
+        if verdict_rule.verdict(&runtime, &parts) == Verdict::Release {
             store.roll_back().await;
         } else if let Err(error) = store.commit().await {
             // A 503 asks for a retry, which has no key and would write everything again. This is

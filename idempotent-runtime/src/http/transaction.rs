@@ -7,7 +7,7 @@ use axum::{extract::FromRequestParts, http::request::Parts, response::Response};
 use sqlx::Database;
 
 use super::{
-    Idempotent, RunIn,
+    HandlerTransaction, Idempotent,
     problem::{Problem, no_runtime},
     run::PendingTransaction,
     upload::UploadTimeout,
@@ -41,16 +41,16 @@ type MakeTx<T> = Box<dyn FnOnce() -> T + Send>;
 )]
 pub struct PendingTx<T: IsTx> {
     make_tx: MakeTx<T>,
-    run_in: RunIn,
+    handler_transaction: HandlerTransaction,
 }
 
 impl<T: IsTx> PendingTx<T> {
-    /// Returns a function that makes the `Tx` for the handler, and a [`RunIn`] that must begin the
+    /// Returns a function that makes the `Tx` for the handler, and a [`HandlerTransaction`] that must begin the
     /// transaction first.
     #[doc(hidden)]
     #[must_use]
-    pub fn split(self) -> (MakeTx<T>, RunIn) {
-        (self.make_tx, self.run_in)
+    pub fn split(self) -> (MakeTx<T>, HandlerTransaction) {
+        (self.make_tx, self.handler_transaction)
     }
 }
 
@@ -58,7 +58,7 @@ impl<DB: Database> From<Tx<DB>> for PendingTx<Tx<DB>> {
     fn from(tx: Tx<DB>) -> Self {
         Self {
             make_tx: Box::new(|| tx),
-            run_in: RunIn(None),
+            handler_transaction: HandlerTransaction(None),
         }
     }
 }
@@ -86,13 +86,16 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
             return Err(Problem::Misconfigured.response(Some(runtime)));
         };
         let transaction = Arc::new(OpenTransaction::new(store.clone()));
-        let run_in = RunIn(Some(PendingTransaction {
+        let handler_transaction = HandlerTransaction(Some(PendingTransaction {
             runtime: Arc::clone(runtime),
             store: Arc::clone(&transaction) as _,
         }));
         let make_tx = Box::new(move || transaction.tx());
         let upload_timeout = UploadTimeout(runtime.settings.upload_timeout);
         parts.extensions.insert(upload_timeout);
-        Ok(Self { make_tx, run_in })
+        Ok(Self {
+            make_tx,
+            handler_transaction,
+        })
     }
 }

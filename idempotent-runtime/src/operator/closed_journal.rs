@@ -4,10 +4,12 @@ use std::time::SystemTime;
 
 use axum::http::StatusCode;
 
-use super::open_journal::{RecordedStep, recorded_steps, time};
+use super::{
+    OperatorHandle,
+    open_journal::{RecordedStep, recorded_steps, time},
+};
 use crate::{
     error::Error,
-    runtime::IdempotencyRuntime,
     storage_key::StorageKey,
     store::{
         Entry, Journals,
@@ -31,21 +33,21 @@ pub struct ClosedJournal {
     pub closed_at: SystemTime,
     /// The status of the response.
     pub status: StatusCode,
-    /// True if an operator had [cancelled](IdempotencyRuntime::cancel) the workflow.
+    /// True if an operator had [cancelled](OperatorHandle::cancel) the workflow.
     pub is_cancelled: bool,
     /// The steps in their order.
     pub steps: Vec<RecordedStep>,
 }
 
-impl IdempotencyRuntime {
+impl OperatorHandle<'_> {
     /// Reads the steps of a workflow that has ended in the last week. Returns `None` for any other
     /// request, and for a workflow that has stored no step.
     ///
     /// # Errors
     ///
     /// [`Store`](crate::ErrorKind::Store): the store cannot be used, or the entry cannot be read.
-    pub async fn closed_journal(&self, id: StorageKey) -> Result<Option<ClosedJournal>, Error> {
-        let store = self.inner.engine.store();
+    pub async fn closed_journal(self, id: StorageKey) -> Result<Option<ClosedJournal>, Error> {
+        let store = self.runtime.engine.store();
         let Some(Entry::Record { record, .. }) = store.get(&id).await? else {
             return Ok(None);
         };

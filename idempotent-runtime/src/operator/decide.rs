@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{
-    conflict,
+    OperatorHandle, conflict,
     open_journal::{JournalVersion, open_journal},
     require_written,
 };
@@ -15,7 +15,6 @@ use crate::{
     clock,
     error::{Error, ErrorKind},
     record::{Record, Token},
-    runtime::IdempotencyRuntime,
     storage_key::StorageKey,
     store::{
         Entry, EntryVersion, Store, Swap,
@@ -53,7 +52,7 @@ pub enum Decision {
     /// and no further step runs. This is rejected while a call is in doubt.
     ///
     /// **This refunds and releases nothing.** For a workflow it is the last resort: try
-    /// [`cancel`](IdempotencyRuntime::cancel) first. If you refund by hand, do so after the close.
+    /// [`cancel`](OperatorHandle::cancel) first. If you refund by hand, do so after the close.
     #[non_exhaustive]
     Close {
         /// The status of the response.
@@ -113,7 +112,7 @@ impl Decision {
     }
 }
 
-impl IdempotencyRuntime {
+impl OperatorHandle<'_> {
     /// Decides the journal with this id, if it still has this
     /// [version](super::OpenJournal::version). Of two decisions about the same version, exactly one
     /// succeeds. Every decision is logged. A workflow then continues by itself, unless it is
@@ -125,9 +124,9 @@ impl IdempotencyRuntime {
     /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the decision does not fit the journal,
     ///   or its JSON is not valid.
     /// - [`Store`](ErrorKind::Store): the store cannot be used, or has no journals. The decision
-    ///   may still have been stored, which [`find_by_id`](Self::find_by_id) shows.
+    ///   may still have been stored, which [`find`](Self::find) shows.
     pub async fn decide(
-        &self,
+        self,
         id: StorageKey,
         version: JournalVersion,
         decision: Decision,
@@ -145,7 +144,7 @@ impl IdempotencyRuntime {
             let (store, entry) = entries
                 .find(|(_, entry)| entry.token() == version.0)
                 .ok_or_else(|| conflict(id))?;
-            let journal = open_journal(&entry, self.inner.settings.call_margin())?
+            let journal = open_journal(&entry, self.runtime.settings.workflows.call_margin())?
                 .filter(Journal::is_quiet)
                 .ok_or_else(|| conflict(id))?;
             let step = journal.content.steps.last().map(|step| step.name.clone());

@@ -2,11 +2,10 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
-use super::open_journal::OpenJournal;
+use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
     engine::journal_gauges::{JournalStats, count_journals},
     error::{Error, ErrorKind, StoreErrorKind},
-    runtime::IdempotencyRuntime,
     store::{
         Journals, ListPosition,
         journal::{Journal, JournalLabel, StoredWorkflow, report_unlisted},
@@ -204,14 +203,14 @@ impl FromStr for JournalCursor {
     }
 }
 
-impl IdempotencyRuntime {
+impl OperatorHandle<'_> {
     /// Counts the open journals. The cost can grow with their number.
     ///
     /// # Errors
     ///
     /// [`Store`](ErrorKind::Store): a store cannot be used.
-    pub async fn journal_stats(&self) -> Result<JournalStats, Error> {
-        Ok(count_journals(&self.inner.engine.stores).await?)
+    pub async fn journal_stats(self) -> Result<JournalStats, Error> {
+        Ok(count_journals(self.runtime.engine.stores).await?)
     }
 
     /// Lists open journals, oldest first, including those of running requests. The list covers the
@@ -225,14 +224,14 @@ impl IdempotencyRuntime {
     ///
     /// [`InvalidArgument`](ErrorKind::InvalidArgument): the page size is out of bounds.
     /// [`Store`](ErrorKind::Store): a store cannot be used.
-    pub async fn journals(&self, filter: &JournalFilter) -> Result<JournalPage, Error> {
+    pub async fn journals(self, filter: &JournalFilter) -> Result<JournalPage, Error> {
         let page_size = filter.page_size.unwrap_or(DEFAULT_PAGE_SIZE);
         if !(1..=MAX_PAGE_SIZE).contains(&page_size) {
             let message = format!("`page_size` is {page_size}, not between 1 and {MAX_PAGE_SIZE}");
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         let mut found = BTreeMap::new();
-        for store in &*self.inner.engine.stores {
+        for store in &*self.runtime.engine.stores {
             if let Some(journals) = store.journals() {
                 // One more journal shows whether there is another page.
                 found.extend(filter.search(journals, page_size + 1).await?);

@@ -4,13 +4,12 @@ use std::time::{Duration, SystemTime};
 
 use axum::http::StatusCode;
 
-use super::{open_journal::open_journal, require_written};
+use super::{OperatorHandle, open_journal::open_journal, require_written};
 use crate::{
     caller::Subject,
     error::{Error, ErrorKind},
     idempotency_key::parse_value,
     once,
-    runtime::IdempotencyRuntime,
     storage_key::{Part, Scope, StorageKey, without_names},
     store::{
         Entry, Swap,
@@ -34,57 +33,23 @@ pub enum KeyState {
         /// When the request has ended.
         at: SystemTime,
     },
-    /// The request has an open [journal](IdempotencyRuntime::journal), and its workflow has not
+    /// The request has an open [journal](OperatorHandle::journal), and its workflow has not
     /// ended.
     Unfinished,
     /// The request may have taken effect. A retry gets a 409 until an operator
-    /// [decides](IdempotencyRuntime::decide).
+    /// [decides](OperatorHandle::decide).
     OutcomeUnknown,
 }
 
-/// `find`, `forget` and `id_of` have these arguments in common:
-///
-/// `caller` is the `Subject` of the request, or `None` with `Caller::shared()` or the option
-/// `shared_scope`. For `subject = "stripe"` it is `Subject::new("stripe")`. The keys of callers
-/// without a `Subject` can only be looked up by id: these are the callers of `Caller::peer()` and
-/// `Caller::authorization()`.
-///
-/// `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the option
-/// `name`, it is the method with this name: `POST create-order`. A name that begins with `/` cannot
-/// be looked up, because it counts as a route. With `Protocol::acp()`, keys belong to a path, so
-/// write the path: `POST /orders/7`.
-///
-/// `key` is the key as the client has sent it, or the value of the option `key`: `"evt_1"` with
-/// quotes if it is a `serde_json::Value`. For the keys of `once`, use
-/// [`id_of_once`](Self::id_of_once).
-impl IdempotencyRuntime {
-    /// Returns the state of a key. `None` means that the key is free: no request has used it, the
-    /// last request has failed, or its record has expired. A running handler with `transaction`
-    /// cannot be seen either, before it commits.
-    ///
-    /// # Errors
-    ///
-    /// [`Configuration`](ErrorKind::Configuration): the route has no method, or the runtime has
-    /// `scope_headers`, so that a key also depends on the headers of its request.
-    /// [`Store`](ErrorKind::Store): the store cannot be used.
-    pub async fn find(
-        &self,
-        caller: Option<&Subject>,
-        route: &str,
-        key: &str,
-    ) -> Result<Option<KeyState>, Error> {
-        match self.id_of(caller, route, key).await? {
-            Some(id) => self.find_by_id(id).await,
-            None => Ok(None),
-        }
-    }
-
-    /// Like [`find`](Self::find), for the id in a log line or a journal.
+impl OperatorHandle<'_> {
+    /// Returns the state of the request with this id. `None` means that its key is free: no request
+    /// has used the key, the last request has failed, or its record has expired. A running handler
+    /// with `transaction` cannot be seen either, before it commits.
     ///
     /// # Errors
     ///
     /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
-    pub async fn find_by_id(&self, id: StorageKey) -> Result<Option<KeyState>, Error> {
+    pub async fn find(self, id: StorageKey) -> Result<Option<KeyState>, Error> {
         let entries = self.entries(id).await?;
         entries
             .iter()
@@ -100,26 +65,9 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// The errors of [`find`](Self::find), and [`Conflict`](ErrorKind::Conflict) if the record was
-    /// replaced at the same time. [`Store`](ErrorKind::Store) also if the store has no journals.
-    pub async fn forget(
-        &self,
-        caller: Option<&Subject>,
-        route: &str,
-        key: &str,
-    ) -> Result<Option<KeyState>, Error> {
-        match self.id_of(caller, route, key).await? {
-            Some(id) => self.forget_by_id(id).await,
-            None => Ok(None),
-        }
-    }
-
-    /// Like [`forget`](Self::forget), for the id in a log line or a journal.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`forget`](Self::forget).
-    pub async fn forget_by_id(&self, id: StorageKey) -> Result<Option<KeyState>, Error> {
+    /// - [`Conflict`](ErrorKind::Conflict): the record was replaced at the same time.
+    /// - [`Store`](ErrorKind::Store): a store cannot be used, or has no journals.
+    pub async fn forget(self, id: StorageKey) -> Result<Option<KeyState>, Error> {
         for (store, entry) in self.entries(id).await? {
             let Some(state) = state(&entry)? else {
                 continue;
@@ -162,11 +110,25 @@ impl IdempotencyRuntime {
 
     /// Returns the id of a request, or `None` if nothing is stored for its key.
     ///
+    /// * `caller` is the `Subject` of the request, or `None` with `Caller::shared()` or the option
+    ///   `shared_scope`. For `subject = "stripe"` it is `Subject::new("stripe")`. The callers of
+    ///   `Caller::peer()` and `Caller::authorization()` have no `Subject`: take their ids from the
+    ///   log.
+    /// * `route` is the method with the route, such as `POST /orders/{id}`. If the handler has the
+    ///   option `name`, it is the method with this name: `POST create-order`. A name that begins
+    ///   with `/` cannot be looked up, because it counts as a route. With `Protocol::acp()`, keys
+    ///   belong to a path, so write the path: `POST /orders/7`.
+    /// * `key` is the key as the client has sent it, or the value of the option `key`: `"evt_1"`
+    ///   with quotes if it is a `serde_json::Value`. For the keys of `once`, use
+    ///   [`id_of_once`](Self::id_of_once).
+    ///
     /// # Errors
     ///
-    /// Same as [`find`](Self::find).
+    /// - [`Configuration`](ErrorKind::Configuration): the route has no method, or the runtime has
+    ///   `scope_headers`, so that a key also depends on the headers of its request.
+    /// - [`Store`](ErrorKind::Store): a store cannot be used.
     pub async fn id_of(
-        &self,
+        self,
         caller: Option<&Subject>,
         route: &str,
         key: &str,
@@ -179,7 +141,8 @@ impl IdempotencyRuntime {
         Ok(None)
     }
 
-    /// Returns the id of the work that [`once`](Self::once) runs under this key.
+    /// Returns the id of the work that [`once`](crate::IdempotencyRuntime::once) runs under
+    /// this key.
     #[must_use]
     pub fn id_of_once(key: &str) -> StorageKey {
         once::storage_key(key)
@@ -188,7 +151,7 @@ impl IdempotencyRuntime {
     /// All storage keys that this request may have. The right one depends on the options of the
     /// handler, so all are tried.
     fn storage_keys(
-        &self,
+        self,
         caller: Option<&Subject>,
         route: &str,
         key: &str,
@@ -197,7 +160,7 @@ impl IdempotencyRuntime {
         let Some((method, place)) = route.split_once(' ') else {
             return reject("a route needs a method, for example `POST /payments`");
         };
-        if !self.inner.scope_headers.is_empty() {
+        if !self.runtime.scope_headers.is_empty() {
             return reject(
                 "the key cannot be looked up: the runtime has `scope_headers`, so the key also \
                  depends on the headers of its request. Use the id from a log line or from \

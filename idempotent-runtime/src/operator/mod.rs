@@ -1,18 +1,9 @@
 //! For operators: see unfinished requests, steer workflows, and decide unknown outcomes.
 //!
-//! * [`IdempotencyRuntime::journals`] lists open journals, and
-//!   [`journal_stats`](IdempotencyRuntime::journal_stats) counts them.
-//! * [`IdempotencyRuntime::journal`] reads an open journal, and
-//!   [`closed_journal`](IdempotencyRuntime::closed_journal) the steps of a finished workflow.
-//! * [`IdempotencyRuntime::pause`], [`resume`](IdempotencyRuntime::resume) and
-//!   [`cancel`](IdempotencyRuntime::cancel) steer a workflow.
-//! * [`IdempotencyRuntime::decide`] applies a [`Decision`] to a journal.
-//! * [`IdempotencyRuntime::find`] and [`find_by_id`](IdempotencyRuntime::find_by_id) return the
-//!   state of a key.
-//! * [`IdempotencyRuntime::forget`] and [`forget_by_id`](IdempotencyRuntime::forget_by_id) let a
-//!   finished request run again.
+//! [`IdempotencyRuntime::operator`] returns the [`OperatorHandle`], which has all methods.
 //!
-//! The id of a request is its [`StorageKey`]. Log lines show it in the field `key`.
+//! The id of a request is its [`StorageKey`]. Log lines show it in the field `key`, and
+//! [`id_of`](OperatorHandle::id_of) finds it for an idempotency key.
 //!
 //! Workflows end by themselves, so a service needs no job that calls these functions. This cancels
 //! the unfinished checkouts of a customer. Each of them skips its further calls with `skip_after`:
@@ -21,11 +12,12 @@
 //! use idempotent_runtime::{Error, IdempotencyRuntime, operator::JournalFilter};
 //!
 //! async fn cancel_checkouts(runtime: &IdempotencyRuntime, customer: &str) -> Result<(), Error> {
+//!     let operator = runtime.operator();
 //!     let mut filter = JournalFilter::new().workflow("checkout").subject(customer);
 //!     loop {
-//!         let page = runtime.journals(&filter).await?;
+//!         let page = operator.journals(&filter).await?;
 //!         for journal in page.journals {
-//!             runtime.cancel(journal.id).await?;
+//!             operator.cancel(journal.id).await?;
 //!         }
 //!         let Some(next) = page.next else { return Ok(()) };
 //!         filter = filter.after(next);
@@ -44,6 +36,8 @@ mod lookup;
 mod closed_journal;
 mod open_journal;
 
+use std::fmt;
+
 pub use self::{
     closed_journal::ClosedJournal,
     decide::Decision,
@@ -57,17 +51,40 @@ pub use crate::{
 };
 use crate::{
     error::{Error, ErrorKind},
-    runtime::IdempotencyRuntime,
+    runtime::{IdempotencyRuntime, Runtime},
     storage_key::StorageKey,
     store::{Entry, Store, Swap},
 };
 
 impl IdempotencyRuntime {
+    /// Returns the methods for operators: find requests, steer workflows, and decide unknown
+    /// outcomes.
+    pub fn operator(&self) -> OperatorHandle<'_> {
+        OperatorHandle {
+            runtime: &self.inner,
+        }
+    }
+}
+
+/// Reads and changes the stored requests of a runtime. See the [module](self).
+#[derive(Clone, Copy)]
+#[must_use]
+pub struct OperatorHandle<'a> {
+    runtime: &'a Runtime,
+}
+
+impl fmt::Debug for OperatorHandle<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OperatorHandle").finish_non_exhaustive()
+    }
+}
+
+impl<'a> OperatorHandle<'a> {
     /// Returns the entry of each store that has one. A key is in several stores if a release has
     /// added the option `transaction` to its handler, or removed it.
-    async fn entries(&self, id: StorageKey) -> Result<Vec<(&dyn Store, Entry)>, Error> {
+    async fn entries(self, id: StorageKey) -> Result<Vec<(&'a dyn Store, Entry)>, Error> {
         let mut entries = Vec::new();
-        for store in &*self.inner.engine.stores {
+        for store in &*self.runtime.engine.stores {
             entries.extend(store.get(&id).await?.map(|entry| (&**store, entry)));
         }
         Ok(entries)

@@ -6,11 +6,11 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use super::OperatorHandle;
 use crate::{
     clock::{self, UnixMillis},
     error::{Error, ErrorKind, StoreError},
     record::Token,
-    runtime::IdempotencyRuntime,
     storage_key::StorageKey,
     store::{
         Entry, Journals,
@@ -25,7 +25,7 @@ use crate::{
 pub struct OpenJournal {
     /// The id of the request.
     pub id: StorageKey,
-    /// The version for [`decide`](IdempotencyRuntime::decide). `None` while a request is running,
+    /// The version for [`decide`](OperatorHandle::decide). `None` while a request is running,
     /// and until `call_timeout` and `call_grace_period` have passed since the last try of a step in
     /// doubt.
     pub version: Option<JournalVersion>,
@@ -49,10 +49,10 @@ pub struct OpenJournal {
 pub struct WorkflowStatus {
     /// The [name](crate::Workflow::NAME) of the workflow.
     pub name: String,
-    /// True after [`pause`](IdempotencyRuntime::pause), until
-    /// [`resume`](IdempotencyRuntime::resume).
+    /// True after [`pause`](OperatorHandle::pause), until
+    /// [`resume`](OperatorHandle::resume).
     pub is_paused: bool,
-    /// True after [`cancel`](IdempotencyRuntime::cancel).
+    /// True after [`cancel`](OperatorHandle::cancel).
     pub is_cancelled: bool,
     /// Why the workflow waits for an operator, if it is parked.
     pub parked: Option<ParkReason>,
@@ -226,7 +226,7 @@ pub(super) fn open_journal(
     Ok(Some(journal))
 }
 
-impl IdempotencyRuntime {
+impl OperatorHandle<'_> {
     /// Reads the open journal with this id. Returns `None` if the request has finished, or has had
     /// no effect.
     ///
@@ -236,9 +236,11 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
-    pub async fn journal(&self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
+    pub async fn journal(self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
         for (store, entry) in self.entries(id).await? {
-            if let Some(journal) = open_journal(&entry, self.inner.settings.call_margin())? {
+            if let Some(journal) =
+                open_journal(&entry, self.runtime.settings.workflows.call_margin())?
+            {
                 let namespace = store.journals().map_or("", Journals::namespace);
                 return Ok(Some(OpenJournal::new(namespace, id, &journal)));
             }

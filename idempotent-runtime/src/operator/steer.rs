@@ -1,8 +1,8 @@
 //! Pauses, resumes and cancels workflows.
 
+use super::OperatorHandle;
 use crate::{
     error::{Error, ErrorKind},
-    runtime::IdempotencyRuntime,
     storage_key::StorageKey,
     store::{
         Entry, Swap,
@@ -10,9 +10,9 @@ use crate::{
     },
 };
 
-/// These functions need no version, so no attempt can keep an operator from steering. Each call is
+/// These methods need no version, so no attempt can keep an operator from steering. Each call is
 /// logged, and can be repeated safely.
-impl IdempotencyRuntime {
+impl OperatorHandle<'_> {
     /// Stops a workflow until it is [resumed](Self::resume). Neither the worker nor a retry
     /// continues it, and retries get a 409.
     ///
@@ -24,7 +24,7 @@ impl IdempotencyRuntime {
     /// - [`Conflict`](ErrorKind::Conflict): there is no open journal with this id.
     /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the request has no workflow.
     /// - [`Store`](ErrorKind::Store): the store cannot be used. The change may have been stored.
-    pub async fn pause(&self, id: StorageKey) -> Result<(), Error> {
+    pub async fn pause(self, id: StorageKey) -> Result<(), Error> {
         self.steer(id, "paused", Journal::pause).await
     }
 
@@ -34,7 +34,7 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// Same as [`pause`](Self::pause).
-    pub async fn resume(&self, id: StorageKey) -> Result<(), Error> {
+    pub async fn resume(self, id: StorageKey) -> Result<(), Error> {
         self.steer(id, "resumed", Journal::resume).await
     }
 
@@ -48,12 +48,12 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// Same as [`pause`](Self::pause).
-    pub async fn cancel(&self, id: StorageKey) -> Result<(), Error> {
+    pub async fn cancel(self, id: StorageKey) -> Result<(), Error> {
         self.steer(id, "cancelled", Journal::cancel).await
     }
 
     async fn steer(
-        &self,
+        self,
         id: StorageKey,
         action: &str,
         change: fn(&mut Journal) -> bool,
@@ -76,12 +76,12 @@ impl IdempotencyRuntime {
 
     /// Sets `reference` as soon as it is known, so that a failure is logged with it.
     async fn change_journal(
-        &self,
+        self,
         id: StorageKey,
         change: fn(&mut Journal) -> bool,
         reference: &mut Option<String>,
     ) -> Result<(), Error> {
-        let store = self.inner.engine.store();
+        let store = self.runtime.engine.store();
         let mut stored = store.get(&id).await?;
         for _ in 0..MAX_CONFLICTS {
             let mut journal = open_workflow(id, stored)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-use super::{HOUR, SECOND, Setting};
+use super::{HOUR, MILLISECOND, MINUTE, SECOND, Setting};
 
 /// What delivers messages to a consumer: a broker such as RabbitMQ, or a bus within the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,109 +18,57 @@ pub enum Transport {
     InProcess,
 }
 
-const MILLISECOND: Duration = Duration::from_millis(1);
 const MAX_PREFIX_LENGTH: usize = 100;
 
 settings! {
-    /// How a consumer treats its messages. Each setting has a default. If values are out of range,
-    /// [`Consumer::new`](crate::messages::Consumer::new) returns one error that names all of them.
-    ///
-    /// | setting | default | bounds |
-    /// |---|---|---|
-    /// | `enable_inbox` | on with a broker, off with an `InProcessBus` | `true`, `false` |
-    /// | `retry_limit` | 5 | 0 to 20 |
-    /// | `min_backoff` | 1 s | 1 ms to 1 h |
-    /// | `max_backoff` | 30 s | `min_backoff` to 24 h |
-    /// | `unhandled_timeout` | 1 h | 0 s to 7 days |
-    /// | `prefetch` | 10 | 1 to 1000 |
-    /// | `handler_timeout` | 5 min | 1 s to 25 min |
-    /// | `endpoint_prefix` | none | up to 100 letters, digits, `-`, `_` and `.` |
+    /// How a consumer treats its messages. Each setter shows its default and its range. If values
+    /// are out of range, [`Consumer::new`](crate::messages::Consumer::new) returns one error that
+    /// names all of them.
     ///
     /// In a configuration file durations are strings with a unit, as in
     /// [`Settings`](crate::Settings).
     MessageBusSettings {
-        enable_inbox: Option<bool> = None;
+        /// Whether an [`Inbox`](crate::messages::Inbox) skips messages that were handled before.
+        /// Without this setting it does so with a broker, because a broker often delivers a message
+        /// twice, but not within the process. If you set `false` with a broker, a warning is logged.
+        enable_inbox(bool): Option<bool> = None;
+
+        /// How many times a message is redelivered if its handler fails. After that the message
+        /// becomes a dead letter, with the reason.
         retry_limit: u32 = 5, 0..=20;
+
+        /// The backoff before the first retry. It doubles with each retry.
         min_backoff: Duration = SECOND, MILLISECOND..=HOUR;
+
+        /// The maximum backoff. It must be at least `min_backoff`.
         max_backoff: Duration = 30 * SECOND, MILLISECOND..=24 * HOUR;
+
+        /// How long a message is redelivered if there is no handler for it. After that the message
+        /// becomes a dead letter, with the reason. These deliveries do not count towards the
+        /// [`retry_limit`](Self::retry_limit).
+        ///
+        /// During a deployment old and new replicas share their messages, and only the new ones
+        /// have a handler for a new type of event. So this time must be longer than a deployment
+        /// takes.
         unhandled_timeout: Duration = HOUR, Duration::ZERO..=7 * 24 * HOUR;
+
+        /// How many messages are handled at the same time. Each of them uses a connection of the
+        /// database pool, so the pool must have more connections than this number. With a smaller
+        /// pool, the consumer handles fewer messages and logs a warning.
         prefetch: u16 = 10, 1..=1000;
-        // RabbitMQ redelivers a message if it gets no acknowledgement within 30 minutes. So a
-        // handler must end earlier.
-        handler_timeout: Duration = Duration::from_mins(5), SECOND..=Duration::from_mins(25);
-        endpoint_prefix: String = String::new();
+
+        /// How long a handler may take for one message. After that the handler is stopped, and the
+        /// message has failed. The range ends before the 30 minutes after which RabbitMQ redelivers
+        /// a message without an acknowledgement.
+        handler_timeout: Duration = 5 * MINUTE, SECOND..=25 * MINUTE;
+
+        /// The prefix of all queue names, such as `staging.`: up to 100 letters, digits, `-`, `_`
+        /// and `.`.
+        endpoint_prefix(impl Into<String>): String = String::new();
     }
 }
 
 impl MessageBusSettings {
-    /// How many times a message is redelivered if its handler fails. Default 5, from 0 to 20. After
-    /// that the message becomes a dead letter, with the reason.
-    #[must_use]
-    pub fn retry_limit(mut self, retry_limit: u32) -> Self {
-        self.retry_limit = retry_limit;
-        self
-    }
-
-    /// The backoff before the first retry. It doubles with each retry. Default 1 s.
-    #[must_use]
-    pub fn min_backoff(mut self, min_backoff: Duration) -> Self {
-        self.min_backoff = min_backoff;
-        self
-    }
-
-    /// The maximum backoff. Default 30 s.
-    #[must_use]
-    pub fn max_backoff(mut self, max_backoff: Duration) -> Self {
-        self.max_backoff = max_backoff;
-        self
-    }
-
-    /// How long a message is redelivered if there is no handler for it. Default 1 h, at most 7
-    /// days. After that the message becomes a dead letter, with the reason. These deliveries do not
-    /// count towards the [`retry_limit`](Self::retry_limit).
-    ///
-    /// During a deployment old and new replicas share their messages, and only the new ones
-    /// have a handler for a new type of event. So this time must be longer than a deployment
-    /// takes.
-    #[must_use]
-    pub fn unhandled_timeout(mut self, unhandled_timeout: Duration) -> Self {
-        self.unhandled_timeout = unhandled_timeout;
-        self
-    }
-
-    /// How many messages are handled at the same time. Default 10, from 1 to 1000. Each of them
-    /// uses a connection of the database pool, so the pool must have more connections than this
-    /// number. With a smaller pool, the consumer handles fewer messages and logs a warning.
-    #[must_use]
-    pub fn prefetch(mut self, prefetch: u16) -> Self {
-        self.prefetch = prefetch;
-        self
-    }
-
-    /// How long a handler may take for one message. Default 5 min, from 1 s to 25 min. After
-    /// that the handler is stopped, and the message has failed.
-    #[must_use]
-    pub fn handler_timeout(mut self, handler_timeout: Duration) -> Self {
-        self.handler_timeout = handler_timeout;
-        self
-    }
-
-    /// Whether an [`Inbox`](crate::messages::Inbox) skips messages that were handled before.
-    /// Default: `true` with a broker, because a broker often delivers a message twice, and `false`
-    /// within the process. If you set `false` with a broker, a warning is logged.
-    #[must_use]
-    pub fn enable_inbox(mut self, enable: bool) -> Self {
-        self.enable_inbox = Some(enable);
-        self
-    }
-
-    /// The prefix of all queue names, such as `staging.`. Default: none.
-    #[must_use]
-    pub fn endpoint_prefix(mut self, prefix: impl Into<String>) -> Self {
-        self.endpoint_prefix = prefix.into();
-        self
-    }
-
     /// True if an inbox skips messages that were handled before, when they arrive through
     /// `transport`.
     #[must_use]
@@ -128,8 +76,9 @@ impl MessageBusSettings {
         self.enable_inbox.unwrap_or(transport == Transport::Broker)
     }
 
-    fn other_problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
+    /// Returns an error message for each invalid value.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let mut problems = self.invalid_values();
         let min = self.min_backoff;
         let max = self.max_backoff;
         if max < min {

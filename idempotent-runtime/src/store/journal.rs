@@ -153,14 +153,14 @@ impl StoredWorkflow {
 pub enum ParkReason {
     /// A call may have taken effect, and must not be sent again: its provider has no keys or may
     /// have forgotten the key, or the workflow is cancelled. Ask the provider, and
-    /// [decide](crate::IdempotencyRuntime::decide).
+    /// [decide](crate::operator::OperatorHandle::decide).
     NeedsDecision,
     /// Five takeovers in a row have crashed or panicked. Fix the cause, and
-    /// [resume](crate::IdempotencyRuntime::resume).
+    /// [resume](crate::operator::OperatorHandle::resume).
     Crashes,
-    /// The journal has reached [`max_journal_steps`](crate::Settings::max_journal_steps) or
-    /// [`max_journal_bytes`](crate::Settings::max_journal_bytes). Raise the limit, and
-    /// [resume](crate::IdempotencyRuntime::resume).
+    /// The journal has reached [`max_journal_steps`](crate::WorkflowSettings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::WorkflowSettings::max_journal_bytes). Raise the limit, and
+    /// [resume](crate::operator::OperatorHandle::resume).
     JournalFull,
 }
 

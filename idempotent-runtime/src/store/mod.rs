@@ -11,11 +11,17 @@
 //!
 //! A store must have three methods. [`get`](Store::get) reads an entry. [`put`](Store::put) writes
 //! an entry if this entry may replace the stored one. [`remove`](Store::remove) removes a claim.
-//! The functions of the module [`claim_rules`] use `put` and `remove` for the transitions in the
-//! diagram: claim, renew, complete and release.
+//! The library uses `put` and `remove` for all transitions in the diagram.
 //!
-//! A store may also keep [`Journals`]. Workflows, unknown outcomes and the decisions of operators
-//! need them.
+//! The stores of this crate, except [`LockedStore`], also keep journals. Workflows and the
+//! decisions of operators need them. The contract for journals is not stable yet:
+//!
+//! * **A custom store has no journals.** It never gets an [`Entry::Journal`].
+//! * **A store that wraps another one** passes each `Entry` on unchanged, and forwards all methods.
+//!   To keep the journals, also forward the hidden method `journals`:
+//!   `fn journals(&self) -> Option<&dyn store::unstable::Journals> { self.inner.journals() }`.
+//!   Commands for journals then bypass the wrapper. `store::unstable` is exempt from semantic
+//!   versioning.
 //!
 //! # Your cache and your lock
 //!
@@ -109,7 +115,9 @@ mod cache_and_lock;
 pub(crate) mod sql;
 mod memory;
 pub(crate) mod format;
-pub mod claim_rules;
+#[doc(hidden)]
+pub mod unstable;
+pub(crate) mod claim_rules;
 pub(crate) mod journal;
 mod journal_entry;
 pub(crate) mod probe;
@@ -127,17 +135,19 @@ pub use self::sql::SqliteStore;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::sql::{Migration, SqlDatabase, SqlStore, Table};
+pub(crate) use self::unstable::{
+    CallerId, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition,
+    Schedule, Swap, UnixMillis,
+};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
-    journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition, Schedule},
     memory::{MemoryStore, WhenFull},
 };
 pub use crate::{
-    clock::UnixMillis,
     error::{StoreError, StoreErrorKind},
     fingerprint::Fingerprint,
     record::{Record, RecordedOutcome, RecordedResponse, Token},
-    storage_key::{CallerId, StorageKey},
+    storage_key::StorageKey,
 };
 
 /// The result of a store's method.
@@ -171,10 +181,8 @@ pub trait Store: Any + Send + Sync {
     /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
-    /// Returns the journals of this store. A store without them never gets an [`Entry::Journal`].
-    ///
-    /// A store that wraps another one returns the journals of that store, or implements
-    /// [`Journals`] itself.
+    /// Returns the journals of this store. This method is [unstable].
+    #[doc(hidden)]
     fn journals(&self) -> Option<&dyn Journals> {
         None
     }
@@ -218,62 +226,11 @@ pub trait Store: Any + Send + Sync {
         false
     }
 
-    /// Returns the timeout of one command on a healthy store. The engine waits for this time or
-    /// for [`Settings::store_timeout`](crate::Settings::store_timeout), whichever is longer.
+    /// Returns the time that one command can need on a healthy store. It is the lowest valid value
+    /// of [`Settings::store_timeout`](crate::Settings::store_timeout), and can raise its default.
     fn timeout(&self) -> Duration {
         Duration::ZERO
     }
-}
-
-/// The part of a [`Store`] that keeps journals. No method has a default, so that a store which
-/// wraps another one cannot forget to forward a method.
-///
-/// # Errors
-///
-/// As for [`Store`].
-#[async_trait]
-pub trait Journals: Send + Sync {
-    /// Compare-and-set: if the entry under `key` has the `expected` [version](Entry::version),
-    /// replaces it with `new`, or deletes it if `new` is `None`. The comparison, the write and the
-    /// change to the lists of journals are one atomic step. `lifetime` is as in [`Store::put`].
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> Result<Swap>;
-
-    /// Returns the first `limit` open journals that come `after` a position, in the order of their
-    /// [positions](JournalEntry::position). Returns fewer only at the end of the list. The cost
-    /// must not depend on the number of records.
-    async fn list(
-        &self,
-        after: ListPosition,
-        limit: usize,
-    ) -> Result<Vec<(StorageKey, JournalEntry)>>;
-
-    /// Returns the first `limit` journals of this workflow whose due time has come, and which come
-    /// `after` a position, in the order of their [due positions](JournalEntry::due_position).
-    /// Returns fewer only at the end of the list. The cost must not depend on the number of other
-    /// journals.
-    async fn list_due(
-        &self,
-        workflow: &str,
-        after: ListPosition,
-        limit: usize,
-    ) -> Result<Vec<ListPosition>>;
-
-    /// Counts journals.
-    async fn count(&self, set: JournalSet) -> Result<usize>;
-
-    /// Returns the name of the service. Provider keys depend on it, so that two services with one
-    /// account at a provider never send the same key.
-    fn namespace(&self) -> &str;
-
-    /// Returns the `SqlStore` in which the transactions of handlers and steps run, or `None` if
-    /// the journals are not in such a store.
-    fn sql_store(&self) -> Option<&dyn Any>;
 }
 
 /// Like [`Store::journals`], for a command that needs them.
@@ -333,7 +290,7 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 pub enum Entry {
     /// A request with this key is running.
     Claim(Claim),
-    /// A request with this key has begun a workflow, or its outcome is unknown.
+    /// A request with this key has begun a workflow. The content is not a stable API.
     Journal(Box<JournalEntry>),
     /// A request with this key has succeeded.
     Record {
@@ -371,7 +328,8 @@ impl Entry {
         }
     }
 
-    /// Returns the value that [`Journals::swap`] compares.
+    /// Returns the value that [`Journals::swap`] compares. This method is [unstable].
+    #[doc(hidden)]
     #[must_use]
     pub fn version(&self) -> EntryVersion {
         match self {
@@ -441,45 +399,4 @@ pub enum Put {
     /// Nothing was written, and the stored entry cannot be read. Another request is writing this
     /// key at the moment, or has claimed the key in a transaction that is still open.
     Locked,
-}
-
-/// The kind and the token of an entry. The token alone is not enough for [`Journals::swap`],
-/// because the claim and the record of a request have the same token.
-///
-/// The enum is exhaustive, because a store must handle every variant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EntryVersion {
-    /// A claim.
-    Claim {
-        /// The token of the request that holds the claim.
-        token: Token,
-    },
-    /// A journal.
-    Journal {
-        /// The [version](JournalEntry::version) of the journal.
-        version: Token,
-    },
-    /// A record.
-    Record {
-        /// The token of the request that has stored the record.
-        token: Token,
-    },
-}
-
-/// The result of [`Journals::swap`].
-///
-/// The enum is exhaustive, because a compare-and-set has only these two results.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Swap {
-    /// The entry was replaced or deleted.
-    Written {
-        /// The time of the write, with which the store has [stamped](JournalEntry::stamp) a
-        /// journal.
-        at: UnixMillis,
-    },
-    /// Nothing was changed, because the key is free or its entry has another version.
-    Rejected {
-        /// The stored entry.
-        stored: Option<Entry>,
-    },
 }

@@ -397,7 +397,7 @@ impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
                         %error,
                         "a request may have had an effect on another service, but its database \
                          transaction was probably not committed, so its retries are rejected: \
-                         check both, and call `IdempotencyRuntime::decide`"
+                         check both, and call `operator().decide`"
                     );
                 }
             }

@@ -214,7 +214,7 @@ impl WorkflowJournal for Attempt {
                 });
             };
             let failure = self.state.lock().failure.clone();
-            journal.end_attempt(failure.as_ref(), engine.settings.max_workflow_backoff);
+            journal.end_attempt(failure.as_ref(), engine.settings.workflows.max_backoff);
             if journal.is_open() {
                 let label = &mut journal.content.label;
                 label.reference = self.reference().or_else(|| label.reference.take());

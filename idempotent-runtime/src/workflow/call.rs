@@ -31,8 +31,8 @@ pub enum KeyLifetime {
     /// The provider promises this time, such as 24 hours for Stripe.
     ///
     /// A call in doubt is sent again only within this time after its first try, minus
-    /// [`call_timeout`](crate::Settings::call_timeout) and
-    /// [`call_grace_period`](crate::Settings::call_grace_period). After that, the workflow is
+    /// [`call_timeout`](crate::WorkflowSettings::call_timeout) and
+    /// [`call_grace_period`](crate::WorkflowSettings::call_grace_period). After that, the workflow is
     /// parked until an [operator](crate::operator) decides.
     AtLeast(Duration),
     /// The provider has no idempotency keys. A call in doubt is never sent again, and parks the
@@ -50,7 +50,7 @@ impl Steps {
     /// `input` is everything that the call sends, such as the amount. An attempt with a different
     /// input has diverged, so do not use a `HashSet`, whose order changes. The result is stored as
     /// JSON, and the workflow always gets it as read back from this JSON. A try is cancelled after
-    /// the [`call_timeout`](crate::Settings::call_timeout).
+    /// the [`call_timeout`](crate::WorkflowSettings::call_timeout).
     ///
     /// # Errors
     ///
@@ -152,7 +152,7 @@ impl<T, E, const MAY_SKIP: bool> Call<'_, T, E, true, MAY_SKIP> {
 
 impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, false> {
     /// Skips the call and returns `None` if its first try would begin later than `limit` after the
-    /// journal was opened, or if an operator has [cancelled](crate::IdempotencyRuntime::cancel) the
+    /// journal was opened, or if an operator has [cancelled](crate::operator::OperatorHandle::cancel) the
     /// workflow. The workflow then refunds or releases what it has done so far. Every later attempt
     /// gets `None` too.
     ///
@@ -180,7 +180,7 @@ impl<'a, T: Serialize, E: Into<BoxError>> PendingCall<'a, T, E> {
             step.notify(Point::BeforeJournal);
         }
         let was_in_doubt = step.steps.journal.step_in_doubt().is_some();
-        let deadline = clock::after(step.steps.request.engine.settings.call_timeout);
+        let deadline = clock::after(step.steps.request.engine.settings.workflows.call_timeout);
         // Only the reply to the write has the current time of the store, and shows a cancellation.
         // So the check is repeated after it.
         if may_send(&mut step, was_in_doubt, self.skip_after)? {
@@ -260,7 +260,15 @@ async fn write_ahead(
         KeyLifetime::AtLeast(lifetime) => clock::to_millis(lifetime),
         KeyLifetime::NoKeys => 0,
     };
-    let margin = clock::to_millis(current.steps.request.engine.settings.call_margin());
+    let margin = clock::to_millis(
+        current
+            .steps
+            .request
+            .engine
+            .settings
+            .workflows
+            .call_margin(),
+    );
     let step = &mut current.step;
     // If a release has changed these values between two tries, the safer ones count.
     step.margin_ms = step.margin_ms.max(margin);

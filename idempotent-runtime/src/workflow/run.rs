@@ -1,6 +1,6 @@
 //! Runs one attempt of a workflow, and stores how it has ended.
 
-use std::{panic::AssertUnwindSafe, sync::Arc};
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use axum::{BoxError, response::Response};
 use futures_util::FutureExt as _;
@@ -25,6 +25,9 @@ use crate::{
         journal::{Journal, StoredWorkflow},
     },
 };
+
+/// An attempt is cancelled if it ends no step for `call_timeout` plus this time.
+const PROGRESS_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The final response of a workflow.
 pub(crate) enum Finished {
@@ -51,7 +54,7 @@ impl Attempt {
             .map_err(|error| OpenError::Invalid(format!("it cannot be serialized: {error}")))?;
         // The journal keeps the input as a string, which escapes it once more.
         let stored_bytes = serde_json::to_string(&input).map_or(usize::MAX, |stored| stored.len());
-        if stored_bytes > request.engine.settings.max_journal_bytes / 4 {
+        if stored_bytes > request.engine.settings.workflows.max_journal_bytes / 4 {
             return Err(OpenError::TooLarge);
         }
         input::read::<W>(&input).map_err(OpenError::Invalid)?;
@@ -132,7 +135,7 @@ impl Attempt {
         steps: &mut Steps,
     ) -> Result<Response, Failure> {
         let settings = &steps.request.engine.settings;
-        let limit = settings.call_timeout + settings.progress_timeout;
+        let limit = settings.workflows.call_timeout + PROGRESS_TIMEOUT;
         let stalled = async { while timeout(limit, self.progress.notified()).await.is_ok() {} };
         let run = async {
             let stored = steps.journal.content.workflow.as_ref();

@@ -87,9 +87,9 @@ impl<'a> CurrentStep<'a> {
             journal, request, ..
         } = &*self.steps;
         let settings = &request.engine.settings;
-        let limit = if journal.content.steps.len() >= settings.max_journal_steps {
+        let limit = if journal.content.steps.len() >= settings.workflows.max_journal_steps {
             "max_journal_steps"
-        } else if journal.to_json().len() >= settings.max_journal_bytes {
+        } else if journal.to_json().len() >= settings.workflows.max_journal_bytes {
             "max_journal_bytes"
         } else {
             return Ok(());

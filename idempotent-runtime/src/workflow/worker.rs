@@ -46,7 +46,7 @@ impl Registry {
             let worker = Arc::new(Worker {
                 engine: Arc::clone(engine),
                 registry: Arc::clone(self),
-                slots: Arc::new(Semaphore::new(engine.settings.worker_concurrency)),
+                slots: Arc::new(Semaphore::new(engine.settings.workflows.worker_concurrency)),
                 takeovers: BackgroundTask::new("worker"),
             });
             *task = Some(runtime.spawn(worker.run()));
@@ -82,14 +82,14 @@ impl Worker {
 
     async fn work_on(self: &Arc<Self>, workflow: &'static str) {
         let settings = &self.engine.settings;
-        if !settings.worker {
+        if !settings.workflows.has_worker() {
             return;
         }
         let task = BackgroundTask::new("worker");
         let consequence = format!("the worker cannot list the due journals of `{workflow}`");
         loop {
             task.attempt(&consequence, self.start_due(workflow)).await;
-            sleep(settings.worker_interval).await;
+            sleep(settings.workflows.worker_interval).await;
         }
     }
 
@@ -132,6 +132,7 @@ impl Worker {
             let all = self
                 .engine
                 .settings
+                .workflows
                 .worker_concurrency
                 .try_into()
                 .unwrap_or(u32::MAX);

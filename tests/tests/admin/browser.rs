@@ -57,10 +57,13 @@ impl Workflow for Payment {
 async fn service() {
     let pool = SqlitePool::connect(&arguments::<String>()).await.unwrap();
     let settings = Settings::default()
-        .worker_interval(Duration::from_millis(100))
+        .workflows(|workflows| workflows.worker_interval(Duration::from_millis(100)))
         .lease(Duration::from_secs(5))
-        .call_timeout(Duration::from_secs(5))
-        .call_grace_period(Duration::from_millis(1));
+        .workflows(|workflows| {
+            workflows
+                .call_timeout(Duration::from_secs(5))
+                .call_grace_period(Duration::from_millis(1))
+        });
     let store = SqliteStore::new(pool.clone(), "tests").await.unwrap();
     let runtime = IdempotencyRuntime::builder(Caller::shared())
         .settings(settings)

@@ -150,8 +150,7 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
 async fn a_lost_run_without_a_workflow_can_be_closed_but_not_steered() {
     let moment = Duration::from_millis(100);
     let settings = Settings::default()
-        .call_timeout(moment)
-        .call_grace_period(moment);
+        .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
     let replica = Service::default()
         .replica_with(settings)
         .next_run(Run::new().panics());

@@ -79,7 +79,9 @@ impl Stuck {
 /// A site without a worker, where only retries continue a payment.
 impl From<Service> for Site {
     fn from(mut service: Service) -> Self {
-        service.settings = service.settings.worker(false);
+        service.settings = service
+            .settings
+            .workflows(|workflows| workflows.worker_concurrency(0));
         Self::on(service)
     }
 }
@@ -94,17 +96,17 @@ impl Site {
         let moment = Duration::from_secs(1);
         service.settings = service
             .settings
-            .worker_interval(moment)
-            .max_workflow_backoff(moment);
+            .workflows(|workflows| workflows.worker_interval(moment).max_backoff(moment));
         Self::on(service)
     }
 
     fn on(service: Service) -> Self {
         let store = FaultyStore::from(service.next_store());
-        let settings = service
-            .settings
-            .call_timeout(Duration::from_secs(2))
-            .call_grace_period(Duration::from_millis(1));
+        let settings = service.settings.workflows(|workflows| {
+            workflows
+                .call_timeout(Duration::from_secs(2))
+                .call_grace_period(Duration::from_millis(1))
+        });
         let runtime = IdempotencyRuntime::builder(Caller::subject())
             .settings(settings)
             .store(store.clone())

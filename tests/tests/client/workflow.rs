@@ -49,7 +49,7 @@ impl Workflow for Payment {
 
 fn builder(store: &LeasedStore) -> RuntimeBuilder {
     let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
-    builder.settings(Settings::default().worker(false))
+    builder.settings(Settings::default().workflows(|workflows| workflows.worker_concurrency(0)))
 }
 
 fn replica(store: &LeasedStore) -> (Router, IdempotencyRuntime) {
@@ -124,14 +124,18 @@ async fn the_intent_of_a_parked_workflow_gets_the_result_after_a_resume() {
     let (app, runtime) = replica(&LeasedStore::new());
     let intent = intent(&run(app).await);
     fail_once(&intent).await;
-    let page = runtime.journals(&JournalFilter::default()).await.unwrap();
+    let page = runtime
+        .operator()
+        .journals(&JournalFilter::default())
+        .await
+        .unwrap();
     let id = page.journals[0].id;
-    runtime.pause(id).await.unwrap();
+    runtime.operator().pause(id).await.unwrap();
 
     let parked = client(quick()).send(&intent).await.unwrap();
     assert_eq!(parked.attempts(), 1);
     assert_eq!(problem(parked).await, "urn:idempotency:workflow-parked");
 
-    runtime.resume(id).await.unwrap();
+    runtime.operator().resume(id).await.unwrap();
     assert_paid(client(quick()).send(&intent).await.unwrap(), 1).await;
 }

@@ -51,7 +51,7 @@ async fn serve_until_the_process_is_killed() {
             Settings::default()
                 .lease(arguments.mode.lease())
                 // The machine may be slow.
-                .store_timeout(Duration::from_secs(5))
+                .store_timeout(Duration::from_secs(10))
                 .on_store_failure(OnStoreFailure::Closed),
         )
         .verdict(|response| {

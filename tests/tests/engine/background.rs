@@ -11,7 +11,7 @@ use std::{
 use async_trait::async_trait;
 use idempotent_runtime::{
     MemoryStore,
-    store::{Entry, Journals, Put, StorageKey, Store, StoreError, Token},
+    store::{Entry, Put, StorageKey, Store, StoreError, Token, unstable::Journals},
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::{

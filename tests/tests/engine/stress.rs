@@ -66,7 +66,6 @@ async fn storm(awaits: bool) {
         .settings(
             Settings::default()
                 .max_in_flight(8)
-                .max_waiters_per_key(3)
                 .store_timeout(Duration::from_secs(5))
                 .wait(Duration::from_millis(20)),
         )

@@ -86,13 +86,10 @@ async fn a_duplicate_whose_client_has_left_asks_no_more() {
 /// The limits of waiting are for requests that wait for a run.
 #[tokio::test(start_paused = true)]
 async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
-    for settings in [
-        Settings::default().wait(millis(0)),
-        Settings::default().max_waiters_per_key(1),
-    ] {
-        let one = Service::default().replica_with(settings);
+    for (wait, duplicates) in [(0, 5), (5000, 1005)] {
+        let one = Service::default().replica_with(Settings::default().wait(millis(wait)));
         one.send("/", "x").await.assert_fresh(201);
-        let replies: Vec<_> = (0..5).map(|_| one.spawn("/", "x")).collect();
+        let replies: Vec<_> = (0..duplicates).map(|_| one.spawn("/", "x")).collect();
         for reply in replies {
             reply.await.unwrap().assert_replayed(201);
         }

@@ -4,8 +4,12 @@ use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     operator::KeyState,
-    store::{Entry, JournalSet, ListPosition, Put, Store},
+    store::{
+        Entry, Put, Store,
+        unstable::{JournalSet, ListPosition},
+    },
 };
+use idempotent_tests::by_key::ByKey as _;
 use sqlx::Sqlite;
 
 use crate::{
@@ -92,7 +96,7 @@ async fn retries_get_the_stored_outcome(raw: impl RawStore) {
         .runtime
         .once("record_of_once", async { Ok::<_, Infallible>(vec![0]) });
     assert_eq!(once.await, Ok(vec![1, 2]));
-    let state = shop.runtime.find(None, "POST /orders", "claim").await;
+    let state = shop.runtime.find_key(None, "POST /orders", "claim").await;
     assert_eq!(state.unwrap(), Some(KeyState::Running));
     assert_eq!(shop.take_effects(), [""; 0]);
 }

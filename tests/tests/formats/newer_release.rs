@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use idempotent_runtime::store::{Entry, ListPosition, StoreErrorKind};
+use idempotent_runtime::store::{Entry, StoreErrorKind, unstable::ListPosition};
 use idempotent_tests::store::HOUR;
 use redis::Commands as _;
 
@@ -45,7 +45,7 @@ async fn a_journal_with_an_unknown_field_or_variant_is_neither_run_nor_changed(r
             503,
             "{new}"
         );
-        assert!(shop.runtime.pause(key).await.is_err(), "{new}");
+        assert!(shop.runtime.operator().pause(key).await.is_err(), "{new}");
         assert_eq!(encoded(&shop.entry(&request).await), before);
     }
     assert_eq!(shop.take_effects(), [""; 0]);

@@ -32,7 +32,7 @@ async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl Ra
     for request in WAITING.map(Request::named) {
         let reply = shop.send("/payments", &request.name).await;
         assert!(!reply.status.is_success(), "{}", request.name);
-        shop.runtime.resume(request.key()).await.unwrap();
+        shop.runtime.operator().resume(request.key()).await.unwrap();
     }
     for name in DUE.into_iter().chain(WAITING).chain(["record_of_payment"]) {
         assert_eq!(shop.send("/payments", name).await.text(), RECEIPT, "{name}");
@@ -40,7 +40,7 @@ async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl Ra
     }
     let closed = Request::named("record_of_payment");
     closed.assert_like(&shop.entry(&Request::named("open_running")).await);
-    let journal = shop.runtime.closed_journal(closed.key()).await;
+    let journal = shop.runtime.operator().closed_journal(closed.key()).await;
     assert_eq!(journal.unwrap().unwrap().steps.len(), 5);
 }
 
@@ -49,7 +49,7 @@ async fn the_worker_finishes_stored_payments_with_the_same_provider_keys(raw: im
     let mut calls = Vec::new();
     for request in DUE.map(Request::named) {
         eventually("the worker finishes the payment", async || {
-            let state = shop.runtime.find_by_id(request.key()).await;
+            let state = shop.runtime.operator().find(request.key()).await;
             matches!(state, Ok(Some(KeyState::Finished { .. })))
         })
         .await;
@@ -68,9 +68,16 @@ async fn stored_unknown_outcomes_wait_for_a_decision(raw: impl RawStore) {
     let parked = Request::named("open_needs_decision");
     assert_eq!(shop.send("/payments", &parked.name).await.status, 409);
 
-    let journal = shop.runtime.journal(parked.key()).await.unwrap().unwrap();
+    let journal = shop
+        .runtime
+        .operator()
+        .journal(parked.key())
+        .await
+        .unwrap()
+        .unwrap();
     let (version, result) = (journal.version.unwrap(), Decision::step_result("ship-1"));
     shop.runtime
+        .operator()
         .decide(parked.key(), version, result)
         .await
         .unwrap();
@@ -94,7 +101,7 @@ async fn a_rewritten_journal_keeps_every_field() {
         .chain(["open_needs_decision"])
     {
         let request = Request::named(name);
-        shop.runtime.pause(request.key()).await.unwrap();
+        shop.runtime.operator().pause(request.key()).await.unwrap();
         let paused =
             content(request.entry()).replace(r#""is_paused":false"#, r#""is_paused":true"#);
         assert_eq!(content(shop.entry(&request).await), paused);
@@ -109,7 +116,7 @@ async fn a_new_payment_writes_what_the_fixtures_have() {
     assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
     request.assert_like(&shop.seen(&request.name));
     Request::named("record_of_payment").assert_like(&shop.entry(&request).await);
-    shop.runtime.forget_by_id(request.key()).await.unwrap();
+    shop.runtime.operator().forget(request.key()).await.unwrap();
     Request::named("empty_journal").assert_like(&shop.entry(&request).await);
 }
 

@@ -112,7 +112,10 @@ pub(crate) struct Shop {
 
 impl Shop {
     pub(crate) fn on(store: Arc<dyn Store>) -> Self {
-        Self::with(store, payments::settings().worker(false))
+        Self::with(
+            store,
+            payments::settings().workflows(|workflows| workflows.worker_concurrency(0)),
+        )
     }
 
     pub(crate) fn with_worker(store: Arc<dyn Store>) -> Self {

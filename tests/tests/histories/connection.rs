@@ -4,8 +4,10 @@ use std::{any::Any, collections::BTreeSet, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::store::{
-    Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Put,
-    Result, StorageKey, Store, StoreError, Swap, Token,
+    Entry, Put, Result, StorageKey, Store, StoreError, Token,
+    unstable::{
+        EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Swap,
+    },
 };
 use parking_lot::Mutex;
 use tokio::{

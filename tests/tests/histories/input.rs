@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use idempotent_runtime::store::JournalEntry;
+use idempotent_runtime::store::unstable::JournalEntry;
 use tokio::time::Instant;
 
 /// The id of each input begins with this, so it can be found in the content of a journal.

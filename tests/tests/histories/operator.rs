@@ -54,7 +54,11 @@ impl Operator {
     }
 
     pub(crate) async fn listed_journal(&self) -> Option<OpenJournal> {
-        let page = self.runtime.journals(&JournalFilter::new()).await;
+        let page = self
+            .runtime
+            .operator()
+            .journals(&JournalFilter::new())
+            .await;
         page.unwrap().journals.pop()
     }
 
@@ -144,7 +148,11 @@ impl Operator {
             Decision::NoEffect => "no effect",
             _ => "to close",
         };
-        let result = self.runtime.decide(id, version, decision.clone()).await;
+        let result = self
+            .runtime
+            .operator()
+            .decide(id, version, decision.clone())
+            .await;
         let result = result.map_err(|error| error.kind());
         self.process
             .log(format_args!("decides {summary}: {result:?}"));
@@ -157,7 +165,7 @@ impl Operator {
         let is_closed = match result {
             Ok(()) => closes,
             Err(ErrorKind::Store) => matches!(
-                self.runtime.find_by_id(id).await.unwrap(),
+                self.runtime.operator().find(id).await.unwrap(),
                 Some(KeyState::Finished {
                     status: StatusCode::GONE,
                     ..
@@ -175,7 +183,7 @@ impl Operator {
     pub(crate) async fn pause(&self) {
         let world = &self.process.world;
         let Some(id) = world.id.get() else { return };
-        if self.log_result("pauses", self.runtime.pause(*id).await) {
+        if self.log_result("pauses", self.runtime.operator().pause(*id).await) {
             let mut inputs = world.inputs();
             inputs
                 .open()
@@ -191,7 +199,7 @@ impl Operator {
         if let Some(input) = world.inputs().open() {
             input.paused_at = None;
         }
-        self.log_result("resumes", self.runtime.resume(*id).await);
+        self.log_result("resumes", self.runtime.operator().resume(*id).await);
     }
 
     pub(crate) async fn cancel(&self) {
@@ -200,7 +208,7 @@ impl Operator {
         if let Some(input) = world.inputs().open() {
             input.may_be_cancelled = true;
         }
-        if self.log_result("cancels", self.runtime.cancel(*id).await)
+        if self.log_result("cancels", self.runtime.operator().cancel(*id).await)
             && let Some(input) = world.inputs().open()
         {
             input.cancelled_at.get_or_insert_with(Instant::now);
@@ -220,7 +228,7 @@ impl Operator {
         let Some(id) = world.id.get() else { return };
         self.process.log("tries to forget the key");
         world.is_forgetting.store(true, Relaxed);
-        drop(self.runtime.forget_by_id(*id).await);
+        drop(self.runtime.operator().forget(*id).await);
         world.is_forgetting.store(false, Relaxed);
     }
 }

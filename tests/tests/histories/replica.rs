@@ -66,11 +66,14 @@ impl Replica {
             .wait(service.wait)
             // Shorter than the delays of the connection, so that some commands time out.
             .store_timeout(Duration::from_millis(100))
-            .call_grace_period(CALL_GRACE_PERIOD)
-            .worker(has_worker)
-            .worker_interval(service.worker_interval)
-            // No seed controls the jitter of a longer backoff.
-            .max_workflow_backoff(Duration::from_millis(1));
+            .workflows(|workflows| {
+                workflows
+                    .call_grace_period(CALL_GRACE_PERIOD)
+                    .worker_concurrency(if has_worker { 8 } else { 0 })
+                    .worker_interval(service.worker_interval)
+                    // No seed controls the jitter of a longer backoff.
+                    .max_backoff(Duration::from_millis(1))
+            });
         let runtime = IdempotencyRuntime::builder(Caller::shared())
             .settings(settings)
             .store(Connection::new(&process, FAULTS))

@@ -9,7 +9,10 @@ use std::{
 };
 
 use idempotent_runtime::{
-    store::{Entry, JournalState, ListPosition, StorageKey, Store as _},
+    store::{
+        Entry, StorageKey, Store as _,
+        unstable::{JournalState, ListPosition},
+    },
     testing::LeasedStore,
 };
 use idempotent_tests::random::Random;

@@ -79,12 +79,12 @@ async fn with_a_waiting_time_of_zero_a_duplicate_is_rejected_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn the_number_of_waiting_duplicates_is_limited_for_each_key() {
-    let (_, app, _) = app(Settings::default().max_waiters_per_key(3));
+    let (_, app, _) = app(Settings::default());
     let began = Instant::now();
     let first = spawn(&app, "k", "1000");
     let elsewhere = spawn(&app, "other", "1000");
     sleep(millis(1)).await;
-    let replies = futures_util::future::join_all((0..10).map(|_| spawn(&app, "k", "1000"))).await;
+    let replies = futures_util::future::join_all((0..1007).map(|_| spawn(&app, "k", "1000"))).await;
     let at_once = replies
         .iter()
         .flatten()
@@ -95,7 +95,7 @@ async fn the_number_of_waiting_duplicates_is_limited_for_each_key() {
         .flatten()
         .filter(|(reply, _)| reply.is_replay())
         .count();
-    assert_eq!((at_once, replayed), (7, 3));
+    assert_eq!((at_once, replayed), (7, 1000));
     assert_eq!(
         (
             first.await.unwrap().0.status,

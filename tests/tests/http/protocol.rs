@@ -13,6 +13,7 @@ use idempotent_runtime::{
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{Reply, keyed, post, send, until},
     log::Log,
 };
@@ -78,7 +79,9 @@ struct Api {
 
 fn api(protocol: Protocol) -> Api {
     let store = FaultyStore::new(LeasedStore::new());
-    let settings = Settings::default().wait(Duration::ZERO).worker(false);
+    let settings = Settings::default()
+        .wait(Duration::ZERO)
+        .workflows(|workflows| workflows.worker_concurrency(0));
     let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
     let runtime = builder
         .settings(settings)
@@ -238,7 +241,7 @@ async fn all_errors_are_written_as_the_protocol_promises() {
     );
 
     assert_eq!(api.order("k", "1").await.headers["idempotency-key"], "k");
-    let find = async |route| api.runtime.find(None, route, "k").await.unwrap();
+    let find = async |route| api.runtime.find_key(None, route, "k").await.unwrap();
     assert!(matches!(
         find("POST /sales/1").await,
         Some(KeyState::Finished { .. })
@@ -279,13 +282,45 @@ async fn the_universal_commerce_protocol() {
 #[test]
 fn the_retention_is_as_long_as_the_protocol_promises() {
     for (retention, is_valid) in [(1, false), (24, true), (48, true)] {
-        let settings = Settings::default()
-            .retention(Duration::from_hours(retention))
-            .on_store_failure(OnStoreFailure::Open);
+        let settings = Settings::default().retention(Duration::from_hours(retention));
         let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
         let built = builder.protocol(Protocol::ucp()).build();
         assert_eq!(built.is_ok(), is_valid, "{retention}");
     }
+}
+
+#[test]
+fn a_setting_that_contradicts_the_protocol_is_an_error() {
+    let build = |protocol, settings| {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
+        builder.protocol(protocol).build()
+    };
+    let fails = |mode| Settings::default().on_store_failure(mode);
+    let marks = |name: &str| Settings::default().replay_header(name.parse().unwrap());
+    let same_header = Settings::default().header("idempotent-replayed".parse().unwrap());
+    for (protocol, settings, name) in [
+        (
+            Protocol::ucp(),
+            fails(OnStoreFailure::Open),
+            "`on_store_failure`",
+        ),
+        (
+            Protocol::acp(),
+            fails(OnStoreFailure::Open),
+            "`on_store_failure`",
+        ),
+        (
+            Protocol::acp(),
+            marks("x-idempotent-replay"),
+            "`replay_header`",
+        ),
+        (Protocol::acp(), same_header, "`header` and `replay_header`"),
+    ] {
+        let error = build(protocol, settings).unwrap_err().to_string();
+        assert!(error.contains(name), "{error}");
+    }
+    assert!(build(Protocol::ucp(), fails(OnStoreFailure::Closed)).is_ok());
+    assert!(build(Protocol::acp(), marks("idempotent-replayed")).is_ok());
 }
 
 #[tokio::test(start_paused = true)]

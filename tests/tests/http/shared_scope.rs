@@ -2,7 +2,10 @@
 
 use axum::{Router, routing::post};
 use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
-use idempotent_tests::http::{InMemory, Reply, keyed, send};
+use idempotent_tests::{
+    by_key::ByKey as _,
+    http::{InMemory, Reply, keyed, send},
+};
 
 const VERSION_4: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
 const VERSION_7: &str = "\"017F22E2-79B0-7CC3-98C4-DC0C0C07398F\"";
@@ -46,7 +49,7 @@ async fn a_guest_behind_a_proxy_is_guarded_on_routes_that_opt_in() {
     assert_eq!(as_guest(&app, "/account", VERSION_4).await.status, 500);
     let found = in_memory
         .runtime
-        .find(None, "POST /checkout", VERSION_4)
+        .find_key(None, "POST /checkout", VERSION_4)
         .await;
     assert!(found.unwrap().is_some());
 }

@@ -13,6 +13,7 @@ use idempotent_runtime::{
     operator::KeyState, testing::LeasedStore,
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{Reply, Runs, keyed, post, send},
     wait::eventually,
 };
@@ -118,7 +119,7 @@ impl Shop {
     }
 
     fn without_worker() -> Self {
-        Self::new(Settings::default().worker(false))
+        Self::new(Settings::default().workflows(|workflows| workflows.worker_concurrency(0)))
     }
 
     /// Each delivery has a different body, and no key header.
@@ -138,7 +139,7 @@ impl Shop {
     }
 
     async fn until_no_journal_is_open(&self) {
-        let is_closed = async || self.runtime.journal_stats().await.unwrap().open == 0;
+        let is_closed = async || self.runtime.operator().journal_stats().await.unwrap().open == 0;
         eventually("the worker closes the journal", is_closed).await;
     }
 }
@@ -183,7 +184,10 @@ async fn another_event_has_a_journal_and_a_provider_key_of_its_own() {
         matches!(&keys[..], [first, second] if first != second),
         "{keys:?}"
     );
-    assert_eq!(shop.runtime.journal_stats().await.unwrap().open, 1);
+    assert_eq!(
+        shop.runtime.operator().journal_stats().await.unwrap().open,
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,7 +206,10 @@ async fn an_event_that_the_handler_rejects_can_be_delivered_again() {
         shop.deliver("evt_1", 0).await.assert_fresh(503);
     }
     assert_eq!(shop.handler_runs.count(), 2);
-    assert_eq!(shop.runtime.journal_stats().await.unwrap().open, 0);
+    assert_eq!(
+        shop.runtime.operator().journal_stats().await.unwrap().open,
+        0
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,7 +250,7 @@ async fn the_worker_finishes_the_workflow_of_a_guest() {
     let shop = Shop::new(Settings::default());
     assert_failed(&shop.as_guest(GUEST_KEY, "192.0.2.1").await);
     shop.until_no_journal_is_open().await;
-    let found = shop.runtime.find(None, "POST /guest", GUEST_KEY).await;
+    let found = shop.runtime.find_key(None, "POST /guest", GUEST_KEY).await;
     assert!(matches!(found.unwrap(), Some(KeyState::Finished { .. })));
     shop.as_guest(GUEST_KEY, "192.0.2.2")
         .await

@@ -6,7 +6,7 @@ use idempotent_runtime::{
     Settings,
     store::{
         Cache as _, LockedStore, RedisCache, RedisLock, StoreErrorKind, Token,
-        claim_rules::{ClaimOutcome, CompleteOutcome},
+        unstable::claim_rules::{ClaimOutcome, CompleteOutcome},
     },
 };
 use idempotent_tests::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     RedisStore,
-    store::{Token, claim_rules::CompleteOutcome},
+    store::{Token, unstable::claim_rules::CompleteOutcome},
 };
 use idempotent_tests::{
     redis::RedisServer,

@@ -6,7 +6,7 @@ use idempotent_runtime::{
     RedisStore,
     store::{
         Claim, Record, StorageKey, Token,
-        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };
 use idempotent_tests::{

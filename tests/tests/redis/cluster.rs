@@ -6,7 +6,7 @@ use idempotent_runtime::{
     ErrorKind, RedisStore,
     store::{
         StorageKey, StoreErrorKind, Token,
-        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
     testing,
 };

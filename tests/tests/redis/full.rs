@@ -2,7 +2,7 @@
 
 use idempotent_runtime::store::{
     StoreErrorKind, Token,
-    claim_rules::{ClaimOutcome, RenewOutcome},
+    unstable::claim_rules::{ClaimOutcome, RenewOutcome},
 };
 use idempotent_tests::{
     redis::RedisServer,

@@ -5,7 +5,10 @@ use std::{sync::Arc, time::Duration};
 use axum::{BoxError, Extension, Router, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, KeyLifetime, RedisStore, Steps, Workflow, idempotent,
-    store::{JournalSet, Journals as _, ListPosition, StorageKey},
+    store::{
+        StorageKey,
+        unstable::{JournalSet, Journals as _, ListPosition},
+    },
 };
 use idempotent_tests::{
     http::{Runs, keyed, send},
@@ -156,7 +159,7 @@ async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
     let store = store(&server).await;
     let payments = Payments::on(store.clone());
     let id = payments.leave_open("k").await;
-    payments.runtime.pause(id).await.unwrap();
+    payments.runtime.operator().pause(id).await.unwrap();
     assert_eq!(store.count(JournalSet::Parked).await.unwrap(), 1);
     server.cli(&["DEL", &stored(&id)]);
     assert_eq!(payments.listed().await, []);
@@ -171,7 +174,7 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
     let payments = Payments::on(store.clone());
     let deleted = payments.leave_open("deleted").await;
     let kept = payments.leave_open("kept").await;
-    payments.runtime.resume(deleted).await.unwrap();
+    payments.runtime.operator().resume(deleted).await.unwrap();
     server.cli(&["DEL", &stored(&deleted)]);
 
     assert_eq!(payments.listed().await, [kept]);

@@ -14,7 +14,7 @@ use idempotent_runtime::{
     lock::{DistributedLock, LockGuard},
     store::{
         LockedStore, RedisCache, RedisLock, StoreError, StoreErrorKind, Token,
-        claim_rules::ClaimOutcome,
+        unstable::claim_rules::ClaimOutcome,
     },
 };
 use idempotent_tests::{

@@ -4,7 +4,7 @@ use idempotent_runtime::{
     RedisStore,
     store::{
         StoreError, StoreErrorKind, Token,
-        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };
 use idempotent_tests::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_runtime::store::{
     Store as _, StoreErrorKind, Token,
-    claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+    unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
 };
 use idempotent_tests::{
     redis::RedisServer,

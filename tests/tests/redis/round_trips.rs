@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_runtime::store::{
     Token,
-    claim_rules::{ClaimOutcome, CompleteOutcome},
+    unstable::claim_rules::{ClaimOutcome, CompleteOutcome},
 };
 use idempotent_tests::{
     payments::{Payments, settings},

@@ -2,7 +2,7 @@
 
 use idempotent_runtime::store::{
     Token,
-    claim_rules::{CompleteOutcome, RenewOutcome},
+    unstable::claim_rules::{CompleteOutcome, RenewOutcome},
 };
 use idempotent_tests::{
     redis::RedisServer,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     ErrorKind, RedisStore,
-    store::{Store as _, Token, claim_rules::ClaimOutcome},
+    store::{Store as _, Token, unstable::claim_rules::ClaimOutcome},
     testing,
 };
 use idempotent_tests::{

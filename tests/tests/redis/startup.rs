@@ -2,7 +2,7 @@
 
 use idempotent_runtime::{
     ErrorKind, RedisStore,
-    store::{Store as _, StoreErrorKind, Token, claim_rules::ClaimOutcome},
+    store::{Store as _, StoreErrorKind, Token, unstable::claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
     cause,

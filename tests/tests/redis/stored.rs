@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::http::StatusCode;
 use idempotent_runtime::store::{
     Claim, Record, Token,
-    claim_rules::{ClaimOutcome, CompleteOutcome},
+    unstable::claim_rules::{ClaimOutcome, CompleteOutcome},
 };
 use idempotent_tests::{
     redis::RedisServer,

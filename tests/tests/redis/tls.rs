@@ -4,7 +4,7 @@ use std::env;
 
 use idempotent_runtime::{
     ErrorKind, RedisStore,
-    store::{Token, claim_rules::ClaimOutcome},
+    store::{Token, unstable::claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
     free_port,

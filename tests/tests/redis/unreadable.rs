@@ -90,6 +90,6 @@ async fn fields_of_a_later_release_are_ignored() {
     let found = client.claim(claim(Token::unique())).await.unwrap();
     assert_eq!(
         found,
-        idempotent_runtime::store::claim_rules::ClaimOutcome::Completed(record(3))
+        idempotent_runtime::store::unstable::claim_rules::ClaimOutcome::Completed(record(3))
     );
 }

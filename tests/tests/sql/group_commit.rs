@@ -19,8 +19,11 @@ use futures_util::{
 use idempotent_runtime::{
     OnStoreFailure, PostgresStore, Settings, SqliteStore,
     store::{
-        Entry, Store, StoreErrorKind, Swap, Token,
-        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        Entry, Store, StoreErrorKind, Token,
+        unstable::{
+            Swap,
+            claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        },
     },
 };
 use idempotent_tests::{

@@ -1,6 +1,6 @@
 //! Journals as rows of the table.
 
-use idempotent_runtime::store::{ListPosition, Store as _};
+use idempotent_runtime::store::{Store as _, unstable::ListPosition};
 use idempotent_tests::{on_both, payments::Payments};
 
 use crate::shop::Shop;

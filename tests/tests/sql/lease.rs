@@ -20,7 +20,7 @@ async fn every_claim_of_a_dead_replica_ends_with_its_lease() {
     let living = stores::postgres(database.pool(10)).await;
     let (proxy, pool) = proxied(database.url(), 10);
     let service = Service::on([stores::postgres(pool).await, living]);
-    let settings = Settings::default().lease(LEASE).store_timeout(LEASE);
+    let settings = Settings::default().lease(LEASE);
     let dying = service
         .replica_with(settings)
         .other_runs(Run::new().delay_ms(30));

@@ -14,7 +14,7 @@ use idempotent_runtime::{
     PostgresStore,
     store::{
         Entry, Put, SqlDatabase, SqlStore, StorageKey, Store, StoreError, Token,
-        claim_rules::ClaimOutcome,
+        unstable::claim_rules::ClaimOutcome,
     },
     testing::LeasedStore,
 };

@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use idempotent_runtime::{
     Caller, Error, ErrorKind, IdempotencyRuntime, PostgresStore, Settings, SqliteStore,
     messages::Inbox,
-    store::{Store as _, StoreErrorKind, Table, Token, claim_rules::ClaimOutcome},
+    store::{Store as _, StoreErrorKind, Table, Token, unstable::claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
     database::migration_sql,
@@ -37,19 +37,17 @@ async fn a_timeout_that_the_store_cannot_use_is_reported() {
         let error = store.clone().idle_timeout(timeout).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Configuration);
     }
-    let (log, _guard) = Log::begin();
-    let short = Settings::default().store_timeout(Duration::from_millis(5));
-    for (settings, warnings) in [(Settings::default(), 0), (short, 1)] {
-        let builder = IdempotencyRuntime::builder(Caller::shared());
-        drop(
-            builder
-                .settings(settings)
-                .store(store.clone())
-                .build()
-                .unwrap(),
-        );
-        assert_eq!(log.with("but this store needs").len(), warnings);
-    }
+    let build = |settings| {
+        let builder = IdempotencyRuntime::builder(Caller::shared()).store(store.clone());
+        builder.settings(settings).build()
+    };
+    assert!(build(Settings::default()).is_ok());
+    assert!(build(Settings::default().store_timeout(store.timeout())).is_ok());
+    let error = build(Settings::default().store_timeout(Duration::from_secs(1))).unwrap_err();
+    assert!(
+        error.to_string().contains("but this store needs"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

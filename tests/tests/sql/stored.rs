@@ -4,7 +4,7 @@ use idempotent_runtime::{
     SqliteStore,
     store::{
         SqlDatabase, SqlStore, StorageKey, StoreError, StoreErrorKind, Token,
-        claim_rules::ClaimOutcome,
+        unstable::claim_rules::ClaimOutcome,
     },
 };
 use idempotent_tests::{

@@ -211,11 +211,20 @@ pub(crate) async fn a_closed_journal_keeps_its_label_and_its_steps(shop: Shop) {
     });
     replica.fail_at("ship", Plan::LoseReply).await;
     let open = replica.journal().await;
-    assert_eq!(replica.runtime.closed_journal(open.id).await.unwrap(), None);
+    assert_eq!(
+        replica
+            .runtime
+            .operator()
+            .closed_journal(open.id)
+            .await
+            .unwrap(),
+        None
+    );
     assert_eq!(replica.pay().await, "201");
     let closed = shop
         .replica()
         .runtime
+        .operator()
         .closed_journal(open.id)
         .await
         .unwrap()

@@ -34,6 +34,7 @@ pub(crate) async fn a_crashed_payment_is_listed_and_decided_without_a_retry(shop
     let version = journal.version.unwrap().to_string().parse().unwrap();
     replica
         .runtime
+        .operator()
         .decide(journal.id, version, Decision::step_result(json!(5)))
         .await
         .unwrap();
@@ -149,7 +150,9 @@ pub(crate) async fn a_journal_cannot_be_decided_while_its_last_try_can_still_arr
 }
 
 pub(crate) async fn a_journal_cannot_be_decided_while_a_retry_is_running(shop: Shop) {
-    let shop = shop.with_settings(|settings| settings.progress_timeout(DAY));
+    let shop = shop.with_settings(|settings| {
+        settings.workflows(|workflows| workflows.call_grace_period(Duration::from_secs(1)))
+    });
     shop.replica_with(charge_then_error).pay().await;
     let replica = shop.replica_with(async |attempt| {
         attempt.shop.provider.gate.pass().await;
@@ -157,7 +160,7 @@ pub(crate) async fn a_journal_cannot_be_decided_while_a_retry_is_running(shop: S
     });
     let stale = replica.journal().await;
     let payment = replica.pay_until_gate().await;
-    sleep(Duration::from_mins(2)).await;
+    sleep(Duration::from_mins(1)).await;
     let journal = replica.journal().await;
     assert_eq!((journal.version, journal.is_running), (None, true));
     assert_eq!(replica.state().await, Some(KeyState::Running));

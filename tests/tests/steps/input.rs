@@ -162,7 +162,9 @@ pub(crate) async fn an_input_that_does_not_survive_json_has_no_effect(shop: Shop
 }
 
 pub(crate) async fn an_input_may_use_a_quarter_of_the_journal(shop: Shop) {
-    let shop = shop.with_settings(|settings| settings.max_journal_bytes(8192));
+    let shop = shop.with_settings(|settings| {
+        settings.workflows(|workflows| workflows.max_journal_bytes(8192))
+    });
     // The journal adds quotes twice, and escapes the inner ones: six bytes.
     let too_large = replica_for(&shop, || "x".repeat(2043));
     assert_eq!(too_large.pay().await, "413");
@@ -337,7 +339,12 @@ async fn the_input_is_only_in_the_open_journal_and_nothing_else_of_the_request_i
         assert!(is_stored("secret-card").await);
         assert!(!is_stored("secret-body").await && !is_stored("secret-token").await);
         let journal = replica.journal().await;
-        let by_id = runtime.journal(journal.id).await.unwrap().unwrap();
+        let by_id = runtime
+            .operator()
+            .journal(journal.id)
+            .await
+            .unwrap()
+            .unwrap();
 
         if is_closed_by_operator {
             replica.decide(Decision::NoEffect).await;
@@ -345,7 +352,12 @@ async fn the_input_is_only_in_the_open_journal_and_nothing_else_of_the_request_i
         } else {
             assert_eq!(replica.send(request()).await, "200");
         }
-        let closed = runtime.closed_journal(journal.id).await.unwrap().unwrap();
+        let closed = runtime
+            .operator()
+            .closed_journal(journal.id)
+            .await
+            .unwrap()
+            .unwrap();
         assert!(is_stored(ROUTE).await && !is_stored("secret").await);
         let shown = format!("{problem:?} {journal:?} {by_id:?} {closed:?}");
         assert!(!shown.contains("secret"), "{shown}");

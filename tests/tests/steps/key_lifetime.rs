@@ -66,10 +66,10 @@ pub(crate) async fn a_call_that_panics_runs_again_with_the_same_key(shop: Shop) 
 
 pub(crate) async fn the_key_lifetime_can_end_while_a_retry_is_running(shop: Shop) {
     shop.replica().fail_at("charge", Plan::LoseReply).await;
-    advance(Duration::from_hours(23)).await;
-    let shop = shop.with_settings(|settings| settings.progress_timeout(DAY));
+    // Retries end 90 s before the provider forgets the key.
+    advance(DAY.saturating_sub(Duration::from_mins(2))).await;
     let replica = shop.replica_with(async |attempt| {
-        advance(Duration::from_hours(2)).await;
+        advance(Duration::from_mins(1)).await;
         charge_and_ship(attempt).await
     });
     assert_eq!(replica.pay().await, "409 outcome-unknown");

@@ -18,7 +18,9 @@ use crate::{
 };
 
 fn with_limit_of_two(shop: Shop) -> Shop {
-    shop.with_settings(|settings| settings.max_open_journals_per_caller(2))
+    shop.with_settings(|settings| {
+        settings.workflows(|workflows| workflows.max_open_journals_per_caller(2))
+    })
 }
 
 pub(crate) async fn the_limit_stops_only_new_journals_of_the_same_caller(shop: Shop) {
@@ -101,15 +103,15 @@ pub(crate) async fn a_long_loop_is_parked_until_the_limit_of_steps_is_raised(sho
     let error = workflow.last_error.unwrap();
     assert!(error.contains("`max_journal_steps`"), "{error}");
 
-    replica.runtime.resume(journal.id).await.unwrap();
+    replica.runtime.operator().resume(journal.id).await.unwrap();
     assert_eq!(replica.pay().await, "409 workflow-parked");
     let raised = shop
         .clone()
-        .with_settings(|settings| settings.max_journal_steps(300));
+        .with_settings(|settings| settings.workflows(|workflows| workflows.max_journal_steps(300)));
     let raised = raised.replica_with(in_300_instalments);
     assert_eq!(raised.pay().await, "409 workflow-parked");
     assert_eq!(calls(), 64);
-    raised.runtime.resume(journal.id).await.unwrap();
+    raised.runtime.operator().resume(journal.id).await.unwrap();
     assert_eq!(raised.pay().await, "201");
     assert_eq!(calls(), 300);
 }
@@ -126,9 +128,9 @@ async fn with_large_receipt(mut attempt: Attempt<'_>) -> Outcome {
 }
 
 pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(shop: Shop) {
-    let small = shop
-        .clone()
-        .with_settings(|settings| settings.max_journal_bytes(8192));
+    let small = shop.clone().with_settings(|settings| {
+        settings.workflows(|workflows| workflows.max_journal_bytes(8192))
+    });
     let small = small.replica_with(with_large_receipt);
     assert_eq!(small.pay().await, "409 workflow-parked");
     let journal = small.journal().await;
@@ -144,7 +146,7 @@ pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(sh
     assert_eq!(shop.provider.effects(), "charge 5");
 
     let raised = shop.replica_with(with_large_receipt);
-    raised.runtime.resume(journal.id).await.unwrap();
+    raised.runtime.operator().resume(journal.id).await.unwrap();
     assert_eq!(raised.pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
 }
@@ -152,7 +154,7 @@ pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(sh
 pub(crate) async fn a_journal_that_is_full_before_its_first_effect_frees_the_key(shop: Shop) {
     let small = shop
         .clone()
-        .with_settings(|settings| settings.max_journal_steps(1));
+        .with_settings(|settings| settings.workflows(|workflows| workflows.max_journal_steps(1)));
     let (log, _guard) = Log::begin();
     assert_eq!(
         small.replica_with(pay_for_cart).pay().await,
@@ -165,7 +167,8 @@ pub(crate) async fn a_journal_that_is_full_before_its_first_effect_frees_the_key
 
 pub(crate) async fn a_lower_limit_does_not_stop_the_steps_that_are_recorded(shop: Shop) {
     shop.replica().fail_at("ship", Plan::LoseReply).await;
-    let shop = shop.with_settings(|settings| settings.max_journal_steps(1));
+    let shop = shop
+        .with_settings(|settings| settings.workflows(|workflows| workflows.max_journal_steps(1)));
     assert_eq!(shop.replica().pay().await, "201");
     assert_eq!(shop.provider.effects(), "charge 5, ship 5");
 }

@@ -26,7 +26,7 @@ async fn with_reference(attempt: Attempt<'_>) -> Outcome {
 async fn pages(replica: &Replica, mut filter: JournalFilter) -> String {
     let mut pages = Vec::new();
     loop {
-        let page = replica.runtime.journals(&filter).await.unwrap();
+        let page = replica.runtime.operator().journals(&filter).await.unwrap();
         let references = page
             .journals
             .into_iter()
@@ -89,7 +89,12 @@ pub(crate) async fn journals_are_listed_oldest_first_in_filtered_pages(shop: Sho
     }
 
     // A cursor stays valid after its journal is closed.
-    let first_page = replica.runtime.journals(&all().page_size(3)).await.unwrap();
+    let first_page = replica
+        .runtime
+        .operator()
+        .journals(&all().page_size(3))
+        .await
+        .unwrap();
     assert_eq!(replica.pay_with("3", 3).await, "201");
     assert_eq!(
         pages(&replica, all().after(first_page.next.unwrap())).await,
@@ -121,10 +126,12 @@ pub(crate) async fn invalid_page_sizes_cursors_and_versions_are_rejected(shop: S
     let runtime = shop.replica().runtime;
     for error in [
         runtime
+            .operator()
             .journals(&JournalFilter::new().page_size(0))
             .await
             .unwrap_err(),
         runtime
+            .operator()
             .journals(&JournalFilter::new().page_size(1001))
             .await
             .unwrap_err(),
@@ -147,7 +154,13 @@ pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop
         "502 workflow-failed"
     );
     let listed = replica.journal().await;
-    let journal = replica.runtime.journal(listed.id).await.unwrap().unwrap();
+    let journal = replica
+        .runtime
+        .operator()
+        .journal(listed.id)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(
         (&journal.label, &journal.steps),
         (&listed.label, &listed.steps)
@@ -180,19 +193,22 @@ pub(crate) async fn find_and_forget_work_by_id(shop: Shop) {
     let runtime = &replica.runtime;
     replica.fail_at("ship", Plan::LoseReply).await;
     let id = replica.journal().await.id.to_string().parse().unwrap();
-    assert_eq!(runtime.id_of(None, ROUTE, "k").await.unwrap(), Some(id));
     assert_eq!(
-        runtime.forget_by_id(id).await.unwrap(),
+        runtime.operator().id_of(None, ROUTE, "k").await.unwrap(),
+        Some(id)
+    );
+    assert_eq!(
+        runtime.operator().forget(id).await.unwrap(),
         Some(KeyState::Unfinished)
     );
     assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
 
     assert_eq!(replica.pay().await, "201");
-    assert_eq!(runtime.journal(id).await.unwrap(), None);
-    let state = runtime.find_by_id(id).await.unwrap();
+    assert_eq!(runtime.operator().journal(id).await.unwrap(), None);
+    let state = runtime.operator().find(id).await.unwrap();
     assert!(matches!(state, Some(KeyState::Finished { status, .. }) if status == 201));
-    assert_eq!(runtime.forget_by_id(id).await.unwrap(), state);
-    assert_eq!(runtime.find_by_id(id).await.unwrap(), None);
+    assert_eq!(runtime.operator().forget(id).await.unwrap(), state);
+    assert_eq!(runtime.operator().find(id).await.unwrap(), None);
 }
 
 pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
@@ -208,7 +224,7 @@ pub(crate) async fn errors_and_decisions_are_logged_with_the_id(shop: Shop) {
     replica.try_decide(&journal, close()).await.unwrap_err();
     replica.decide(Decision::step_result(json!("secret"))).await;
     replica.decide(close()).await;
-    replica.runtime.forget_by_id(journal.id).await.unwrap();
+    replica.runtime.operator().forget(journal.id).await.unwrap();
 
     let mut lines = log.with(&format!("key={}", journal.id));
     assert_eq!(lines, log.with(""));

@@ -8,6 +8,7 @@ use idempotent_runtime::{
     testing::LeasedStore,
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{InMemory, keyed, send},
     redis::RedisServer,
 };
@@ -105,7 +106,7 @@ pub(crate) async fn a_forgotten_request_runs_again_with_new_keys(shop: Shop) {
     for amount in [5, 5, 9] {
         assert_eq!(replica.pay_with("k", amount).await, "201");
         assert_eq!(replica.pay_with("k", amount).await, "201 replay");
-        let forgotten = replica.runtime.forget(None, ROUTE, "k").await.unwrap();
+        let forgotten = replica.runtime.forget_key(None, ROUTE, "k").await.unwrap();
         assert!(matches!(forgotten, Some(KeyState::Finished { .. })));
         assert_eq!(replica.state().await, None);
         assert_eq!(replica.journals().await, []);
@@ -119,7 +120,7 @@ pub(crate) async fn a_forgotten_request_runs_again_with_new_keys(shop: Shop) {
 pub(crate) async fn an_attempt_without_an_effect_does_not_bring_the_old_keys_back(shop: Shop) {
     let replica = shop.replica_with(pay_for_cart);
     assert_eq!(replica.pay().await, "201");
-    replica.runtime.forget(None, ROUTE, "k").await.unwrap();
+    replica.runtime.forget_key(None, ROUTE, "k").await.unwrap();
     let fails_at_once = shop.replica_with(async |_| Err("no database".into()));
     assert_eq!(fails_at_once.pay().await, "502 workflow-failed");
     *shop.cart.lock() = 7;
@@ -136,11 +137,12 @@ pub(crate) async fn the_empty_journal_of_a_forgotten_request_expires_after_a_wee
     assert_eq!(replica.pay().await, "201");
     let id = replica
         .runtime
+        .operator()
         .id_of(None, ROUTE, "k")
         .await
         .unwrap()
         .unwrap();
-    replica.runtime.forget_by_id(id).await.unwrap();
+    replica.runtime.operator().forget(id).await.unwrap();
     advance(6 * DAY).await;
     assert!(replica.link.get(&id).await.unwrap().is_some());
     advance(DAY).await;

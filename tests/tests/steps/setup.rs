@@ -209,7 +209,7 @@ async fn a_store_without_journals_is_rejected_at_start_up() {
 fn the_worker_needs_a_tokio_runtime_at_start_up() {
     let builder = || builder().workflow::<Refund>(());
     assert_rejected(builder(), &["Tokio runtime", "`build`"]);
-    let without_worker = Settings::default().worker(false);
+    let without_worker = Settings::default().workflows(|workflows| workflows.worker_concurrency(0));
     let _runtime = builder().settings(without_worker).build().unwrap();
 }
 

@@ -18,6 +18,7 @@ use idempotent_runtime::{
     testing::{Fault, FaultyStore, Operation},
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{Reply, keyed, send},
     redis::RedisServer,
     service::Service,
@@ -48,7 +49,10 @@ pub(crate) struct Shop {
 impl From<Service> for Shop {
     fn from(mut service: Service) -> Self {
         // A retry waits until the lease of a dead replica is over, even on a busy machine.
-        service.settings = service.settings.wait(Duration::from_secs(20)).worker(false);
+        service.settings = service
+            .settings
+            .wait(Duration::from_secs(20))
+            .workflows(|workflows| workflows.worker_concurrency(0));
         Self {
             provider: Provider::default(),
             cart: Arc::new(Mutex::new(5)),
@@ -62,9 +66,7 @@ impl From<Service> for Shop {
 
 impl Shop {
     pub(crate) fn on(store: impl Store) -> Self {
-        // A busy machine is no outage.
         Self::from(Service::on([store]))
-            .with_settings(|settings| settings.store_timeout(Duration::from_secs(1)))
     }
 
     pub(crate) fn with_settings(mut self, change: impl FnOnce(Settings) -> Settings) -> Self {
@@ -75,9 +77,11 @@ impl Shop {
     /// Lets operators decide a step two seconds after its last try, instead of 90 seconds.
     pub(crate) fn with_short_margin(self) -> Self {
         self.with_settings(|settings| {
-            settings
-                .call_timeout(Duration::from_secs(2))
-                .call_grace_period(Duration::from_millis(1))
+            settings.workflows(|workflows| {
+                workflows
+                    .call_timeout(Duration::from_secs(2))
+                    .call_grace_period(Duration::from_millis(1))
+            })
         })
     }
 
@@ -205,12 +209,13 @@ impl Replica {
     }
 
     pub(crate) fn state(&self) -> BoxFuture<'_, Option<KeyState>> {
-        Box::pin(async { self.runtime.find(None, ROUTE, "k").await.unwrap() })
+        Box::pin(async { self.runtime.find_key(None, ROUTE, "k").await.unwrap() })
     }
 
     pub(crate) fn journals(&self) -> BoxFuture<'_, Vec<OpenJournal>> {
         Box::pin(async {
             self.runtime
+                .operator()
                 .journals(&JournalFilter::new())
                 .await
                 .unwrap()
@@ -257,9 +262,10 @@ impl Replica {
         journal: &OpenJournal,
         decision: Decision,
     ) -> BoxFuture<'_, Result<(), ErrorKind>> {
-        let decided = self
-            .runtime
-            .decide(journal.id, journal.version.unwrap(), decision);
+        let decided =
+            self.runtime
+                .operator()
+                .decide(journal.id, journal.version.unwrap(), decision);
         Box::pin(async { decided.await.map_err(|error| error.kind()) })
     }
 

@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use idempotent_runtime::{
     operator::Decision,
     store::{
-        Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, StorageKey,
-        Store, StoreError, Swap, Token,
+        Entry, Put, StorageKey, Store, StoreError, Token,
+        unstable::{EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Swap},
     },
     testing::LeasedStore,
 };
@@ -196,10 +196,21 @@ async fn a_first_try_in_the_future_stays_expired_when_the_clock_catches_up() {
 async fn a_first_try_in_the_future_can_be_decided_after_the_margin() {
     let (store, shop) = charge_while_the_clock_is_two_hours_ahead().await;
     let replica = shop.replica();
-    let id = replica.runtime.id_of(None, ROUTE, "k").await.unwrap();
+    let id = replica
+        .runtime
+        .operator()
+        .id_of(None, ROUTE, "k")
+        .await
+        .unwrap();
     let journal_at = async |now| {
         *store.now.lock() = now;
-        replica.runtime.journal(id.unwrap()).await.unwrap().unwrap()
+        replica
+            .runtime
+            .operator()
+            .journal(id.unwrap())
+            .await
+            .unwrap()
+            .unwrap()
     };
     assert_eq!(journal_at(START + 89_999).await.version, None);
     let journal = journal_at(START + 90_000).await;

@@ -201,7 +201,9 @@ async fn a_transaction_may_take_longer_than_the_lease<DB: Backend>(database: Dat
 
 async fn twenty_payments_finish_on_a_pool_of_two_connections<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
-    let shop = shop.with_settings(|_| Settings::default().worker(false));
+    let shop = shop.with_settings(|_| {
+        Settings::default().workflows(|workflows| workflows.worker_concurrency(0))
+    });
     let replica = replica::<DB>(&shop);
     let payments = join_all((0..20).map(|number| {
         shop.provider.next("charge", Plan::WaitAtGate);

@@ -105,7 +105,10 @@ pub(crate) async fn work_that_panics_runs_once_on_three_replicas_and_is_listed(s
     assert_eq!(without_panic, [Err(OnceError::OutcomeUnknown); 2]);
 
     let journal = replicas[0].journal().await;
-    assert_eq!(journal.id, IdempotencyRuntime::id_of_once("payout"));
+    assert_eq!(
+        journal.id,
+        idempotent_runtime::operator::OperatorHandle::id_of_once("payout")
+    );
     assert_eq!(journal.label.route, "once");
     assert_eq!(journal.label.reference.unwrap(), "payout");
     replicas[0].decide(Decision::step_result(json!(7))).await;
@@ -182,8 +185,21 @@ pub(crate) async fn a_timeout_below_the_layer_is_decided_by_its_id(shop: Shop) {
 
 /// Decides an unknown outcome that is stored as a record, after the short margin.
 async fn decide_by_id(replica: &Replica, decision: Decision) {
-    let id = replica.runtime.id_of(None, ROUTE, "k").await.unwrap();
-    let read = async || replica.runtime.journal(id.unwrap()).await.unwrap().unwrap();
+    let id = replica
+        .runtime
+        .operator()
+        .id_of(None, ROUTE, "k")
+        .await
+        .unwrap();
+    let read = async || {
+        replica
+            .runtime
+            .operator()
+            .journal(id.unwrap())
+            .await
+            .unwrap()
+            .unwrap()
+    };
     let journal = read().await;
     let margin = journal.steps[0]
         .decidable_at

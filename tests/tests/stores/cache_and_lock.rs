@@ -7,7 +7,7 @@ use idempotent_runtime::{
     lock::{DistributedLock, LockGuard},
     store::{
         Cache, LockedStore, Record, Store, StoreError, StoreErrorKind, Token,
-        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+        unstable::claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
     },
 };
 use idempotent_tests::store::{Answer, Commands as _, HOUR, claim, key, record};

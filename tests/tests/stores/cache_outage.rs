@@ -17,8 +17,6 @@ use tokio::{
 
 use crate::faulty_cache::{Calls, FaultyLock, MapCache};
 
-const TIMEOUT: Duration = Duration::from_millis(200);
-
 struct Shop {
     cache: MapCache,
     lock: FaultyLock,
@@ -37,9 +35,8 @@ impl Shop {
     }
 
     fn replica(&self, on_store_failure: OnStoreFailure) -> Replica {
-        let settings = Settings::default().store_timeout(TIMEOUT);
         self.service
-            .replica_with(settings.on_store_failure(on_store_failure))
+            .replica_with(Settings::default().on_store_failure(on_store_failure))
     }
 }
 

@@ -13,6 +13,7 @@ use idempotent_runtime::{
     testing::Fault,
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{Runs, keyed, send, until},
     service::{Replica, Run, Service},
     wait::eventually,
@@ -52,21 +53,29 @@ fn replica(service: &Service) -> Replica {
     let settings = service
         .settings
         .clone()
-        .call_timeout(Duration::from_millis(100));
-    service.replica_with(settings.call_grace_period(Duration::from_millis(100)))
+        .workflows(|workflows| workflows.call_timeout(Duration::from_millis(100)));
+    service.replica_with(
+        settings.workflows(|workflows| workflows.call_grace_period(Duration::from_millis(100))),
+    )
 }
 
 /// Waits until the key `k` can be decided, and decides it. Returns the journal as it was before.
 async fn decide(replica: &Replica, route: &str, decision: Decision) -> OpenJournal {
     let runtime = &replica.runtime;
-    let id = runtime.id_of(None, route, "k").await.unwrap().unwrap();
-    let read = async || runtime.journal(id).await.unwrap().unwrap();
+    let id = runtime
+        .operator()
+        .id_of(None, route, "k")
+        .await
+        .unwrap()
+        .unwrap();
+    let read = async || runtime.operator().journal(id).await.unwrap().unwrap();
     eventually("the journal has a version", async || {
         read().await.version.is_some()
     })
     .await;
     let journal = read().await;
     runtime
+        .operator()
         .decide(id, journal.version.unwrap(), decision)
         .await
         .unwrap();
@@ -76,7 +85,7 @@ async fn decide(replica: &Replica, route: &str, decision: Decision) -> OpenJourn
 pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: Service) {
     let (one, two, runs) = (replica(&service), replica(&service), Runs::default());
     let pay = async |replica| send(&app(replica, &runs), keyed("/payments/7", "k", "")).await;
-    let find = async || two.runtime.find(None, ROUTE, "k").await.unwrap();
+    let find = async || two.runtime.find_key(None, ROUTE, "k").await.unwrap();
     assert_eq!(find().await, None);
     pay(&one).await.assert_fresh(504);
     for _ in 0..2 {
@@ -84,7 +93,7 @@ pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: 
     }
     let withheld = find().await;
     assert_eq!(withheld, Some(KeyState::OutcomeUnknown));
-    let kept = two.runtime.forget(None, ROUTE, "k").await.unwrap();
+    let kept = two.runtime.forget_key(None, ROUTE, "k").await.unwrap();
     assert_eq!(kept, withheld);
 
     let paid = Decision::close(StatusCode::CREATED, json!({ "payment": 7 }));
@@ -100,6 +109,7 @@ pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: 
     assert_eq!(reply.headers["content-type"], "application/json");
     let again = two
         .runtime
+        .operator()
         .decide(journal.id, journal.version.unwrap(), paid)
         .await;
     assert_eq!(again.unwrap_err().kind(), ErrorKind::Conflict);
@@ -111,7 +121,7 @@ pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: 
         })
     ));
 
-    two.runtime.forget(None, ROUTE, "k").await.unwrap();
+    two.runtime.forget_key(None, ROUTE, "k").await.unwrap();
     assert_eq!(find().await, None);
     assert_eq!(pay(&one).await.text(), "run 2");
 }

@@ -8,6 +8,7 @@ use idempotent_runtime::{
     operator::Decision, store::LockedStore,
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{Reply, Runs, keyed, send},
     log::Log,
     service::{Replica, Service},
@@ -27,7 +28,7 @@ async fn forget_says_that_it_needs_journals_and_keeps_the_record() {
     replica.send("/", "tea").await.assert_fresh(201);
     let error = replica
         .runtime
-        .forget(None, "POST /", "k")
+        .forget_key(None, "POST /", "k")
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Store);
@@ -106,10 +107,18 @@ async fn decide_says_that_it_needs_journals_and_does_not_free_the_key() {
     let runtime = &replica.runtime;
     pay(&replica, &service).await.assert_fresh(502);
     sleep(HOUR).await;
-    let id = runtime.id_of(None, "POST /", "k").await.unwrap().unwrap();
-    let journal = runtime.journal(id).await.unwrap().unwrap();
+    let id = runtime
+        .operator()
+        .id_of(None, "POST /", "k")
+        .await
+        .unwrap()
+        .unwrap();
+    let journal = runtime.operator().journal(id).await.unwrap().unwrap();
     for decision in [Decision::NoEffect, Decision::close(StatusCode::CREATED, 7)] {
-        let decided = runtime.decide(id, journal.version.unwrap(), decision).await;
+        let decided = runtime
+            .operator()
+            .decide(id, journal.version.unwrap(), decision)
+            .await;
         let error = decided.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Store);
         assert!(

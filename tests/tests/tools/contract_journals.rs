@@ -6,8 +6,11 @@ use async_trait::async_trait;
 use futures_util::FutureExt;
 use idempotent_runtime::{
     store::{
-        Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Put,
-        Result, Schedule, StorageKey, Store, Swap, Token,
+        Entry, Put, Result, StorageKey, Store, Token,
+        unstable::{
+            EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Schedule,
+            Swap,
+        },
     },
     testing::{self, LeasedStore},
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    store::{Claim, Entry, JournalState, Put, StorageKey, Store, StoreError, Token},
+    store::{Claim, Entry, Put, StorageKey, Store, StoreError, Token, unstable::JournalState},
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
 use idempotent_tests::store::{HOUR, fingerprint, journal, key, record};

@@ -79,7 +79,7 @@ async fn a_span_has_the_outcome_the_wait_and_the_id_but_no_data_of_the_client() 
                 "{span:?}"
             );
             let id = field(span, "idempotency.id").parse().unwrap();
-            assert!(runtime.find_by_id(id).await.unwrap().is_some());
+            assert!(runtime.operator().find(id).await.unwrap().is_some());
             assert!(!format!("{:?}", span.attributes).contains("secret"));
         }
     }

@@ -37,7 +37,8 @@ async fn start<W: Workflow + Default>() -> W {
 }
 
 fn builder() -> RuntimeBuilder {
-    IdempotencyRuntime::builder(Caller::shared()).settings(Settings::default().worker(false))
+    IdempotencyRuntime::builder(Caller::shared())
+        .settings(Settings::default().workflows(|workflows| workflows.worker_concurrency(0)))
 }
 
 fn app<W: Workflow<State = Runs> + Default>(
@@ -159,6 +160,7 @@ async fn each_attempt_of_the_worker_is_a_trace_with_the_id_of_the_request() {
     let first = trace_request(&app).await;
     let [request] = first.spans(REQUEST).await;
     let id = runtime
+        .operator()
         .id_of(None, "POST /", "key")
         .await
         .unwrap()

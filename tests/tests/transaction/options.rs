@@ -12,6 +12,7 @@ use idempotent_runtime::{
     operator::{Decision, KeyState},
 };
 use idempotent_tests::{
+    by_key::ByKey as _,
     http::{Reply, keyed, post, send},
     postgres::{PostgresDatabase, proxied},
     proxy::Proxy,
@@ -103,21 +104,31 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
         (again.problem(), shop.rows("payment").await),
         ("urn:idempotency:outcome-unknown".into(), 1)
     );
-    let find = async || shop.runtime.find(None, "POST /pay", "k").await.unwrap();
+    let find = async || shop.runtime.find_key(None, "POST /pay", "k").await.unwrap();
     assert_eq!(find().await, Some(KeyState::OutcomeUnknown));
     let id = shop
         .runtime
+        .operator()
         .id_of(None, "POST /pay", "k")
         .await
         .unwrap()
         .unwrap();
-    let version = async || shop.runtime.journal(id).await.unwrap().unwrap().version;
+    let version = async || {
+        shop.runtime
+            .operator()
+            .journal(id)
+            .await
+            .unwrap()
+            .unwrap()
+            .version
+    };
     eventually("the journal has a version", async || {
         version().await.is_some()
     })
     .await;
     let paid = Decision::step_result_json("{}");
     shop.runtime
+        .operator()
         .decide(id, version().await.unwrap(), paid)
         .await
         .unwrap();
@@ -166,7 +177,7 @@ async fn an_unknown_outcome_is_stored_after_an_outage() {
     proxy.pass();
     while shop
         .runtime
-        .find(None, "POST /pay", "k")
+        .find_key(None, "POST /pay", "k")
         .await
         .ok()
         .flatten()

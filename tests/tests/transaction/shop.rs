@@ -286,8 +286,7 @@ async fn runtime(database: &Database) -> IdempotencyRuntime {
     // An unknown outcome can be decided after both times have passed.
     let moment = Duration::from_millis(100);
     let settings = Settings::default()
-        .call_timeout(moment)
-        .call_grace_period(moment);
+        .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
     builder.settings(settings).build().unwrap()
 }
 

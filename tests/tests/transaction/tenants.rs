@@ -128,7 +128,7 @@ impl Service {
     async fn start(pool: PgPool, configure: fn(PostgresOutbox) -> PostgresOutbox) -> Self {
         let outbox = configure(Outbox::new(pool.clone(), "orders").await.unwrap());
         let runtime = IdempotencyRuntime::builder(Caller::shared())
-            .settings(settings().worker(false))
+            .settings(settings().workflows(|workflows| workflows.worker_concurrency(0)))
             .store(PostgresStore::new(pool.clone(), "orders").await.unwrap())
             .workflow::<Checkout>(outbox.clone())
             .build()

@@ -94,9 +94,11 @@ async fn the_worker_has_the_longer_lease_of_the_handler() {
 #[tokio::test(start_paused = true)]
 async fn a_backoff_ends_before_the_provider_forgets_the_key() {
     let shop = Shop::leased().with_settings(|settings| {
-        settings
-            .max_workflow_backoff(DAY)
-            .worker_interval(Duration::from_secs(10))
+        settings.workflows(|workflows| {
+            workflows
+                .max_backoff(DAY)
+                .worker_interval(Duration::from_secs(10))
+        })
     });
     let front = shop.front();
     // After so many failures, the backoff alone is at least twelve hours.
@@ -116,7 +118,9 @@ async fn a_backoff_ends_before_the_provider_forgets_the_key() {
 #[tokio::test(start_paused = true)]
 async fn a_call_that_a_slow_store_has_kept_from_starting_is_not_in_doubt() {
     let call_timeout = Duration::from_millis(100);
-    let shop = Shop::leased().with_settings(|settings| settings.call_timeout(call_timeout));
+    let shop = Shop::leased().with_settings(|settings| {
+        settings.workflows(|workflows| workflows.call_timeout(call_timeout))
+    });
     let front = shop.front();
     let slow = Fault::DelayReply(call_timeout * 2);
     front.link.next(Operation::Journal, slow);
@@ -132,7 +136,7 @@ async fn a_skipped_call_gets_no_result_by_a_decision() {
     let shop = Shop::leased();
     let front = shop.front();
     let id = front.fail_at("charge", "a", Plan::RefuseConnection).await;
-    front.runtime.cancel(id).await.unwrap();
+    front.runtime.operator().cancel(id).await.unwrap();
     // The skip is stored, but the response is not.
     let dying = shop.front();
     dying.link.always(Operation::Complete, Fault::Hang);
@@ -144,7 +148,10 @@ async fn a_skipped_call_gets_no_result_by_a_decision() {
     let journal = front.decidable("a").await;
     assert!(journal.steps[0].is_skipped);
     let paid = Decision::step_result(json!("charge-1"));
-    let decided = front.runtime.decide(id, journal.version.unwrap(), paid);
+    let decided = front
+        .runtime
+        .operator()
+        .decide(id, journal.version.unwrap(), paid);
     let error = decided.await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidArgument);
     assert_eq!(front.pay("a").await, NOT_PAID.to_string());
@@ -158,7 +165,12 @@ async fn a_pause_during_a_call_is_not_reported_as_a_lost_lease() {
     let shop = Shop::leased().with_settings(|settings| settings.lease(lease));
     let front = shop.front();
     let payment = front.pay_until("charge", "a", Plan::WaitAtGate).await;
-    front.runtime.pause(front.id("a").await).await.unwrap();
+    front
+        .runtime
+        .operator()
+        .pause(front.id("a").await)
+        .await
+        .unwrap();
     sleep(lease * 2).await;
     shop.provider.open_gate();
 

@@ -217,7 +217,9 @@ async fn a_worker_with_an_old_list_or_an_old_journal_runs_nothing() {
         for late_read in 1..=3 {
             let store = LeasedStore::new();
             let shop = Shop::on(store.clone()).with_settings(|settings| {
-                settings.store_timeout(2 * DELAY).worker_interval(6 * DELAY)
+                settings
+                    .store_timeout(2 * DELAY)
+                    .workflows(|workflows| workflows.worker_interval(6 * DELAY))
             });
             let front = shop.front();
             let id = front.fail_at("charge", "a", Plan::RefuseConnection).await;
@@ -232,22 +234,26 @@ async fn a_worker_with_an_old_list_or_an_old_journal_runs_nothing() {
             assert_eq!(shop.provider.calls("start"), 1);
 
             match change {
-                Paused => front.runtime.pause(id).await.unwrap(),
+                Paused => front.runtime.operator().pause(id).await.unwrap(),
                 TakenOver => drop(front.pay_until("charge", "a", Plan::Hang).await),
                 Closed | Forgotten | Expired => assert_eq!(front.pay("a").await, "201"),
             }
             match change {
-                Forgotten => drop(front.runtime.forget_by_id(id).await.unwrap()),
+                Forgotten => drop(front.runtime.operator().forget(id).await.unwrap()),
                 Expired => store.clear(),
                 _ => {}
             }
             let attempts = shop.provider.calls("start");
-            let state = front.runtime.find_by_id(id).await.unwrap();
+            let state = front.runtime.operator().find(id).await.unwrap();
             sleep(2 * DELAY).await;
 
             let case = format!("{change:?} during read {late_read}");
             assert_eq!(shop.provider.calls("start"), attempts, "{case}");
-            assert_eq!(front.runtime.find_by_id(id).await.unwrap(), state, "{case}");
+            assert_eq!(
+                front.runtime.operator().find(id).await.unwrap(),
+                state,
+                "{case}"
+            );
             assert_eq!(worker.link.seen(Operation::Claim), 0, "{case}");
         }
     }
@@ -259,7 +265,7 @@ pub(crate) async fn a_retry_waits_for_the_attempt_of_the_worker(shop: Shop) {
     shop.provider.next("ship", Plan::WaitAtGate);
     let worker = shop.worker();
     shop.provider.wait_for_calls("ship", 1).await;
-    let state = front.runtime.find_by_id(id).await.unwrap();
+    let state = front.runtime.operator().find(id).await.unwrap();
     assert_eq!(state, Some(KeyState::Running));
 
     let retries = [front.pay("a"), worker.pay("a")].map(tokio::spawn);
@@ -354,7 +360,13 @@ async fn a_payment_finishes_for_its_customer_after_the_token_has_expired() {
     assert_eq!(pay("secret-0").await, "401");
     let _worker = shop.worker();
     assert_eq!(front.finished("a").await, SHIPPED);
-    let closed = front.runtime.closed_journal(id).await.unwrap().unwrap();
+    let closed = front
+        .runtime
+        .operator()
+        .closed_journal(id)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(closed.label.subject.as_deref(), Some(CUSTOMER));
     assert_eq!(pay("secret-1").await, "201 replay");
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);

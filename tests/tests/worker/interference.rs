@@ -51,7 +51,9 @@ async fn assert_has_shipped(shop: &Shop) {
 }
 
 fn shop_with_long_backoff() -> Shop {
-    Shop::leased().with_settings(|settings| settings.max_workflow_backoff(Duration::from_mins(5)))
+    Shop::leased().with_settings(|settings| {
+        settings.workflows(|workflows| workflows.max_backoff(Duration::from_mins(5)))
+    })
 }
 
 #[tokio::test(start_paused = true)]
@@ -99,7 +101,7 @@ async fn retries_at_an_overloaded_replica_do_not_postpone_the_worker_of_another(
         .with_settings(|settings| {
             settings
                 .max_in_flight(1)
-                .call_timeout(Duration::from_hours(1))
+                .workflows(|workflows| workflows.call_timeout(Duration::from_hours(1)))
         })
         .front();
     fail_five_times(&front).await;
@@ -164,7 +166,7 @@ async fn a_parked_payment_is_reported_while_another_database_is_down() {
     let store = FaultyStore::new(LeasedStore::new());
     let front = Shop::on(store.clone()).front();
     let id = front.fail_at("ship", "a", Plan::ServerError).await;
-    front.runtime.pause(id).await.unwrap();
+    front.runtime.operator().pause(id).await.unwrap();
     drop(front);
 
     let builder = || IdempotencyRuntime::builder(Caller::subject()).store(store.clone());
@@ -309,7 +311,11 @@ async fn a_release_may_add_an_optional_field_to_an_input_that_a_call_sends() {
     let new = builder().workflow::<DeliveryWithNote>(provider.clone());
     let new = new.build().unwrap();
     sleep(Duration::from_mins(10)).await;
-    let open = new.journals(&JournalFilter::default()).await.unwrap();
+    let open = new
+        .operator()
+        .journals(&JournalFilter::default())
+        .await
+        .unwrap();
     let errors = open
         .journals
         .into_iter()

@@ -40,7 +40,8 @@ async fn the_worker_starts_without_a_request() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_retry_continues_a_payment_while_the_worker_is_off() {
-    let shop = Shop::leased().with_settings(|settings| settings.worker(false));
+    let shop = Shop::leased()
+        .with_settings(|settings| settings.workflows(|workflows| workflows.worker_concurrency(0)));
     let replica = shop.worker();
     replica.fail_at("charge", "a", Plan::LoseReply).await;
     sleep(5 * MINUTE).await;
@@ -62,7 +63,9 @@ async fn a_runtime_without_workflows_starts_no_worker() {
 async fn an_idle_worker_sends_one_list_for_each_workflow_and_interval() {
     let worker = Shop::leased()
         .with_release(Release::CheckoutsAndTopUps)
-        .with_settings(|settings| settings.worker_interval(Duration::from_secs(1)))
+        .with_settings(|settings| {
+            settings.workflows(|workflows| workflows.worker_interval(Duration::from_secs(1)))
+        })
         .worker();
     // The gauges are first updated after 30 seconds.
     sleep(Duration::from_secs(20)).await;

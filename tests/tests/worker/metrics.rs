@@ -91,11 +91,13 @@ async fn gauges_show_parked_journals_and_a_worker_that_does_not_run() {
     };
     let shop = Shop::leased()
         .with_release(Release::CheckoutsAndTopUps)
-        .with_settings(|settings| settings.max_workflow_backoff(Duration::from_millis(500)));
+        .with_settings(|settings| {
+            settings.workflows(|workflows| workflows.max_backoff(Duration::from_millis(500)))
+        });
     let front = shop.front();
     // A paused journal is not due, so it causes no lag.
     let paused = front.fail_at("ship", "paused", Plan::ServerError).await;
-    front.runtime.pause(paused).await.unwrap();
+    front.runtime.operator().pause(paused).await.unwrap();
     assert_eq!(next_update().await, [1, 0, 0]);
 
     // It fails at second 31, and is due within half a second.
@@ -104,7 +106,7 @@ async fn gauges_show_parked_journals_and_a_worker_that_does_not_run() {
     assert_eq!(next_update().await, [1, 58, 0]);
 
     let _worker = shop.worker();
-    front.runtime.resume(paused).await.unwrap();
+    front.runtime.operator().resume(paused).await.unwrap();
     assert_eq!(next_update().await, [0, 0, 0]);
 }
 
@@ -115,7 +117,7 @@ async fn a_replica_without_requests_also_updates_the_gauges() {
     let shop = Shop::leased();
     let front = shop.front();
     let id = front.fail_at("ship", "a", Plan::ServerError).await;
-    front.runtime.pause(id).await.unwrap();
+    front.runtime.operator().pause(id).await.unwrap();
     drop(front);
 
     let _worker = shop.worker();

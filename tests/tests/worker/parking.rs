@@ -100,7 +100,12 @@ async fn a_resume_does_not_replace_a_decision() {
     shop.crash_at("charge", "a").await;
     front.parked("a").await;
 
-    front.runtime.resume(front.id("a").await).await.unwrap();
+    front
+        .runtime
+        .operator()
+        .resume(front.id("a").await)
+        .await
+        .unwrap();
     let_workers_run().await;
     assert_eq!(front.parked("a").await, ParkReason::NeedsDecision);
     assert_eq!(shop.provider.effects("a"), CHARGED);
@@ -128,8 +133,9 @@ async fn a_result_of_the_wrong_type_is_shown_and_can_be_corrected() {
 }
 
 pub(crate) async fn panics_park_a_journal_until_it_is_resumed(shop: Shop) {
-    let shop =
-        shop.with_settings(|settings| settings.max_workflow_backoff(Duration::from_millis(1)));
+    let shop = shop.with_settings(|settings| {
+        settings.workflows(|workflows| workflows.max_backoff(Duration::from_millis(1)))
+    });
     let replica = shop.worker();
     shop.provider.always("paid a", Plan::Panic);
     assert_eq!(replica.pay("a").await, "502 workflow-failed");
@@ -144,7 +150,12 @@ pub(crate) async fn panics_park_a_journal_until_it_is_resumed(shop: Shop) {
     // The count begins again, so one more panic does not park the journal.
     shop.provider.always("paid a", Plan::Succeed);
     shop.provider.next("paid a", Plan::Panic);
-    replica.runtime.resume(replica.id("a").await).await.unwrap();
+    replica
+        .runtime
+        .operator()
+        .resume(replica.id("a").await)
+        .await
+        .unwrap();
     assert_eq!(replica.finished("a").await, SHIPPED);
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
 }
@@ -263,7 +274,7 @@ async fn a_long_loop_is_parked_until_the_limit_is_raised() {
     let replica = shop.worker();
     assert_eq!(replica.pay("a").await, "409 workflow-parked");
     let id = replica.id("a").await;
-    replica.runtime.resume(id).await.unwrap();
+    replica.runtime.operator().resume(id).await.unwrap();
     assert_eq!(replica.parked("a").await, ParkReason::JournalFull);
     assert_eq!(shop.provider.calls("charge"), 64);
     // An operator sees every charge, although all have the same name.
@@ -273,11 +284,11 @@ async fn a_long_loop_is_parked_until_the_limit_is_raised() {
     drop(replica);
 
     let raised = shop
-        .with_settings(|settings| settings.max_journal_steps(300))
+        .with_settings(|settings| settings.workflows(|workflows| workflows.max_journal_steps(300)))
         .worker();
     let_workers_run().await;
     assert_eq!(shop.provider.calls("charge"), 64);
-    raised.runtime.resume(id).await.unwrap();
+    raised.runtime.operator().resume(id).await.unwrap();
     assert_eq!(raised.finished("a").await, SHIPPED);
     assert_eq!(shop.provider.calls("charge"), 300);
 }

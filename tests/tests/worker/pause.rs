@@ -21,7 +21,7 @@ use crate::{
 pub(crate) async fn a_pause_stops_the_worker_and_retries_until_the_resume(shop: Shop) {
     let front = shop.front();
     let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
-    front.runtime.pause(id).await.unwrap();
+    front.runtime.operator().pause(id).await.unwrap();
     let status = front.status("a").await;
     assert!(
         status.is_paused && status.next_attempt.is_none(),
@@ -35,7 +35,7 @@ pub(crate) async fn a_pause_stops_the_worker_and_retries_until_the_resume(shop: 
     assert_eq!(worker.pay("a").await, "409 workflow-parked");
     assert_eq!(shop.provider.calls("start a"), 1);
 
-    front.runtime.resume(id).await.unwrap();
+    front.runtime.operator().resume(id).await.unwrap();
     assert_eq!(front.finished("a").await, SHIPPED);
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
 }
@@ -46,7 +46,7 @@ pub(crate) async fn a_pause_takes_the_journal_from_a_running_attempt(shop: Shop)
         let order = operation;
         let payment = replica.pay_until(operation, order, Plan::WaitAtGate).await;
         let id = operator.id(order).await;
-        operator.runtime.pause(id).await.unwrap();
+        operator.runtime.operator().pause(id).await.unwrap();
         assert!(!operator.journal(order).await.is_running);
         shop.provider.open_gate();
 
@@ -55,7 +55,7 @@ pub(crate) async fn a_pause_takes_the_journal_from_a_running_attempt(shop: Shop)
         assert!(operator.status(order).await.is_paused);
         assert_eq!(shop.provider.effects(order), CHARGED);
 
-        operator.runtime.resume(id).await.unwrap();
+        operator.runtime.operator().resume(id).await.unwrap();
         assert_eq!(operator.finished(order).await, SHIPPED);
         assert_eq!(shop.provider.effects(order), CHARGED_AND_SHIPPED);
     }
@@ -79,7 +79,7 @@ async fn a_client_that_keeps_retrying_cannot_veto_a_decision_after_a_pause() {
     let journal = operator.journal("a").await;
     assert_eq!(journal.version, None, "the last try is always too recent");
 
-    operator.runtime.pause(journal.id).await.unwrap();
+    operator.runtime.operator().pause(journal.id).await.unwrap();
     shop.provider.always("ship", Plan::Succeed);
     sleep(Duration::from_mins(2)).await;
     for decision in [
@@ -89,7 +89,10 @@ async fn a_client_that_keeps_retrying_cannot_veto_a_decision_after_a_pause() {
         let version = operator.journal("a").await.version.unwrap();
         // The operator asks the provider.
         sleep(Duration::from_mins(1)).await;
-        let decided = operator.runtime.decide(journal.id, version, decision);
+        let decided = operator
+            .runtime
+            .operator()
+            .decide(journal.id, version, decision);
         decided.await.unwrap();
     }
     assert_eq!(client.await.unwrap(), "403 replay");
@@ -111,7 +114,7 @@ async fn a_pause_that_races_the_writes_of_an_attempt_is_not_lost() {
         }
         sleep(delay).await;
 
-        operator.runtime.pause(id).await.unwrap();
+        operator.runtime.operator().pause(id).await.unwrap();
         let calls = || ["charge", "ship"].map(|name| shop.provider.calls(name));
         let calls_before = calls();
         sleep(Duration::from_secs(10)).await;
@@ -130,13 +133,13 @@ async fn a_pause_after_the_last_step_keeps_the_journal_open() {
     let payment = replica.pay_until("ship", "a", Plan::Succeed).await;
     sleep(INTERVAL).await;
     let id = operator.id("a").await;
-    operator.runtime.pause(id).await.unwrap();
+    operator.runtime.operator().pause(id).await.unwrap();
     let response = payment.await.unwrap();
     assert!(response.starts_with("409"), "{response}");
     let_workers_run().await;
     assert!(operator.status("a").await.is_paused);
 
-    operator.runtime.resume(id).await.unwrap();
+    operator.runtime.operator().resume(id).await.unwrap();
     assert_eq!(operator.finished("a").await, SHIPPED);
     assert_eq!(shop.provider.calls("ship"), 1);
 }
@@ -146,7 +149,7 @@ async fn neither_a_decision_nor_time_ends_a_pause() {
     let shop = Shop::leased().with_short_margin();
     let front = shop.front();
     let id = front.fail_at("charge", "a", Plan::LoseReply).await;
-    front.runtime.pause(id).await.unwrap();
+    front.runtime.operator().pause(id).await.unwrap();
     let _worker = shop.worker();
 
     front.decide("a", Decision::step_result(json!(5))).await;
@@ -159,7 +162,9 @@ async fn neither_a_decision_nor_time_ends_a_pause() {
 async fn a_resume_or_a_decision_makes_a_journal_due_now() {
     let shop = Shop::leased()
         .with_short_margin()
-        .with_settings(|settings| settings.max_workflow_backoff(Duration::from_hours(1)));
+        .with_settings(|settings| {
+            settings.workflows(|workflows| workflows.max_backoff(Duration::from_hours(1)))
+        });
     let front = shop.front();
     for order in ["resumed", "decided"].repeat(10) {
         front.fail_at("ship", order, Plan::ServerError).await;
@@ -171,6 +176,7 @@ async fn a_resume_or_a_decision_makes_a_journal_due_now() {
     let started = Instant::now();
     front
         .runtime
+        .operator()
         .resume(front.id("resumed").await)
         .await
         .unwrap();
@@ -185,7 +191,12 @@ async fn a_resume_starts_no_second_attempt_beside_a_running_one() {
     let shop = Shop::leased();
     let (front, _worker) = (shop.front(), shop.worker());
     let payment = front.pay_until("charge", "a", Plan::WaitAtGate).await;
-    front.runtime.resume(front.id("a").await).await.unwrap();
+    front
+        .runtime
+        .operator()
+        .resume(front.id("a").await)
+        .await
+        .unwrap();
     let_workers_run().await;
     shop.provider.open_gate();
     assert_eq!(payment.await.unwrap(), "201");
@@ -205,14 +216,14 @@ async fn only_an_open_workflow_can_be_paused_resumed_or_cancelled() {
         (front.id("a").await, ErrorKind::Conflict),
         (key(1), ErrorKind::Conflict),
         (
-            IdempotencyRuntime::id_of_once("job"),
+            OperatorHandle::id_of_once("job"),
             ErrorKind::InvalidArgument,
         ),
     ] {
         for result in [
-            runtime.pause(id).await,
-            runtime.resume(id).await,
-            runtime.cancel(id).await,
+            runtime.operator().pause(id).await,
+            runtime.operator().resume(id).await,
+            runtime.operator().cancel(id).await,
         ] {
             assert_eq!(result.unwrap_err().kind(), kind);
         }

@@ -90,7 +90,7 @@ pub(crate) async fn a_cancel_skips_a_charge_and_refunds_a_paid_order(shop: Shop)
     let front = shop.front();
     for (order, step) in [("unpaid", "charge"), ("paid", "ship")] {
         let id = front.fail_at(step, order, Plan::RefuseConnection).await;
-        front.runtime.cancel(id).await.unwrap();
+        front.runtime.operator().cancel(id).await.unwrap();
         assert!(front.status(order).await.is_cancelled);
     }
 
@@ -104,7 +104,12 @@ pub(crate) async fn a_cancel_skips_a_charge_and_refunds_a_paid_order(shop: Shop)
 pub(crate) async fn a_cancel_during_the_charge_ends_in_a_refund(shop: Shop) {
     let (front, operator) = (shop.front(), shop.front());
     let payment = front.pay_until("charge", "a", Plan::WaitAtGate).await;
-    operator.runtime.cancel(front.id("a").await).await.unwrap();
+    operator
+        .runtime
+        .operator()
+        .cancel(front.id("a").await)
+        .await
+        .unwrap();
     assert!(operator.journal("a").await.is_running);
     shop.provider.open_gate();
 
@@ -120,7 +125,7 @@ async fn a_cancel_survives_the_renewals_of_a_running_attempt() {
         let (front, _worker) = (shop.front(), shop.worker());
         let payment = front.pay_until(operation, "a", Plan::WaitAtGate).await;
         let id = front.id("a").await;
-        shop.front().runtime.cancel(id).await.unwrap();
+        shop.front().runtime.operator().cancel(id).await.unwrap();
         sleep(20 * SECOND).await;
         shop.provider.open_gate();
 
@@ -150,7 +155,7 @@ async fn a_cancel_that_races_a_takeover_is_not_lost() {
             .always(Operation::Complete, Fault::Delay(SECOND / 2));
         sleep(delay).await;
 
-        operator.runtime.cancel(id).await.unwrap();
+        operator.runtime.operator().cancel(id).await.unwrap();
         let calls = || ["charge", "ship"].map(|name| shop.provider.calls(name));
         let calls_before = calls();
         let status = operator.finished("a").await;
@@ -171,7 +176,7 @@ pub(crate) async fn a_cancel_parks_a_charge_in_doubt_until_a_decision(shop: Shop
     let shop = shop.with_short_margin();
     let front = shop.front();
     let id = front.fail_at("charge", "a", Plan::LoseReply).await;
-    front.runtime.cancel(id).await.unwrap();
+    front.runtime.operator().cancel(id).await.unwrap();
 
     let _worker = shop.worker();
     assert_eq!(front.parked("a").await, ParkReason::NeedsDecision);
@@ -188,14 +193,14 @@ async fn a_cancel_stays_set_after_a_pause_and_a_resume() {
     let shop = Shop::leased();
     let front = shop.front();
     let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
-    front.runtime.pause(id).await.unwrap();
-    front.runtime.cancel(id).await.unwrap();
-    front.runtime.cancel(id).await.unwrap();
+    front.runtime.operator().pause(id).await.unwrap();
+    front.runtime.operator().cancel(id).await.unwrap();
+    front.runtime.operator().cancel(id).await.unwrap();
     let _worker = shop.worker();
     let_workers_run().await;
     assert_eq!(shop.provider.effects("a"), CHARGED);
 
-    front.runtime.resume(id).await.unwrap();
+    front.runtime.operator().resume(id).await.unwrap();
     assert_eq!(front.finished("a").await, REFUNDED);
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_REFUNDED);
 }
@@ -207,6 +212,7 @@ async fn an_order_that_ships_is_never_refunded() {
     let running = front.pay_until("ship", "running", Plan::WaitAtGate).await;
     front
         .runtime
+        .operator()
         .cancel(front.id("running").await)
         .await
         .unwrap();
@@ -215,7 +221,7 @@ async fn an_order_that_ships_is_never_refunded() {
 
     front.fail_at("ship", "late", Plan::LoseReply).await;
     let id = front.fail_at("ship", "cancelled", Plan::LoseReply).await;
-    front.runtime.cancel(id).await.unwrap();
+    front.runtime.operator().cancel(id).await.unwrap();
     advance(2 * SHIP_WITHIN).await;
     let _worker = shop.worker();
     assert_eq!(front.parked("cancelled").await, ParkReason::NeedsDecision);
@@ -241,10 +247,15 @@ async fn a_refund_that_has_begun_is_paid_once_whatever_an_operator_tries() {
         let version = front.journal("a").await.version.unwrap();
         for status in [StatusCode::OK, StatusCode::CONFLICT, StatusCode::GONE] {
             let close = Decision::close(status, json!("closed"));
-            let error = front.runtime.decide(id, version, close).await.unwrap_err();
+            let error = front
+                .runtime
+                .operator()
+                .decide(id, version, close)
+                .await
+                .unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidArgument);
         }
-        front.runtime.cancel(id).await.unwrap();
+        front.runtime.operator().cancel(id).await.unwrap();
 
         assert_eq!(shop.worker().finished("a").await, REFUNDED);
         assert_eq!(shop.provider.effects("a"), CHARGED_AND_REFUNDED);

@@ -132,7 +132,9 @@ async fn assert_nothing_is_held_up(shop: &Shop) {
 
     let started = Instant::now();
     let _worker = shop
-        .with_settings(|settings| settings.worker_interval(interval))
+        .with_settings(|settings| {
+            settings.workflows(|workflows| workflows.worker_interval(interval))
+        })
         .worker();
     assert_eq!(front.finished("healthy").await, SHIPPED);
     assert!(started.elapsed() < 2 * interval, "{:?}", started.elapsed());

@@ -19,7 +19,7 @@ use crate::{
 const SECOND: Duration = Duration::from_secs(1);
 
 fn with_max_backoff(shop: &Shop, max: Duration) -> Shop {
-    shop.with_settings(|settings| settings.max_workflow_backoff(max))
+    shop.with_settings(|settings| settings.workflows(|workflows| workflows.max_backoff(max)))
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,7 +114,12 @@ async fn journals_that_wait_or_are_paused_cost_the_worker_nothing() {
     let shop = with_max_backoff(&Shop::leased(), 3600 * SECOND);
     let front = shop.front();
     for order in front.abandon("paused-", 10).await {
-        front.runtime.pause(front.id(&order).await).await.unwrap();
+        front
+            .runtime
+            .operator()
+            .pause(front.id(&order).await)
+            .await
+            .unwrap();
     }
     for _ in 0..10 {
         front.abandon("waiting-", 10).await;
@@ -130,8 +135,9 @@ async fn journals_that_wait_or_are_paused_cost_the_worker_nothing() {
 #[tokio::test(start_paused = true)]
 async fn a_backlog_runs_a_few_attempts_at_once_beside_live_requests() {
     const BACKLOG: usize = 10_000;
-    let shop = Shop::on(MemoryStore::new())
-        .with_settings(|settings| settings.worker_concurrency(5).worker_interval(5 * SECOND));
+    let shop = Shop::on(MemoryStore::new()).with_settings(|settings| {
+        settings.workflows(|workflows| workflows.worker_concurrency(5).worker_interval(5 * SECOND))
+    });
     shop.provider.always("ship", Plan::RefuseConnection);
     let front = shop.front();
     for number in (0..BACKLOG).map(|number| number.to_string()) {
@@ -152,7 +158,10 @@ async fn a_backlog_runs_a_few_attempts_at_once_beside_live_requests() {
     shop.provider.always("ship", Plan::Succeed);
     shop.provider.open_gate();
     sleep(10 * SECOND).await;
-    assert_eq!(front.runtime.journal_stats().await.unwrap().open, 0);
+    assert_eq!(
+        front.runtime.operator().journal_stats().await.unwrap().open,
+        0
+    );
     assert_eq!(shop.provider.calls("ship"), 2 * BACKLOG + 1);
     assert_eq!(shop.provider.calls("charge"), BACKLOG + 1);
 }
@@ -160,10 +169,7 @@ async fn a_backlog_runs_a_few_attempts_at_once_beside_live_requests() {
 #[tokio::test(start_paused = true)]
 async fn attempts_that_hang_outside_a_call_are_cancelled_and_others_finish() {
     let shop = Shop::leased().with_settings(|settings| {
-        settings
-            .worker_concurrency(2)
-            .call_timeout(5 * SECOND)
-            .progress_timeout(10 * SECOND)
+        settings.workflows(|workflows| workflows.worker_concurrency(2).call_timeout(5 * SECOND))
     });
     let front = shop.front();
     let hanging = front.abandon("hanging-", 2).await;
@@ -177,10 +183,10 @@ async fn attempts_that_hang_outside_a_call_are_cancelled_and_others_finish() {
     front.fail_at("ship", "healthy", Plan::LoseReply).await;
     assert_eq!(front.finished("healthy").await, SHIPPED);
     let waited = slots_taken.elapsed();
-    assert!((14 * SECOND..17 * SECOND).contains(&waited), "{waited:?}");
+    assert!((64 * SECOND..67 * SECOND).contains(&waited), "{waited:?}");
 
     for order in &hanging {
-        front.failed_with(order, "no step for 15s").await;
+        front.failed_with(order, "no step for 65s").await;
     }
     for order in &hanging {
         shop.provider
@@ -224,7 +230,9 @@ async fn an_attempt_may_run_for_long_if_its_steps_end() {
 async fn a_backlog_of_one_workflow_holds_up_no_other() {
     let releases = [Release::Checkouts, Release::OnlyTopUps];
     for [busy, other] in [releases, [releases[1], releases[0]]] {
-        let shop = Shop::leased().with_settings(|settings| settings.call_timeout(SECOND));
+        let shop = Shop::leased().with_settings(|settings| {
+            settings.workflows(|workflows| workflows.call_timeout(SECOND))
+        });
         shop.with_release(busy).front().abandon("busy-", 300).await;
         let_workers_run().await;
         shop.provider.always("ship", Plan::Hang);
@@ -244,7 +252,7 @@ async fn a_backlog_of_one_workflow_holds_up_no_other() {
 #[tokio::test(start_paused = true)]
 async fn journals_that_always_fail_hold_up_no_other_of_their_workflow() {
     let shop = with_max_backoff(&Shop::leased(), Duration::from_millis(1))
-        .with_settings(|settings| settings.call_timeout(SECOND));
+        .with_settings(|settings| settings.workflows(|workflows| workflows.call_timeout(SECOND)));
     let front = shop.front();
     front.abandon("failing-", 40).await;
     shop.provider.always("ship", Plan::Hang);

@@ -65,8 +65,7 @@ impl From<Service> for Shop {
         };
         shop.with_settings(|settings| {
             settings
-                .worker_interval(INTERVAL)
-                .max_workflow_backoff(MAX_BACKOFF)
+                .workflows(|workflows| workflows.worker_interval(INTERVAL).max_backoff(MAX_BACKOFF))
                 // A retry waits for a running attempt, even on a busy machine.
                 .wait(Duration::from_secs(20))
         })
@@ -92,9 +91,11 @@ impl Shop {
     /// Lets operators decide a step two seconds after its last try, instead of 90 seconds.
     pub(crate) fn with_short_margin(&self) -> Self {
         self.with_settings(|settings| {
-            settings
-                .call_timeout(Duration::from_secs(2))
-                .call_grace_period(Duration::from_millis(1))
+            settings.workflows(|workflows| {
+                workflows
+                    .call_timeout(Duration::from_secs(2))
+                    .call_grace_period(Duration::from_millis(1))
+            })
         })
     }
 
@@ -121,8 +122,10 @@ impl Shop {
 
     /// A replica for requests and operators. Its worker is off.
     pub(crate) fn front(&self) -> Replica {
-        self.with_settings(|settings| settings.worker(false))
-            .worker()
+        self.with_settings(|settings| {
+            settings.workflows(|workflows| workflows.worker_concurrency(0))
+        })
+        .worker()
     }
 
     /// A replica whose worker is on.
@@ -243,14 +246,17 @@ impl Replica {
     pub(crate) fn id<'a>(&'a self, order: &'a str) -> BoxFuture<'a, StorageKey> {
         Box::pin(async move {
             let customer = Subject::new(CUSTOMER);
-            let id = self.runtime.id_of(Some(&customer), "POST /checkout", order);
+            let id = self
+                .runtime
+                .operator()
+                .id_of(Some(&customer), "POST /checkout", order);
             id.await.unwrap().expect("an entry for the order")
         })
     }
 
     pub(crate) fn journal<'a>(&'a self, order: &'a str) -> BoxFuture<'a, OpenJournal> {
         Box::pin(async move {
-            let journal = self.runtime.journal(self.id(order).await).await;
+            let journal = self.runtime.operator().journal(self.id(order).await).await;
             journal.unwrap().expect("an open journal")
         })
     }
@@ -261,7 +267,13 @@ impl Replica {
 
     /// The references of the matching open journals, sorted.
     pub(crate) async fn references(&self, filter: JournalFilter) -> String {
-        let journals = self.runtime.journals(&filter).await.unwrap().journals;
+        let journals = self
+            .runtime
+            .operator()
+            .journals(&filter)
+            .await
+            .unwrap()
+            .journals;
         let references = journals.into_iter().map(|open| open.label.reference);
         let mut references: Vec<_> = references.map(Option::unwrap).collect();
         references.sort();
@@ -271,7 +283,7 @@ impl Replica {
     /// Waits until the order has a final response, and returns its status. Sends no request.
     pub(crate) async fn finished(&self, order: &str) -> u16 {
         let id = self.id(order).await;
-        let status = async || match self.runtime.find_by_id(id).await.unwrap() {
+        let status = async || match self.runtime.operator().find(id).await.unwrap() {
             Some(KeyState::Finished { status, .. }) => Some(status.as_u16()),
             _ => None,
         };
@@ -306,7 +318,10 @@ impl Replica {
     pub(crate) async fn decide(&self, order: &str, decision: Decision) {
         let journal = self.decidable(order).await;
         let version = journal.version.unwrap();
-        let decided = self.runtime.decide(journal.id, version, decision);
+        let decided = self
+            .runtime
+            .operator()
+            .decide(journal.id, version, decision);
         decided.await.unwrap();
     }
 }

@@ -113,7 +113,7 @@ async fn a_cancel_during_the_charge_refunds_and_releases_the_stock<DB: Backend>(
     let front = shop.front();
     let id = front.fail_at("charge", "a", Plan::RefuseConnection).await;
     let retry = front.pay_until("charge", "a", Plan::WaitAtGate).await;
-    front.runtime.cancel(id).await.unwrap();
+    front.runtime.operator().cancel(id).await.unwrap();
     shop.provider.open_gate();
 
     assert_eq!(retry.await.unwrap(), "200");
@@ -131,7 +131,7 @@ async fn a_cancel_during_a_transaction_is_not_lost<DB: Backend>(database: Databa
     shop.provider.next("start", Plan::WaitAtGate);
     let _payment = replica.pay_until("reserve", "a", Plan::WaitAtGate).await;
     let (runtime, id) = (shop.front().runtime, replica.id("a").await);
-    let cancel = tokio::spawn(async move { runtime.cancel(id).await });
+    let cancel = tokio::spawn(async move { runtime.operator().cancel(id).await });
     sleep(3 * INTERVAL).await;
     shop.provider.open_gate();
     cancel.await.unwrap().unwrap();
@@ -151,13 +151,13 @@ async fn a_transaction_that_runs_during_a_pause_commits_nothing() {
     let replica = shop.worker();
     let payment = replica.pay_until("reserve", "a", Plan::WaitAtGate).await;
     let id = replica.id("a").await;
-    replica.runtime.pause(id).await.unwrap();
+    replica.runtime.operator().pause(id).await.unwrap();
     shop.provider.open_gate();
     let response = payment.await.unwrap();
     assert!(response.starts_with("409"), "{response}");
     assert_eq!(database.events("a").await, "");
 
-    replica.runtime.resume(id).await.unwrap();
+    replica.runtime.operator().resume(id).await.unwrap();
     assert_eq!(replica.finished("a").await, SHIPPED);
     assert_eq!(database.events("a").await, "reserve");
 }

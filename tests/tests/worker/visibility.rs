@@ -66,7 +66,12 @@ pub(crate) async fn journals_are_found_by_subject_reference_workflow_and_parking
     ] {
         assert_eq!(replica.pay_as(customer, order).await, "502 workflow-failed");
     }
-    front.runtime.pause(front.id("ab").await).await.unwrap();
+    front
+        .runtime
+        .operator()
+        .pause(front.id("ab").await)
+        .await
+        .unwrap();
 
     let all = JournalFilter::new;
     for (filter, references) in [
@@ -83,7 +88,7 @@ pub(crate) async fn journals_are_found_by_subject_reference_workflow_and_parking
         let case = format!("{filter:?}");
         assert_eq!(front.references(filter).await, references, "{case}");
     }
-    let stats = front.runtime.journal_stats().await.unwrap();
+    let stats = front.runtime.operator().journal_stats().await.unwrap();
     assert_eq!((stats.open, stats.parked), (4, 1));
 }
 
@@ -102,11 +107,20 @@ pub(crate) async fn a_finished_payment_keeps_its_label_and_its_steps(shop: Shop)
     let front = shop.front();
     let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
     let open = front.journal("a").await;
-    assert_eq!(front.runtime.closed_journal(id).await.unwrap(), None);
-    front.runtime.cancel(id).await.unwrap();
+    assert_eq!(
+        front.runtime.operator().closed_journal(id).await.unwrap(),
+        None
+    );
+    front.runtime.operator().cancel(id).await.unwrap();
     assert_eq!(shop.worker().finished("a").await, REFUNDED);
 
-    let closed = front.runtime.closed_journal(id).await.unwrap().unwrap();
+    let closed = front
+        .runtime
+        .operator()
+        .closed_journal(id)
+        .await
+        .unwrap()
+        .unwrap();
     let steps = describe(&closed.steps);
     assert_eq!(steps, "charge: 5, ship: skipped, refund: 5");
     assert_eq!(closed.steps[0], open.steps[0]);
@@ -116,7 +130,7 @@ pub(crate) async fn a_finished_payment_keeps_its_label_and_its_steps(shop: Shop)
     assert_eq!(closed.workflow, "checkout");
     assert_eq!((closed.status, closed.is_cancelled), (StatusCode::OK, true));
     assert_eq!(closed.opened_at, open.opened_at);
-    assert_eq!(front.runtime.journal(id).await.unwrap(), None);
+    assert_eq!(front.runtime.operator().journal(id).await.unwrap(), None);
 }
 
 pub(crate) async fn a_journal_that_an_operator_has_closed_still_shows_its_charge(shop: Shop) {
@@ -125,7 +139,13 @@ pub(crate) async fn a_journal_that_an_operator_has_closed_still_shows_its_charge
     let close = Decision::close(StatusCode::GONE, json!("closed"));
     front.decide("a", close).await;
 
-    let closed = front.runtime.closed_journal(id).await.unwrap().unwrap();
+    let closed = front
+        .runtime
+        .operator()
+        .closed_journal(id)
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(closed.status, StatusCode::GONE);
     assert_eq!(closed.label.subject.as_deref(), Some(CUSTOMER));
     assert_eq!(closed.label.reference.as_deref(), Some("a"));
@@ -155,7 +175,7 @@ pub(crate) async fn a_closed_journal_is_kept_for_a_week(shop: Shop) {
     for (time, is_kept) in [(6 * DAY + 23 * HOUR, true), (HOUR, false)] {
         advance(time).await;
         for id in ids {
-            let closed = front.runtime.closed_journal(id).await.unwrap();
+            let closed = front.runtime.operator().closed_journal(id).await.unwrap();
             assert_eq!(closed.is_some(), is_kept, "{closed:?}");
         }
     }
@@ -169,18 +189,19 @@ async fn each_action_of_an_operator_is_logged_with_the_id_and_the_reference() {
 
     let (log, _guard) = Log::begin();
     let runtime = &front.runtime;
-    runtime.pause(id).await.unwrap();
-    runtime.resume(id).await.unwrap();
-    runtime.cancel(id).await.unwrap();
+    runtime.operator().pause(id).await.unwrap();
+    runtime.operator().resume(id).await.unwrap();
+    runtime.operator().cancel(id).await.unwrap();
     let close = Decision::close(StatusCode::GONE, json!("closed"));
     let version = front.journal("order-7").await.version.unwrap();
     runtime
+        .operator()
         .decide(id, version, close.clone())
         .await
         .unwrap_err();
     front.decide("order-7", Decision::NoEffect).await;
     front.decide("order-7", close).await;
-    runtime.forget_by_id(id).await.unwrap();
+    runtime.operator().forget(id).await.unwrap();
 
     let lines = log.with(&id.to_string());
     let actions = [

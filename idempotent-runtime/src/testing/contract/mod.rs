@@ -20,7 +20,7 @@ use crate::store::Store;
 /// expire, which takes a few seconds. If the store uses Tokio's clock,
 /// `#[tokio::test(start_paused = true)]` makes them fast.
 ///
-/// If the store has [`Journals`](crate::store::Journals), they are checked too. The store may hold
+/// If the store has journals, they are checked too. The store may hold
 /// other journals. The checks delete their own journals, and leave claims and records to expire.
 ///
 /// If the store keeps its entries in memory, use `#[tokio::test(flavor = "multi_thread")]` instead,

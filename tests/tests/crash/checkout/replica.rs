@@ -39,13 +39,16 @@ impl Replica {
 async fn serve_until_the_process_is_killed() {
     let replica: Replica = arguments();
     let settings = Settings::default()
-        .worker(replica.has_worker)
-        .worker_interval(Duration::from_millis(200))
-        .max_workflow_backoff(Duration::from_secs(1))
-        .call_timeout(replica.call_timeout)
+        .workflows(|workflows| {
+            workflows
+                .worker_concurrency(if replica.has_worker { 8 } else { 0 })
+                .worker_interval(Duration::from_millis(200))
+                .max_backoff(Duration::from_secs(1))
+                .call_timeout(replica.call_timeout)
+        })
         .lease(replica.lease)
         // The machine may be slow.
-        .store_timeout(Duration::from_secs(5));
+        .store_timeout(Duration::from_secs(10));
     let builder = builder(&replica.store).await.settings(settings);
     let services = Services {
         replica: replica.name,

@@ -7,7 +7,7 @@ use idempotent_runtime::{
     IdempotencyRuntime, PostgresStore, Settings, Subject,
     operator::{JournalFilter, KeyState, OpenJournal},
 };
-use idempotent_tests::{redis::RedisServer, wait::eventually};
+use idempotent_tests::{by_key::ByKey as _, redis::RedisServer, wait::eventually};
 use reqwest::{Client, Response};
 use sqlx::PgPool;
 
@@ -107,9 +107,13 @@ impl Shop {
     pub(super) async fn until_all_journals_closed(&self) {
         let mut open = usize::MAX;
         while open > 0 {
-            let journals = self.observer.journals(&JournalFilter::new()).await;
+            let journals = self
+                .observer
+                .operator()
+                .journals(&JournalFilter::new())
+                .await;
             eventually(&format!("one of these closes: {journals:#?}"), async || {
-                let stats = self.observer.journal_stats().await;
+                let stats = self.observer.operator().journal_stats().await;
                 let fewer = stats.ok().filter(|stats| stats.open < open);
                 fewer.inspect(|stats| open = stats.open).is_some()
             })
@@ -121,7 +125,7 @@ impl Shop {
         let filter = JournalFilter::new().page_size(1000);
         let mut page = None;
         eventually("the store lists the journals", async || {
-            page = self.observer.journals(&filter).await.ok();
+            page = self.observer.operator().journals(&filter).await.ok();
             page.is_some()
         })
         .await;
@@ -143,7 +147,9 @@ impl Shop {
 
     pub(super) async fn stored_status(&self, order: Order) -> Option<StatusCode> {
         let customer = Subject::new(order.0.to_string());
-        let state = self.observer.find(Some(&customer), "POST /checkouts", KEY);
+        let state = self
+            .observer
+            .find_key(Some(&customer), "POST /checkouts", KEY);
         match state.await.unwrap()? {
             KeyState::Finished { status, .. } => Some(status),
             _ => None,

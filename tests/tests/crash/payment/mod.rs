@@ -8,7 +8,7 @@ use idempotent_runtime::{
     IdempotencyRuntime,
     operator::{JournalFilter, KeyState, OpenJournal},
 };
-use idempotent_tests::{process::Kill, wait::eventually};
+use idempotent_tests::{by_key::ByKey as _, process::Kill, wait::eventually};
 
 pub(crate) use self::service::POINTS;
 use self::{provider::Provider, service::PaymentArguments};
@@ -161,11 +161,18 @@ impl Payment<'_> {
     }
 
     async fn state(&self) -> Option<KeyState> {
-        self.operator.find(None, "POST /orders", "k").await.unwrap()
+        self.operator
+            .find_key(None, "POST /orders", "k")
+            .await
+            .unwrap()
     }
 
     async fn listed_journal(&self) -> Option<OpenJournal> {
-        let page = self.operator.journals(&JournalFilter::new()).await;
+        let page = self
+            .operator
+            .operator()
+            .journals(&JournalFilter::new())
+            .await;
         page.unwrap().journals.pop()
     }
 }

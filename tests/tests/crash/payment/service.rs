@@ -59,11 +59,14 @@ pub(super) async fn runtime(arguments: &PaymentArguments) -> IdempotencyRuntime 
         has_transactions: service.redis.is_none(),
     };
     let settings = Settings::default()
-        .worker(arguments.has_worker)
-        .worker_interval(Duration::from_millis(100))
+        .workflows(|workflows| {
+            workflows
+                .worker_concurrency(if arguments.has_worker { 8 } else { 0 })
+                .worker_interval(Duration::from_millis(100))
+        })
         .lease(service.mode.lease())
         // The machine may be slow.
-        .store_timeout(Duration::from_secs(5));
+        .store_timeout(Duration::from_secs(10));
     let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
     let namespace = &service.namespace;
     let builder = if let Some(redis) = &service.redis {

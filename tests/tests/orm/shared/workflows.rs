@@ -77,7 +77,7 @@ async fn replica(
 }
 
 fn without_worker() -> Settings {
-    Settings::default().worker(false)
+    Settings::default().workflows(|workflows| workflows.worker_concurrency(0))
 }
 
 impl Shop {
@@ -90,9 +90,10 @@ impl Shop {
 
     /// Starts a replica whose worker must finish the open journal before a retry arrives.
     async fn assert_worker_finishes(&self) {
-        let settings = Settings::default().worker_interval(Duration::from_millis(20));
+        let settings = Settings::default()
+            .workflows(|workflows| workflows.worker_interval(Duration::from_millis(20)));
         let (app, runtime) = replica(&self.url, settings, None).await;
-        let is_closed = async || runtime.journal_stats().await.unwrap().open == 0;
+        let is_closed = async || runtime.operator().journal_stats().await.unwrap().open == 0;
         eventually("the worker closes the journal", is_closed).await;
         self.assert_committed(&["tea", "milk"], 1).await;
         request(&app, "milk").await.assert_replayed(200);

@@ -9,16 +9,16 @@ use axum::{
 
 use crate::runtime::{Runtime, Verdict, VerdictFn};
 
-/// What guards a route, with its option `verdict`.
+/// The option `verdict` of an attribute or a layer.
 #[derive(Clone)]
-pub enum Judge {
+pub enum VerdictRule {
     /// `#[idempotent]`, which sees the response of the handler itself.
     Attribute(Option<fn(&Parts) -> Verdict>),
     /// The layer, which may also see the response of another layer.
     Layer(Option<Arc<VerdictFn>>),
 }
 
-impl Judge {
+impl VerdictRule {
     /// Decides whether a response is stored.
     pub(super) fn verdict(&self, runtime: &Runtime, response: &Parts) -> Verdict {
         if let Some(verdict) = response.extensions.get::<Verdict>() {
@@ -30,7 +30,7 @@ impl Judge {
             // The function of the runtime is written for responses of handlers. It would take a
             // timeout for an ordinary error, and free the key.
             _ if self.may_be_cancelled(response.status) => Verdict::Withhold,
-            _ => runtime.judge(response),
+            _ => runtime.verdict(response),
         }
     }
 
@@ -59,9 +59,9 @@ fn is_timeout(status: StatusCode) -> bool {
     )
 }
 
-impl fmt::Debug for Judge {
+impl fmt::Debug for VerdictRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Judge").finish_non_exhaustive()
+        f.debug_struct("VerdictRule").finish_non_exhaustive()
     }
 }
 

@@ -1,0 +1,69 @@
+//! The settings of workflows.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Deserializer};
+
+use super::{HOUR, KIB, MIB, MILLISECOND, MINUTE, SECOND};
+
+settings! {
+    /// The settings of [workflows](crate::Workflow). Change them with
+    /// [`Settings::workflows`](super::Settings::workflows).
+    WorkflowSettings {
+        /// How long one try of [`Steps::call`](crate::Steps::call) may take. After this time the
+        /// call is cancelled, and its step is in doubt. An attempt that ends no step for this time
+        /// plus a minute is cancelled, and tried again later.
+        call_timeout: Duration = 30 * SECOND, MILLISECOND..=HOUR;
+
+        /// How long a call can still take effect at its provider after `call_timeout`. An operator
+        /// can decide a step in doubt only after both times have passed, and retries stop that much
+        /// before the provider forgets the key.
+        call_grace_period: Duration = MINUTE, MILLISECOND..=24 * HOUR;
+
+        /// How many open journals one caller may have. Then its new requests get a 429. Retries of
+        /// an open journal are never stopped, and a shared scope has no limit. The sender of a
+        /// webhook is a single caller.
+        ///
+        /// The limit is approximate: running requests can exceed it, and a replica checks it only
+        /// for a caller that has left a journal open there. Callers identified by `Basic`
+        /// credentials share 65,536 counters, because the store must not get a full digest of a
+        /// password.
+        max_open_journals_per_caller: usize = 10_000, 1..=usize::MAX;
+
+        /// How many steps a workflow may have. A workflow that needs more is parked before its next
+        /// step. Each write of a step sends the whole journal, so the cost of a workflow grows with
+        /// the square of its steps.
+        max_journal_steps: usize = 64, 1..=10_000;
+
+        /// How large a journal may be. A larger one is parked before its next step, so no result is
+        /// lost. An input may use a quarter of this, and a request with a larger one gets a 413.
+        max_journal_bytes: usize = 128 * KIB, KIB..=16 * MIB;
+
+        /// The longest time between a failed attempt and the next one of the worker. The backoff
+        /// starts at one second and doubles, and jitter takes up to half of it. A client's retry
+        /// need not wait for it.
+        max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
+
+        /// How many attempts the worker of this replica runs at the same time. Their transaction
+        /// steps use at most half of the connections of the pool.
+        ///
+        /// 0 turns the worker off. At least one replica must have a worker, or a workflow continues
+        /// only when its client retries.
+        worker_concurrency: usize = 8, 0..=10_000;
+
+        /// How long the worker waits before it looks for due journals again. For each registered
+        /// workflow, this takes one query in a database, or 64 commands in Redis.
+        worker_interval: Duration = 5 * SECOND, MILLISECOND..=HOUR;
+    }
+}
+
+impl WorkflowSettings {
+    /// How long a call can take effect after it began.
+    pub(crate) fn call_margin(&self) -> Duration {
+        self.call_timeout + self.call_grace_period
+    }
+
+    pub(crate) fn has_worker(&self) -> bool {
+        self.worker_concurrency > 0
+    }
+}
