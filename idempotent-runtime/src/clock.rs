@@ -118,3 +118,17 @@ pub(crate) fn jittered(delay: Duration) -> Duration {
     let [random] = random::bytes();
     delay * (256 + u32::from(random)) / 512
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_doubles_and_never_overflows() {
+        let (min, max) = (Duration::from_secs(1), Duration::from_hours(1));
+        for (failures, longest) in [(1, min), (3, 4 * min), (33, max), (u32::MAX, max)] {
+            let backoff = backoff(min, max, failures);
+            assert!((longest / 2..=longest).contains(&backoff), "{backoff:?}");
+        }
+    }
+}

@@ -1,11 +1,10 @@
 //! All metrics, with their labels. They cost almost nothing if no recorder of the crate `metrics`
 //! is installed.
 
-use std::{collections::BTreeMap, ptr, sync::OnceLock, thread, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use ::metrics::{
-    Counter, Gauge, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge,
-    histogram,
+    Counter, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 use parking_lot::RwLock;
 
@@ -115,15 +114,6 @@ fn begin_counters(counters: &[(&'static str, &'static str)]) {
 /// route, such as a fallback.
 pub(crate) struct RouteMetrics {
     route: &'static str,
-    /// The metrics that every request changes. They are kept here, because finding a metric in the
-    /// recorder takes longer than changing it.
-    kept: OnceLock<Handles>,
-}
-
-struct Handles {
-    executed: Counter,
-    replayed: Counter,
-    in_flight: Gauge,
 }
 
 impl RouteMetrics {
@@ -136,7 +126,6 @@ impl RouteMetrics {
         }
         let metrics: &'static Self = Box::leak(Box::new(Self {
             route: Box::leak(template.into()),
-            kept: OnceLock::new(),
         }));
         metrics.begin();
         // Another thread may have added the same route at the same time. This is harmless, because
@@ -154,9 +143,10 @@ impl RouteMetrics {
         self.route
     }
 
-    /// Registers the error counters with the value 0, so that an alert also notices the first
-    /// error.
+    /// Registers the counters with the value 0, so that an alert also notices the first event.
     fn begin(&self) {
+        drop(counter!("idempotency.executed", "route" => self.route));
+        drop(counter!("idempotency.replayed", "route" => self.route));
         drop(counter!("idempotency.double_effect", "route" => self.route));
         drop(counter!("idempotency.lease_lost", "route" => self.route));
         drop(counter!("idempotency.outcome_unknown", "route" => self.route));
@@ -174,35 +164,18 @@ impl RouteMetrics {
         counter!("idempotency.degraded", "operation" => operation, "route" => self.route)
     }
 
-    fn handles(&self) -> Handles {
-        Handles {
-            executed: counter!("idempotency.executed", "route" => self.route),
-            replayed: counter!("idempotency.replayed", "route" => self.route),
-            in_flight: gauge!("idempotency.in_flight"),
-        }
-    }
-
-    fn with(&self, change: impl FnOnce(&Handles)) {
-        if current_recorder() == global_recorder() {
-            change(self.kept.get_or_init(|| self.handles()));
-        } else {
-            change(&self.handles());
-        }
-    }
-
     pub(crate) fn run_begins(&self) {
-        self.with(|handles| {
-            handles.executed.increment(1);
-            handles.in_flight.increment(1);
-        });
+        counter!("idempotency.executed", "route" => self.route).increment(1);
+        gauge!("idempotency.in_flight").increment(1);
     }
 
+    #[expect(clippy::unused_self, reason = "the counterpart of `run_begins`")]
     pub(crate) fn run_ends(&self) {
-        self.with(|handles| handles.in_flight.decrement(1));
+        gauge!("idempotency.in_flight").decrement(1);
     }
 
     pub(crate) fn replayed(&self) {
-        self.with(|handles| handles.replayed.increment(1));
+        counter!("idempotency.replayed", "route" => self.route).increment(1);
     }
 
     pub(crate) fn conflict(&self, kind: &'static str) {
@@ -233,21 +206,6 @@ impl RouteMetrics {
     pub(crate) fn waited(&self, time: Duration) {
         histogram!("idempotency.wait", "route" => self.route).record(time);
     }
-}
-
-fn current_recorder() -> usize {
-    ::metrics::with_recorder(|recorder| ptr::from_ref(recorder).addr())
-}
-
-/// The memory address of the global recorder, to find out whether the current thread uses another
-/// one, as in a test. A new thread reads it, because a new thread always has the global recorder.
-fn global_recorder() -> usize {
-    static GLOBAL: OnceLock<usize> = OnceLock::new();
-    *GLOBAL.get_or_init(|| {
-        let elsewhere = thread::Builder::new().spawn(current_recorder);
-        let found = elsewhere.ok().and_then(|thread| thread.join().ok());
-        found.unwrap_or_default()
-    })
 }
 
 /// The counter of the failed attempts of a background task. Call this once when the task starts,

@@ -1,8 +1,6 @@
 //! Runs a test on one store. Up to three replicas connect to the store, each by connections of its
 //! own. The test takes a [`Service`], or a fixture that is made from one.
 
-use std::time::Duration;
-
 use futures_util::future::{LocalBoxFuture, try_join_all};
 use idempotent_runtime::{
     Error, MemoryStore, PostgresStore, RedisStore, SqliteStore, store::Store,

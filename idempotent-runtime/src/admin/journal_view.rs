@@ -7,7 +7,8 @@ use serde_json::value::RawValue;
 
 use super::page::{Seconds, Timestamp};
 use crate::operator::{
-    ClosedJournal, JournalLabel, OpenJournal, ParkReason, RecordedStep, StepKind, WorkflowStatus,
+    ClosedJournal, JournalLabel, OpenJournal, ParkReason, RecordedStep, StepKind, StepOutcome,
+    WorkflowStatus,
 };
 
 /// A worker that runs and has free slots begins a due attempt well within this time.
@@ -120,7 +121,8 @@ impl RequestState {
     fn of(journal: &OpenJournal) -> Self {
         let store_time = journal.opened_at + journal.age;
         let needs_decision = journal.step_in_doubt().is_some_and(|step| {
-            store_time < step.first_try || step.retry_deadline <= Some(store_time)
+            matches!(step.outcome, StepOutcome::InDoubt { retry_deadline, .. }
+                if !(step.first_try..retry_deadline).contains(&store_time))
         });
         let is_overdue = |due: SystemTime| due + OVERDUE_AFTER < store_time;
         match &journal.workflow {
@@ -146,7 +148,7 @@ impl From<OpenJournal> for JournalView {
             // For a whole run, `StepResult` is the same as `Close` with a 200.
             Some(step) if step.kind == StepKind::Run => &[Close, NoEffect],
             Some(step) if step.is_in_doubt() => &[StepResult, NoEffect],
-            Some(step) if !step.is_skipped => &[StepResult, Close],
+            Some(step) if step.outcome != StepOutcome::Skipped => &[StepResult, Close],
             _ => &[Close],
         };
         Self {
@@ -232,19 +234,29 @@ impl From<ClosedJournal> for ClosedJournalView {
 
 impl From<RecordedStep> for StepView {
     fn from(step: RecordedStep) -> Self {
-        Self {
+        let mut view = Self {
             in_doubt: step.is_in_doubt(),
-            skipped: step.is_skipped,
+            skipped: false,
             name: step.name,
             kind: step.kind,
             provider_key: step.provider_key,
             first_try: Timestamp(step.first_try),
             last_try: Timestamp(step.last_try),
-            retry_deadline: step.retry_deadline.map(Timestamp),
-            decidable_at: step.decidable_at.map(Timestamp),
-            result: step
-                .result
-                .and_then(|json| RawValue::from_string(json).ok()),
+            retry_deadline: None,
+            decidable_at: None,
+            result: None,
+        };
+        match step.outcome {
+            StepOutcome::InDoubt {
+                retry_deadline,
+                decidable_at,
+            } => {
+                view.retry_deadline = Some(Timestamp(retry_deadline));
+                view.decidable_at = Some(Timestamp(decidable_at));
+            }
+            StepOutcome::Skipped => view.skipped = true,
+            StepOutcome::Result(json) => view.result = RawValue::from_string(json).ok(),
         }
+        view
     }
 }

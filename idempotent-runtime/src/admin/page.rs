@@ -26,6 +26,11 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    pub(super) fn with_banner(mut self, problem: Problem) -> Self {
+        self.problem = Some(problem);
+        self
+    }
+
     /// Returns the value, or keeps the problem for the banner. The first problem stays.
     pub(super) fn value_or_banner<T>(&mut self, result: Result<T, Problem>) -> Option<T> {
         result

@@ -199,38 +199,41 @@ pub(super) async fn page(
 
 pub(super) async fn decide(
     State(admin): State<Admin>,
-    mut layout: Layout,
+    layout: Layout,
     Query(query): Query<RequestQuery>,
     Form(form): Form<DecisionForm>,
 ) -> Result<Response, Problem> {
-    let id: StorageKey = query.id.parse()?;
-    layout.problem = form
-        .submit(&admin.runtime, &layout.operator, id)
-        .await
-        .err();
-    if layout.problem.is_none() {
-        let location = format!("request?id={id}&decided={}", form.kind.as_str());
-        return Ok(Redirect::to(&location).into_response());
-    }
-    Ok(show(&admin, layout, query, Some(form), None).await)
+    let id = query.id.parse()?;
+    Ok(
+        match form.submit(&admin.runtime, &layout.operator, id).await {
+            Ok(()) => redirect(id, "decided", form.kind.as_str()),
+            Err(problem) => {
+                show(&admin, layout.with_banner(problem), query, Some(form), None).await
+            }
+        },
+    )
 }
 
 pub(super) async fn steer(
     State(admin): State<Admin>,
-    mut layout: Layout,
+    layout: Layout,
     Query(query): Query<RequestQuery>,
     Form(form): Form<SteeringForm>,
 ) -> Result<Response, Problem> {
-    let id: StorageKey = query.id.parse()?;
-    layout.problem = form
-        .submit(&admin.runtime, &layout.operator, id)
-        .await
-        .err();
-    if layout.problem.is_none() {
-        let location = format!("request?id={id}&steered={}", form.action.as_str());
-        return Ok(Redirect::to(&location).into_response());
-    }
-    Ok(show(&admin, layout, query, None, Some(form)).await)
+    let id = query.id.parse()?;
+    Ok(
+        match form.submit(&admin.runtime, &layout.operator, id).await {
+            Ok(()) => redirect(id, "steered", form.action.as_str()),
+            Err(problem) => {
+                show(&admin, layout.with_banner(problem), query, None, Some(form)).await
+            }
+        },
+    )
+}
+
+/// Leads to the page of the request, which then confirms the change.
+fn redirect(id: StorageKey, field: &str, change: &str) -> Response {
+    Redirect::to(&format!("request?id={id}&{field}={change}")).into_response()
 }
 
 pub(super) async fn json(

@@ -8,7 +8,6 @@ use axum::http::{Extensions, HeaderMap, HeaderName};
 use parking_lot::Mutex;
 use reqwest::{Request, Response};
 use reqwest_middleware::{Error, Middleware, Next};
-use retry_policies::{Jitter, RetryDecision, RetryPolicy, policies::ExponentialBackoff};
 use tokio::time::sleep;
 
 use super::attempt::{Attempt, AttemptContext, Decision, REPLAY_HEADER};
@@ -51,7 +50,8 @@ pub struct Retry {
     attempts: u32,
     timeout: Duration,
     deadline: Duration,
-    backoff: ExponentialBackoff,
+    min_backoff: Duration,
+    max_backoff: Duration,
     max_retry_after: Duration,
     header: HeaderName,
     replay_header: HeaderName,
@@ -63,7 +63,8 @@ impl Default for Retry {
             attempts: u32::MAX,
             timeout: Duration::from_secs(30),
             deadline: Duration::from_mins(2),
-            backoff: backoff(Duration::from_millis(200), Duration::from_secs(10)),
+            min_backoff: Duration::from_millis(200),
+            max_backoff: Duration::from_secs(10),
             max_retry_after: Duration::from_mins(1),
             header: KEY_HEADER.clone(),
             replay_header: REPLAY_HEADER.clone(),
@@ -122,9 +123,8 @@ impl Retry {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) unless 1 ms ≤ `min` ≤ `max` ≤ 1 h.
     pub fn backoff(mut self, min: Duration, max: Duration) -> Result<Self, error::Error> {
-        let min = in_bounds("Retry::backoff(min, _)", min, MIN_BACKOFF..=MAX_BACKOFF)?;
-        let max = in_bounds("Retry::backoff(_, max)", max, min..=MAX_BACKOFF)?;
-        self.backoff = backoff(min, max);
+        self.min_backoff = in_bounds("Retry::backoff(min, _)", min, MIN_BACKOFF..=MAX_BACKOFF)?;
+        self.max_backoff = in_bounds("Retry::backoff(_, max)", max, min..=MAX_BACKOFF)?;
         Ok(self)
     }
 
@@ -173,35 +173,14 @@ impl Retry {
 
     /// The backoff after attempt number `attempts`.
     fn next_backoff(&self, attempts: u32, last: &Attempt) -> Duration {
+        let backoff = |failures| clock::backoff(self.min_backoff, self.max_backoff, failures);
         match last.retry_after() {
             // Jitter spreads the retries. Otherwise all clients that were rejected together
             // would send their next requests together.
-            Some(backoff) => backoff
-                .min(self.max_retry_after)
-                .saturating_add(self.random_backoff(0)),
-            None => self.random_backoff(attempts - 1),
+            Some(delay) => delay.min(self.max_retry_after).saturating_add(backoff(1)),
+            None => backoff(attempts),
         }
     }
-
-    fn random_backoff(&self, retries: u32) -> Duration {
-        let now = clock::system_time();
-        let end = match self.backoff.should_retry(now, retries) {
-            RetryDecision::Retry { execute_after } => execute_after,
-            RetryDecision::DoNotRetry => now,
-        };
-        // Somebody may set the clock between `now` and `should_retry`, which reads the clock again.
-        // Then the backoff would be too long without a limit.
-        end.duration_since(now)
-            .unwrap_or_default()
-            .min(self.backoff.max_retry_interval)
-    }
-}
-
-fn backoff(first: Duration, longest: Duration) -> ExponentialBackoff {
-    ExponentialBackoff::builder()
-        .retry_bounds(first, longest)
-        .jitter(Jitter::Bounded)
-        .build_with_max_retries(u32::MAX)
 }
 
 #[async_trait]
@@ -332,28 +311,4 @@ fn log_end(
         %method, host, key, attempts, outcome,
         "the client stops retrying, because {reason}{effect}"
     );
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_backoff_grows_and_never_overflows() {
-        let first = Duration::from_millis(100);
-        let longest = Duration::from_secs(1);
-        let retry = Retry::new().backoff(first, longest).unwrap();
-        assert!(retry.random_backoff(0) <= first);
-        assert!((0..100).any(|_| retry.random_backoff(2) > first));
-        for (first, longest) in [(MAX_BACKOFF, MAX_BACKOFF), (MIN_BACKOFF, MAX_BACKOFF)] {
-            let retry = Retry::new().backoff(first, longest).unwrap();
-            for retries in [0, 1, 31, 32, 33, u32::MAX - 1] {
-                let backoff = retry.random_backoff(retries);
-                assert!(
-                    backoff > Duration::ZERO && backoff <= MAX_BACKOFF,
-                    "{backoff:?}"
-                );
-            }
-        }
-    }
 }

@@ -58,6 +58,7 @@ pub mod existing_service {}
 /// [`Caller`](crate::Caller), [`#[idempotent]`](macro@crate::idempotent).
 ///
 /// [attribute]: macro@crate::idempotent#options
+/// [caller]: crate::Caller
 /// [reference]: crate::Settings
 /// [workflow_reference]: crate::WorkflowSettings
 /// [errors]: errors

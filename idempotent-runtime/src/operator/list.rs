@@ -210,7 +210,7 @@ impl OperatorHandle<'_> {
     ///
     /// [`Store`](ErrorKind::Store): a store cannot be used.
     pub async fn journal_stats(self) -> Result<JournalStats, Error> {
-        Ok(count_journals(self.runtime.engine.stores).await?)
+        Ok(count_journals(&self.runtime.engine.stores).await?)
     }
 
     /// Lists open journals, oldest first, including those of running requests. The list covers the

@@ -43,7 +43,7 @@ pub use self::{
     decide::Decision,
     list::{JournalCursor, JournalFilter, JournalPage},
     lookup::KeyState,
-    open_journal::{JournalVersion, OpenJournal, RecordedStep, WorkflowStatus},
+    open_journal::{JournalVersion, OpenJournal, RecordedStep, StepOutcome, WorkflowStatus},
 };
 pub use crate::{
     engine::{Health, StoreHealth, journal_gauges::JournalStats},

@@ -78,17 +78,26 @@ pub struct RecordedStep {
     pub first_try: SystemTime,
     /// When the last try of a call began. For other steps, when the step was stored.
     pub last_try: SystemTime,
-    /// Until this time, a call in doubt is sent again. After it, only a decision helps. `None` if
-    /// the step is not in doubt.
-    pub retry_deadline: Option<SystemTime>,
-    /// Until this time the last try can still reach the provider, so no decision is accepted.
-    /// `None` if the step is not in doubt.
-    pub decidable_at: Option<SystemTime>,
-    /// True if [`skip_after`](crate::workflow::Call::skip_after) has skipped the call.
-    pub is_skipped: bool,
-    /// The result as JSON text, exactly as it is stored. `None` if the step is in doubt or was
-    /// skipped.
-    pub result: Option<String>,
+    /// How the step has ended.
+    pub outcome: StepOutcome,
+}
+
+/// How a step has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StepOutcome {
+    /// The step may or may not have taken effect.
+    #[non_exhaustive]
+    InDoubt {
+        /// Until this time, the call is sent again. After it, only a decision helps.
+        retry_deadline: SystemTime,
+        /// Until this time the last try can still reach the provider, so no decision is accepted.
+        decidable_at: SystemTime,
+    },
+    /// [`skip_after`](crate::workflow::Call::skip_after) has skipped the call.
+    Skipped,
+    /// The result as JSON text, exactly as it is stored.
+    Result(String),
 }
 
 /// The version of a journal. It round-trips through `Display` and `FromStr`.
@@ -157,7 +166,7 @@ impl RecordedStep {
     /// Returns `true` if the step may or may not have taken effect.
     #[must_use]
     pub fn is_in_doubt(&self) -> bool {
-        self.result.is_none() && !self.is_skipped
+        matches!(self.outcome, StepOutcome::InDoubt { .. })
     }
 }
 
@@ -179,14 +188,13 @@ pub(super) fn recorded_steps(
                 .then(|| step.provider_key(namespace, &id, opened_at, position)),
             first_try: time(step.first_try),
             last_try: time(step.last_try),
-            retry_deadline: step
-                .is_in_doubt()
-                .then(|| time(Some(step.retry_deadline()))),
-            decidable_at: step.is_in_doubt().then(|| time(decidable_at)),
-            is_skipped,
-            result: match &step.state {
-                StepState::Result(json) => Some(json.clone()),
-                StepState::InDoubt | StepState::Skipped => None,
+            outcome: match &step.state {
+                StepState::InDoubt => StepOutcome::InDoubt {
+                    retry_deadline: time(Some(step.retry_deadline())),
+                    decidable_at: time(decidable_at),
+                },
+                StepState::Skipped => StepOutcome::Skipped,
+                StepState::Result(json) => StepOutcome::Result(json.clone()),
             },
         }
     };

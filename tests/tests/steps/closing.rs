@@ -5,6 +5,7 @@ use std::{io, time::Duration};
 use axum::{http::StatusCode, routing::post};
 use idempotent_runtime::{
     Verdict, idempotent,
+    operator::StepOutcome,
     testing::{Fault, Operation},
 };
 use idempotent_tests::http::{keyed, send};
@@ -239,7 +240,7 @@ pub(crate) async fn a_closed_journal_keeps_its_label_and_its_steps(shop: Shop) {
     );
     let [charge, shipment] = closed.steps.try_into().unwrap();
     assert_eq!(charge, open.steps[0]);
-    assert_eq!(shipment.result.unwrap(), "5");
+    assert_eq!(shipment.outcome, StepOutcome::Result("5".into()));
     assert_eq!(shipment.provider_key, shop.provider.keys("ship").pop());
 }
 

@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use axum::{Extension, http::StatusCode, routing::post};
 use idempotent_runtime::{
     Caller, MemoryStore, idempotent,
-    operator::{KeyState, ParkReason},
+    operator::{KeyState, ParkReason, StepOutcome},
 };
 use idempotent_tests::log::Log;
 use tokio::time::{advance, sleep};
@@ -136,8 +136,8 @@ pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(sh
     let journal = small.journal().await;
     let [charge] = journal.steps.try_into().unwrap();
     assert_eq!(
-        charge.result.unwrap(),
-        format!("\"{}\"", "x".repeat(10_000))
+        charge.outcome,
+        StepOutcome::Result(format!("\"{}\"", "x".repeat(10_000)))
     );
     let workflow = journal.workflow.unwrap();
     assert_eq!(workflow.parked, Some(ParkReason::JournalFull));

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     Caller, ErrorKind,
-    operator::{Decision, JournalCursor, JournalFilter, JournalVersion, KeyState, StepKind},
+    operator::{
+        Decision, JournalCursor, JournalFilter, JournalVersion, KeyState, StepKind, StepOutcome,
+    },
 };
 use idempotent_tests::{http::keyed, log::Log, wait::eventually};
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
@@ -178,13 +180,16 @@ pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop
     assert_eq!((cart.kind, cart.provider_key), (StepKind::Value, None));
     assert_eq!(charge.provider_key, shop.provider.keys("charge").pop());
     assert_eq!(
-        (charge.first_try, charge.retry_deadline),
-        (journal.opened_at, None)
+        (charge.first_try, charge.outcome),
+        (journal.opened_at, StepOutcome::Result("5".into()))
     );
     assert_eq!(shipment.provider_key, shop.provider.keys("ship").pop());
+    let StepOutcome::InDoubt { retry_deadline, .. } = shipment.outcome else {
+        panic!("{:?}", shipment.outcome);
+    };
     assert_eq!(
-        shipment.retry_deadline,
-        Some(shipment.first_try + DAY - Duration::from_secs(90))
+        retry_deadline,
+        shipment.first_try + DAY - Duration::from_secs(90)
     );
 }
 

@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use idempotent_runtime::{
     Caller, ErrorKind, IdempotencyRuntime, RuntimeBuilder, Settings, Subject, Workflow,
     lock::InProcessLock,
-    operator::{Decision, JournalFilter, KeyState, OpenJournal, WorkflowStatus},
+    operator::{Decision, JournalFilter, KeyState, OpenJournal, StepOutcome, WorkflowStatus},
     store::{LockedStore, RedisCache, Store},
     testing::{Fault, FaultyStore, Operation},
 };
@@ -232,10 +232,10 @@ impl Replica {
     /// The steps of the only open journal, such as `charge: 5, ship: in doubt`.
     pub(crate) async fn steps(&self) -> String {
         let steps = self.journal().await.steps.into_iter();
-        let steps = steps.map(|step| match step.result {
-            Some(result) => format!("{}: {result}", step.name),
-            None if step.is_skipped => format!("{}: skipped", step.name),
-            None => format!("{}: in doubt", step.name),
+        let steps = steps.map(|step| match step.outcome {
+            StepOutcome::Result(result) => format!("{}: {result}", step.name),
+            StepOutcome::Skipped => format!("{}: skipped", step.name),
+            _ => format!("{}: in doubt", step.name),
         });
         steps.collect::<Vec<_>>().join(", ")
     }

@@ -9,9 +9,9 @@ use axum::{
 };
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    IdempotencyLayer, IdempotencyRuntime, OnLostRun, Verdict, idempotent,
+    IdempotencyLayer, OnLostRun, Verdict, idempotent,
     once::OnceError,
-    operator::{Decision, StepKind},
+    operator::{Decision, OperatorHandle, StepKind, StepOutcome},
 };
 use idempotent_tests::{log::Log, redis::RedisServer, wait::eventually};
 use serde_json::json;
@@ -105,10 +105,7 @@ pub(crate) async fn work_that_panics_runs_once_on_three_replicas_and_is_listed(s
     assert_eq!(without_panic, [Err(OnceError::OutcomeUnknown); 2]);
 
     let journal = replicas[0].journal().await;
-    assert_eq!(
-        journal.id,
-        idempotent_runtime::operator::OperatorHandle::id_of_once("payout")
-    );
+    assert_eq!(journal.id, OperatorHandle::id_of_once("payout"));
     assert_eq!(journal.label.route, "once");
     assert_eq!(journal.label.reference.unwrap(), "payout");
     replicas[0].decide(Decision::step_result(json!(7))).await;
@@ -201,10 +198,10 @@ async fn decide_by_id(replica: &Replica, decision: Decision) {
             .unwrap()
     };
     let journal = read().await;
-    let margin = journal.steps[0]
-        .decidable_at
-        .unwrap()
-        .duration_since(journal.opened_at);
+    let StepOutcome::InDoubt { decidable_at, .. } = journal.steps[0].outcome else {
+        panic!("{journal:?}");
+    };
+    let margin = decidable_at.duration_since(journal.opened_at);
     assert!(margin.unwrap() >= Duration::from_secs(2));
     eventually("the margin is over", async || {
         read().await.version.is_some()

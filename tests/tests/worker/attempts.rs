@@ -10,7 +10,7 @@ use axum::{
 };
 use idempotent_runtime::{
     ErrorKind, idempotent,
-    operator::Decision,
+    operator::{Decision, StepOutcome},
     testing::{Fault, Operation},
 };
 use serde_json::json;
@@ -146,7 +146,7 @@ async fn a_skipped_call_gets_no_result_by_a_decision() {
     payment.abort();
 
     let journal = front.decidable("a").await;
-    assert!(journal.steps[0].is_skipped);
+    assert_eq!(journal.steps[0].outcome, StepOutcome::Skipped);
     let paid = Decision::step_result(json!("charge-1"));
     let decided = front
         .runtime

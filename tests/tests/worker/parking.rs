@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use idempotent_runtime::{
     KeyLifetime,
-    operator::{Decision, JournalFilter, ParkReason},
+    operator::{Decision, JournalFilter, ParkReason, StepOutcome},
 };
 use idempotent_tests::{log::Log, service::LEASE};
 use serde_json::json;
@@ -279,8 +279,8 @@ async fn a_long_loop_is_parked_until_the_limit_is_raised() {
     assert_eq!(shop.provider.calls("charge"), 64);
     // An operator sees every charge, although all have the same name.
     let steps = replica.journal("a").await.steps;
-    let results: Vec<_> = steps.into_iter().map(|step| step.result).collect();
-    assert_eq!(results, vec![Some("5".to_owned()); 64]);
+    let results: Vec<_> = steps.into_iter().map(|step| step.outcome).collect();
+    assert_eq!(results, vec![StepOutcome::Result("5".into()); 64]);
     drop(replica);
 
     let raised = shop

@@ -4,8 +4,8 @@ use std::{future::pending, io, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    ErrorKind, IdempotencyRuntime, OnLostRun,
-    operator::Decision,
+    ErrorKind, OnLostRun,
+    operator::{Decision, OperatorHandle},
     testing::{Fault, Operation},
 };
 use idempotent_tests::store::key;

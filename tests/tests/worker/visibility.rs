@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use idempotent_runtime::operator::{Decision, JournalFilter, RecordedStep};
+use idempotent_runtime::operator::{Decision, JournalFilter, RecordedStep, StepOutcome};
 use idempotent_tests::log::Log;
 use serde_json::json;
 use tokio::time::advance;
@@ -16,10 +16,10 @@ use crate::{
 
 /// For example `charge: 5, ship: skipped`.
 fn describe(steps: &[RecordedStep]) -> String {
-    let steps = steps.iter().map(|step| match &step.result {
-        Some(result) => format!("{}: {result}", step.name),
-        None if step.is_skipped && !step.is_in_doubt() => format!("{}: skipped", step.name),
-        None => format!("{}: in doubt", step.name),
+    let steps = steps.iter().map(|step| match &step.outcome {
+        StepOutcome::Result(result) => format!("{}: {result}", step.name),
+        StepOutcome::Skipped => format!("{}: skipped", step.name),
+        _ => format!("{}: in doubt", step.name),
     });
     steps.collect::<Vec<_>>().join(", ")
 }

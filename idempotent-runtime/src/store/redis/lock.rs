@@ -95,7 +95,7 @@ impl DistributedLock for RedisLock {
             is_acquired: false,
             runtime: Handle::current(),
         };
-        let mut backoff = MIN_BACKOFF;
+        let mut attempts = 0_u32;
         loop {
             guard.may_be_held = true;
             let put = || {
@@ -114,9 +114,9 @@ impl DistributedLock for RedisLock {
                 return Ok(None);
             }
             let changed = self.0.connection.changed(&guard.key);
-            let next = now + clock::jittered(backoff);
+            attempts = attempts.saturating_add(1);
+            let next = now + clock::backoff(MIN_BACKOFF, MAX_BACKOFF, attempts);
             drop(timeout_at(deadline.min(next), changed).await);
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 

@@ -143,7 +143,7 @@ impl Payment<'_> {
     fn check_no_step_repeated(&self, journal: &OpenJournal, earlier_calls: usize) {
         let case = &self.case;
         let new_calls = self.provider.calls().split_off(earlier_calls);
-        for step in journal.steps.iter().filter(|step| step.result.is_some()) {
+        for step in journal.steps.iter().filter(|step| !step.is_in_doubt()) {
             let is_repeated = new_calls.iter().any(|call| call.step == step.name);
             assert!(!is_repeated, "{case}: `{}` ran again", step.name);
         }
