@@ -140,11 +140,24 @@ async fn the_error_of_a_store_has_the_error_of_sqlx_as_source() {
 
 #[tokio::test]
 async fn an_unknown_parameter_of_the_url_is_rejected() {
-    for parameter in ["ssl_mode=verify-full", "port=1&sslpassword=secret"] {
+    for parameter in [
+        "ssl_mode=verify-full",
+        "port=1&sslpassword=secret",
+        "sslmode%20=require",
+    ] {
         let url = format!("postgres://127.0.0.1:1/shop?{parameter}");
         let error = PostgresStore::connect(&url, "tests").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Configuration, "{parameter}");
     }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_missing_database_gets_no_advice_about_tls() {
+    let server = PostgresServer::start();
+    let url = format!("{}?dbname=certificates", server.url());
+    let error = PostgresStore::connect(&url, "shop").await.unwrap_err();
+    assert!(error.to_string().contains("Check the URL"), "{error}");
 }
 
 #[tokio::test]

@@ -4,27 +4,22 @@ use std::time::Duration;
 
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Pool, SqlStr};
-use tokio::time::sleep;
 
 use super::outcome::Failure;
-pub(super) use crate::store::sql::{OutboxRow, Statement, TIMEOUT, Value, statement, within};
+pub(super) use crate::store::sql::{Statement, TIMEOUT, Value, statement, within};
 use crate::{
-    clock::jittered,
     error::{Error, StoreError},
     settings::IsolationLevel,
     store::{
         SqlDatabase,
         sql::{
-            COMMAND_QUEUE_TIMEOUT, Dialect, SqlErrorKind, SqlPool, SqlTable,
-            TRANSACTION_QUEUE_TIMEOUT, is_ready, unstable::close,
+            COMMAND_QUEUE_TIMEOUT, Dialect, OwnConnections, SqlErrorKind, SqlPool as _, SqlTable,
+            TRANSACTION_QUEUE_TIMEOUT, check_table, retry_on_conflict, unstable::close,
         },
     },
     transaction::{HandlerTransaction, Tx, abandon},
 };
 
-/// A statement that conflicts with other transactions is sent up to this many times.
-const MAX_ATTEMPTS: usize = 10;
-const CONFLICT_BACKOFF: Duration = Duration::from_millis(10);
 /// If a message is delivered twice at the same time, the second delivery waits up to this time for
 /// the end of the first.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
@@ -32,14 +27,16 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Reads and writes one table. Uses the connection pool of the application.
 #[derive(Debug)]
 pub(super) struct Database<DB: SqlDatabase> {
-    pub(super) pool: SqlPool<DB>,
+    pub(super) pool: DB::Pool,
     pub(super) table: SqlTable,
 }
 
 impl<DB: SqlDatabase> Database<DB> {
-    pub(super) fn new(pool: Pool<DB>, table: SqlTable) -> Self {
+    /// While the pool is full, statements outside of a transaction may open `spare` connections.
+    pub(super) fn new(pool: Pool<DB>, table: SqlTable, spare: u32) -> Self {
+        let for_batches = 0;
         Self {
-            pool: SqlPool::new(pool),
+            pool: DB::Pool::new(pool, OwnConnections { for_batches, spare }),
             table,
         }
     }
@@ -58,15 +55,11 @@ impl<DB: SqlDatabase> Database<DB> {
             connection.finish(checked)?;
             Ok(())
         };
-        if is_ready(&self.pool, &self.table, checked).await? {
-            self.pool.prepare_transactions().await;
-        }
-        Ok(())
+        check_table(&self.pool, &self.table, checked).await
     }
 
     /// Runs a statement that changes the table. `send` is the function that sends the statement:
-    /// `DB::execute` returns the number of changed rows, `DB::messages` returns the messages that
-    /// were changed.
+    /// `DB::execute` returns the number of changed rows, `DB::fetch` returns rows.
     pub(super) async fn write<T>(
         &self,
         statement: Statement,
@@ -84,7 +77,7 @@ impl<DB: SqlDatabase> Database<DB> {
             let written = within(TIMEOUT, send(&mut connection, &statement, values)).await;
             connection.finish(written)
         };
-        retry_on_conflict(write).await
+        retry_on_conflict(write, is_conflict).await.map_err(outage)
     }
 
     /// Returns the number that the statement selects.
@@ -110,7 +103,7 @@ impl<DB: SqlDatabase> Database<DB> {
             let rows = within(TIMEOUT, send(&mut connection, &statement, values)).await;
             connection.finish(rows)
         };
-        retry_on_conflict(select).await
+        retry_on_conflict(select, is_conflict).await.map_err(outage)
     }
 
     /// Begins a transaction and runs `insert` in it. Returns `None` if the row exists already. If
@@ -142,7 +135,7 @@ impl<DB: SqlDatabase> Database<DB> {
                 None => Ok(1),
             };
             match inserted {
-                Err(error) if !is_conflict(&error) => Err(error),
+                Err(error) if SqlErrorKind::of(&error) != SqlErrorKind::Conflict => Err(error),
                 Ok(1) => {
                     let transaction = ScopeGuard::into_inner(transaction);
                     HandlerTransaction::new(transaction, permit).await.map(Some)
@@ -153,27 +146,14 @@ impl<DB: SqlDatabase> Database<DB> {
                 }
             }
         };
-        retry_on_conflict(begin_and_insert).await
+        retry_on_conflict(begin_and_insert, is_conflict)
+            .await
+            .map_err(outage)
     }
 }
 
-async fn retry_on_conflict<T, F>(statement: impl Fn() -> F) -> Result<T, Failure>
-where
-    F: Future<Output = sqlx::Result<T>>,
-{
-    let mut attempts = 1..MAX_ATTEMPTS;
-    loop {
-        match statement().await {
-            Err(error) if is_conflict(&error) && attempts.next().is_some() => {
-                sleep(jittered(CONFLICT_BACKOFF)).await;
-            }
-            result => return result.map_err(outage),
-        }
-    }
-}
-
-fn is_conflict(error: &sqlx::Error) -> bool {
-    SqlErrorKind::of(error) == SqlErrorKind::Conflict
+fn is_conflict<T>(reply: &sqlx::Result<T>) -> bool {
+    matches!(reply, Err(error) if SqlErrorKind::of(error) == SqlErrorKind::Conflict)
 }
 
 fn outage(error: sqlx::Error) -> Failure {

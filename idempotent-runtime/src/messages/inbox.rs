@@ -17,7 +17,7 @@ use crate::{
     settings::{IsolationLevel, MessageBusSettings, Transport, in_bounds},
     store::{
         Migration, SqlDatabase, Table,
-        sql::{Schema, SqlTable, TIMEOUT, migrate, migration_file, migrations},
+        sql::{Schema, SqlPool as _, SqlTable, TIMEOUT, migration_file, migration_functions},
     },
     transaction::{HandlerTransaction, Tx},
 };
@@ -99,35 +99,7 @@ pub struct Inbox<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> Inbox<DB> {
-    /// Applies the [migrations](crate::guide::upgrades#migrations) that the table
-    /// `inbox_messages` lacks, like [`SqlStore::migrate`](crate::store::SqlStore::migrate).
-    ///
-    /// # Errors
-    ///
-    /// [`Store`](ErrorKind::Store): the database cannot be reached, or a migration
-    /// [cannot be applied](Migration::apply).
-    pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        Self::migrate_table(pool, &Table::named(TABLE)).await
-    }
-
-    /// Like [`migrate`](Self::migrate), for a custom table.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`migrate`](Self::migrate).
-    pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        migrate(pool, &SCHEMA, table).await
-    }
-
-    /// Renders the migration files of the inbox for this table, oldest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Configuration`](ErrorKind::Configuration): the table has a schema, but the database
-    /// is SQLite.
-    pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
-        migrations(&SCHEMA, table)
-    }
+    migration_functions!(SCHEMA);
 
     /// Opens the inbox of the consumer with this name. Each consumer has its own entries in the
     /// table. So if two consumers get the same message, each of them handles it once.
@@ -184,7 +156,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
         check_name("name of the consumer", consumer)
             .map_err(|failure| Error::new(ErrorKind::Configuration, failure.to_string()))?;
         Ok(Self {
-            database: Arc::new(Database::new(pool, SqlTable::new::<DB>(&SCHEMA, table)?)),
+            database: Arc::new(Database::new(pool, SqlTable::new::<DB>(&SCHEMA, table)?, 0)),
             consumer: consumer.to_owned(),
             is_enabled: true,
             handler_timeout: MAX_HANDLER_TIMEOUT,
@@ -330,7 +302,12 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// How many messages can be handled at the same time. Each message needs a connection of the
     /// pool. One connection stays free for other queries of the application.
     pub(super) fn max_concurrency(&self) -> u16 {
-        let connections = self.database.pool.max_connections();
+        let connections = self
+            .database
+            .pool
+            .application()
+            .options()
+            .get_max_connections();
         u16::try_from(connections.saturating_sub(1))
             .unwrap_or(u16::MAX)
             .max(1)

@@ -6,13 +6,20 @@ use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use super::{
-    database::{Database, OutboxRow, Statement, Value, statement},
+    database::{Database, Statement, Value, statement},
     message::Message,
     outbox::{MAX_BODY_SIZE, Outbox, body_too_large},
     outcome::{Failure, Outcome},
     publisher::{Batch, MIN_BACKOFF, Publisher},
 };
-use crate::{clock, metrics, record::Token, store::SqlDatabase};
+use crate::{
+    clock, metrics,
+    record::Token,
+    store::{
+        SqlDatabase,
+        sql::{Columns, FromColumns},
+    },
+};
 
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:
 /// `$1` the namespace, `$2` the maximum number of messages, `$3` the id of the relay, `$4` the
@@ -136,7 +143,10 @@ impl<DB: SqlDatabase> Leases<DB> {
             Value::Text(TAKEOVER),
             Value::Number(MAX_BODY_SIZE.into()),
         ];
-        let mut rows = self.database().write(LEASE, &values, DB::messages).await?;
+        let mut rows = self
+            .database()
+            .write(LEASE, &values, DB::fetch::<OutboxRow>)
+            .await?;
         rows.sort_unstable_by_key(|row| row.id);
         self.next_key = next_key(&rows, &self.next_key, limit).unwrap_or_default();
         if rows.is_empty() {
@@ -318,6 +328,52 @@ fn next_key(rows: &[OutboxRow], first_key: &str, limit: u16) -> Option<String> {
         .rfind(|key| *key >= first_key)?;
     // The first string after `key` that PostgreSQL can store.
     Some(format!("{key}\u{1}"))
+}
+
+/// A row of the table `outbox_messages`.
+struct OutboxRow {
+    id: i64,
+    /// How many relays in a row have crashed while they published the message.
+    crashes: i64,
+    /// An error if a column has a value of the wrong type, which SQLite allows.
+    message: sqlx::Result<StoredMessage>,
+}
+
+struct StoredMessage {
+    message_id: String,
+    event_type: String,
+    /// `None` if the body is too large to be read.
+    body: Option<Vec<u8>>,
+    /// A JSON list of pairs.
+    headers: String,
+    ordering_key: Option<String>,
+    failures: i64,
+    /// How long the message has waited for a consumer with a handler.
+    unhandled_ms: i64,
+}
+
+impl FromColumns for OutboxRow {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.column("id")?,
+            crashes: row.column("crashes")?,
+            message: StoredMessage::from_columns(row),
+        })
+    }
+}
+
+impl FromColumns for StoredMessage {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        Ok(Self {
+            message_id: row.column("message_id")?,
+            event_type: row.column("event_type")?,
+            body: row.column("body")?,
+            headers: row.column("headers")?,
+            ordering_key: row.column("ordering_key")?,
+            failures: row.column("failures")?,
+            unhandled_ms: row.column("unhandled_ms")?,
+        })
+    }
 }
 
 /// Converts a row to a message, and checks whether a broker would accept this message.

@@ -17,7 +17,7 @@ use crate::{
     store::{
         Migration, SqlDatabase, Table,
         sql::{
-            Dialect, Schema, SqlTable, is_access_denied, migrate, migration_file, migrations,
+            Dialect, Schema, SqlTable, is_access_denied, migration_file, migration_functions,
             reason,
         },
     },
@@ -35,6 +35,9 @@ const PREPARE_INSERT: &str = include_str!("sql/postgres/prepare_insert.sql");
 const INSERT_AS_SERVICE: &str = include_str!("sql/postgres/insert_as_service.sql");
 /// Like [`INSERT`], but with the body in hex, so that all parameters have one type.
 const INSERT_FROM_TEXT: Statement = statement!("insert_from_text.sql" in "sql");
+/// A relay must renew its leases while handlers use the whole pool. Otherwise another relay would
+/// publish the same messages. It needs one connection for that, and one for its maintenance.
+const SPARE_CONNECTIONS: u32 = 2;
 /// In bytes. The relay could not read a much larger row within the timeout of a statement.
 pub(super) const MAX_BODY_SIZE: u32 = 64 << 20;
 
@@ -90,35 +93,7 @@ pub struct Outbox<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> Outbox<DB> {
-    /// Applies the [migrations](crate::guide::upgrades#migrations) that the table
-    /// `outbox_messages` lacks, like [`SqlStore::migrate`](crate::store::SqlStore::migrate).
-    ///
-    /// # Errors
-    ///
-    /// [`Store`](ErrorKind::Store): the database cannot be reached, or a migration
-    /// [cannot be applied](Migration::apply).
-    pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        Self::migrate_table(pool, &Table::named(TABLE)).await
-    }
-
-    /// Like [`migrate`](Self::migrate), for a custom table.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`migrate`](Self::migrate).
-    pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        migrate(pool, &SCHEMA, table).await
-    }
-
-    /// Renders the migration files of the outbox for this table, oldest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Configuration`](ErrorKind::Configuration): the table has a schema, but the database
-    /// is SQLite.
-    pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
-        migrations(&SCHEMA, table)
-    }
+    migration_functions!(SCHEMA);
 
     /// Opens the outbox of a service.
     ///
@@ -142,7 +117,11 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// Same as [`new`](Self::new).
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
         let namespace = Namespace::new(namespace)?;
-        let database = Database::new(pool, SqlTable::new::<DB>(&SCHEMA, table)?);
+        let database = Database::new(
+            pool,
+            SqlTable::new::<DB>(&SCHEMA, table)?,
+            SPARE_CONNECTIONS,
+        );
         database.check(CHECK).await?;
         Ok(Self {
             database: Arc::new(database),

@@ -80,7 +80,7 @@ fn too_slow() -> StoreError {
 }
 
 /// Tells the running probe that its server is reachable. Does nothing outside a probe.
-#[cfg(any(feature = "redis", feature = "_sql"))]
+#[cfg(any(feature = "redis", feature = "postgres"))]
 pub(super) fn mark_reachable() {
     update(|progress| Progress {
         is_reachable: true,

@@ -18,8 +18,8 @@ use crate::{
         self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put,
         SqlDatabase, SqlStore, Store, Swap,
         sql::{
-            Dialect, Role, SqlErrorKind, Statement, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT,
-            WritePermit, is_access_denied, reason, source,
+            Dialect, Role, RoleChange, SqlErrorKind, SqlPool as _, Statement, TIMEOUT,
+            TRANSACTION_QUEUE_TIMEOUT, WritePermit, is_access_denied, reason, source,
             unstable::{TransactionManager as _, close, depth},
             within, within_or_close,
         },
@@ -82,7 +82,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         store: &SqlStore<DB>,
         isolation: Option<IsolationLevel>,
     ) -> Result<(Tx<DB>, Self), StoreError> {
-        store.table.locate(&store.pool).await?;
+        store.table.locate(&*store.pool).await?;
         let (transaction, permit) = store.pool.begin(store.idle_timeout, isolation).await?;
         Ok(Self::new(transaction, permit).await?)
     }
@@ -195,15 +195,11 @@ impl HandlerRole {
         store: &SqlStore<DB>,
         transaction: &mut DB::Connection,
     ) -> Result<Self, StoreError> {
-        let values = store.table.locate(&store.pool).await?.role.values();
+        let values = store.table.locate(&*store.pool).await?.role.values();
         let check_open = CHECK_OPEN.sql::<DB>().into_sql_str();
-        let roles = DB::three_strings(transaction, &check_open, &values).await;
-        let changed = roles
-            .map_err(not_committed)?
-            .filter(|(previous, _, new)| previous != new);
-        Ok(Self(
-            changed.map(|(name, search_path, _)| Role { name, search_path }),
-        ))
+        let changes = DB::fetch::<RoleChange>(transaction, &check_open, &values).await;
+        let change = changes.map_err(not_committed)?.pop();
+        Ok(Self(change.and_then(|change| change.previous)))
     }
 
     async fn restore<DB: SqlDatabase>(self, transaction: &mut DB::Connection) -> store::Result<()> {
@@ -318,7 +314,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         lifetime: Duration,
     ) -> Result<Put, StoreError> {
         tracing::trace!(%key, "beginning a transaction");
-        self.store.table.locate(&self.store.pool).await?;
+        self.store.table.locate(&*self.store.pool).await?;
         if DB::DIALECT == Dialect::Sqlite {
             let mut connection = self.store.pool.reader(TRANSACTION_QUEUE_TIMEOUT).await?;
             // If the key is taken already, this request need not wait for other writers. So this is

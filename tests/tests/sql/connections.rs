@@ -172,7 +172,7 @@ async fn a_full_pool_causes_at_most_five_more_sessions() {
     assert!(proxy.connections() <= 15, "{}", proxy.connections());
 }
 
-/// Uses a connection for batches and a spare one, and returns how many sessions the store has.
+/// Sends a batch and a command while the pool is full, and returns how many sessions the store has.
 async fn use_own_connections(
     database: &PostgresDatabase,
     store: &PostgresStore,
@@ -186,7 +186,7 @@ async fn use_own_connections(
             AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
         sqlx::query_scalar(others).fetch_one(&admin).await.unwrap()
     };
-    assert!(sessions().await >= 3);
+    assert!(sessions().await >= 2);
     sessions
 }
 
@@ -241,6 +241,19 @@ async fn a_server_without_room_for_own_connections_is_used_through_the_pool() {
         claimed.unwrap();
     }
     let is_logged = async || log.with("too many connections for role").len() == 1;
+    eventually("the log names the reason", is_logged).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn any_reason_why_batches_get_no_connection_is_logged() {
+    let database = PostgresDatabase::new().await;
+    let pool = database.pool(5);
+    let store = stores::postgres(pool.clone()).await;
+    let (log, _guard) = Log::begin();
+    pool.set_connect_options(pool.connect_options().as_ref().clone().database("gone"));
+    store.claim(&key(1), claim(Token::unique())).await.unwrap();
+    let is_logged = async || log.with("does not exist").len() == 1;
     eventually("the log names the reason", is_logged).await;
 }
 

@@ -6,9 +6,11 @@ use serde::Serialize;
 
 use super::{
     SqlStore,
-    dialect::{Statement, statement},
+    driver::{Statement, statement},
     entries::{NewRow, advisory_lock, kind_and_token},
-    queries::{EntryRow, SqlDatabase, Value, millis},
+    entry_row::EntryRow,
+    queries::SqlDatabase,
+    values::{Value, millis},
 };
 use crate::{
     clock,
@@ -123,6 +125,6 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             Value::Text(&json),
             Value::Number(max_found_bytes.try_into().unwrap_or(i64::MAX)),
         ];
-        DB::entries(connection, &self.sql(BATCH), &values).await
+        DB::fetch(connection, &self.sql(BATCH), &values).await
     }
 }

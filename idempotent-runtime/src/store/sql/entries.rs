@@ -7,9 +7,11 @@ use sqlx::SqlStr;
 
 use super::{
     SqlStore,
-    dialect::{Dialect, Statement, statement},
+    driver::{Dialect, Statement, statement},
+    entry_row::{DueRow, EntryRow, FoundRow},
     errors::unless_conflict,
-    queries::{EntryRow, FoundRow, SqlDatabase, Value},
+    queries::SqlDatabase,
+    values::Value,
 };
 use crate::{
     clock,
@@ -158,7 +160,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         key: &StorageKey,
     ) -> Result<Option<Entry>, StoreError> {
         let statement = self.sql(FIND);
-        let row = DB::entries(connection, &statement, &self.primary_key(key))
+        let row = DB::fetch(connection, &statement, &self.primary_key(key))
             .await?
             .pop();
         match row {
@@ -301,7 +303,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             let [namespace, key] = self.primary_key(&after.key);
             let count = Value::Number(missing.try_into().unwrap_or(i64::MAX));
             let values = [namespace, Value::Number(after.time), key, count];
-            let rows = DB::entries(connection, &statement, &values).await?;
+            let rows = DB::fetch(connection, &statement, &values).await?;
             let is_last_page = rows.len() < missing;
             for row in rows {
                 let EntryRow::Found(row) = row else { continue };
@@ -335,10 +337,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             key,
             limit,
         ];
-        let rows = DB::due_times(connection, &self.sql(LIST_DUE), &values).await?;
-        let positions = rows.into_iter().map(|(time, key)| {
+        let rows = DB::fetch(connection, &self.sql(LIST_DUE), &values).await?;
+        let positions = rows.into_iter().map(|DueRow { due_at, key }| {
             let key = StorageKey::from_bytes(key.try_into().ok()?);
-            Some(ListPosition { time, key })
+            Some(ListPosition { time: due_at, key })
         });
         positions
             .collect::<Option<_>>()
@@ -372,7 +374,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         key: &StorageKey,
         values: &[Value<'_>],
     ) -> Result<Option<Reply>, StoreError> {
-        let rows = DB::entries(connection, &self.sql(statement), values).await;
+        let rows = DB::fetch(connection, &self.sql(statement), values).await;
         let Some(rows) = unless_conflict(rows)? else {
             return Ok(None);
         };

@@ -226,6 +226,31 @@ pub(super) fn store_error(error: &sqlx::Error) -> StoreError {
     }
 }
 
+/// The advice for a login that can never succeed. `PgBouncer` has one error code for such a login
+/// and for an outage, so only its message tells them apart.
+pub(super) fn login_advice(error: &sqlx::Error) -> Option<&'static str> {
+    if let sqlx::Error::Tls(_) = error {
+        return Some(if cfg!(feature = "postgres-rustls-ring") {
+            "Check `sslmode`, the name of the host, and the certificate files such as `sslrootcert`"
+        } else {
+            "Check `sslmode`. For TLS, turn on the feature `postgres-rustls-ring` of \
+             `idempotent-runtime`"
+        });
+    }
+    let reason = reason(error);
+    if reason.contains("unsupported startup parameter") {
+        return Some("Add this parameter to `ignore_startup_parameters` of PgBouncer");
+    }
+    let messages = ["authentication failed", "no such database", "no such user"];
+    let is_rejected = messages.iter().any(|message| reason.contains(message));
+    is_rejected.then_some("Check the user, the password and the name of the database")
+}
+
+/// The error of a command that has waited too long for other commands.
+pub(super) fn busy() -> sqlx::Error {
+    io::Error::from(io::ErrorKind::ResourceBusy).into()
+}
+
 /// The error of a probe. A server that rejects the login is not down.
 pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
     if let sqlx::Error::Io(cause) = &error {

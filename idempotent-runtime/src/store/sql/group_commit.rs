@@ -7,19 +7,14 @@
 //! A batch handles only the usual cases. In every other case the caller sends its write alone.
 
 use std::{
-    array,
     collections::{HashSet, VecDeque},
     fmt,
-    sync::{
-        Arc, Once,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use sqlx::SqlSafeStr as _;
 use tokio::{
     select,
     sync::oneshot,
@@ -29,14 +24,15 @@ use tokio::{
 use super::{
     SqlStore,
     batch::{self, Condition},
-    connection::{ConnectionGuard, TIMEOUT, within},
-    dialect::Dialect,
-    errors::{SqlErrorKind, is_file_locked, reason, store_error},
-    own_pool::OwnPool,
-    pool::COMMAND_QUEUE_TIMEOUT,
-    queries::{EntryRow, SqlDatabase},
+    connection_guard::ConnectionGuard,
+    driver::SqlPool as _,
+    entry_row::EntryRow,
+    errors::{SqlErrorKind, is_file_locked, store_error},
+    queries::SqlDatabase,
 };
-use crate::{clock, error::StoreError, storage_key::StorageKey, store::Entry};
+use crate::{
+    background::BackgroundTask, clock, error::StoreError, storage_key::StorageKey, store::Entry,
+};
 
 const MAX_BATCH_SIZE: usize = 64;
 /// If no batch is sent for this time, the writes in the queue are sent alone. The connections for
@@ -44,32 +40,17 @@ const MAX_BATCH_SIZE: usize = 64;
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// A task that has got no connection pauses for this time. The other task may have one.
 const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
-/// A task gives its connection to PostgreSQL back after this time, so that the hooks and the
-/// `max_lifetime` of the pool apply under load too.
-const MAX_CONNECTION_USE: Duration = Duration::from_millis(500);
-/// PostgreSQL plans the statement again after this many writes. A plan from a time when the table
-/// was small reads the whole table for each write, and would stay until the next `ANALYZE`.
-const MAX_WRITES_PER_PLAN: usize = 1000;
 
 /// The writes that wait for a batch.
-pub(super) struct WriteQueue<DB: SqlDatabase> {
+pub(super) struct WriteQueue {
     state: Mutex<State>,
-    sessions: [Session<DB>; 2],
-    limit_warning: Once,
-}
-
-/// The connection of one task to PostgreSQL.
-struct Session<DB: SqlDatabase> {
-    pool: OwnPool<DB>,
-    /// How many writes were sent since the plans were last discarded.
-    writes: AtomicUsize,
+    task: BackgroundTask,
 }
 
 struct State {
     writes: VecDeque<Write>,
-    /// The numbers of the tasks that are not running. The last one is started first, so a quiet
-    /// service has only one connection.
-    idle_tasks: Vec<usize>,
+    /// How many more tasks may be started.
+    idle_tasks: u32,
     /// How many batches have been taken from the queue.
     batches: u64,
     /// True from a `STALL_TIMEOUT` until the next batch.
@@ -85,13 +66,8 @@ struct Write {
 
 type Reply = Result<EntryRow, Arc<sqlx::Error>>;
 
-impl<DB: SqlDatabase> WriteQueue<DB> {
-    pub(super) fn new() -> Self {
-        let idle_tasks = match DB::DIALECT {
-            // The second task sends while the first one waits for the disk.
-            Dialect::Postgres => vec![1, 0],
-            Dialect::Sqlite => vec![0],
-        };
+impl WriteQueue {
+    pub(super) fn new(idle_tasks: u32) -> Self {
         Self {
             state: Mutex::new(State {
                 writes: VecDeque::new(),
@@ -99,17 +75,13 @@ impl<DB: SqlDatabase> WriteQueue<DB> {
                 batches: 0,
                 is_stalled: false,
             }),
-            sessions: array::from_fn(|_| Session {
-                pool: OwnPool::new(1),
-                writes: AtomicUsize::new(0),
-            }),
-            limit_warning: Once::new(),
+            task: BackgroundTask::new("group_commit"),
         }
     }
 }
 
 /// Shows no writes, because they contain responses.
-impl<DB: SqlDatabase> fmt::Debug for WriteQueue<DB> {
+impl fmt::Debug for WriteQueue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WriteQueue").finish_non_exhaustive()
     }
@@ -155,7 +127,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let Some(json) = batch::encode(key, condition, entry, lifetime) else {
             return Ok(None);
         };
-        self.table.locate(&self.pool).await?;
+        self.table.locate(&*self.pool).await?;
         let (reply, mut replied) = oneshot::channel();
         let key = *key;
         let mut batches = self.enqueue(Write { key, json, reply });
@@ -177,87 +149,80 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns how many batches have been taken so far.
     fn enqueue(&self, write: Write) -> u64 {
         let mut state = self.queue.state.lock();
-        let (batches, idle_task) = (state.batches, state.idle_tasks.pop());
-        if idle_task.is_some() || !state.is_stalled {
+        let batches = state.batches;
+        if state.idle_tasks > 0 || !state.is_stalled {
             state.writes.push_back(write);
         }
         drop(state);
-        if let Some(task) = idle_task {
-            self.start(task);
-        }
+        self.start_idle_task();
         batches
     }
 
-    fn start(&self, task: usize) {
+    fn start_idle_task(&self) {
+        match &mut self.queue.state.lock().idle_tasks {
+            0 => return,
+            idle_tasks => *idle_tasks -= 1,
+        }
         // If the runtime shuts down, the task is dropped. Another runtime may use the store.
-        let store = guard(self.clone(), move |store| {
-            store.queue.state.lock().idle_tasks.push(task);
+        let store = guard(self.clone(), |store| {
+            store.queue.state.lock().idle_tasks += 1;
         });
         tokio::spawn(async move {
-            store.send_until_idle(task).await;
+            store.send_until_idle().await;
             ScopeGuard::into_inner(store);
         });
     }
 
-    async fn send_until_idle(&self, task: usize) {
+    async fn send_until_idle(&self) {
         loop {
             {
                 let mut state = self.queue.state.lock();
                 if state.writes.is_empty() {
-                    return state.idle_tasks.push(task);
+                    return state.idle_tasks += 1;
                 }
             }
-            let sent = match self.queue.sessions.get(task) {
-                Some(session) if DB::DIALECT == Dialect::Postgres => {
-                    self.send_to_postgres(session).await
-                }
-                _ => self.send_to_sqlite().await,
-            };
+            let consequence = "the idempotency store is slower, because it has no connection for \
+                its batches";
             // If no task sends the waiting writes, their callers get the error when they try alone.
-            if sent.is_err() {
-                let other = self.queue.state.lock().idle_tasks.pop();
-                if let Some(other) = other {
-                    self.start(other);
-                }
+            if self
+                .queue
+                .task
+                .attempt(consequence, self.send_batches())
+                .await
+                .is_none()
+            {
+                self.start_idle_task();
                 sleep(CONNECT_BACKOFF).await;
-                return self.queue.state.lock().idle_tasks.insert(0, task);
             }
         }
     }
 
-    /// Sends one batch. Transactions and other stores wait for the same permit.
-    async fn send_to_sqlite(&self) -> sqlx::Result<()> {
-        let (connection, _permit) = self.pool.writer(COMMAND_QUEUE_TIMEOUT).await?;
-        let batch = self.queue.state.lock().take_batch();
-        if !batch.is_empty() {
-            self.commit_batch(connection, batch).await;
-        }
-        Ok(())
-    }
-
-    /// Sends batches while writes are waiting. The pool tests the connection first. After that, each
-    /// reply shows that the connection still works.
-    async fn send_to_postgres(&self, session: &Session<DB>) -> sqlx::Result<()> {
-        let mut connection = self.pool.own(&session.pool).await.inspect_err(|error| {
-            self.warn_if_at_connection_limit(error);
-        })?;
+    /// Sends batches on one connection while writes are waiting. The pool tests the connection
+    /// first. After that, each reply shows that the connection still works.
+    async fn send_batches(&self) -> Result<(), StoreError> {
+        let (mut connection, _permit) = self.pool.batch_writer().await?;
         let acquired_at = clock::now();
-        while acquired_at.elapsed() < MAX_CONNECTION_USE {
+        loop {
             let batch = self.queue.state.lock().take_batch();
-            if batch.is_empty() {
+            let writes @ 1.. = u32::try_from(batch.len()).unwrap_or(u32::MAX) else {
                 break;
-            }
-            let writes = session.writes.fetch_add(batch.len(), Relaxed);
+            };
+            let sent_at = clock::now();
             match self.commit_batch(connection, batch).await {
                 Some(working) => connection = working,
                 None => return Ok(()),
             }
-            if writes >= MAX_WRITES_PER_PLAN {
-                session.writes.store(0, Relaxed);
-                let discarded = DB::run(&mut connection, "DISCARD PLANS".into_sql_str());
-                if within(TIMEOUT, discarded).await.is_err() {
-                    return Ok(());
-                }
+            let waited = sent_at.elapsed() * writes;
+            if self
+                .pool
+                .after_batch(&mut connection, waited)
+                .await
+                .is_err()
+            {
+                return Ok(());
+            }
+            if acquired_at.elapsed() >= DB::Pool::MAX_CONNECTION_USE {
+                break;
             }
         }
         connection.release();
@@ -308,20 +273,6 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 }
                 None
             }
-        }
-    }
-
-    fn warn_if_at_connection_limit(&self, error: &sqlx::Error) {
-        if error.as_database_error().is_some()
-            && SqlErrorKind::of(error) == SqlErrorKind::NoFreeConnection
-        {
-            self.queue.limit_warning.call_once(|| {
-                tracing::warn!(
-                    "the idempotency store is slower, because it cannot open its own connections: \
-                     {}. Allow five connections more than the pool has",
-                    reason(error)
-                );
-            });
         }
     }
 }

@@ -6,11 +6,11 @@ use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 use tokio::time::sleep;
 
 use super::{
-    dialect::Statement,
+    driver::Statement,
     errors::{is_lock_timeout, is_permission_denied},
     queries::SqlDatabase,
-    schema::{MigrationFile, Schema, TableVersion, UNKNOWN_VERSION_ADVICE},
     table::{SqlTable, Table},
+    table_version::{MigrationFile, Schema, TableVersion, UNKNOWN_VERSION_ADVICE},
 };
 use crate::{
     clock,
@@ -55,8 +55,7 @@ impl<DB: SqlDatabase> Migration<DB> {
     /// statements do not record the version, the table exists without a version, or other
     /// transactions use the table for a minute. The table then has all of this migration or none.
     pub async fn apply(&self, pool: &Pool<DB>) -> Result<(), Error> {
-        #[cfg(feature = "sqlite")]
-        super::pragmas::check(pool).await?;
+        DB::check_settings(pool).await?;
         let started = clock::now();
         let applied = loop {
             match self.apply_once(pool).await {
@@ -147,14 +146,44 @@ pub(crate) fn migrations<DB: SqlDatabase>(
     Ok(schema.files.iter().map(render).collect())
 }
 
-/// Applies the migrations of `schema` that the table lacks, each in a transaction of its own.
-pub(crate) async fn migrate<DB: SqlDatabase>(
-    pool: &Pool<DB>,
-    schema: &'static Schema,
-    table: &Table,
-) -> Result<(), Error> {
-    for migration in migrations(schema, table)? {
-        migration.apply(pool).await?;
-    }
-    Ok(())
+/// Defines the public functions that migrate the table of a store, an outbox or an inbox.
+macro_rules! migration_functions {
+    ($schema:ident) => {
+        /// Applies the [migrations](crate::guide::upgrades#migrations) that the table with the
+        /// default name lacks. The first one creates it.
+        ///
+        /// Each replica can call this at every start, also at the same time. If no migration is
+        /// missing, it takes no lock and needs no privilege to create or change tables.
+        ///
+        /// # Errors
+        ///
+        /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or a migration
+        /// [cannot be applied](crate::store::Migration::apply).
+        pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
+            Self::migrate_table(pool, &Table::named($schema.default_name)).await
+        }
+
+        /// Like [`migrate`](Self::migrate), for a custom table.
+        ///
+        /// # Errors
+        ///
+        /// Same as [`migrate`](Self::migrate).
+        pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
+            for migration in Self::migrations(table)? {
+                migration.apply(pool).await?;
+            }
+            Ok(())
+        }
+
+        /// Renders the migration files for this table, oldest first.
+        ///
+        /// # Errors
+        ///
+        /// [`Configuration`](crate::ErrorKind::Configuration): the table has a schema, but the
+        /// database is SQLite.
+        pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
+            $crate::store::sql::migrations(&$schema, table)
+        }
+    };
 }
+pub(crate) use migration_functions;

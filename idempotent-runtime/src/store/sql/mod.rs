@@ -3,52 +3,63 @@
 //! The SQL statements decide which entry may be written. `batch.sql` does the usual writes of many
 //! requests at once. A write that it leaves out is sent alone: `put.sql` claims, renews and
 //! completes, and `swap.sql` changes journals. `remove.sql` releases.
+//!
+//! The folders `postgres` and `sqlite` have these statements, and implement the traits of `driver`.
 
-mod connect;
+#![cfg_attr(
+    not(all(feature = "postgres", feature = "sqlite")),
+    allow(dead_code, reason = "some items serve only one of the databases")
+)]
+
 mod group_commit;
 mod batch;
 mod entries;
+mod entry_row;
 mod startup;
 mod migration;
 mod table;
-mod schema;
+mod table_version;
+#[cfg(feature = "postgres")]
+mod postgres;
 #[cfg(feature = "sqlite")]
-mod pragmas;
-mod inspection;
-mod pool;
-mod own_pool;
-mod connection;
+mod sqlite;
+mod database_url;
 mod queries;
+mod timeout;
 pub(crate) mod unstable;
+mod driver;
+mod connection_guard;
+mod values;
 mod errors;
-mod dialect;
 
 use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
-use tokio::time::sleep;
 
 #[cfg(feature = "messages")]
-pub(crate) use self::queries::{OutboxRow, Value};
+pub(crate) use self::values::{Columns, FromColumns, Value};
 use self::{
     batch::Condition,
-    connection::ConnectionGuard,
+    connection_guard::ConnectionGuard,
     entries::{NewRow, PUT, Removal, reject},
+    entry_row::EntryRow,
     errors::{login_failed, unless_conflict},
     group_commit::WriteQueue,
-    queries::EntryRow,
-    startup::warn_if_connections_are_short,
 };
 pub(crate) use self::{
-    connection::{TIMEOUT, within, within_or_close},
-    dialect::{CommitGuard, Dialect, Statement, statement},
+    driver::{
+        CommitGuard, Dialect, OwnConnections, Role, SqlPool, Statement, WritePermit, statement,
+    },
     errors::{SqlErrorKind, is_access_denied, reason, source},
-    migration::{migrate, migrations},
-    pool::{COMMAND_QUEUE_TIMEOUT, SqlPool, TRANSACTION_QUEUE_TIMEOUT, WritePermit},
-    schema::{MigrationFile, Schema, migration_file},
-    startup::is_ready,
-    table::{Role, SqlTable},
+    migration::{migration_functions, migrations},
+    startup::check_table,
+    table::{RoleChange, SqlTable},
+    table_version::{MigrationFile, Schema, migration_file},
+    timeout::{
+        COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, retry_on_conflict, within,
+        within_or_close,
+    },
 };
 pub use self::{migration::Migration, queries::SqlDatabase, table::Table};
 use crate::{
@@ -79,8 +90,8 @@ const RESTART_LEASE: Statement = statement!("restart_lease.sql");
 const PURGE: Statement = statement!("purge.sql");
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-/// The backoff after a write conflict starts at one millisecond and doubles up to this limit.
-const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
+/// The connections for commands outside of a batch, while the pool of the application is full.
+const SPARE_CONNECTIONS: u32 = 3;
 
 /// A store in a table of the application's database.
 ///
@@ -130,10 +141,9 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 ///
 /// While a backend process waits for a lock, it does not notice that its client has
 /// disconnected. So the number of such processes grows while the table is locked, for example by
-/// `VACUUM FULL`. In the transactions of handlers, the server checks the client every two seconds,
-/// if the database could be reached when the service started. To get this check for the other
-/// commands too, connect with `PgConnectOptions::options([("client_connection_check_interval",
-/// "2s")])`.
+/// `VACUUM FULL`. In the transactions of handlers, the server checks the client every two seconds.
+/// To get this check for the other commands too, connect with
+/// `PgConnectOptions::options([("client_connection_check_interval", "2s")])`.
 ///
 /// # SQLite
 ///
@@ -143,9 +153,9 @@ const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(256);
 /// not wait for writers. `migrate` and `new` reject [some settings](crate::guide::servers#sqlite).
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
-    pub(crate) pool: Arc<SqlPool<DB>>,
+    pub(crate) pool: Arc<DB::Pool>,
     pub(crate) table: Arc<SqlTable>,
-    queue: Arc<WriteQueue<DB>>,
+    queue: Arc<WriteQueue>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
@@ -184,7 +194,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         // Checked first, so that an invalid call creates nothing.
         Namespace::new(namespace)?;
         // `Box::pin`, so that the future that starts the service stays small.
-        let pool = Box::pin(connect::open_pool(url)).await?;
+        let pool = Box::pin(DB::open_pool(url)).await?;
         Self::migrate(&pool).await?;
         Self::new(pool, namespace).await
     }
@@ -192,41 +202,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns the pool of this store, to share with an `Outbox` or an `Inbox`.
     #[must_use]
     pub fn pool(&self) -> &Pool<DB> {
-        &self.pool.pool
+        self.pool.application()
     }
 
-    /// Applies the [migrations](crate::guide::upgrades#migrations) that the table
-    /// `idempotency_records` lacks. The first one creates it.
-    ///
-    /// Each replica can call this at every start, also at the same time. If no migration is
-    /// missing, it takes no lock and needs no privilege to create or change tables.
-    ///
-    /// # Errors
-    ///
-    /// [`Store`](crate::ErrorKind::Store): the database cannot be reached, or a migration
-    /// [cannot be applied](Migration::apply).
-    pub async fn migrate(pool: &Pool<DB>) -> Result<(), Error> {
-        Self::migrate_table(pool, &Table::named(TABLE)).await
-    }
-
-    /// Like [`migrate`](Self::migrate), for a custom table.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`migrate`](Self::migrate).
-    pub async fn migrate_table(pool: &Pool<DB>, table: &Table) -> Result<(), Error> {
-        migrate(pool, &SCHEMA, table).await
-    }
-
-    /// Renders the migration files of the store for this table, oldest first.
-    ///
-    /// # Errors
-    ///
-    /// [`Configuration`](crate::ErrorKind::Configuration): the table has a schema, but the database
-    /// is SQLite.
-    pub fn migrations(table: &Table) -> Result<Vec<Migration<DB>>, Error> {
-        migrations(&SCHEMA, table)
-    }
+    migration_functions!(SCHEMA);
 
     /// Creates a store that uses the table `idempotency_records`.
     ///
@@ -252,10 +231,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ///
     /// Same as [`new`](Self::new).
     pub async fn with_table(pool: Pool<DB>, namespace: &str, table: Table) -> Result<Self, Error> {
+        let own = OwnConnections {
+            for_batches: DB::Pool::CONCURRENT_BATCHES,
+            spare: SPARE_CONNECTIONS,
+        };
         let store = Self {
-            pool: Arc::new(SqlPool::new(pool)),
+            pool: Arc::new(DB::Pool::new(pool, own)),
             table: Arc::new(SqlTable::new::<DB>(&SCHEMA, table)?),
-            queue: Arc::new(WriteQueue::new()),
+            queue: Arc::new(WriteQueue::new(own.for_batches)),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };
@@ -264,10 +247,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             let checked = store.check(&mut connection).await;
             connection.finish(checked)
         };
-        if is_ready(&store.pool, &store.table, check).await? {
-            store.pool.prepare_transactions().await;
-            warn_if_connections_are_short(&store.pool).await;
-        }
+        check_table(&*store.pool, &store.table, check).await?;
         Ok(store)
     }
 
@@ -311,12 +291,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     async fn reader(&self) -> sqlx::Result<ConnectionGuard<DB>> {
-        self.table.locate(&self.pool).await?;
+        self.table.locate(&*self.pool).await?;
         self.pool.reader(COMMAND_QUEUE_TIMEOUT).await
     }
 
     async fn writer(&self) -> sqlx::Result<(ConnectionGuard<DB>, WritePermit)> {
-        self.table.locate(&self.pool).await?;
+        self.table.locate(&*self.pool).await?;
         self.pool.writer(COMMAND_QUEUE_TIMEOUT).await
     }
 
@@ -456,7 +436,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let mut put = self.put_in_batch(key, &entry, lifetime).await?;
         if put.is_none() {
-            put = retry_on_conflict(|| self.put_alone(key, &entry, lifetime)).await?;
+            put = retry_while_none(|| self.put_alone(key, &entry, lifetime)).await?;
         }
         let put = put.unwrap_or(Put::Locked);
         if let Put::Rejected {
@@ -471,7 +451,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
-        let removed = retry_on_conflict(|| async move {
+        let removed = retry_while_none(|| async move {
             let (mut connection, _permit) = self.writer().await?;
             let removal = self.remove_claim(&mut connection, key, token).await;
             match connection.finish(removal)? {
@@ -491,15 +471,11 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn probe(&self) -> Result<(), StoreError> {
-        if DB::DIALECT == Dialect::Sqlite {
-            // SQLite uses a file, which can always be reached.
-            return Ok(());
-        }
         self.pool.probe().await.map_err(login_failed)
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {
-        let purged = retry_on_conflict(|| async {
+        let purged = retry_while_none(|| async {
             let (mut connection, _permit) = self.writer().await?;
             // Not prepared, because the table may grow a lot until the next purge.
             let purged = DB::run(&mut connection, self.sql(PURGE)).await;
@@ -509,11 +485,7 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     fn timeout(&self) -> Duration {
-        match DB::DIALECT {
-            Dialect::Postgres => TIMEOUT,
-            // A command waits for the writers in this process, and then for other processes.
-            Dialect::Sqlite => TIMEOUT * 2,
-        }
+        DB::COMMAND_TIMEOUT
     }
 }
 
@@ -531,7 +503,7 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         {
             return Ok(swap);
         }
-        let swap = retry_on_conflict(|| async {
+        let swap = retry_while_none(|| async {
             let (mut connection, _permit) = self.writer().await?;
             let swap = self
                 .compare_and_set(&mut connection, key, expected, new.as_ref(), lifetime)
@@ -583,21 +555,12 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
     }
 }
 
-/// Retries a command with exponential backoff while it returns `None`, which means a write
-/// conflict.
-async fn retry_on_conflict<T, F>(command: impl Fn() -> F) -> Result<Option<T>, StoreError>
+/// For commands that return `None` after a write conflict.
+async fn retry_while_none<T, F>(command: impl Fn() -> F) -> F::Output
 where
-    F: Future<Output = Result<Option<T>, StoreError>>,
+    F: Future<Output = store::Result<Option<T>>>,
 {
-    let mut backoff = Duration::from_millis(1);
-    loop {
-        let reply = command().await?;
-        if reply.is_some() || backoff > MAX_CONFLICT_BACKOFF {
-            return Ok(reply);
-        }
-        sleep(backoff).await;
-        backoff *= 2;
-    }
+    retry_on_conflict(command, |reply| matches!(reply, Ok(None))).await
 }
 
 impl<DB: SqlDatabase> Clone for SqlStore<DB> {

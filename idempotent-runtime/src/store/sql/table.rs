@@ -5,12 +5,11 @@ use std::{fmt, sync::OnceLock};
 use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
 
 use super::{
-    connection::{TIMEOUT, within},
-    dialect::Dialect,
-    inspection::inspect,
-    pool::{COMMAND_QUEUE_TIMEOUT, SqlPool},
-    queries::{SqlDatabase, Value},
-    schema::{Schema, TableVersion},
+    driver::{Dialect, Location, Role, SqlPool},
+    queries::SqlDatabase,
+    table_version::{Schema, TableVersion},
+    timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, within},
+    values::{Columns, FromColumns},
 };
 use crate::error::{Error, ErrorKind};
 
@@ -80,26 +79,18 @@ impl fmt::Display for Table {
     }
 }
 
-/// How a connection of the pool reaches a table. A handler may change its `search_path` and its
-/// role, so statements in its transaction cannot rely on either.
-#[derive(Debug)]
-pub(crate) struct Location {
-    /// The name of the table with its schema, as it appears in SQL.
-    qualified_name: String,
-    /// The role of the service. Empty with SQLite.
-    pub(crate) role: Role,
+/// A row of the statement that sets the role of a transaction.
+pub(crate) struct RoleChange {
+    /// `None` if the transaction had this role already.
+    pub(crate) previous: Option<Role>,
 }
 
-/// A role of PostgreSQL, and the `search_path` that it trusts.
-#[derive(Debug, Default)]
-pub(crate) struct Role {
-    pub(crate) name: String,
-    pub(crate) search_path: String,
-}
-
-impl Role {
-    pub(crate) fn values(&self) -> [Value<'_>; 2] {
-        [Value::Text(&self.name), Value::Text(&self.search_path)]
+impl FromColumns for RoleChange {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        let (name, search_path) = (row.column("role")?, row.column("path")?);
+        let new_role: String = row.column("new_role")?;
+        let previous = (name != new_role).then_some(Role { name, search_path });
+        Ok(Self { previous })
     }
 }
 
@@ -138,14 +129,21 @@ impl SqlTable {
     /// was down.
     pub(crate) async fn locate<DB: SqlDatabase>(
         &self,
-        pool: &SqlPool<DB>,
+        pool: &impl SqlPool<DB>,
     ) -> sqlx::Result<&Location> {
         if let Some(location) = self.location.get() {
             return Ok(location);
         }
         let found = async {
             let mut connection = pool.reader(COMMAND_QUEUE_TIMEOUT).await?;
-            let found = self.inspect_and_locate::<DB>(&mut connection).await;
+            let found = async {
+                let table = self.table.to_string();
+                let (location, warnings) = pool.locate(&mut connection, &table).await?;
+                let name = &location.qualified_name;
+                let version = TableVersion::read::<DB>(&mut connection, self.schema, name).await?;
+                self.schema.check(version).map(|()| (location, warnings))
+            };
+            let found = found.await;
             connection.finish(found)
         };
         // `Box::pin`, because this future is large and rarely needed.
@@ -157,43 +155,6 @@ impl SqlTable {
             }
             location
         }))
-    }
-
-    async fn inspect_and_locate<DB: SqlDatabase>(
-        &self,
-        connection: &mut DB::Connection,
-    ) -> sqlx::Result<(Location, Vec<String>)> {
-        let table = self.table.to_string();
-        if DB::DIALECT == Dialect::Sqlite {
-            self.check_version::<DB>(connection, &table).await?;
-            let location = Location {
-                qualified_name: table,
-                role: Role::default(),
-            };
-            return Ok((location, Vec::new()));
-        }
-        // Located first, so that a table that is created in between cannot miss its inspection.
-        let locate = include_str!("postgres/locate.sql").into_sql_str();
-        let found = DB::three_strings(connection, &locate, &[Value::Text(&table)]).await;
-        // If the table cannot be located, the inspection knows the better cure.
-        let warnings = inspect::<DB>(connection, &table).await?;
-        let (name, search_path, schema) = found?.ok_or(sqlx::Error::RowNotFound)?;
-        let location = Location {
-            qualified_name: format!("{schema}.\"{}\"", self.table.name),
-            role: Role { name, search_path },
-        };
-        self.check_version::<DB>(connection, &location.qualified_name)
-            .await?;
-        Ok((location, warnings))
-    }
-
-    async fn check_version<DB: SqlDatabase>(
-        &self,
-        connection: &mut DB::Connection,
-        table: &str,
-    ) -> sqlx::Result<()> {
-        let version = TableVersion::read::<DB>(connection, self.schema, table).await?;
-        self.schema.check(version)
     }
 
     /// True if [`statement`](Self::statement) does not depend on the `search_path`.

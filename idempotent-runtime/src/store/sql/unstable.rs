@@ -12,7 +12,7 @@ use sqlx::Database;
 pub(crate) use sqlx_core::transaction::TransactionManager;
 use tokio::runtime::{Builder, Handle};
 
-use super::dialect::{Dialect, Driver};
+use super::driver::{Dialect, Driver};
 
 /// The number of open savepoints, plus one for the transaction itself.
 pub(crate) fn depth<DB: Database>(connection: &DB::Connection) -> usize {

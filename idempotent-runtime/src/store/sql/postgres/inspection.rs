@@ -1,11 +1,11 @@
 //! Looks for privileges, policies and settings with which a table is not safe to use.
 
 use serde::Deserialize;
-use sqlx::{SqlSafeStr as _, error::DatabaseError};
+use sqlx::{Executor as _, PgConnection, Row as _, error::DatabaseError};
 
-use super::{
+use crate::store::sql::{
+    driver::{Location, Role},
     errors::reason,
-    queries::{SqlDatabase, Value},
 };
 
 /// The row that `inspect.sql` returns. All names are quoted for SQL.
@@ -114,19 +114,52 @@ impl Finding {
     }
 }
 
-/// Returns the warnings about a table in PostgreSQL. A missing table has none.
+/// Returns where the table is, and the warnings about it.
+pub(super) async fn locate(
+    connection: &mut PgConnection,
+    table: &str,
+) -> sqlx::Result<(Location, Vec<String>)> {
+    // Located first, so that a table that is created in between cannot miss its inspection.
+    let locate = sqlx::query_as(include_str!("locate.sql")).bind(table);
+    let found = locate.fetch_one(&mut *connection).await;
+    // If the table cannot be located, the inspection knows the better cure.
+    let warnings = inspect(connection, table).await?;
+    let (qualified_name, name, search_path) = found?;
+    let role = Role { name, search_path };
+    Ok((
+        Location {
+            qualified_name,
+            role,
+        },
+        warnings,
+    ))
+}
+
+/// Returns a warning if the server allows fewer than `needed` connections. This knows only one
+/// replica, and accepts a limit that it cannot read.
+pub(super) async fn check_connection_limit(
+    connection: &mut PgConnection,
+    needed: u32,
+) -> Option<String> {
+    let row = connection.fetch_one(include_str!("connection_limit.sql"));
+    let limit: i64 = row.await.ok()?.try_get(0).ok()?;
+    (limit < needed.into()).then(|| {
+        format!(
+            "its server allows {limit} connections, but the pool and the idempotency store need \
+             up to {needed}. Raise the limit, or lower `max_connections` of the pool"
+        )
+    })
+}
+
+/// Returns the warnings about a table. A missing table has none.
 ///
 /// # Errors
 ///
 /// [`Configuration`](sqlx::Error::Configuration): the table must not be used, and the text says
 /// why. Any other error: the database has failed.
-pub(super) async fn inspect<DB: SqlDatabase>(
-    connection: &mut DB::Connection,
-    table: &str,
-) -> sqlx::Result<Vec<String>> {
-    let inspect = include_str!("postgres/inspect.sql").into_sql_str();
-    let rows = DB::json_rows(connection, &inspect, &[Value::Text(table)]).await;
-    let json = match rows.map(|mut rows| rows.pop()) {
+async fn inspect(connection: &mut PgConnection, table: &str) -> sqlx::Result<Vec<String>> {
+    let inspect = sqlx::query_scalar(include_str!("inspect.sql")).bind(table);
+    let json: String = match inspect.fetch_optional(connection).await {
         Ok(Some(json)) => json,
         Ok(None) => return Ok(Vec::new()),
         Err(error) if is_unreadable(&error) => {

@@ -3,8 +3,11 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use sqlx::{Connection, Database, Pool};
+use sqlx::{PgPool, Postgres, pool::PoolConnection, postgres::PgConnectOptions};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
+
+use super::supervision::{CONNECT_TIMEOUT, is_full, supervise};
 
 /// `sqlx` looks for idle connections at this interval, so one may stay for twice this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -15,33 +18,57 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 ///
 /// The pool tests an idle connection before a batch, which costs a single client about a tenth of
 /// its throughput. Otherwise a dead connection would make the outcome of an unsent write unknown.
-pub(super) struct OwnPool<DB: Database> {
-    max_connections: u32,
+pub(super) struct OwnPool {
+    application: PgPool,
+    pub(super) max_connections: u32,
     /// `None` until a connection is needed.
-    opened: Mutex<Option<Opened<DB>>>,
+    opened: Mutex<Option<Opened>>,
 }
 
-struct Opened<DB: Database> {
-    pool: Pool<DB>,
+struct Opened {
+    pool: PgPool,
     /// The options that were last copied from the application's pool.
-    options: Arc<<DB::Connection as Connection>::Options>,
+    options: Arc<PgConnectOptions>,
     _close_with_application: AbortOnDropHandle<()>,
 }
 
-impl<DB: Database> OwnPool<DB> {
-    pub(super) fn new(max_connections: u32) -> Self {
+impl OwnPool {
+    pub(super) fn new(application: PgPool, max_connections: u32) -> Self {
         Self {
+            application,
             max_connections,
             opened: Mutex::default(),
         }
     }
 
-    pub(super) fn beside(&self, application: &Pool<DB>) -> Pool<DB> {
+    /// At most `max_connections` callers may use connections at the same time.
+    pub(super) async fn acquire(&self) -> sqlx::Result<PoolConnection<Postgres>> {
+        loop {
+            let pool = self.current();
+            let acquired = supervise(&pool, || pool.acquire());
+            if !is_full(&pool) {
+                match acquired.await {
+                    // The server accepts no further connection, but another one is free now.
+                    Err(_) if pool.num_idle() > 0 && !pool.is_closed() => continue,
+                    acquired => return acquired,
+                }
+            }
+            // A connection is on its way back. `sqlx` tests it without a timeout, so a connection
+            // that dies at this moment keeps its place. Then a new pool replaces this one.
+            match timeout(CONNECT_TIMEOUT, acquired).await {
+                Ok(acquired) => return acquired,
+                Err(_) => *self.opened.lock() = None,
+            }
+        }
+    }
+
+    fn current(&self) -> PgPool {
+        let application = &self.application;
         if application.is_closed() {
             return application.clone();
         }
         let mut opened = self.opened.lock();
-        let opened = opened.get_or_insert_with(|| self.open(application));
+        let opened = opened.get_or_insert_with(|| self.open());
         // The application may have changed the options, for example to rotate a password.
         let options = application.connect_options();
         if !Arc::ptr_eq(&options, &opened.options) {
@@ -51,18 +78,8 @@ impl<DB: Database> OwnPool<DB> {
         opened.pool.clone()
     }
 
-    pub(super) fn has_idle_connection(&self) -> bool {
-        let opened = self.opened.lock();
-        opened.as_ref().is_some_and(|own| own.pool.num_idle() > 0)
-    }
-
-    /// Starts again with an empty pool. `sqlx` tests each connection that it gets back, without a
-    /// timeout. So a connection that dies at this moment keeps its place in the old pool.
-    pub(super) fn reset(&self) {
-        *self.opened.lock() = None;
-    }
-
-    fn open(&self, application: &Pool<DB>) -> Opened<DB> {
+    fn open(&self) -> Opened {
+        let application = &self.application;
         let options = application.connect_options();
         let idle_timeout = application.options().get_idle_timeout();
         let pool = (application.options().clone())
@@ -84,7 +101,7 @@ impl<DB: Database> OwnPool<DB> {
 }
 
 /// Shows no options, because they contain the password.
-impl<DB: Database> fmt::Debug for OwnPool<DB> {
+impl fmt::Debug for OwnPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OwnPool").finish_non_exhaustive()
     }

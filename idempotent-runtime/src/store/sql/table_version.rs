@@ -7,9 +7,10 @@
 use sqlx::SqlSafeStr as _;
 
 use super::{
-    dialect::{Statement, statement},
+    driver::{Statement, statement},
     errors::MISSING_TABLE_ADVICE,
-    queries::{SqlDatabase, Value},
+    queries::SqlDatabase,
+    values::Value,
 };
 
 const COLUMNS: Statement = statement!("columns.sql");

@@ -1,20 +1,14 @@
 //! Rejects the settings of SQLite that break a promise of this library.
 
-use std::any::Any;
+use sqlx::{Row as _, SqliteConnection, SqlitePool, sqlite::SqliteRow};
 
-use sqlx::{Pool, Row as _, SqliteConnection, SqlitePool, sqlite::SqliteRow};
-
-use super::{
-    connection::{TIMEOUT, within},
-    queries::SqlDatabase,
+use crate::{
+    error::{Error, ErrorKind},
+    store::sql::timeout::{TIMEOUT, within},
 };
-use crate::error::{Error, ErrorKind};
 
 /// A setting that cannot be read is accepted. The check of the table then reports the reason.
-pub(super) async fn check<DB: SqlDatabase>(pool: &Pool<DB>) -> Result<(), Error> {
-    let Some(pool) = <dyn Any>::downcast_ref::<SqlitePool>(pool) else {
-        return Ok(());
-    };
+pub(super) async fn check(pool: &SqlitePool) -> Result<(), Error> {
     // `Box::pin`, so that the future that starts the service stays small.
     let Ok(Some(problem)) = within(TIMEOUT, Box::pin(find_problem(pool))).await else {
         return Ok(());

@@ -1,0 +1,68 @@
+//! PostgreSQL: its statements, its connections, and the inspection of its tables.
+
+mod pool;
+mod own_pool;
+mod probe;
+mod supervision;
+mod inspection;
+
+use std::time::Duration;
+
+use sqlx::{
+    PgPool, Postgres,
+    postgres::{PgQueryResult, PgRow},
+};
+use url::Url;
+
+use self::{pool::PostgresPool, supervision::log_in};
+use super::{
+    database_url,
+    driver::{Dialect, Driver},
+    queries::SqlDatabase,
+    timeout::TIMEOUT,
+    values::Columns,
+};
+use crate::error::Error;
+
+impl SqlDatabase for Postgres {}
+
+impl Columns for PgRow {}
+
+impl Driver for Postgres {
+    type Pool = PostgresPool;
+    const DIALECT: Dialect = Dialect::Postgres;
+    const COMMAND_TIMEOUT: Duration = TIMEOUT;
+
+    async fn open_pool(url: &str) -> Result<PgPool, Error> {
+        const EXAMPLE: &str = "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full";
+        let options = has_known_parameters(url).then(|| database_url::parse::<Self>(url));
+        let options = options
+            .flatten()
+            .ok_or_else(|| database_url::malformed(EXAMPLE))?;
+        // sqlx uses ring directly. Only for `verify-ca` it asks for the provider of the process.
+        #[cfg(feature = "postgres-rustls-ring")]
+        if let sqlx::postgres::PgSslMode::VerifyCa = options.get_ssl_mode() {
+            crate::tls::require_provider("PostgreSQL with `verify-ca`")?;
+        }
+        let advice = "Check the URL, and that the server is running";
+        let pool = database_url::pool_options::<Self>(log_in(&options), advice).await?;
+        Ok(pool.connect_lazy_with(options))
+    }
+
+    fn rows_affected(result: &PgQueryResult) -> u64 {
+        result.rows_affected()
+    }
+}
+
+/// `sqlx` ignores an unknown parameter, and logs its value. So `ssl_mode` instead of `sslmode`
+/// would connect without TLS, and the log would get an `sslpassword`.
+fn has_known_parameters(url: &str) -> bool {
+    const KNOWN: &str = "application_name dbname host hostaddr options password port ssl-ca \
+        ssl-cert ssl-key ssl-mode ssl-root-cert sslcert sslkey sslmode sslrootcert \
+        statement-cache-capacity user";
+    let is_known = |name: &str| {
+        KNOWN.split(' ').any(|known| known == name)
+            || (name.starts_with("options[") && name.ends_with(']'))
+    };
+    Url::parse(url).is_ok_and(|url| url.query_pairs().all(|(name, _)| is_known(&name)))
+}

@@ -1,0 +1,225 @@
+//! Which connection a command or a transaction gets.
+//!
+//! Batches use the [`OwnPool`], and transactions use the pool of the application. Other commands use
+//! the pool of the application too. While it is full, a few of them at a time use the own pool.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use scopeguard::guard;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
+use tokio::{
+    select,
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+
+use super::{
+    inspection,
+    own_pool::OwnPool,
+    probe::probe,
+    supervision::{identify_tls_error, is_full, return_if_alive, supervise},
+};
+use crate::{
+    clock::{self, Instant},
+    settings::IsolationLevel,
+    store::sql::{
+        connection_guard::{Acquired, ConnectionGuard},
+        driver::{Location, OwnConnections, SqlPool, WritePermit},
+        errors::busy,
+        timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, within},
+        unstable::close,
+    },
+};
+
+/// A command that has waited this long for a spare connection also waits for the application's pool.
+/// It does not ask both pools at once, because the slower one closes a connection that it is testing.
+const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
+/// A plan from a time when the table was small reads the whole table for each write, and would stay
+/// until the next `ANALYZE`. So each time the writes have waited this long in all, the connection of
+/// the last batch discards its plans. That is most likely a connection with a slow plan.
+const MAX_WAIT_PER_PLAN: Duration = Duration::from_secs(10);
+
+/// Makes PostgreSQL end a transaction if its client has disconnected, even while the transaction
+/// waits for a lock. Some servers reject this statement.
+const CHECK_CLIENT: &str = "SET LOCAL client_connection_check_interval = 2000";
+
+#[derive(Debug)]
+pub(crate) struct PostgresPool {
+    application: PgPool,
+    own: OwnPool,
+    limits: OwnConnections,
+    /// Leaves the other connections of `own` to the batches.
+    spare_permits: Arc<Semaphore>,
+    /// The last time when a command or a transaction got a connection.
+    last_acquired: Mutex<Option<Instant>>,
+    /// How long writes have waited for batches since plans were last discarded.
+    waited: Mutex<Duration>,
+    /// `CHECK_CLIENT`, if the server supports it.
+    checks_clients: OnceLock<&'static str>,
+}
+
+type Guard = ConnectionGuard<Postgres>;
+
+impl SqlPool<Postgres> for PostgresPool {
+    /// The second batch is sent while the first one waits for the disk.
+    const CONCURRENT_BATCHES: u32 = 2;
+    /// So that the hooks and the `max_lifetime` of the pool apply under load too.
+    const MAX_CONNECTION_USE: Duration = Duration::from_millis(500);
+
+    fn new(application: PgPool, limits: OwnConnections) -> Self {
+        Self {
+            own: OwnPool::new(application.clone(), limits.for_batches + limits.spare),
+            application,
+            limits,
+            spare_permits: Arc::new(Semaphore::new(limits.spare as usize)),
+            last_acquired: Mutex::default(),
+            waited: Mutex::default(),
+            checks_clients: OnceLock::new(),
+        }
+    }
+
+    fn application(&self) -> &PgPool {
+        &self.application
+    }
+
+    async fn reader(&self, limit: Duration) -> sqlx::Result<Guard> {
+        let acquired = self.queue(limit, self.acquire()).await?;
+        Ok(Guard::new(acquired, return_if_alive))
+    }
+
+    async fn writer(&self, limit: Duration) -> sqlx::Result<(Guard, WritePermit)> {
+        Ok((self.reader(limit).await?, None))
+    }
+
+    async fn batch_writer(&self) -> sqlx::Result<(Guard, WritePermit)> {
+        let connection = self
+            .queue(COMMAND_QUEUE_TIMEOUT, self.own.acquire())
+            .await?;
+        Ok((Guard::new((connection, None), return_if_alive), None))
+    }
+
+    async fn after_batch(
+        &self,
+        connection: &mut PgConnection,
+        waited: Duration,
+    ) -> sqlx::Result<()> {
+        {
+            let mut sum = self.waited.lock();
+            *sum += waited;
+            if *sum < MAX_WAIT_PER_PLAN {
+                return Ok(());
+            }
+            *sum = Duration::ZERO;
+        }
+        within(TIMEOUT, connection.execute("DISCARD PLANS"))
+            .await
+            .map(drop)
+    }
+
+    async fn begin(
+        &self,
+        idle_timeout: Duration,
+        isolation: Option<IsolationLevel>,
+    ) -> sqlx::Result<(PgTransaction<'static>, WritePermit)> {
+        let statement = format!(
+            include_str!("begin.sql"),
+            isolation = match isolation {
+                None => "",
+                Some(IsolationLevel::ReadCommitted) => "ISOLATION LEVEL READ COMMITTED",
+                Some(IsolationLevel::RepeatableRead) => "ISOLATION LEVEL REPEATABLE READ",
+                Some(IsolationLevel::Serializable) => "ISOLATION LEVEL SERIALIZABLE",
+            },
+            idle_timeout_ms = idle_timeout.as_millis(),
+            check_client = self.checks_clients.get().unwrap_or(&""),
+        );
+        let begun = supervise(&self.application, || async {
+            let begun = Box::pin(
+                self.application
+                    .begin_with(AssertSqlSafe(statement.as_str())),
+            );
+            guard(begun, close::<Postgres>).as_mut().await
+        });
+        Ok((self.queue(TRANSACTION_QUEUE_TIMEOUT, begun).await?, None))
+    }
+
+    /// Also asks what the server supports and allows, so that this needs no further connection.
+    async fn locate(
+        &self,
+        connection: &mut PgConnection,
+        table: &str,
+    ) -> sqlx::Result<(Location, Vec<String>)> {
+        let (location, mut warnings) = inspection::locate(connection, table).await?;
+        // Two statements in one query are a transaction, which `SET LOCAL` needs.
+        let check_client = AssertSqlSafe(format!("{CHECK_CLIENT}; SELECT"));
+        if connection.execute(check_client).await.is_ok() {
+            self.checks_clients.get_or_init(|| CHECK_CLIENT);
+        }
+        if self.limits.for_batches > 0 {
+            let needed =
+                self.application.options().get_max_connections() + self.own.max_connections;
+            warnings.extend(inspection::check_connection_limit(connection, needed).await);
+        }
+        Ok((location, warnings))
+    }
+
+    async fn probe(&self) -> sqlx::Result<()> {
+        probe(&self.application).await
+    }
+}
+
+impl PostgresPool {
+    async fn acquire(&self) -> sqlx::Result<Acquired<Postgres>> {
+        let from_application = || async {
+            let connection = supervise(&self.application, || self.application.acquire());
+            Ok((connection.await?, None))
+        };
+        if self.limits.spare > 0 && is_full(&self.application) {
+            let permit = select! {
+                biased;
+                permit = Arc::clone(&self.spare_permits).acquire_owned() => permit.ok(),
+                acquired = async {
+                    sleep(SPARE_TIMEOUT).await;
+                    from_application().await
+                } => return acquired,
+            };
+            // The server may accept no further connection.
+            if let Ok(connection) = self.own.acquire().await {
+                return Ok((connection, permit));
+            }
+        }
+        from_application().await
+    }
+
+    /// Waits up to `limit` for a connection.
+    async fn queue<T>(
+        &self,
+        limit: Duration,
+        acquired: impl Future<Output = sqlx::Result<T>>,
+    ) -> sqlx::Result<T> {
+        match timeout(limit, acquired).await {
+            Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => {}
+            Ok(Err(error)) => {
+                return Err(identify_tls_error(
+                    &self.application.connect_options(),
+                    error,
+                ));
+            }
+            Ok(Ok(connection)) => {
+                *self.last_acquired.lock() = Some(clock::now());
+                return Ok(connection);
+            }
+        }
+        // This command got no connection in time. If another one got a connection in the last
+        // second, the pool is only busy. Otherwise the database may be down, which is another
+        // error.
+        let is_recent = |acquired: Instant| acquired.elapsed() < Duration::from_secs(1);
+        if self.last_acquired.lock().is_some_and(is_recent) {
+            return Err(busy());
+        }
+        Err(sqlx::Error::PoolTimedOut)
+    }
+}

@@ -1,0 +1,77 @@
+//! Finds out whether the server is down. Only then may requests fail open.
+
+use std::{io, pin::pin, time::Duration};
+
+use sqlx::{Connection as _, PgPool};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    select,
+    time::sleep,
+};
+
+use super::supervision::{PROBE_AFTER, log_in, return_if_alive, tcp_address};
+use crate::store::{
+    probe::mark_reachable,
+    sql::{connection_guard::ConnectionGuard, timeout::within},
+};
+
+/// How often a probe whose login hangs looks for an idle connection in the pool.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Logs in to PostgreSQL. A login has several round trips, and can hang although the server
+/// works. So if it takes long, other replies of the server count too.
+pub(super) async fn probe(pool: &PgPool) -> sqlx::Result<()> {
+    let options = pool.connect_options();
+    let other_replies = async {
+        sleep(PROBE_AFTER).await;
+        let mut pinged = pin!(ping_any_connection(pool));
+        select! {
+            () = &mut pinged => return,
+            Ok(()) = begin_handshake(tcp_address(&options)) => mark_reachable(),
+        }
+        pinged.await;
+    };
+    select! {
+        biased;
+        login = log_in(&options) => login.map(drop),
+        () = other_replies => Ok(()),
+    }
+}
+
+/// Returns when a connection of the pool has replied.
+async fn ping_any_connection(pool: &PgPool) {
+    let replies = async |connection| {
+        let mut connection = ConnectionGuard::new((connection, None), return_if_alive);
+        let reply = within(PROBE_AFTER, connection.ping()).await;
+        connection.finish(reply).is_ok()
+    };
+    // If other tasks wait for the pool, a connection never becomes idle.
+    let queued = async { replies(pool.acquire().await.ok()?).await.then_some(()) };
+    // If nobody waits, `acquire` opens a new connection, which may hang like the login.
+    let idle = async {
+        loop {
+            if let Some(connection) = pool.try_acquire()
+                && replies(connection).await
+            {
+                return;
+            }
+            sleep(IDLE_POLL_INTERVAL).await;
+        }
+    };
+    select! {
+        Some(()) = Box::pin(queued) => {}
+        () = idle => {}
+    }
+}
+
+/// Asks PostgreSQL whether it supports TLS, and waits for the reply. This is the first round trip
+/// of a login, which `sqlx` does not report. An open socket would prove nothing, because the kernel
+/// also accepts connections for a frozen server.
+async fn begin_handshake(address: Option<(&str, u16)>) -> io::Result<()> {
+    /// <https://www.postgresql.org/docs/current/protocol-message-formats.html>
+    const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
+    let mut socket = TcpStream::connect(address.ok_or(io::ErrorKind::Unsupported)?).await?;
+    socket.write_all(&SSL_REQUEST).await?;
+    socket.read_u8().await.map(drop)
+}

@@ -1,0 +1,112 @@
+//! Notices a dead connection or a server that is down, where `sqlx` would wait for a long time.
+
+use std::{io, time::Duration};
+
+use futures_util::FutureExt as _;
+use scopeguard::{ScopeGuard, guard};
+use sqlx::{Connection as _, PgConnection, PgPool, Postgres, postgres::PgConnectOptions};
+use tokio::{runtime::Handle, select, time::timeout};
+
+use crate::store::sql::{
+    connection_guard::Acquired,
+    timeout::{TIMEOUT, within},
+};
+
+/// If the pool needs longer than this to open or test a connection, a second connection shows
+/// whether the server is down.
+pub(super) const PROBE_AFTER: Duration = Duration::from_millis(250);
+/// A command fails if the server takes longer to accept a new connection.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection waits for the reply to a cancelled command. Then it is closed.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs `acquire`, which takes a connection from `pool`. Replaces dead
+/// connections, and fails early if the server is down. `sqlx` would wait until its
+/// `acquire_timeout` in both cases.
+pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
+    pool: &PgPool,
+    acquire: impl Fn() -> F,
+) -> sqlx::Result<T> {
+    loop {
+        let idle = pool.num_idle();
+        let size = pool.size();
+        // The pool opens new connections, not this function, because the application may have
+        // given the pool hooks that prepare them. `Box::pin`, because this future has 9 KB, and
+        // each command would have to copy it.
+        let mut acquired = Box::pin(acquire());
+        if let Some(connection) = acquired.as_mut().now_or_never() {
+            return connection;
+        }
+        let is_testing = pool.num_idle() < idle;
+        if !is_testing && pool.size() <= size {
+            // All connections are in use.
+            return acquired.await;
+        }
+        // The pool tests an idle connection or opens a new one. If this takes long, the
+        // connection may be dead, or the server may be down. A second connection shows which of
+        // the two is true.
+        if let Ok(connection) = timeout(PROBE_AFTER, &mut acquired).await {
+            return connection;
+        }
+        let options = pool.connect_options();
+        select! {
+            biased;
+            connection = &mut acquired => return connection,
+            // `Box::pin`, because this future is large and rarely needed.
+            login = within(CONNECT_TIMEOUT, Box::pin(log_in(&options))) => drop(login?),
+        }
+        if !is_testing {
+            return within(TIMEOUT, acquired).await;
+        }
+        // The server accepts new connections, but the one from the pool does not answer. So it
+        // is dead. Dropping `acquired` closes it.
+    }
+}
+
+/// The pool takes a connection back after all commands are answered. A dead connection never
+/// answers, and would keep its place in the pool until the network reports an error.
+pub(super) fn return_if_alive(acquired: Acquired<Postgres>) {
+    let mut acquired = guard(acquired, |(dead, _permit)| drop(dead.detach()));
+    if let Ok(runtime) = Handle::try_current() {
+        drop(runtime.spawn(async move {
+            if within(RETURN_TIMEOUT, acquired.0.ping()).await.is_ok() {
+                drop(ScopeGuard::into_inner(acquired));
+            }
+        }));
+    }
+}
+
+pub(super) fn is_full(pool: &PgPool) -> bool {
+    pool.num_idle() == 0 && pool.size() >= pool.options().get_max_connections()
+}
+
+/// Checks that the server is reachable, on a connection outside of the pool.
+///
+/// This connection must not run a statement. The hooks of the pool have not prepared it, and a
+/// full pooler accepts logins but queues statements.
+pub(super) async fn log_in(options: &PgConnectOptions) -> sqlx::Result<PgConnection> {
+    let login = PgConnection::connect_with(options).await;
+    login.map_err(|error| identify_tls_error(options, error))
+}
+
+/// `sqlx` reports a rejected certificate and a missing certificate file as I/O errors. The
+/// missing file would look like the socket of a stopped server, so handlers would fail open.
+pub(super) fn identify_tls_error(options: &PgConnectOptions, error: sqlx::Error) -> sqlx::Error {
+    use io::ErrorKind::{InvalidData, NotFound};
+    match error {
+        sqlx::Error::Io(error)
+            if matches!(error.kind(), InvalidData | NotFound) && tcp_address(options).is_some() =>
+        {
+            sqlx::Error::Tls(error.into())
+        }
+        error => error,
+    }
+}
+
+/// The host and the port of the server. `None` for a Unix socket.
+pub(super) fn tcp_address(options: &PgConnectOptions) -> Option<(&str, u16)> {
+    let host = options.get_host();
+    // An IPv6 address from a URL has brackets.
+    let address = (host.trim_matches(['[', ']']), options.get_port());
+    (options.get_socket().is_none() && !host.starts_with('/')).then_some(address)
+}
