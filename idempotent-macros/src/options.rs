@@ -12,7 +12,7 @@ use syn::{
 };
 
 /// Each option, and an example of it for the error messages.
-const OPTIONS: [(&str, &str); 19] = [
+const OPTIONS: [(&str, &str); 18] = [
     ("required", "required"),
     ("transaction", "transaction = tx"),
     ("isolation", "isolation = \"serializable\""),
@@ -27,7 +27,6 @@ const OPTIONS: [(&str, &str); 19] = [
     ("wait", "wait = \"5s\""),
     ("lease", "lease = \"30s\""),
     ("on_store_failure", "on_store_failure = \"closed\""),
-    ("on_lost_run", "on_lost_run = \"unknown\""),
     ("verdict", "verdict = path::to::function"),
     ("ignore", "ignore(\"/pointer\")"),
     ("openapi", "openapi = false"),
@@ -210,13 +209,6 @@ impl AttributeOptions {
                 quote!(#runtime::IsolationLevel::#level)
             }
             "ignore" => return json_pointers(meta),
-            "on_lost_run" => {
-                let why = "a transaction needs no `on_lost_run`, because a crash rolls it back";
-                self.reject_in_transaction(meta, why)?;
-                let retry = ("retry", "after a crash, a retry runs the handler again");
-                let choice = choice(meta, &[retry, ("unknown", "a retry gets a 409")])?;
-                return Ok(quote!(#runtime::OnLostRun::#choice));
-            }
             "on_store_failure" => {
                 let open = ("open", "the handler fails open");
                 let choice = choice(meta, &[open, ("closed", "the request gets a 503")])?;
@@ -264,7 +256,6 @@ impl AttributeOptions {
             "verdict" => "the response of a workflow is stored whatever its status",
             "isolation" => "a step of a workflow sends `SET TRANSACTION ISOLATION LEVEL` itself",
             "changes_role" => "a step of a workflow may always change its role",
-            "on_lost_run" => "a workflow continues by itself after a crash",
             "retention" => "the response of a workflow is always kept for a week",
             _ => return Ok(()),
         };
@@ -517,7 +508,6 @@ mod tests {
                 "isolation",
                 "changes_role",
                 "verdict",
-                "on_lost_run",
                 "retention",
             ]
             .contains(&name);
@@ -550,14 +540,6 @@ mod tests {
         }
         for (option, field) in [
             ("required", "required:true"),
-            (
-                "on_lost_run = \"retry\"",
-                "on_lost_run:rt::OnLostRun::Retry",
-            ),
-            (
-                "on_lost_run = \"unknown\"",
-                "on_lost_run:rt::OnLostRun::Unknown",
-            ),
             (
                 "verdict = a::b",
                 "verdict:&rt::__private::handler_bounds::verdict(a::b)",

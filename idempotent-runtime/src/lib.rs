@@ -132,9 +132,8 @@ pub mod messages;
 #[cfg(feature = "client")]
 pub mod client;
 pub mod protocol;
-mod engine;
-
 pub mod transaction;
+mod engine;
 
 pub mod store;
 pub mod lock;
@@ -196,7 +195,7 @@ pub use self::{
     http::{IdempotencyContext, IdempotencyLayer},
     idempotency_key::IdempotencyKey,
     runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
-    settings::{IsolationLevel, OnLostRun, OnStoreFailure, Settings, WorkflowSettings},
+    settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,
     workflow::{KeyLifetime, StepError, Steps, Workflow},
 };

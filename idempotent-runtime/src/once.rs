@@ -9,9 +9,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
     clock::FOREVER,
-    engine::{Admission, Detached, Engine, HandlerKind, Lease, Policy, Rejection, Request, admit},
+    engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
     fingerprint::{Comparison, Fingerprint},
-    settings::OnLostRun,
     storage_key::{Part, Scope, StorageKey},
 };
 
@@ -52,15 +51,6 @@ impl<F> RunOnce<F> {
         self.policy.wait = wait.min(FOREVER);
         self
     }
-
-    /// What happens if the work panics, or if its process dies. By default the work runs again.
-    /// With [`OnLostRun::Unknown`], the result is [`OnceError::OutcomeUnknown`] until an
-    /// [operator](crate::operator) decides, because the work may have succeeded. This needs a
-    /// store with journals: on any other, the result is [`OnceError::StoreUnavailable`].
-    pub fn on_lost_run(mut self, on_lost_run: OnLostRun) -> Self {
-        self.policy.on_lost_run = on_lost_run;
-        self
-    }
 }
 
 impl<F> fmt::Debug for RunOnce<F> {
@@ -87,23 +77,14 @@ where
             self.key,
             fingerprint,
             self.policy,
-            HandlerKind::Plain,
+            Arc::new(StoreClaim),
         );
         Box::pin(async move {
-            if request.policy.on_lost_run == OnLostRun::Unknown && !request.engine.has_journals() {
-                tracing::error!(
-                    %key,
-                    "`OnLostRun::Unknown` needs a store with journals, so the work did not run: \
-                     remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`"
-                );
-                return Err(OnceError::StoreUnavailable);
-            }
             match admit(&request).await {
                 // `Detached` lets the work finish even if this future is dropped.
                 Admission::Run(lease) => Detached::new(run(request, lease, self.work)).await,
                 Admission::Replay(record) => read(key, record.body()),
                 Admission::Reject(Rejection::InFlight) => Err(OnceError::StillRunning),
-                Admission::Reject(Rejection::OutcomeUnknown) => Err(OnceError::OutcomeUnknown),
                 Admission::Reject(_) => Err(OnceError::StoreUnavailable),
             }
         })
@@ -186,8 +167,4 @@ pub enum OnceError<E> {
     /// back. The work does not run again before the end of its retention.
     #[error("the work has succeeded, but its result is not available")]
     ResultUnavailable,
-    /// An earlier run with [`OnLostRun::Unknown`] has panicked, or its process has died. The work
-    /// does not run again until an [operator](crate::operator) decides.
-    #[error("an earlier run of the work was interrupted, and its outcome is unknown")]
-    OutcomeUnknown,
 }

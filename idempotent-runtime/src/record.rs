@@ -33,8 +33,7 @@ pub enum RecordedOutcome {
     /// Retries get this response.
     Response(RecordedResponse),
     /// The request may have taken effect, so retries are rejected until the record expires. This
-    /// follows a timeout below the layer, or `Verdict::Withhold` on a store without journals. Every
-    /// other unknown outcome is a journal.
+    /// follows `Verdict::Withhold`, or a timeout below the layer.
     Unknown,
 }
 

@@ -57,10 +57,15 @@ pub enum Verdict {
     Store,
     /// The handler has taken no effect. The key is free again, and a retry runs the handler.
     Release,
-    /// The outcome is unknown, for example because a payment provider has not answered. A retry
-    /// gets a 409 until an operator [decides](crate::operator::OperatorHandle::decide). On a store without
-    /// journals, nobody can decide, and the 409 ends after a week. If the handler has a
-    /// transaction, the transaction is committed, so that the database shows what was tried.
+    /// The outcome is unknown, for example because a payment provider has not answered. A record
+    /// says so for a week, and retries get a 409 until an operator
+    /// [decides](crate::operator::OperatorHandle::decide). If the handler has a transaction, the
+    /// transaction is committed, so that the database shows what was tried.
+    ///
+    /// No list shows such a request: an error in the log has its id, and an alert counts it.
+    /// **A retry runs the handler again** after the week, after the store has evicted the record,
+    /// and while the store is down, unless the handler
+    /// [fails closed](crate::OnStoreFailure::Closed). A [`Workflow`] has none of these gaps.
     Withhold,
 }
 
@@ -159,9 +164,8 @@ impl IdempotencyRuntime {
     ///
     /// Once the work has succeeded, its `key` stays taken until the retention is over. After a
     /// failure the key is free again. The work finishes even if its caller is dropped. If the
-    /// process dies, the work runs again, so its effects can happen twice: see
-    /// [`RunOnce::on_lost_run`]. The result is stored as JSON. The work must not wait for its own
-    /// key.
+    /// process dies, the work runs again, so its effects can happen twice. The result is stored
+    /// as JSON. The work must not wait for its own key.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyRuntime, once::OnceError};

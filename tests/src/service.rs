@@ -50,8 +50,7 @@ pub struct Replica {
     pub link: FaultyStore<dyn Store>,
     /// The runtime of the replica.
     pub runtime: IdempotencyRuntime,
-    /// The routes `/`, `/closed` (rejects requests while the store is down) and `/unknown` (does
-    /// not repeat a run whose outcome is unknown).
+    /// The routes `/` and `/closed`, which rejects requests while the store is down.
     pub app: Router,
     work: Work,
 }
@@ -142,11 +141,6 @@ async fn closed(State(work): State<Work>, context: IdempotencyContext, _body: St
     work.run(&context).await
 }
 
-#[idempotent(on_store_failure = "closed", on_lost_run = "unknown")]
-async fn unknown(State(work): State<Work>, context: IdempotencyContext, _body: String) -> Response {
-    work.run(&context).await
-}
-
 impl Default for Service {
     /// A service on a new [`LeasedStore`], with a `store_timeout` of 100 ms.
     fn default() -> Self {
@@ -214,7 +208,6 @@ impl Service {
         let app = Router::new()
             .route("/", post(open))
             .route("/closed", post(closed))
-            .route("/unknown", post(unknown))
             .with_state(work.clone())
             .layer(Extension(runtime.clone()));
         Replica {

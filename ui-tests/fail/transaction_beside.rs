@@ -2,7 +2,7 @@ use axum::{Router, http::StatusCode, routing::post};
 use idempotent_runtime::{Tx, idempotent};
 use sqlx::Postgres;
 
-#[idempotent(lease = "30s", transaction, on_store_failure = "open", on_lost_run = "unknown")]
+#[idempotent(lease = "30s", transaction, on_store_failure = "open")]
 async fn create(_tx: Tx<Postgres>) -> StatusCode {
     StatusCode::CREATED
 }

@@ -19,11 +19,6 @@ async fn verdict() -> Checkout {
     Checkout
 }
 
-#[idempotent(on_lost_run = "unknown", workflow)]
-async fn lost() -> Checkout {
-    Checkout
-}
-
 #[idempotent(workflow, retention = "24h")]
 async fn retention() -> Checkout {
     Checkout
@@ -42,7 +37,6 @@ async fn allowed() -> Checkout {
 fn main() {
     let _: Router = Router::new()
         .route("/verdict", post(verdict))
-        .route("/lost", post(lost))
         .route("/retention", post(retention))
         .route("/open", post(open))
         .route("/allowed", post(allowed));

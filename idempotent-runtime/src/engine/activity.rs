@@ -5,7 +5,7 @@ use super::Engine;
 
 /// What one periodic task knows about the requests of an engine.
 #[derive(Default)]
-pub(super) struct Activity {
+pub(crate) struct Activity {
     /// The number of requests at the last check. `None` if the engine was working then, and before
     /// the first check.
     idle_after: Option<u64>,
@@ -13,10 +13,10 @@ pub(super) struct Activity {
 
 impl Activity {
     /// True if no request has begun, run or ended since the last check. The first check is false.
-    pub(super) fn has_stayed_idle(&mut self, engine: &Engine) -> bool {
+    pub(crate) fn has_stayed_idle(&mut self, engine: &Engine) -> bool {
         let requests = engine.background.lock().requests;
         // In the order in which a request passes through them, so that none is missed.
-        let is_working = engine.has_workflows
+        let is_working = engine.has_worker
             || !engine.flights.is_empty()
             || !engine.runs.is_empty()
             || !engine.retry_queue.tasks.is_empty();

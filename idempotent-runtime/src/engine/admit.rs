@@ -6,6 +6,7 @@ use tokio::time::{sleep_until, timeout_at};
 
 use super::{
     Admission, Rejection, Request, events,
+    key_holder::ClaimResult,
     lease::Lease,
     run_limit::RunPermit,
     single_flight::{Leader, Role, WaitOutcome, WaitTimer},
@@ -14,7 +15,6 @@ use crate::{
     clock,
     error::{StoreError, StoreErrorKind},
     settings::OnStoreFailure,
-    store::{CallerId, claim_rules::ClaimOutcome},
 };
 
 /// The first backoff before a key is claimed again, if another request has it. It doubles with each
@@ -48,25 +48,17 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     // The leader claims the key in the store, so that no other process runs a request with the same
     // key.
     let mut lease = Lease::new(Arc::clone(request));
-    let mut backoff = MIN_CLAIM_BACKOFF;
+    let mut claims = 0;
     let mut was_woken = false;
     loop {
-        let (fingerprint, lease_left) = match lease.claim().await {
-            Ok(ClaimOutcome::Claimed) => return start(request, lease, leader).await,
-            Ok(ClaimOutcome::Completed(record)) => {
+        let running = match lease.claim().await {
+            Ok(ClaimResult::Claimed) => return start(request, lease, leader).await,
+            Ok(ClaimResult::Completed(record)) => {
                 leader.publish(Arc::clone(&record));
                 return request.answer(record);
             }
-            Ok(ClaimOutcome::LeaseExpired { fingerprint }) => {
-                return request.reject_unfinished(&fingerprint);
-            }
-            Ok(ClaimOutcome::Journal(journal)) => {
-                return request.reject_journal(&journal);
-            }
-            Ok(ClaimOutcome::InProgress {
-                fingerprint,
-                lease_left,
-            }) => (fingerprint, lease_left),
+            Ok(ClaimResult::Rejected(rejection)) => return Admission::Reject(rejection),
+            Ok(ClaimResult::InProgress(running)) => running,
             Err(error) => {
                 let rejection = rejection_after_error(request, &error, saw_other_claim);
                 let Some(rejection) = rejection else {
@@ -78,16 +70,18 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
                 return Admission::Reject(rejection);
             }
         };
-        if let Err(rejection) = request.compare_running(&fingerprint) {
+        if let Some(Err(rejection)) = running.map(|running| request.compare_running(&running)) {
             return Admission::Reject(rejection);
         }
         saw_other_claim = true;
-        leader.report_other_claim(lease_left.map(|_| fingerprint));
+        leader.report_other_claim(running);
         let now = clock::now();
         let deadline = timer.deadline();
         if now >= deadline {
             return Admission::Reject(Rejection::InFlight);
         }
+        claims += 1;
+        let backoff = clock::backoff(MIN_CLAIM_BACKOFF, MAX_CLAIM_BACKOFF, claims);
         let next_claim = deadline.min(now + backoff);
         if was_woken {
             // `changed` ends the backoff early if the store reports a change of the key. This has
@@ -95,10 +89,9 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
             // so that the store does not get one claim after another.
             sleep_until(next_claim).await;
         } else {
-            let change = request.store().changed(&request.key);
+            let change = request.holder.changed(request);
             was_woken = timeout_at(next_claim, change).await.is_ok();
         }
-        backoff = (backoff * 2).min(MAX_CLAIM_BACKOFF);
     }
 }
 
@@ -111,9 +104,10 @@ pub(crate) async fn try_admit(request: &Arc<Request>) -> Result<Option<Lease>, S
     }
     let mut lease = Lease::new(Arc::clone(request));
     let outcome = lease.claim().await;
-    if outcome.inspect_err(|_| request.policy.metrics.degraded("claim"))? != ClaimOutcome::Claimed {
+    let ClaimResult::Claimed = outcome.inspect_err(|_| request.policy.metrics.degraded("claim"))?
+    else {
         return Ok(None);
-    }
+    };
     lease.start(None, RunPermit::without_limit(&request.engine));
     Ok(Some(lease))
 }
@@ -124,12 +118,6 @@ async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission
         events::retry_queue_full(request);
         return Admission::Reject(Rejection::StoreUnavailable);
     }
-    if let Some(caller) = engine.journal_limit.caller_to_count(request)
-        && let Err(rejection) = Box::pin(check_journal_limit(request, &lease, caller)).await
-    {
-        Box::pin(lease.release()).await;
-        return Admission::Reject(rejection);
-    }
     let Some(run) = RunPermit::try_acquire(request) else {
         // The caller waits for its own release. Otherwise a flood would fill the retry queue, which
         // all callers share.
@@ -138,37 +126,6 @@ async fn start(request: &Request, mut lease: Lease, leader: Leader) -> Admission
     };
     lease.start(Some(leader), run);
     Admission::Run(lease)
-}
-
-/// Fails if this request is new, and its caller has too many open journals.
-async fn check_journal_limit(
-    request: &Request,
-    lease: &Lease,
-    caller: CallerId,
-) -> Result<(), Rejection> {
-    let is_retry = request
-        .workflow
-        .as_ref()
-        .is_some_and(|workflow| workflow.is_continued());
-    if is_retry || !lease.is_guarded() {
-        return Ok(());
-    }
-    match request
-        .engine
-        .journal_limit
-        .is_reached(request, caller)
-        .await
-    {
-        Ok(false) => Ok(()),
-        Ok(true) => {
-            events::too_many_journals(request);
-            Err(Rejection::TooManyJournals)
-        }
-        Err(error) => {
-            events::store_failed(request, "claim", &error, "the request gets a 503");
-            Err(Rejection::StoreUnavailable)
-        }
-    }
 }
 
 /// Decides what happens to a request if the store returned an error for its claim. Returns `None`

@@ -3,13 +3,8 @@
 
 use std::error::Error;
 
-use super::{Rejection, Request};
-use crate::{
-    error::StoreError,
-    fingerprint::Fingerprint,
-    storage_key::StorageKey,
-    store::{claim_rules::CompleteOutcome, journal::Journal},
-};
+use super::Request;
+use crate::{error::StoreError, fingerprint::Fingerprint, store::claim_rules::CompleteOutcome};
 
 macro_rules! log {
     ($level:ident, $request:expr, $($event:tt)+) => {
@@ -39,17 +34,11 @@ pub(super) fn store_failed(
 pub(super) fn completed(request: &Request, outcome: &CompleteOutcome) {
     let message = match outcome {
         CompleteOutcome::Stored => return,
-        // A retry has taken over the journal, so no step has run twice.
-        CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_)
-            if request.workflow.is_some() =>
-        {
-            return;
-        }
         CompleteOutcome::ReplacedOther => {
             "two requests with the same idempotency key were running at the same time: look for a \
              duplicate write"
         }
-        CompleteOutcome::Completed(_) | CompleteOutcome::Journal(_) => {
+        CompleteOutcome::Completed(_) | CompleteOutcome::Rejected => {
             "two requests with the same idempotency key have run, and both may have taken effect: \
              look for a duplicate write"
         }
@@ -105,63 +94,31 @@ pub(super) fn incomparable(request: &Request, stored: &Fingerprint) {
     );
 }
 
-/// Reports a request that may have taken effect, and each of its retries.
+/// No list shows this request, so operators get its id only from this line.
 pub(super) fn outcome_unknown(request: &Request) {
-    log!(
-        warn,
-        request,
-        "the outcome of a request is unknown, so its retries get a 409: find out what has \
-         happened, and call `operator().decide`"
-    );
-}
-
-pub(super) fn workflow_unavailable(request: &Request, journal: &Journal) {
-    log!(
-        warn,
-        request,
-        workflow = journal
-            .content
-            .workflow
-            .as_ref()
-            .map(|workflow| &*workflow.name),
-        "a request gets a 503, because its key belongs to a workflow that this release does not \
-         run: keep the option `workflow` and the registration until all its journals have ended"
-    );
-}
-
-pub(super) fn too_many_journals(request: &Request) {
-    log!(
-        warn,
-        request,
-        "a request gets a 429, because its caller has too many unfinished requests: find out why \
-         they do not end, or raise `max_open_journals_per_caller`"
-    );
-}
-
-pub(super) fn outcome_unlisted(request: &Request) {
+    request.policy.metrics.outcome_unknown();
     log!(
         error,
         request,
-        "an unknown outcome cannot be listed or decided, because the store has no journals, and \
-         after a week a retry runs the handler again: use `PostgresStore`, `SqliteStore` or \
-         `RedisStore`"
+        "the outcome of a request is unknown, so its retries get a 409 for a week and then run \
+         again: find out what has happened, and call `operator().decide` with this key as the id"
     );
 }
 
-/// Reports a transaction that was not committed, or that could not begin.
-pub(crate) fn transaction_failed(
-    key: Option<StorageKey>,
-    handler: &'static str,
-    error: &StoreError,
-    rejection: Rejection,
-) {
-    let error = error as &(dyn Error + 'static);
-    let message = match rejection {
-        Rejection::StoreUnavailable => {
-            "the transaction of a handler could not begin or may not have been committed, so the \
-             request gets a 503"
-        }
-        _ => "the commit of a transaction has failed or got no answer, so the request gets a 500",
-    };
-    tracing::error!(key = key.map(display), handler, error, "{message}");
+pub(super) fn retry_of_unknown_outcome(request: &Request) {
+    log!(
+        warn,
+        request,
+        "a retry gets a 409, because the outcome of its first request is unknown: find out what \
+         has happened, and call `operator().decide` with this key as the id"
+    );
+}
+
+pub(super) fn key_of_workflow(request: &Request) {
+    log!(
+        warn,
+        request,
+        "a request gets a 503, because its key belongs to a workflow, and its handler has none: \
+         keep the option `workflow` until a week after the last workflow has ended"
+    );
 }

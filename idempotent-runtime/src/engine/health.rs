@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Engine, backend::Backend};
+use super::Engine;
 use crate::{
     error::StoreError,
     fingerprint::Fingerprint,
@@ -63,10 +63,7 @@ impl Health {
 impl Engine {
     pub(crate) async fn health(&self) -> Health {
         let is_up = self.try_claim().await.is_ok();
-        let down_since = match &self.backend {
-            Backend::Leased(store) => store.down_since(),
-            _ => None,
-        };
+        let down_since = self.breaker.as_ref().and_then(|store| store.down_since());
         let since = down_since.map_or(Duration::ZERO, |since| since.elapsed());
         let store = if is_up {
             StoreHealth::Up
@@ -92,8 +89,8 @@ impl Engine {
             lease: TEST_LEASE,
         };
         // If another replica has the test claim now, the store accepts claims too.
-        if claim_rules::claim(self.backend.store(), &key, claim).await? == ClaimOutcome::Claimed {
-            claim_rules::release(self.backend.store(), &key, token).await?;
+        if claim_rules::claim(self.store(), &key, claim).await? == ClaimOutcome::Claimed {
+            claim_rules::release(self.store(), &key, token).await?;
         }
         Ok(())
     }

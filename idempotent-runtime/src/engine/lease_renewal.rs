@@ -20,7 +20,7 @@ use tokio::{
     time::sleep_until,
 };
 
-use super::{Engine, Request, backend::Backend, events};
+use super::{Engine, Request, events};
 use crate::{
     clock::{self, Instant},
     record::Token,
@@ -159,7 +159,7 @@ pub(super) async fn start_renewals(engine: Weak<Engine>) {
     let mut next_check = clock::now();
     loop {
         sleep_until(next_check).await;
-        let engine = engine.upgrade().filter(|engine| engine.backend.is_leased());
+        let engine = engine.upgrade().filter(|engine| engine.breaker.is_some());
         let Some(engine) = engine else { return };
         let now = clock::now();
         let mut waiting = engine.renewal_queue.waiting.lock();
@@ -182,8 +182,8 @@ async fn renew(renewal: Arc<RunningClaim>) {
     let RunningClaim { request, stop, .. } = &*renewal;
     let lease = request.policy.lease;
     let mut due = clock::now();
-    let mut backoff = Duration::ZERO;
-    while let Backend::Leased(store) = &request.backend {
+    let mut failures = 0;
+    while let Some(store) = request.leasing_store() {
         let permit = async {
             sleep_until(due).await;
             store.until_closed().await;
@@ -198,16 +198,14 @@ async fn renew(renewal: Arc<RunningClaim>) {
         if renewal.is_lost() {
             renewal.lose("the lease expired before it could be renewed");
         }
-        let renewed = request.renew().await;
+        let renewed = request.holder.renew(request).await;
         drop(permit);
         if stop.notified().now_or_never().is_some() {
             // The handler has ended, so a lost claim has no consequences and is not reported.
             return;
         }
         due = sent + lease / 3;
-        if renewed.is_ok() {
-            backoff = Duration::ZERO;
-        }
+        failures = if renewed.is_ok() { 0 } else { failures + 1 };
         match renewed {
             Ok(RenewOutcome::Renewed) => *renewal.lease_end.lock() = Some(sent + lease),
             Ok(RenewOutcome::Restored) => {
@@ -215,15 +213,15 @@ async fn renew(renewal: Arc<RunningClaim>) {
                     events::claim_restored(request);
                 }
             }
-            // Only an operator takes a journal from its owner before the end of the lease. The
-            // attempt finds out with its next write.
-            Ok(_) if request.workflow.is_some() && !renewal.is_lost() => {
+            // The lease has not ended, so an operator has taken the key. The request finds out with
+            // its next write.
+            Ok(_) if request.holder.is_fenced() && !renewal.is_lost() => {
                 renewal.is_lost.store(true, Ordering::Relaxed);
                 return;
             }
             // The renewals continue. If the other request releases its claim, this request gets the
             // claim back.
-            Ok(RenewOutcome::Lost | RenewOutcome::Journal(_)) => {
+            Ok(RenewOutcome::Lost) => {
                 renewal.lose("another request with the same idempotency key has the claim now");
             }
             Ok(RenewOutcome::Completed(_)) => {
@@ -236,8 +234,7 @@ async fn renew(renewal: Arc<RunningClaim>) {
                 events::store_failed(request, "renew", &error, consequence);
                 // While the lease is valid, several attempts must fit into it.
                 let max_backoff = if renewal.is_lost() { lease } else { lease / 5 };
-                backoff = (backoff * 2).clamp(lease / 10, max_backoff);
-                due = sent + backoff;
+                due = sent + clock::backoff(lease / 10, max_backoff, failures);
             }
         }
     }

@@ -7,7 +7,6 @@
 //!              ▼
 //!            claim ──busy──► wait ──► claim again, or reject (409)
 //!              │ ├──record──► replay
-//!              │ ├──journal──► a workflow takes it over and runs, or reject (409)
 //!              │ └──store is down──► run without a claim, or reject (503)
 //!              ▼
 //!             run ──success──► complete
@@ -17,8 +16,8 @@
 //! If the record or the running request has another fingerprint, the request is rejected (422).
 //!
 //! The function [`admit`](admit()) does everything before the run. If the request may run, it
-//! returns a [`Lease`]. The introduction of `lib.rs` explains the words claim, lease, record,
-//! leader and follower.
+//! returns a [`Lease`]. Each command for a key goes through the [`KeyHolder`] of its request.
+//! The documentation of the crate has the terminology.
 
 mod admit;
 mod lease;
@@ -26,45 +25,38 @@ mod run_limit;
 mod retry_queue;
 mod lease_renewal;
 mod single_flight;
-mod journal_limit;
-mod claim;
-mod unknown_outcome;
+mod store_claim;
+mod key_holder;
 mod response;
-pub(crate) mod journal_gauges;
 mod health;
 mod purge;
 mod activity;
-mod backend;
-mod circuit_breaker;
 mod events;
 mod detached;
 
 use std::{
-    sync::{Arc, Weak, atomic::Ordering},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use futures_util::future::join;
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, task::JoinHandle, time::timeout};
+use tokio::{task::JoinHandle, time::timeout};
 use tokio_util::task::TaskTracker;
 use tracing::Span;
 
 pub use self::health::{Health, StoreHealth};
 pub(crate) use self::{
+    activity::Activity,
     admit::{admit, try_admit},
-    claim::WorkflowJournal,
     detached::Detached,
-    events::transaction_failed,
+    key_holder::{ClaimResult, KeyHolder},
     lease::Lease,
     lease_renewal::RunningClaim,
     response::{read_body, recorded_headers},
+    store_claim::StoreClaim,
 };
 use self::{
-    backend::Backend,
-    circuit_breaker::CircuitBreaker,
-    journal_gauges::update_gauges,
-    journal_limit::JournalLimit,
     lease_renewal::{RenewalQueue, start_renewals},
     purge::purge,
     retry_queue::RetryQueue,
@@ -75,22 +67,19 @@ use crate::{
     fingerprint::{Fingerprint, Payloads},
     metrics::RouteMetrics,
     record::{Record, Token},
-    settings::{OnLostRun, OnStoreFailure, Settings},
+    settings::{OnStoreFailure, Settings},
     storage_key::{Scope, StorageKey},
-    store::{
-        Claim, JournalEntry, Store,
-        journal::{Journal, WEEK},
-    },
-    transaction::TransactionStore,
+    store::{CircuitBreaker, Claim, Store},
 };
 
 /// The store, the limits and the queues that all requests of one runtime share.
 pub(crate) struct Engine {
-    /// The backend of requests without a transaction.
-    backend: Backend,
+    pub(crate) store: Arc<dyn Store>,
+    /// The same as `store`. `None` for a store in this process, which always answers, and whose
+    /// claims need no lease.
+    breaker: Option<Arc<CircuitBreaker>>,
     flights: SingleFlight,
     pub(crate) settings: Settings,
-    pub(crate) journal_limit: JournalLimit,
     /// Counts the running handlers.
     runs: TaskTracker,
     run_limit: RunLimit,
@@ -101,13 +90,9 @@ pub(crate) struct Engine {
     renewal_queue: RenewalQueue,
     /// The first is the store of the runtime. The others are databases that only transactions use.
     pub(crate) stores: Arc<[Arc<dyn Store>]>,
-    /// With workflows the service is never idle, because its worker finishes the requests of other
-    /// replicas.
-    has_workflows: bool,
+    /// True if the service works without requests, so that it is never idle.
+    has_worker: bool,
     background: Mutex<Background>,
-    /// Starts when the runtime is built, so that a replica without requests also reports the
-    /// journals that a crash has left.
-    gauge_task: Mutex<Option<JoinHandle<()>>>,
 }
 
 #[derive(Default)]
@@ -130,21 +115,9 @@ pub(crate) struct Request {
     /// Marks the claim and the record of this request in the store.
     pub(crate) token: Token,
     pub(crate) policy: Policy,
-    backend: Backend,
-    workflow: Option<Arc<dyn WorkflowJournal>>,
-    /// With `on_lost_run = "unknown"`, the version of the journal that is the claim.
-    whole_run_version: Mutex<Option<Token>>,
+    holder: Arc<dyn KeyHolder>,
     /// Set only until the request has its response.
     span: Mutex<Span>,
-}
-
-/// How a handler has its effects.
-pub(crate) enum HandlerKind {
-    Plain,
-    /// It writes in the transaction that has its claim. So it needs the store, but no lease.
-    Transaction(Arc<dyn TransactionStore>),
-    /// It returns a workflow, whose journal decides what happens after a crash.
-    Workflow(Arc<dyn WorkflowJournal>),
 }
 
 /// The options of one handler. If its attribute does not set an option, the setting of the runtime
@@ -155,7 +128,6 @@ pub(crate) struct Policy {
     pub(crate) lease: Duration,
     pub(crate) wait: Duration,
     pub(crate) on_store_failure: OnStoreFailure,
-    pub(crate) on_lost_run: OnLostRun,
     /// The name of the handler in log lines.
     pub(crate) handler: &'static str,
     pub(crate) metrics: &'static RouteMetrics,
@@ -170,17 +142,8 @@ impl Policy {
             lease: settings.lease,
             wait,
             on_store_failure: OnStoreFailure::Closed,
-            on_lost_run: OnLostRun::Retry,
             handler: name,
             metrics: RouteMetrics::unknown(),
-        }
-    }
-
-    /// The options of an attempt of this workflow that has no HTTP request.
-    pub(crate) fn for_workflow(settings: &Settings, name: &'static str) -> Self {
-        Self {
-            retention: WEEK,
-            ..Self::new(settings, name, Duration::ZERO)
         }
     }
 }
@@ -207,8 +170,8 @@ pub(crate) enum Rejection {
     WorkflowParked,
     /// The key belongs to a workflow that this release cannot run.
     WorkflowUnavailable,
-    /// The caller has too many open journals.
-    TooManyJournals,
+    /// The caller has too many unfinished workflows.
+    TooManyWorkflows,
     StoreUnavailable,
     /// The entry that is stored under the key cannot be read, or its fingerprint was written by
     /// another version of this library and cannot be compared.
@@ -227,43 +190,31 @@ impl Engine {
         store: Arc<dyn Store>,
         other_stores: Vec<Arc<dyn Store>>,
         settings: &Settings,
-        has_workflows: bool,
+        has_worker: bool,
     ) -> Arc<Self> {
-        let backend = Backend::new(store, settings);
+        let with_breaker = |store| CircuitBreaker::new(store, settings);
+        let breaker = (!store.is_in_process()).then(|| with_breaker(Arc::clone(&store)));
+        let store = breaker.clone().map_or(store, |breaker| breaker as _);
         let other_stores = other_stores
             .into_iter()
-            .map(|store| CircuitBreaker::new(store, settings) as _);
-        let stores = [backend.clone().into_store()]
-            .into_iter()
-            .chain(other_stores)
-            .collect();
-        let engine = Arc::new(Self {
-            backend,
+            .map(|other| with_breaker(other) as _);
+        Arc::new(Self {
+            stores: [Arc::clone(&store)]
+                .into_iter()
+                .chain(other_stores)
+                .collect(),
+            store,
+            breaker,
             flights: SingleFlight::default(),
             settings: settings.clone(),
-            journal_limit: JournalLimit::default(),
             runs: TaskTracker::new(),
             run_limit: RunLimit::default(),
             uncounted_runs: TaskTracker::new(),
             retry_queue: RetryQueue::default(),
             renewal_queue: RenewalQueue::default(),
-            stores,
-            has_workflows,
+            has_worker,
             background: Mutex::default(),
-            gauge_task: Mutex::default(),
-        });
-        engine.restart_gauge_task();
-        engine
-    }
-
-    fn restart_gauge_task(self: &Arc<Self>) {
-        let Ok(runtime) = Handle::try_current() else {
-            return;
-        };
-        let task = runtime.spawn(update_gauges(Arc::downgrade(self)));
-        if let Some(earlier) = self.gauge_task.lock().replace(task) {
-            earlier.abort();
-        }
+        })
     }
 
     /// Each request calls this.
@@ -275,17 +226,12 @@ impl Engine {
             let purge = purge(Weak::clone(&engine), self.stores.len());
             let work = join(purge, start_renewals(engine));
             background.task = Some(tokio::spawn(work));
-            self.restart_gauge_task();
         }
     }
 
     /// The store of the runtime.
     pub(crate) fn store(&self) -> &dyn Store {
-        self.backend.store()
-    }
-
-    pub(crate) fn has_journals(&self) -> bool {
-        self.store().journals().is_some()
+        &*self.store
     }
 
     /// How many handlers run now, whether or not their clients still wait.
@@ -321,23 +267,16 @@ impl Request {
         scope: Scope,
         fingerprint: Fingerprint,
         policy: Policy,
-        kind: HandlerKind,
+        holder: Arc<dyn KeyHolder>,
     ) -> Arc<Self> {
-        let (backend, workflow) = match kind {
-            HandlerKind::Plain => (engine.backend.clone(), None),
-            HandlerKind::Transaction(transaction) => (Backend::Transaction(transaction), None),
-            HandlerKind::Workflow(workflow) => (engine.backend.clone(), Some(workflow)),
-        };
         Arc::new(Self {
             engine,
             key,
             fingerprint,
             token: Token::unique(),
             policy,
-            backend,
             scope,
-            workflow,
-            whole_run_version: Mutex::default(),
+            holder,
             span: Mutex::new(Span::none()),
         })
     }
@@ -357,15 +296,34 @@ impl Request {
         })
     }
 
+    /// The store of the runtime.
     pub(crate) fn store(&self) -> &dyn Store {
-        self.backend.store()
+        self.engine.store()
+    }
+
+    pub(crate) fn claim(&self) -> Claim {
+        Claim {
+            token: self.token,
+            fingerprint: self.fingerprint,
+            lease: self.policy.lease,
+        }
+    }
+
+    /// The store, if the claim of this request has a lease there.
+    fn leasing_store(&self) -> Option<&CircuitBreaker> {
+        let store = self.engine.breaker.as_deref();
+        store.filter(|_| !self.holder.is_atomic())
+    }
+
+    pub(crate) fn is_leased(&self) -> bool {
+        self.leasing_store().is_some()
     }
 
     /// Replays `record` if it has the fingerprint of this request. Otherwise the request is
     /// rejected.
     fn answer(&self, record: Arc<Record>) -> Admission {
         if record.response().is_none() {
-            return self.reject_unfinished(&record.fingerprint);
+            return Admission::Reject(self.reject_unknown(&record.fingerprint));
         }
         match self.compare(&record.fingerprint) {
             Ok(()) => Admission::Replay(record),
@@ -375,9 +333,23 @@ impl Request {
 
     /// Fails if `stored` is the fingerprint of a different request.
     fn compare(&self, stored: &Fingerprint) -> Result<(), Rejection> {
+        self.compare_or(stored, Rejection::KeyReused)
+    }
+
+    /// Like [`compare`](Self::compare), for an earlier request that has not finished.
+    pub(crate) fn compare_unfinished(&self, stored: &Fingerprint) -> Result<(), Rejection> {
+        self.compare_or(stored, Rejection::KeyInUse)
+    }
+
+    /// Like [`compare`](Self::compare), for a running request.
+    fn compare_running(&self, running: &Fingerprint) -> Result<(), Rejection> {
+        self.compare_or(running, self.holder.conflict())
+    }
+
+    fn compare_or(&self, stored: &Fingerprint, conflict: Rejection) -> Result<(), Rejection> {
         match stored.compare(&self.fingerprint) {
             Payloads::Same => Ok(()),
-            Payloads::Different => Err(Rejection::KeyReused),
+            Payloads::Different => Err(conflict),
             Payloads::Incomparable => {
                 events::incomparable(self, stored);
                 Err(Rejection::RecordUnreadable)
@@ -385,96 +357,12 @@ impl Request {
         }
     }
 
-    /// Like [`compare`](Self::compare), for an earlier request that has not finished.
-    fn compare_unfinished(&self, stored: &Fingerprint) -> Result<(), Rejection> {
-        self.compare(stored).map_err(|rejection| match rejection {
-            Rejection::KeyReused => Rejection::KeyInUse,
-            rejection => rejection,
-        })
-    }
-
-    /// Like [`compare`](Self::compare), for a running request, which may have opened a journal.
-    fn compare_running(&self, running: &Fingerprint) -> Result<(), Rejection> {
-        if self.workflow.is_some() || self.is_unknown_if_lost() {
-            self.compare_unfinished(running)
-        } else {
-            self.compare(running)
-        }
-    }
-
-    /// Rejects this request, because an earlier one with the fingerprint `stored` is unfinished and
-    /// cannot be continued.
-    fn reject_unfinished(&self, stored: &Fingerprint) -> Admission {
+    /// The rejection if the outcome of an earlier request with the fingerprint `stored` is unknown.
+    fn reject_unknown(&self, stored: &Fingerprint) -> Rejection {
         if let Err(rejection) = self.compare_unfinished(stored) {
-            return Admission::Reject(rejection);
+            return rejection;
         }
-        events::outcome_unknown(self);
-        Admission::Reject(Rejection::OutcomeUnknown)
-    }
-
-    /// Rejects this request, because its key has a journal that it must not take over.
-    fn reject_journal(&self, stored: &JournalEntry) -> Admission {
-        let Ok(journal) = Journal::read(stored) else {
-            return Admission::Reject(Rejection::RecordUnreadable);
-        };
-        if journal.is_whole_run() {
-            return self.reject_unfinished(&journal.fingerprint);
-        }
-        if journal.is_open()
-            && let Err(rejection) = self.compare_unfinished(&journal.fingerprint)
-        {
-            return Admission::Reject(rejection);
-        }
-        let rejection = match &self.workflow {
-            Some(workflow) => workflow.rejection(&journal),
-            None => Rejection::WorkflowUnavailable,
-        };
-        if rejection == Rejection::WorkflowUnavailable {
-            events::workflow_unavailable(self, &journal);
-        }
-        Admission::Reject(rejection)
-    }
-
-    /// The reference of the workflow of this request, for its problems.
-    pub(crate) fn reference(&self) -> Option<String> {
-        self.workflow.as_ref()?.reference()
-    }
-
-    /// The total number of claims and renewals without an answer, from all requests. Such a claim
-    /// may still reach the store after its request has released it. `None` for a store in this
-    /// process and in a transaction, where this cannot happen.
-    fn unanswered_claims(&self) -> Option<u64> {
-        match &self.backend {
-            Backend::Leased(store) => Some(store.unanswered_claims.load(Ordering::Relaxed)),
-            _ => None,
-        }
-    }
-
-    /// True if `unanswered_claims` has changed since this request began, when it was `earlier`.
-    /// Then a claim of this request may still reach the store, even after its release.
-    fn may_have_late_claim(&self, earlier: Option<u64>) -> bool {
-        self.unanswered_claims() != earlier
-    }
-
-    fn is_transactional(&self) -> bool {
-        matches!(self.backend, Backend::Transaction(_))
-    }
-
-    fn claim(&self) -> Claim {
-        Claim {
-            token: self.token,
-            fingerprint: self.fingerprint,
-            lease: self.policy.lease,
-        }
-    }
-
-    /// How long the store keeps a claim that is not renewed.
-    fn claim_lifetime(&self) -> Duration {
-        match self.backend {
-            // Other requests see this claim only if the handler has committed the transaction
-            // itself. Then its outcome is unknown, and the claim keeps retries from running.
-            Backend::Transaction(_) => self.policy.retention,
-            Backend::InProcess(_) | Backend::Leased(_) => self.policy.lease,
-        }
+        events::retry_of_unknown_outcome(self);
+        Rejection::OutcomeUnknown
     }
 }

@@ -14,15 +14,10 @@ use std::{
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
 use tokio_util::task::TaskTracker;
 
-use super::{
-    Request, backend::Backend, events, lease_renewal::LeaseRenewal, single_flight::Leader,
-};
+use super::{Request, events, lease_renewal::LeaseRenewal, single_flight::Leader};
 use crate::{
-    clock,
-    error::StoreError,
-    record::Record,
-    settings::OnLostRun,
-    store::{claim_rules::CompleteOutcome, journal::WEEK},
+    clock, error::StoreError, record::Record, settings::MAX_RETENTION,
+    store::claim_rules::CompleteOutcome,
 };
 
 /// If the pending writes take more bytes than this, new records in this queue are stored without
@@ -47,11 +42,8 @@ const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The last write of a request to the store.
 pub(super) enum LastWrite {
-    /// Store this record: the handler has succeeded, or has timed out below the layer.
+    /// The handler has succeeded, or its outcome is unknown: store this record.
     Complete(Arc<Record>),
-    /// The outcome is unknown: store a journal that says so. A store without journals gets this
-    /// record instead.
-    Withhold(Arc<Record>),
     /// The handler has failed or has not begun: remove the claim.
     Release,
 }
@@ -61,10 +53,10 @@ impl LastWrite {
     /// write is not sent again, because the entry would have expired.
     fn lifetime(&self, request: &Request) -> Duration {
         match self {
-            Self::Release if request.policy.on_lost_run == OnLostRun::Unknown => WEEK,
-            Self::Release => request.claim_lifetime(),
+            Self::Release => request.holder.release_period(request),
+            // An operator needs time to decide an unknown outcome.
+            Self::Complete(record) if record.response().is_none() => MAX_RETENTION,
             Self::Complete(_) => request.policy.retention,
-            Self::Withhold(_) => request.policy.retention.max(WEEK),
         }
     }
 
@@ -75,33 +67,28 @@ impl LastWrite {
         request: &Request,
         age: Duration,
     ) -> Result<Option<Arc<Record>>, StoreError> {
-        let (Self::Complete(record) | Self::Withhold(record)) = self else {
-            return Box::pin(request.release()).await;
+        let Self::Complete(record) = self else {
+            return request.holder.release(request).await;
         };
-        let outcome = if matches!(self, Self::Withhold(_)) && request.store().journals().is_some() {
-            let first = Box::pin(request.withhold()).await?;
-            first.map_or(CompleteOutcome::Stored, CompleteOutcome::Completed)
-        } else {
-            let lifetime = self.lifetime(request).saturating_sub(age);
-            request.complete(record, lifetime).await?
-        };
-        events::completed(request, &outcome);
+        let lifetime = self.lifetime(request).saturating_sub(age);
+        let outcome = request.holder.complete(request, record, lifetime).await?;
+        if !self.needs_confirmation(request) || outcome == CompleteOutcome::ReplacedOther {
+            events::completed(request, &outcome);
+        }
         Ok(match outcome {
             CompleteOutcome::Completed(first) => Some(first),
-            CompleteOutcome::Journal(_) => None,
-            _ => Some(Arc::clone(record)),
+            CompleteOutcome::Rejected => None,
+            CompleteOutcome::Stored | CompleteOutcome::ReplacedOther => Some(Arc::clone(record)),
         })
     }
 
-    /// True for the response of a workflow. No client may get it before the store
-    /// has accepted it.
     pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
-        matches!(self, Self::Complete(_)) && request.workflow.is_some()
+        matches!(self, Self::Complete(record) if needs_confirmation(request, record))
     }
 
     pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
         let (operation, consequence) = match self {
-            Self::Complete(_) | Self::Withhold(_) => (
+            Self::Complete(_) => (
                 "complete",
                 "the record of a request is not stored yet, and is sent to the store again",
             ),
@@ -115,17 +102,20 @@ impl LastWrite {
     }
 }
 
+/// True if no client may get this response before the store has accepted it.
+pub(super) fn needs_confirmation(request: &Request, record: &Record) -> bool {
+    request.holder.is_fenced() && record.response().is_some()
+}
+
 pub(super) struct PendingWrite {
     pub(super) request: Arc<Request>,
     pub(super) last_write: LastWrite,
     /// Gives the record to duplicates in this process. `None` if the handler never began, and for
-    /// the worker, whose journal is due again if this write is given up.
+    /// the worker, which tries again if this write is given up.
     pub(super) leader: Option<Leader>,
     /// The renewal is stopped before the claim is released. Otherwise a late renewal would write
     /// the claim again.
     pub(super) renewal: Option<LeaseRenewal>,
-    /// Copied from [`Lease`](super::Lease), where this field is explained.
-    pub(super) unanswered_claims: Option<u64>,
 }
 
 /// Sends each pending write in a task of its own.
@@ -134,9 +124,6 @@ pub(super) struct RetryQueue {
     /// A record never waits behind releases, because its claim could expire meanwhile.
     record_permits: Semaphore,
     release_permits: Semaphore,
-    /// With `on_lost_run = "unknown"`, an unused claim would block its key until a decision.
-    /// So the releases of such claims have room beyond [`MAX_UNUSED_CLAIMS`].
-    reserve: Arc<Semaphore>,
     bytes: AtomicUsize,
 }
 
@@ -146,7 +133,6 @@ impl Default for RetryQueue {
             tasks: TaskTracker::new(),
             record_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
             release_permits: Semaphore::new(MAX_CONCURRENT_WRITES),
-            reserve: Arc::new(Semaphore::new(MAX_UNUSED_CLAIMS)),
             bytes: AtomicUsize::new(0),
         }
     }
@@ -158,15 +144,9 @@ impl RetryQueue {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        let is_unused_claim = write.leader.is_none() && write.request.backend.is_leased();
-        let mut reserved = None;
+        let is_unused_claim = write.leader.is_none() && write.request.is_leased();
         if is_unused_claim && self.tasks.len() >= MAX_UNUSED_CLAIMS {
-            if write.request.policy.on_lost_run == OnLostRun::Unknown {
-                reserved = Arc::clone(&self.reserve).try_acquire_owned().ok();
-            }
-            if reserved.is_none() {
-                return;
-            }
+            return;
         }
         let mut bytes = WRITE_OVERHEAD;
         if let LastWrite::Complete(record) = &mut write.last_write {
@@ -181,16 +161,13 @@ impl RetryQueue {
         if let Some(leader) = &write.leader {
             match &write.last_write {
                 last_write if last_write.needs_confirmation(&write.request) => {}
-                LastWrite::Complete(record) | LastWrite::Withhold(record) => {
-                    leader.publish(Arc::clone(record));
-                }
+                LastWrite::Complete(record) => leader.publish(Arc::clone(record)),
                 LastWrite::Release => leader.report_run(None),
             }
         }
         let request = Arc::clone(&write.request);
         let task = async move {
             write.send_until_accepted().await;
-            drop(reserved);
             let queue = &request.engine.retry_queue;
             queue.bytes.fetch_sub(bytes, Ordering::Relaxed);
         };
@@ -218,20 +195,16 @@ impl PendingWrite {
 
         let began = clock::now();
         let lifetime = self.last_write.lifetime(&request);
-        let (renewal_interval, mut next_renewal) = match request.backend {
-            Backend::Leased(_) => (request.policy.lease / 3, began),
-            // The claim was in a transaction, which has ended. So there is nothing to renew.
-            Backend::Transaction(_) | Backend::InProcess(_) => {
-                (MAX_RETRY_BACKOFF, began + lifetime)
-            }
+        let (renewal_interval, mut next_renewal) = match request.leasing_store() {
+            Some(_) => (request.policy.lease / 3, began),
+            None => (MAX_RETRY_BACKOFF, began + lifetime),
         };
         let permits = if is_release {
             &queue.release_permits
         } else {
             &queue.record_permits
         };
-        let mut backoff = MIN_RETRY_BACKOFF;
-        loop {
+        for failures in 1.. {
             let permit = permits.acquire().await;
             let now = clock::now();
             let age = now - began;
@@ -242,7 +215,7 @@ impl PendingWrite {
                 return;
             }
             let Err(error) = self.last_write.send(&request, age).await else {
-                break;
+                return;
             };
             // If the write was not sent, because the store is known to be down, there is nothing
             // new to report.
@@ -252,31 +225,20 @@ impl PendingWrite {
             if is_release {
                 // Dropping the leader lets the next request in this process claim the key.
                 self.leader = None;
-            } else if now >= next_renewal && request.renew().await.is_ok() {
+            } else if now >= next_renewal && request.holder.renew(&request).await.is_ok() {
                 // Until the store has the record, the claim must prevent duplicates in other
                 // processes.
                 next_renewal = now + renewal_interval;
             }
             drop(permit);
-            sleep(backoff).await;
-            if let Backend::Leased(store) = &request.backend {
-                store.until_closed().await;
-            }
             // The backoff grows with the number of pending writes, so that only about a thousand
             // are sent in a second.
-            let max_backoff =
-                Duration::from_millis(queue.tasks.len() as u64).max(MAX_RETRY_BACKOFF);
-            backoff = (backoff * 2).min(max_backoff).min(renewal_interval);
-        }
-        let has_late_claim = request.may_have_late_claim(self.unanswered_claims);
-        if is_release && has_late_claim && request.policy.on_lost_run == OnLostRun::Unknown {
-            // A claim that got no answer may reach the store after its release. With
-            // `on_lost_run = "unknown"`, such a claim would block the key until a decision.
-            // So the release is repeated for one lease.
-            self.leader = None;
-            for _ in 0..4 {
-                sleep(request.policy.lease / 4).await;
-                drop(self.last_write.send(&request, Duration::ZERO).await);
+            let max_backoff = Duration::from_millis(queue.tasks.len() as u64)
+                .max(MAX_RETRY_BACKOFF)
+                .min(renewal_interval);
+            sleep(clock::backoff(MIN_RETRY_BACKOFF, max_backoff, failures)).await;
+            if let Some(store) = request.leasing_store() {
+                store.until_closed().await;
             }
         }
     }

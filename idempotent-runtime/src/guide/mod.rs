@@ -42,6 +42,7 @@
 /// [guests]: settings#guests
 /// [layers]: layers
 /// [messages]: messages
+/// [one_call]: recipes#an-effect-that-must-not-repeat
 /// [openapi]: openapi
 /// [sea_orm]: self::sea_orm
 /// [stores]: stores

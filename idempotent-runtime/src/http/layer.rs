@@ -25,7 +25,7 @@ use super::{FromArguments, HandlerFuture, Idempotent, Options, VerdictRule, cont
 use crate::{
     error::{Error, ErrorKind},
     runtime::{IdempotencyRuntime, Verdict},
-    settings::{LEASE_BOUNDS, OnLostRun, OnStoreFailure, RETENTION_BOUNDS, WAIT_BOUNDS, in_bounds},
+    settings::{LEASE_BOUNDS, OnStoreFailure, RETENTION_BOUNDS, WAIT_BOUNDS, in_bounds},
 };
 
 /// Protects all routes below it. **Authentication must run outside this layer.**
@@ -210,12 +210,6 @@ impl IdempotencyLayer {
     /// What happens to a request while the store is down.
     pub fn on_store_failure(mut self, choice: OnStoreFailure) -> Self {
         self.options.on_store_failure = Some(choice);
-        self
-    }
-
-    /// What happens to a retry if the first run was lost in a crash. Default [`OnLostRun::Retry`].
-    pub fn on_lost_run(mut self, choice: OnLostRun) -> Self {
-        self.options.on_lost_run = choice;
         self
     }
 

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use super::verdict_rule::VerdictRule;
 use crate::{
-    engine::{HandlerKind, Policy},
+    engine::{KeyHolder, Policy},
     idempotency_key::KeySource,
     metrics::RouteMetrics,
     protocol::Protocol,
     runtime::Runtime,
-    settings::{IsolationLevel, MAX_RETENTION, OnLostRun, OnStoreFailure},
-    store::journal::WEEK,
+    settings::{IsolationLevel, MAX_RETENTION, OnStoreFailure},
 };
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
@@ -37,8 +36,6 @@ pub struct Options<'a> {
     pub lease: Option<Duration>,
     /// See [`Settings::on_store_failure`](crate::Settings::on_store_failure).
     pub on_store_failure: Option<OnStoreFailure>,
-    /// What a retry gets if the process crashed while the handler ran for the first attempt.
-    pub on_lost_run: OnLostRun,
     /// The isolation level of the handler's transaction. `None` is the default of the database.
     pub isolation: Option<IsolationLevel>,
     /// True if the handler may change the role of its transaction.
@@ -60,7 +57,6 @@ impl Options<'_> {
             wait: None,
             lease: None,
             on_store_failure: None,
-            on_lost_run: OnLostRun::Retry,
             isolation: None,
             changes_role: false,
         }
@@ -83,13 +79,13 @@ impl Options<'_> {
 
     /// Resolves the options of a request. For each option, the first source that has a value wins:
     ///
-    /// 1. what the kind of the handler needs,
+    /// 1. what a transaction or a workflow needs,
     /// 2. the attribute or the layer,
     /// 3. the default that follows from another option,
     /// 4. the settings of the runtime.
     pub(super) fn policy(
         &self,
-        kind: &HandlerKind,
+        holder: &dyn KeyHolder,
         key_source: KeySource,
         runtime: &Runtime,
         metrics: &'static RouteMetrics,
@@ -98,30 +94,19 @@ impl Options<'_> {
         let is_argument = key_source == KeySource::Argument;
         let needs_protection = self.required || is_argument;
         Policy {
-            retention: match (kind, self.retention) {
-                // The provider keys of its steps must not come back within their week.
-                (HandlerKind::Workflow(_), _) => WEEK,
-                (_, Some(retention)) => retention,
+            retention: match self.retention {
+                Some(retention) => retention,
                 // The sender of a webhook retries for days.
-                _ if is_argument => MAX_RETENTION,
-                _ => settings.retention,
+                None if is_argument => MAX_RETENTION,
+                None => settings.retention,
             },
-            lease: match kind {
-                HandlerKind::Transaction(_) => Duration::ZERO,
-                _ => self.lease.unwrap_or(settings.lease),
-            },
+            lease: self.lease.unwrap_or(settings.lease),
             wait: self.wait.unwrap_or(settings.wait),
-            on_store_failure: match (kind, self.on_store_failure) {
-                (HandlerKind::Transaction(_) | HandlerKind::Workflow(_), _) => {
-                    OnStoreFailure::Closed
-                }
-                (_, Some(option)) => option,
-                _ if needs_protection => OnStoreFailure::Closed,
-                _ => settings.on_store_failure,
-            },
-            on_lost_run: match kind {
-                HandlerKind::Plain => self.on_lost_run,
-                _ => OnLostRun::Retry,
+            on_store_failure: match self.on_store_failure {
+                _ if holder.is_fenced() => OnStoreFailure::Closed,
+                Some(option) => option,
+                None if needs_protection => OnStoreFailure::Closed,
+                None => settings.on_store_failure,
             },
             handler: self.handler,
             metrics,

@@ -333,7 +333,7 @@ fn describe_rejection(rejection: Rejection) -> Description {
                 new key: retry with the same key to get the result."
                 .to_owned(),
         },
-        Rejection::TooManyJournals => Description {
+        Rejection::TooManyWorkflows => Description {
             status: StatusCode::TOO_MANY_REQUESTS,
             name: "too-many-unfinished",
             title: "Too many unfinished requests",

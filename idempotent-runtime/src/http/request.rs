@@ -15,12 +15,11 @@ use super::{
 use crate::{
     body::has_content_type,
     caller::{Identity, Subject},
-    engine::{HandlerKind, Request},
+    engine::{KeyHolder, Request},
     fingerprint::{Comparison, Fingerprint},
     idempotency_key::{self, ArgumentKey, KeySource},
     metrics::RouteMetrics,
     runtime::Runtime,
-    settings::OnLostRun,
     storage_key::{Part, Scope, without_names},
 };
 
@@ -164,7 +163,7 @@ impl KeyedRequest {
         &mut self,
         options: &Options<'_>,
         subject: Option<&Subject>,
-        kind: HandlerKind,
+        holder: Arc<dyn KeyHolder>,
     ) -> Result<Arc<Request>, Response> {
         self.set_caller(options, subject)?;
         let key = self.scope.digest(options.name);
@@ -186,18 +185,17 @@ impl KeyedRequest {
         };
         let fingerprint =
             Fingerprint::of(&self.target, multipart, &body, options.ignore, comparison);
-        let policy = options.policy(&kind, self.key_source, &self.runtime, self.metrics);
-        if options.on_lost_run == OnLostRun::Unknown && !self.runtime.engine.has_journals() {
-            tracing::error!(
-                handler = options.handler,
-                "`on_lost_run = \"unknown\"` needs a store with journals, so the request gets a \
-                 500: remove the option, or use `PostgresStore`, `SqliteStore` or `RedisStore`"
-            );
-            return Err(Problem::Misconfigured.response(Some(&self.runtime)));
-        }
+        let policy = options.policy(&*holder, self.key_source, &self.runtime, self.metrics);
         let scope = mem::take(&mut self.scope);
         let engine = Arc::clone(&self.runtime.engine);
-        Ok(Request::new(engine, key, scope, fingerprint, policy, kind))
+        Ok(Request::new(
+            engine,
+            key,
+            scope,
+            fingerprint,
+            policy,
+            holder,
+        ))
     }
 
     /// The header with the key, if the protocol promises it in each response.

@@ -30,7 +30,7 @@ use super::{
 use crate::{
     caller::Subject,
     engine::{
-        self, Admission, Detached, HandlerKind, Lease, Rejection, admit, read_body,
+        self, Admission, Detached, KeyHolder, Lease, Rejection, StoreClaim, admit, read_body,
         recorded_headers,
     },
     error::StoreErrorKind,
@@ -40,7 +40,7 @@ use crate::{
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::{self, Runtime, Verdict},
     spans::OutcomeSpan,
-    transaction::{TransactionOptions, TransactionStore},
+    transaction::{self, RequestTransaction, TransactionOptions},
 };
 
 pin_project! {
@@ -142,7 +142,7 @@ pub struct HandlerTransaction(pub(super) Option<PendingTransaction>);
 /// A transaction that has not begun yet, and the runtime that it belongs to.
 pub(super) struct PendingTransaction {
     pub(super) runtime: Arc<Runtime>,
-    pub(super) store: Arc<dyn TransactionStore>,
+    pub(super) store: Arc<dyn RequestTransaction>,
 }
 
 /// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as
@@ -251,10 +251,11 @@ impl Start {
                 verdict_rule: options.verdict.clone(),
             }));
         };
-        let kind = transaction.map_or(HandlerKind::Plain, |transaction| {
-            HandlerKind::Transaction(transaction.store)
-        });
-        let request = keyed.identify(options, subject.as_ref(), kind)?;
+        let holder: Arc<dyn KeyHolder> = match transaction {
+            Some(transaction) => transaction.store,
+            None => Arc::new(StoreClaim),
+        };
+        let request = keyed.identify(options, subject.as_ref(), holder)?;
         Ok(Some(Self::Keyed {
             request,
             keyed,
@@ -366,6 +367,7 @@ where
                 } => Box::pin(run_with_key(
                     request,
                     keyed,
+                    || None,
                     async |request, lease, keyed| {
                         let response = handler.await.into_response();
                         finish(&request, lease, keyed, verdict_rule, response).await
@@ -389,10 +391,11 @@ where
 }
 
 /// The lifecycle of a request with a key. If the request is admitted, `run` runs its handler and
-/// stores the outcome.
+/// stores the outcome. Otherwise its problem shows the `reference` of the earlier request.
 pub(super) async fn run_with_key<R>(
     request: Arc<engine::Request>,
     keyed: Box<KeyedRequest>,
+    reference: impl FnOnce() -> Option<String> + Send,
     run: impl FnOnce(Arc<engine::Request>, Lease, Box<KeyedRequest>) -> R + Send + 'static,
 ) -> Response
 where
@@ -419,12 +422,7 @@ where
         }
         Admission::Reject(rejection) => {
             span.record_rejection(rejection_name(rejection));
-            reject(
-                rejection,
-                &keyed.runtime,
-                keyed.metrics,
-                request.reference(),
-            )
+            reject(rejection, &keyed.runtime, keyed.metrics, reference())
         }
         Admission::Run(lease) => {
             span.record(if lease.is_guarded() {
@@ -486,7 +484,6 @@ async fn finish(
             resume_unwind(panic)
         }
     };
-    let is_timeout = verdict_rule.is_timeout_without_verdict(&parts);
     // Another handler may pass this response on, and the verdict says nothing about its effects.
     parts.extensions.remove::<Verdict>();
     let mut response = Response::from_parts(parts, body);
@@ -496,11 +493,7 @@ async fn finish(
             response
                 .headers_mut()
                 .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
-            if is_timeout {
-                lease.record_timeout();
-            } else {
-                lease.record_unknown();
-            }
+            lease.record_unknown();
             lease.complete(None).await.map(|_| None)
         }
         Verdict::Store => {
@@ -528,7 +521,7 @@ where
 {
     let token = runtime.engine.uncounted_runs.token();
     if let Err(error) = store.begin().await {
-        engine::transaction_failed(None, name, &error, Rejection::StoreUnavailable);
+        transaction::report_failure(None, name, &error);
         return reject(
             Rejection::StoreUnavailable,
             &runtime,
@@ -548,7 +541,7 @@ where
                 StoreErrorKind::Busy => Rejection::StoreUnavailable,
                 _ => Rejection::TransactionFailed,
             };
-            engine::transaction_failed(None, name, &error, rejection);
+            transaction::report_failure(None, name, &error);
             return reject(rejection, &runtime, RouteMetrics::unknown(), None);
         }
         without_release(Response::from_parts(parts, body))

@@ -27,9 +27,9 @@ impl VerdictRule {
         match self {
             Self::Attribute(Some(verdict)) => verdict(response),
             Self::Layer(Some(verdict)) => verdict(response),
-            // The function of the runtime is written for responses of handlers. It would take a
-            // timeout for an ordinary error, and free the key.
-            _ if self.may_be_cancelled(response.status) => Verdict::Withhold,
+            // A timeout below the layer may have cancelled the handler. The function of the runtime
+            // would take it for an ordinary error, and free the key.
+            _ if self.is_layer() && is_timeout(response.status) => Verdict::Withhold,
             _ => runtime.verdict(response),
         }
     }
@@ -37,18 +37,6 @@ impl VerdictRule {
     /// Below the layer, the extractors of the handler run after the claim.
     pub(super) fn is_layer(&self) -> bool {
         matches!(self, Self::Layer(_))
-    }
-
-    /// True if a timeout below the layer may have cancelled the handler.
-    fn may_be_cancelled(&self, status: StatusCode) -> bool {
-        self.is_layer() && is_timeout(status)
-    }
-
-    /// True for a timeout below the layer, if neither the response nor the layer has a verdict.
-    pub(super) fn is_timeout_without_verdict(&self, response: &Parts) -> bool {
-        matches!(self, Self::Layer(None))
-            && is_timeout(response.status)
-            && response.extensions.get::<Verdict>().is_none()
     }
 }
 

@@ -21,11 +21,14 @@ use super::{
     run::{FromArguments, HandlerResponse, run_with_key, without_release},
 };
 use crate::{
-    engine::{HandlerKind, Lease, Rejection, Request, WorkflowJournal as _},
+    engine::{Lease, Rejection, Request},
     openapi::RequiredKey,
     protocol::UNFINISHED_HEADER,
     runtime::Runtime,
-    workflow::{Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow},
+    workflow::{
+        Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow,
+        journal::WEEK,
+    },
 };
 
 /// Like [`HandlerFuture`](super::HandlerFuture), for a handler with the option `workflow`. It runs
@@ -92,8 +95,10 @@ where
                     keyed,
                     attempt,
                 }) => {
+                    let rejected = Arc::clone(&attempt);
+                    let reference = move || rejected.reference();
                     let run = |request, lease, keyed| run(request, lease, keyed, attempt, handler);
-                    self.running = Some(Box::pin(run_with_key(request, keyed, run)));
+                    self.running = Some(Box::pin(run_with_key(request, keyed, reference, run)));
                 }
                 Err(response) => return Poll::Ready(HandlerResponse::new(response)),
             }
@@ -117,6 +122,8 @@ impl Start {
     fn new(options: &Options<'_>, key: Key, values: FromArguments) -> Result<Self, Response> {
         let options = &Options {
             required: true,
+            // The provider keys of its steps must not come back within their week.
+            retention: Some(WEEK),
             ..*options
         };
         let Some(mut keyed) = key.resolve(options, values.key, values.compared)? else {
@@ -125,8 +132,8 @@ impl Start {
             return Err(misconfigured(options.handler, None, mistake));
         };
         let attempt = Attempt::for_request(&keyed.runtime.workflows);
-        let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
-        let request = keyed.identify(options, values.subject.as_ref(), kind)?;
+        let request =
+            keyed.identify(options, values.subject.as_ref(), Arc::clone(&attempt) as _)?;
         if request.scope.individual_caller().is_some() && request.scope.subject().is_none() {
             let mistake = "its caller is identified by a token or an address, which can change \
                 before a retry: add the option `subject`, such as `subject = user.id`, or \
@@ -180,7 +187,7 @@ async fn run<F: Future<Output: IntoWorkflow>>(
         )
     };
     let unfinished = |problem: Problem<'_>| {
-        let mut response = problem.response_with(Some(&keyed.runtime), request.reference());
+        let mut response = problem.response_with(Some(&keyed.runtime), attempt.reference());
         response
             .headers_mut()
             .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));

@@ -11,10 +11,8 @@ use super::{
 use crate::{
     error::Error,
     storage_key::StorageKey,
-    store::{
-        Entry, Journals,
-        journal::{ClosedContent, JournalLabel},
-    },
+    store::{Entry, namespace_of},
+    workflow::journal::{ClosedContent, JournalLabel},
 };
 
 /// A workflow that has its final response.
@@ -55,11 +53,11 @@ impl OperatorHandle<'_> {
             return Ok(None);
         };
         let closed = ClosedContent::read(journal)?;
-        let namespace = store.journals().map_or("", Journals::namespace);
-        Ok(closed.workflow.map(|workflow| ClosedJournal {
+        let namespace = namespace_of(store);
+        Ok(Some(ClosedJournal {
             id,
             label: closed.label,
-            workflow,
+            workflow: closed.workflow,
             opened_at: time(Some(closed.opened_at)),
             closed_at: record.time(),
             status: response.status,

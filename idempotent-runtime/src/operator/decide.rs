@@ -10,17 +10,14 @@ use super::{
     OperatorHandle, conflict,
     open_journal::{JournalVersion, open_journal},
     require_written,
+    unknown_outcome::unknown_outcome,
 };
 use crate::{
-    clock,
     error::{Error, ErrorKind},
     record::{Record, Token},
     storage_key::StorageKey,
-    store::{
-        Entry, EntryVersion, Store, Swap,
-        journal::{Journal, WEEK},
-        journals_of,
-    },
+    store::{Entry, Store, Swap, journals_of},
+    workflow::journal::{Journal, WEEK},
 };
 
 /// What an operator has found out about an open journal.
@@ -36,20 +33,20 @@ pub enum Decision {
     /// If the JSON has the wrong type, each attempt fails at this step, and no further step runs.
     /// Decide again to correct the result.
     ///
-    /// If the step is the [whole run](super::StepKind::Run), this is the same as `Close` with
-    /// a 200. For `once`, the value is the result of the work.
+    /// For a request [without a workflow](super::StepKind::Run), this is the same as `Close` with
+    /// a 200.
     #[non_exhaustive]
     StepResult {
         /// The result of the step, as JSON.
         result: String,
     },
     /// The step in doubt had no effect, and is removed from the journal. The workflow runs it
-    /// again with a new provider key, or skips it. After a whole run, the idempotency key is free.
+    /// again with a new provider key, or skips it. Without a workflow, the key becomes free.
     ///
     /// **If this is wrong, the effect happens twice.** The search of a provider can lag.
     NoEffect,
-    /// Ends the request. Retries get this response for a week (or the longer retention of `once`),
-    /// and no further step runs. This is rejected while a call is in doubt.
+    /// Ends the request. Retries get this response for a week, and no further step runs. This
+    /// is rejected while a call of a workflow is in doubt.
     ///
     /// **This refunds and releases nothing.** For a workflow it is the last resort: try
     /// [`cancel`](OperatorHandle::cancel) first. If you refund by hand, do so after the close.
@@ -144,12 +141,17 @@ impl OperatorHandle<'_> {
             let (store, entry) = entries
                 .find(|(_, entry)| entry.token() == version.0)
                 .ok_or_else(|| conflict(id))?;
-            let journal = open_journal(&entry, self.runtime.settings.workflows.call_margin())?
-                .filter(Journal::is_quiet)
-                .ok_or_else(|| conflict(id))?;
-            let step = journal.content.steps.last().map(|step| step.name.clone());
-            reference.clone_from(&journal.content.label.reference);
-            apply(store, id, entry.version(), journal, decision).await?;
+            let margin = self.runtime.settings.workflows.call_margin();
+            let mut step = None;
+            if let Some(journal) = open_journal(&entry)?.filter(Journal::is_quiet) {
+                step = journal.content.steps.last().map(|step| step.name.clone());
+                reference.clone_from(&journal.content.label.reference);
+                decide_workflow(store, id, &entry, journal, decision).await?;
+            } else if unknown_outcome(id, &entry, margin).is_some_and(|it| it.version.is_some()) {
+                decide_request(store, id, &entry, decision).await?;
+            } else {
+                return Err(conflict(id));
+            }
             tracing::info!(
                 key = %id,
                 %version,
@@ -173,24 +175,42 @@ impl OperatorHandle<'_> {
     }
 }
 
-async fn apply(
+/// Decides the unknown outcome of a request without a workflow.
+async fn decide_request(
     store: &dyn Store,
     id: StorageKey,
-    expected: EntryVersion,
+    entry: &Entry,
+    decision: Decision,
+) -> Result<(), Error> {
+    let (status, body) = match decision {
+        Decision::Close { status, json } => (status, json),
+        Decision::StepResult { result } => (StatusCode::OK, result),
+        Decision::NoEffect => {
+            let deleted = journals_of(store)?.swap(&id, entry.version(), None, Duration::ZERO);
+            return require_written(id, &deleted.await?);
+        }
+    };
+    close(store, id, entry, status, body, None).await
+}
+
+async fn decide_workflow(
+    store: &dyn Store,
+    id: StorageKey,
+    entry: &Entry,
     mut journal: Journal,
     decision: Decision,
 ) -> Result<(), Error> {
     let invalid = |message| Err(Error::new(ErrorKind::InvalidArgument, message));
     match decision {
         Decision::Close { status, json } => {
-            return close(store, id, expected, journal, status, json).await;
-        }
-        Decision::StepResult { result } if journal.is_whole_run() => {
-            return close(store, id, expected, journal, StatusCode::OK, result).await;
-        }
-        Decision::NoEffect if journal.is_whole_run() => {
-            let deleted = journals_of(store)?.swap(&id, expected, None, Duration::ZERO);
-            return require_written(id, &deleted.await?);
+            if let Some(step) = journal.step_in_doubt() {
+                return invalid(format!(
+                    "the journal {id} cannot be closed, because its step `{}` is in doubt: ask the \
+                     provider, and decide this step first",
+                    step.name
+                ));
+            }
+            return close(store, id, entry, status, json, Some(journal.to_closed())).await;
         }
         Decision::StepResult { result } => {
             if !journal.decide_result(result) {
@@ -208,26 +228,17 @@ async fn apply(
             }
         }
     }
-    require_written(id, &journal.replace(store, &id, expected).await?)
+    require_written(id, &journal.replace(store, &id, entry.version()).await?)
 }
 
 async fn close(
     store: &dyn Store,
     id: StorageKey,
-    expected: EntryVersion,
-    journal: Journal,
+    entry: &Entry,
     status: StatusCode,
     body: String,
+    closed_journal: Option<String>,
 ) -> Result<(), Error> {
-    // The response is the result of a whole run, so that step is no longer in doubt.
-    if let Some(step) = journal.step_in_doubt().filter(|_| !journal.is_whole_run()) {
-        let message = format!(
-            "the journal {id} cannot be closed, because its step `{}` is in doubt: ask the \
-             provider, and decide this step first",
-            step.name
-        );
-        return Err(Error::new(ErrorKind::InvalidArgument, message));
-    }
     if status.is_informational() {
         let message = format!("{status} is not a final response: choose a status of 200 or more");
         return Err(Error::new(ErrorKind::InvalidArgument, message));
@@ -237,16 +248,15 @@ async fn close(
         HeaderValue::from_static("application/json"),
     )];
     let mut record =
-        Record::new(journal.fingerprint, status, headers, Some(body.into())).ending_now();
-    record.journal = Some(journal.to_closed());
+        Record::new(*entry.fingerprint(), status, headers, Some(body.into())).ending_now();
+    record.journal = closed_journal;
     let token = Token::unique();
     let new = Entry::Record {
         token,
         record: Arc::new(record),
     };
-    let lifetime = WEEK.max(clock::from_millis(journal.content.retention_ms));
     match journals_of(store)?
-        .swap(&id, expected, Some(new), lifetime)
+        .swap(&id, entry.version(), Some(new), WEEK)
         .await?
     {
         // The command was sent twice, because the first reply was lost.

@@ -1,14 +1,14 @@
 //! Lists open journals.
 
-use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
+use std::{fmt, str::FromStr, time::Duration};
 
 use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
-    engine::journal_gauges::{JournalStats, count_journals},
     error::{Error, ErrorKind, StoreErrorKind},
-    store::{
-        Journals, ListPosition,
-        journal::{Journal, JournalLabel, StoredWorkflow, report_unlisted},
+    store::{Journals, ListPosition, report_unlisted},
+    workflow::{
+        gauges::{JournalStats, count_journals},
+        journal::{Journal, JournalLabel, StoredWorkflow},
     },
 };
 
@@ -125,7 +125,7 @@ impl JournalFilter {
                 .all(|(wanted, flag)| wanted.is_none_or(|wanted| wanted == *flag))
     }
 
-    /// Returns the first `limit` matching journals of one store.
+    /// Returns the first `limit` matching journals.
     async fn search(
         &self,
         store: &dyn Journals,
@@ -210,12 +210,11 @@ impl OperatorHandle<'_> {
     ///
     /// [`Store`](ErrorKind::Store): a store cannot be used.
     pub async fn journal_stats(self) -> Result<JournalStats, Error> {
-        Ok(count_journals(&self.runtime.engine.stores).await?)
+        Ok(count_journals(self.runtime.engine.store()).await?)
     }
 
-    /// Lists open journals, oldest first, including those of running requests. The list covers the
-    /// store of the runtime and the stores for transactions. A store without journals adds nothing
-    /// to it.
+    /// Lists open journals, oldest first, including those of running requests. The list of a store
+    /// without journals is empty.
     ///
     /// The cost does not depend on the number of finished requests. A filter that rarely matches
     /// has to read many open journals.
@@ -230,17 +229,17 @@ impl OperatorHandle<'_> {
             let message = format!("`page_size` is {page_size}, not between 1 and {MAX_PAGE_SIZE}");
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
-        let mut found = BTreeMap::new();
-        for store in &*self.runtime.engine.stores {
-            if let Some(journals) = store.journals() {
-                // One more journal shows whether there is another page.
-                found.extend(filter.search(journals, page_size + 1).await?);
-            }
-        }
-        let last = found.keys().nth(page_size - 1).copied();
+        let found = match self.runtime.engine.store().journals() {
+            // One more journal shows whether there is another page.
+            Some(journals) => filter.search(journals, page_size + 1).await?,
+            None => Vec::new(),
+        };
+        let last = found.get(page_size - 1).filter(|_| found.len() > page_size);
+        let next = last.map(|(position, _)| JournalCursor(*position));
+        let journals = found.into_iter().map(|(_, journal)| journal);
         Ok(JournalPage {
-            next: last.filter(|_| found.len() > page_size).map(JournalCursor),
-            journals: found.into_values().take(page_size).collect(),
+            journals: journals.take(page_size).collect(),
+            next,
         })
     }
 }

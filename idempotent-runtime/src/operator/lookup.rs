@@ -4,18 +4,20 @@ use std::time::{Duration, SystemTime};
 
 use axum::http::StatusCode;
 
-use super::{OperatorHandle, open_journal::open_journal, require_written};
+use super::{
+    OperatorHandle,
+    open_journal::{OpenJournal, open_journal},
+    require_written,
+    unknown_outcome::unknown_outcome,
+};
 use crate::{
     caller::Subject,
     error::{Error, ErrorKind},
     idempotency_key::parse_value,
     once,
     storage_key::{Part, Scope, StorageKey, without_names},
-    store::{
-        Entry, Swap,
-        journal::{ClosedContent, Journal},
-        journals_of,
-    },
+    store::{Entry, Swap, journals_of, namespace_of},
+    workflow::journal::{ClosedContent, Journal},
 };
 
 /// What the store knows about a request.
@@ -57,6 +59,28 @@ impl OperatorHandle<'_> {
             .transpose()
     }
 
+    /// Reads the open journal with this id. Returns `None` if the request has finished, or has had
+    /// no effect.
+    ///
+    /// This also finds the unknown outcome of a request without a workflow, which is in no list:
+    /// after `Verdict::Withhold`, a timeout below the layer, or a `COMMIT` by hand. Its label is
+    /// empty, and after a `COMMIT` its times are those of this call.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
+    pub async fn journal(self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
+        let margin = self.runtime.settings.workflows.call_margin();
+        for (store, entry) in self.entries(id).await? {
+            let open = open_journal(&entry)?;
+            let open = open.map(|journal| OpenJournal::new(namespace_of(store), id, &journal));
+            if let found @ Some(_) = open.or_else(|| unknown_outcome(id, &entry, margin)) {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+
     /// Removes the record of a finished request, so that the next request with this key runs again.
     /// All its steps run again too, with new provider keys.
     ///
@@ -78,10 +102,7 @@ impl OperatorHandle<'_> {
                     .as_deref()
                     .map(ClosedContent::read)
                     .transpose()?;
-                let swap = if closed
-                    .as_ref()
-                    .is_some_and(|closed| closed.workflow.is_some())
-                {
+                let swap = if closed.is_some() {
                     // With the old provider keys, the next request would ship on the old charge.
                     let mut empty = Journal::new(record.fingerprint);
                     empty.randomize_salt();
@@ -188,22 +209,20 @@ impl OperatorHandle<'_> {
 
 /// `None` for an empty journal that nobody uses.
 fn state(entry: &Entry) -> Result<Option<KeyState>, Error> {
-    if let Entry::Journal(journal) = entry
-        && Journal::read(journal)?.lease_left().is_some()
-    {
-        return Ok(Some(KeyState::Running));
-    }
-    // The margin only delays decisions, and does not change the state.
-    Ok(match (open_journal(entry, Duration::ZERO)?, entry) {
-        (Some(journal), _) if journal.needs_decision() => Some(KeyState::OutcomeUnknown),
-        (Some(_), _) => Some(KeyState::Unfinished),
-        (None, Entry::Claim(_)) => Some(KeyState::Running),
-        (None, Entry::Journal(_)) => None,
-        (None, Entry::Record { record, .. }) => {
-            record.response().map(|response| KeyState::Finished {
+    Ok(match entry {
+        Entry::Claim(claim) if claim.lease.is_zero() => Some(KeyState::OutcomeUnknown),
+        Entry::Claim(_) => Some(KeyState::Running),
+        Entry::Journal(stored) => match Journal::read(stored)? {
+            journal if journal.lease_left().is_some() => Some(KeyState::Running),
+            journal if journal.needs_decision() => Some(KeyState::OutcomeUnknown),
+            journal => journal.is_open().then_some(KeyState::Unfinished),
+        },
+        Entry::Record { record, .. } => Some(match record.response() {
+            Some(response) => KeyState::Finished {
                 status: response.status,
                 at: record.time(),
-            })
-        }
+            },
+            None => KeyState::OutcomeUnknown,
+        }),
     })
 }

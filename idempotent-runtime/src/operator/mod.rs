@@ -34,6 +34,7 @@ mod steer;
 mod list;
 mod lookup;
 mod closed_journal;
+mod unknown_outcome;
 mod open_journal;
 
 use std::fmt;
@@ -46,8 +47,11 @@ pub use self::{
     open_journal::{JournalVersion, OpenJournal, RecordedStep, StepOutcome, WorkflowStatus},
 };
 pub use crate::{
-    engine::{Health, StoreHealth, journal_gauges::JournalStats},
-    store::journal::{JournalLabel, ParkReason, StepKind},
+    engine::{Health, StoreHealth},
+    workflow::{
+        gauges::JournalStats,
+        journal::{JournalLabel, ParkReason, StepKind},
+    },
 };
 use crate::{
     error::{Error, ErrorKind},

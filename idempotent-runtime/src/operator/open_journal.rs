@@ -6,16 +6,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use super::OperatorHandle;
 use crate::{
     clock::{self, UnixMillis},
     error::{Error, ErrorKind, StoreError},
     record::Token,
     storage_key::StorageKey,
-    store::{
-        Entry, Journals,
-        journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
-    },
+    store::Entry,
+    workflow::journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
 };
 
 /// A request that has had an effect, or may have had one, and has no final response. All times are
@@ -25,7 +22,7 @@ use crate::{
 pub struct OpenJournal {
     /// The id of the request.
     pub id: StorageKey,
-    /// The version for [`decide`](OperatorHandle::decide). `None` while a request is running,
+    /// The version for [`decide`](super::OperatorHandle::decide). `None` while a request is running,
     /// and until `call_timeout` and `call_grace_period` have passed since the last try of a step in
     /// doubt.
     pub version: Option<JournalVersion>,
@@ -49,10 +46,10 @@ pub struct OpenJournal {
 pub struct WorkflowStatus {
     /// The [name](crate::Workflow::NAME) of the workflow.
     pub name: String,
-    /// True after [`pause`](OperatorHandle::pause), until
-    /// [`resume`](OperatorHandle::resume).
+    /// True after [`pause`](super::OperatorHandle::pause), until
+    /// [`resume`](super::OperatorHandle::resume).
     pub is_paused: bool,
-    /// True after [`cancel`](OperatorHandle::cancel).
+    /// True after [`cancel`](super::OperatorHandle::cancel).
     pub is_cancelled: bool,
     /// Why the workflow waits for an operator, if it is parked.
     pub parked: Option<ParkReason>,
@@ -205,54 +202,10 @@ pub(super) fn time(millis: Option<UnixMillis>) -> SystemTime {
     clock::to_system_time(millis.unwrap_or_default())
 }
 
-/// Returns the open journal in an entry. The claim of a transaction that was committed by hand,
-/// and the record of an unknown outcome, are shown as journals too. A call of such a run can still
-/// reach its provider within `call_margin`.
-pub(super) fn open_journal(
-    entry: &Entry,
-    call_margin: Duration,
-) -> Result<Option<Journal>, StoreError> {
-    let (ended, margin) = match entry {
-        Entry::Journal(entry) => return Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
-        // A claim does not say when it has expired, so a margin would never end.
-        Entry::Claim(claim) if claim.lease.is_zero() => (clock::unix_millis(), Duration::ZERO),
-        Entry::Record { record, .. } if record.response().is_none() => {
-            let ended = Duration::from_secs(record.completed_at_secs);
-            // The time of a record is rounded down to seconds.
-            (
-                clock::to_millis(ended),
-                call_margin + Duration::from_secs(1),
-            )
-        }
-        _ => return Ok(None),
-    };
-    let mut journal = Journal::new(*entry.fingerprint());
-    journal.version = entry.token();
-    journal.content.steps.push(Step::whole_run(margin));
-    journal.stamp(ended);
-    journal.read_at = clock::pausable_unix_millis().max(ended);
-    Ok(Some(journal))
-}
-
-impl OperatorHandle<'_> {
-    /// Reads the open journal with this id. Returns `None` if the request has finished, or has had
-    /// no effect.
-    ///
-    /// This also finds an unknown outcome in a store without journals, or after a timeout below the
-    /// layer. Its label is empty, and after a crash its times are those of this call.
-    ///
-    /// # Errors
-    ///
-    /// [`Store`](ErrorKind::Store): a store cannot be used, or the entry cannot be read.
-    pub async fn journal(self, id: StorageKey) -> Result<Option<OpenJournal>, Error> {
-        for (store, entry) in self.entries(id).await? {
-            if let Some(journal) =
-                open_journal(&entry, self.runtime.settings.workflows.call_margin())?
-            {
-                let namespace = store.journals().map_or("", Journals::namespace);
-                return Ok(Some(OpenJournal::new(namespace, id, &journal)));
-            }
-        }
-        Ok(None)
+/// Returns the open journal in an entry.
+pub(super) fn open_journal(entry: &Entry) -> Result<Option<Journal>, StoreError> {
+    match entry {
+        Entry::Journal(entry) => Ok(Some(Journal::read(entry)?).filter(Journal::is_open)),
+        _ => Ok(None),
     }
 }

@@ -4,10 +4,8 @@ use super::OperatorHandle;
 use crate::{
     error::{Error, ErrorKind},
     storage_key::StorageKey,
-    store::{
-        Entry, Swap,
-        journal::{Journal, MAX_CONFLICTS, too_many_conflicts},
-    },
+    store::{Entry, Swap},
+    workflow::journal::{Journal, MAX_CONFLICTS, too_many_conflicts},
 };
 
 /// These methods need no version, so no attempt can keep an operator from steering. Each call is
@@ -22,7 +20,6 @@ impl OperatorHandle<'_> {
     /// # Errors
     ///
     /// - [`Conflict`](ErrorKind::Conflict): there is no open journal with this id.
-    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the request has no workflow.
     /// - [`Store`](ErrorKind::Store): the store cannot be used. The change may have been stored.
     pub async fn pause(self, id: StorageKey) -> Result<(), Error> {
         self.steer(id, "paused", Journal::pause).await
@@ -101,18 +98,14 @@ impl OperatorHandle<'_> {
 }
 
 fn open_workflow(id: StorageKey, stored: Option<Entry>) -> Result<Journal, Error> {
-    let journal = match stored {
-        Some(Entry::Journal(stored)) if stored.state.is_open() => Journal::read(&stored)?,
+    match stored {
+        Some(Entry::Journal(stored)) if stored.state.is_open() => Ok(Journal::read(&stored)?),
         _ => {
             let message = format!(
-                "the request {id} has no open journal: check the id, and whether it has finished"
+                "the request {id} has no unfinished workflow: check the id, and whether it has \
+                 finished"
             );
-            return Err(Error::new(ErrorKind::Conflict, message));
+            Err(Error::new(ErrorKind::Conflict, message))
         }
-    };
-    if journal.content.workflow.is_none() {
-        let message = format!("the request {id} has no workflow: decide its outcome instead");
-        return Err(Error::new(ErrorKind::InvalidArgument, message));
     }
-    Ok(journal)
 }

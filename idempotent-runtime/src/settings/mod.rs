@@ -119,24 +119,6 @@ pub enum OnStoreFailure {
     Closed,
 }
 
-/// What happens to a retry if the outcome of the earlier attempt is unknown. This is the case if
-/// the process of the earlier attempt died, or could not reach the store for longer than the lease.
-///
-/// Set this option on a handler: `#[idempotent(on_lost_run = "unknown")]`. A panic then counts as a
-/// lost run too. A [`MemoryStore`](crate::MemoryStore) does not survive a crash, so there it only
-/// covers panics. A [`Workflow`](crate::Workflow) continues after a crash instead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum OnLostRun {
-    /// The retry runs the handler again.
-    Retry,
-    /// The retry gets a 409, because the earlier attempt may have taken effect. This ends when the
-    /// process of the earlier attempt has stored its response after all, or when an
-    /// [operator](crate::operator) decides. This needs a store with journals: on any other, a
-    /// request gets a 500.
-    Unknown,
-}
-
 /// The isolation level of a transaction in PostgreSQL. SQLite is always serializable.
 ///
 /// A handler chooses it with `#[idempotent(transaction, isolation = "serializable")]`, and a

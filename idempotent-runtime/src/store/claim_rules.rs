@@ -43,9 +43,7 @@ pub enum RenewOutcome {
     Renewed,
     /// The store had no entry for this key any more, so the claim was written again.
     Restored,
-    /// The key has a journal, which only [`swap`](super::Journals::swap) can renew.
-    Journal(Box<JournalEntry>),
-    /// Another request has the claim.
+    /// Another request or a workflow has the key.
     Lost,
     /// Another request has succeeded. This is its record.
     Completed(Arc<Record>),
@@ -60,9 +58,8 @@ pub enum CompleteOutcome {
     /// The record is stored. It has replaced the claim of another request, so the handler has run
     /// for both requests.
     ReplacedOther,
-    /// The record is not stored. The key has a journal, which only
-    /// [`swap`](super::Journals::swap) can replace.
-    Journal(Box<JournalEntry>),
+    /// The record is not stored, because a workflow has the key.
+    Rejected,
     /// Another request has succeeded first. This is its record, which stays in the store.
     Completed(Arc<Record>),
 }
@@ -129,15 +126,9 @@ pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {
         Put::Written { replaced: Some(_) } => RenewOutcome::Renewed,
         Put::Written { replaced: None } => RenewOutcome::Restored,
         Put::Rejected {
-            stored: Entry::Journal(journal),
-        } => RenewOutcome::Journal(journal),
-        Put::Rejected {
             stored: Entry::Record { record, .. },
         } => RenewOutcome::Completed(record),
-        Put::Rejected {
-            stored: Entry::Claim(_),
-        }
-        | Put::Locked => RenewOutcome::Lost,
+        Put::Rejected { .. } | Put::Locked => RenewOutcome::Lost,
     }
 }
 
@@ -164,7 +155,7 @@ pub async fn complete(
             // An earlier attempt stored this record, but its reply was lost.
             Entry::Record { token: owner, .. } if owner == token => Ok(CompleteOutcome::Stored),
             Entry::Record { record, .. } => Ok(CompleteOutcome::Completed(record)),
-            Entry::Journal(journal) => Ok(CompleteOutcome::Journal(journal)),
+            Entry::Journal(_) => Ok(CompleteOutcome::Rejected),
             Entry::Claim(_) => Err(StoreError::unavailable(
                 "the store did not replace a claim with a record: its `put` must follow the rules \
                  of `Entry::may_replace`",

@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use crate::{
     clock::{self, UnixMillis},
+    error::StoreError,
     fingerprint::Fingerprint,
     record::Token,
     storage_key::{CallerId, StorageKey},
 };
 
-/// The stored form of a journal, which records the steps of a [workflow](crate::Workflow) or an
-/// unknown outcome.
+/// The stored form of a journal, which records the steps of a [workflow](crate::Workflow).
 ///
 /// A store returns all fields as they were written, except the three times. It sets these from its
 /// own clock. [`Entry::to_bytes`](super::Entry::to_bytes) encodes all fields.
@@ -27,7 +27,7 @@ pub struct JournalEntry {
     pub state: JournalState,
     /// The caller whose limit this journal counts towards. `None` in a shared scope.
     pub caller: Option<CallerId>,
-    /// When the worker continues this journal. `None` if the journal has no workflow.
+    /// When the worker continues this journal. `None` in an [empty](JournalState::Empty) one.
     pub schedule: Option<Schedule>,
     /// The owner, the label, the input and the steps. A store does not interpret these bytes.
     pub content: Bytes,
@@ -156,4 +156,13 @@ impl JournalSet {
             Self::OpenBy(caller) => journal.state.is_open() && journal.caller == Some(caller),
         }
     }
+}
+
+/// One unreadable journal must not hide all others, so a list reports it and goes on.
+pub(crate) fn report_unlisted(key: &StorageKey, error: &StoreError) {
+    tracing::error!(
+        %key,
+        %error,
+        "an open journal is left out of the list: look at its entry in the store"
+    );
 }

@@ -20,7 +20,7 @@ use tokio::task;
 
 use super::{
     Claim, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Record,
-    StorageKey, Store, StoreError, Swap, Token, journal::Journal,
+    StorageKey, Store, StoreError, Swap, Token,
 };
 use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
@@ -306,9 +306,7 @@ impl MemoryStore {
                 "the memory store is full: raise `max_bytes`, shorten the retention, or choose \
                  `WhenFull::Evict`",
             )),
-            (Entry::Journal(new), _)
-                if has_no_room_for_journals && Journal::read(new)?.content.owner.is_some() =>
-            {
+            (Entry::Journal(new), _) if has_no_room_for_journals && new.state.is_open() => {
                 Err(StoreError::full(
                     "the memory store has no room for another journal: raise `max_bytes`, or use a \
                      store on a server",

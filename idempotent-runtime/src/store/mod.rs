@@ -107,6 +107,7 @@
 //!   the store returns an [unreadable](StoreErrorKind::Unreadable) error. It never reports such a
 //!   key as free, because the request would run again.
 
+mod circuit_breaker;
 #[cfg(feature = "redis")]
 mod redis;
 mod cache_and_lock;
@@ -118,7 +119,6 @@ pub(crate) mod format;
 #[doc(hidden)]
 pub mod unstable;
 pub(crate) mod claim_rules;
-pub(crate) mod journal;
 mod journal_entry;
 pub(crate) mod probe;
 
@@ -143,6 +143,7 @@ pub use self::{
     cache_and_lock::{Cache, LockedStore},
     memory::{MemoryStore, WhenFull},
 };
+pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
 pub use crate::{
     error::{StoreError, StoreErrorKind},
     fingerprint::Fingerprint,
@@ -241,6 +242,11 @@ pub(crate) fn journals_of(store: &(impl Store + ?Sized)) -> Result<&dyn Journals
              `MemoryStore`",
         )
     })
+}
+
+/// Like [`Journals::namespace`]. Empty for a store without journals.
+pub(crate) fn namespace_of(store: &dyn Store) -> &str {
+    store.journals().map_or("", Journals::namespace)
 }
 
 /// Lets a service choose its store at run time, as an `Arc<dyn Store>`.

@@ -12,16 +12,16 @@ use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 
 use crate::{
-    engine::{Admission, Engine, HandlerKind, Policy, Request, WorkflowJournal as _, admit},
+    engine::{Admission, Engine, Policy, Request, admit},
     error::panic_message,
     fingerprint::Fingerprint,
     record::{Record, Token},
     settings::Settings,
     storage_key::{Part, Scope, StorageKey},
-    store::{Entry, Store, journal::Journal},
+    store::{Entry, Store},
     workflow::{
         Attempt, Failure, FailureKind, OpenError, Point, Registry, StepErrorKind, Workflow,
-        continue_journal,
+        continue_journal, journal::Journal,
     },
 };
 
@@ -271,20 +271,19 @@ impl<W: Workflow> Round<W> {
     }
 
     fn policy(&self) -> Policy {
-        Policy::for_workflow(&self.engine.settings, W::NAME)
+        Attempt::policy(&self.engine.settings, W::NAME)
     }
 
     /// Runs an attempt as a handler with the option `workflow` does.
     async fn send_request(&self) -> Result<Option<Failure>, String> {
         let attempt = Attempt::for_request(&self.registry);
-        let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
         let request = Request::new(
             Arc::clone(&self.engine),
             self.key,
             Scope::new(),
             FINGERPRINT,
             self.policy(),
-            kind,
+            Arc::clone(&attempt) as _,
         );
         let lease = match admit(&request).await {
             Admission::Run(lease) => lease,

@@ -18,9 +18,7 @@ use crate::{
     storage_key::StorageKey,
     store::{
         self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
-        StoreError, Swap,
-        journal::{Journal, Owner},
-        journals_of,
+        StoreError, Swap, journals_of,
     },
 };
 
@@ -251,11 +249,7 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
         let claimant = match &entry {
             Entry::Claim(claim) => Some(claim.token),
-            Entry::Journal(journal) => Journal::read(journal)
-                .ok()
-                .and_then(|journal| journal.content.owner)
-                .map(Owner::token),
-            Entry::Record { .. } => None,
+            _ => None,
         };
         let operation = match claimant {
             None => Operation::Complete,

@@ -1,34 +1,27 @@
 //! Begins and ends the transaction of a handler.
 
-use std::{any::Any, time::Duration};
+use std::time::Duration;
 
-use async_trait::async_trait;
-use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, SqlSafeStr as _, Transaction, error::DatabaseError};
 use tokio::time::sleep;
 
-use super::{TransactionOptions, TransactionStore, Tx, TxReceiver};
+use super::{Tx, TxReceiver};
 use crate::{
     error::StoreError,
-    record::Token,
     settings::IsolationLevel,
     storage_key::StorageKey,
     store::{
-        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put,
-        SqlDatabase, SqlStore, Store, Swap,
+        self, Entry, EntryVersion, SqlDatabase, SqlStore, Swap,
         sql::{
-            Dialect, Role, RoleChange, SqlErrorKind, SqlPool as _, Statement, TIMEOUT,
-            TRANSACTION_QUEUE_TIMEOUT, WritePermit, is_access_denied, reason, source,
+            Dialect, Role, RoleChange, SqlErrorKind, SqlPool as _, Statement, TIMEOUT, WritePermit,
+            is_access_denied, reason, source,
             unstable::{TransactionManager as _, close, depth},
             within, within_or_close,
         },
     },
 };
 
-/// How long a request without a key waits for the reply to its commit. Its client cannot find out
-/// later whether the transaction was committed, so this is long.
-const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
 const LOCKED_ROW_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Switches to the role `$1` and its `search_path` `$2` until the end of the transaction. Returns
@@ -117,18 +110,45 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
         committed
     }
 
-    /// Replaces the `expected` entry with an open journal inside this transaction, and commits
-    /// both. If another entry is stored, the transaction is rolled back.
+    /// Adds the record to the claim that this transaction has written, and commits both.
     ///
     /// # Errors
     ///
     /// Same as [`commit`](Self::commit).
-    pub(crate) async fn commit_with_journal(
+    pub(super) async fn commit_with_record(
+        mut self,
+        store: &SqlStore<DB>,
+        key: &StorageKey,
+        record: &Entry,
+        changes_role: bool,
+    ) -> Result<(), StoreError> {
+        let (mut transaction, _permit) = self.take().await?;
+        let recorded = write_record(store, &mut transaction, key, record, changes_role);
+        if let Err(error) = within(TIMEOUT + record.transfer_time(), recorded).await {
+            roll_back(transaction).await;
+            return Err(error);
+        }
+        tracing::trace!(%key, "committing the transaction");
+        within_or_close::<DB, _>(transaction.commit())
+            .await
+            .map_err(not_committed)?;
+        tracing::trace!(%key, "committed the transaction");
+        Ok(())
+    }
+
+    /// Replaces the `expected` entry with `new` inside this transaction, and commits both.
+    /// If another entry is stored, the transaction is rolled back.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`commit`](Self::commit).
+    pub(crate) async fn commit_with_swap(
         mut self,
         store: &SqlStore<DB>,
         key: &StorageKey,
         expected: EntryVersion,
-        journal: &Entry,
+        new: &Entry,
+        lifetime: Duration,
     ) -> Result<Swap, StoreError> {
         let (transaction, _permit) = self.take().await?;
         let mut transaction = guard(transaction, close::<DB>);
@@ -136,13 +156,8 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
             check_savepoints::<DB>(&transaction)?;
             let role = HandlerRole::leave(store, &mut transaction).await?;
             let swap = loop {
-                let swap = store.compare_and_set(
-                    &mut transaction,
-                    key,
-                    expected,
-                    Some(journal),
-                    Duration::MAX,
-                );
+                let swap =
+                    store.compare_and_set(&mut transaction, key, expected, Some(new), lifetime);
                 match swap.await? {
                     Some(swap) => break swap,
                     // A renewal of the lease is writing the row.
@@ -152,7 +167,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
             role.restore::<DB>(&mut transaction).await?;
             Ok(swap)
         };
-        let swap = within(TIMEOUT + journal.transfer_time(), swap).await;
+        let swap = within(TIMEOUT + new.transfer_time(), swap).await;
         let transaction = ScopeGuard::into_inner(transaction);
         if let Ok(Swap::Written { .. }) = swap {
             within_or_close::<DB, _>(transaction.commit())
@@ -211,246 +226,34 @@ impl HandlerRole {
     }
 }
 
-/// The transaction that a request runs in.
-pub(crate) struct OpenTransaction<DB: SqlDatabase> {
-    store: SqlStore<DB>,
-    options: Mutex<TransactionOptions>,
-    /// The argument of the handler, until the handler takes it.
-    tx: Mutex<Option<Tx<DB>>>,
-    /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and
-    /// after its end.
-    transaction: Mutex<Option<HandlerTransaction<DB>>>,
-}
-
-impl<DB: SqlDatabase> OpenTransaction<DB> {
-    pub(crate) fn new(store: SqlStore<DB>) -> Self {
-        Self {
-            store,
-            options: Mutex::default(),
-            tx: Mutex::default(),
-            transaction: Mutex::default(),
-        }
-    }
-
-    /// The argument of the handler.
-    ///
-    /// # Panics
-    ///
-    /// If the transaction has not begun, or if this is called twice.
-    #[expect(
-        clippy::expect_used,
-        reason = "generated code calls `tx` once, after the `BEGIN`"
-    )]
-    pub(crate) fn tx(&self) -> Tx<DB> {
-        let tx = self.tx.lock().take();
-        tx.expect("the transaction has not begun, or the handler has its `Tx` already")
-    }
-
-    fn lend(&self, (tx, transaction): (Tx<DB>, HandlerTransaction<DB>)) {
-        *self.tx.lock() = Some(tx);
-        *self.transaction.lock() = Some(transaction);
-    }
-
-    fn take(&self) -> Result<HandlerTransaction<DB>, StoreError> {
-        // If the handler has not taken the `Tx`, it is still here. Dropping it returns the
-        // transaction to `transaction`.
-        drop(self.tx.lock().take());
-        let transaction = self.transaction.lock().take();
-        transaction.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
-    }
-
-    async fn commit_with_record(&self, key: &StorageKey, record: &Entry) -> store::Result<Put> {
-        let (mut transaction, _permit) = self.take()?.take().await?;
-        let recorded = self.write_record(&mut transaction, key, record);
-        if let Err(error) = within(TIMEOUT + record.transfer_time(), recorded).await {
-            roll_back(transaction).await;
-            return Err(error);
-        }
-        tracing::trace!(%key, "committing the transaction");
-        within_or_close::<DB, _>(transaction.commit())
-            .await
-            .map_err(not_committed)?;
-        tracing::trace!(%key, "committed the transaction");
-        Ok(Put::Written {
-            replaced: Some(record.token()),
-        })
-    }
-
-    async fn write_record(
-        &self,
-        transaction: &mut DB::Connection,
-        key: &StorageKey,
-        record: &Entry,
-    ) -> store::Result<()> {
-        check_savepoints::<DB>(transaction)?;
-        tracing::trace!(%key, "recording in the transaction");
-        let changes_role = self.options.lock().changes_role;
-        let role = if changes_role {
-            HandlerRole::leave(&self.store, transaction).await?
-        } else {
-            HandlerRole(None)
-        };
-        match self.store.complete(transaction, key, record).await {
-            Ok(true) => role.restore::<DB>(transaction).await,
-            Ok(false) => Err(StoreError::rolled_back(ENDED_EARLY)),
-            Err(error) => Err(match source(&error) {
-                // The service has written the claim, so its own role is not denied.
-                Some(denied) if !changes_role && is_access_denied(denied) => {
-                    let message = format!(
-                        "{}. The handler has changed its role: add `changes_role` to its attribute",
-                        reason(denied)
-                    );
-                    StoreError::rolled_back(message).with_source_of(error)
-                }
-                _ => not_committed(error),
-            }),
-        }
-    }
-
-    async fn begin_with_claim(
-        &self,
-        key: &StorageKey,
-        claim: &Entry,
-        lifetime: Duration,
-    ) -> Result<Put, StoreError> {
-        tracing::trace!(%key, "beginning a transaction");
-        self.store.table.locate(&*self.store.pool).await?;
-        if DB::DIALECT == Dialect::Sqlite {
-            let mut connection = self.store.pool.reader(TRANSACTION_QUEUE_TIMEOUT).await?;
-            // If the key is taken already, this request need not wait for other writers. So this is
-            // checked first.
-            let found = self.store.find_rejection(&mut connection, key, claim);
-            if let Some(rejection) = within(TIMEOUT, found).await? {
-                return Ok(rejection);
+async fn write_record<DB: SqlDatabase>(
+    store: &SqlStore<DB>,
+    transaction: &mut DB::Connection,
+    key: &StorageKey,
+    record: &Entry,
+    changes_role: bool,
+) -> store::Result<()> {
+    check_savepoints::<DB>(transaction)?;
+    tracing::trace!(%key, "recording in the transaction");
+    let role = if changes_role {
+        HandlerRole::leave(store, transaction).await?
+    } else {
+        HandlerRole(None)
+    };
+    match store.complete(transaction, key, record).await {
+        Ok(true) => role.restore::<DB>(transaction).await,
+        Ok(false) => Err(StoreError::rolled_back(ENDED_EARLY)),
+        Err(error) => Err(match source(&error) {
+            // The service has written the claim, so its own role is not denied.
+            Some(denied) if !changes_role && is_access_denied(denied) => {
+                let message = format!(
+                    "{}. The handler has changed its role: add `changes_role` to its attribute",
+                    reason(denied)
+                );
+                StoreError::rolled_back(message).with_source_of(error)
             }
-        }
-        let isolation = self.options.lock().isolation;
-        let begun = self.store.pool.begin(self.store.idle_timeout, isolation);
-        let (transaction, permit) = begun.await?;
-        tracing::trace!(%key, "claiming in the transaction");
-        // After an error, or if the client disconnects meanwhile, the connection is closed, because
-        // its last command may never get a reply.
-        let mut transaction = guard(transaction, close::<DB>);
-        let claimed = self.store.write(&mut transaction, key, claim, lifetime);
-        let put = within(TIMEOUT, claimed).await?.unwrap_or(Put::Locked);
-        let transaction = ScopeGuard::into_inner(transaction);
-        if let Put::Written { .. } = put {
-            tracing::trace!(%key, "claimed in the transaction");
-            self.lend(HandlerTransaction::new(transaction, permit).await?);
-        } else {
-            abandon(transaction).await;
-        }
-        Ok(put)
-    }
-}
-
-#[async_trait]
-impl<DB: SqlDatabase> Store for OpenTransaction<DB> {
-    async fn get(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        within(TIMEOUT, self.store.get(key)).await
-    }
-
-    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        match entry {
-            Entry::Claim(_) => self.begin_with_claim(key, &entry, lifetime).await,
-            Entry::Record { .. } => self.commit_with_record(key, &entry).await,
-            // An unknown outcome whose transaction was not committed.
-            Entry::Journal(_) => within(TIMEOUT, self.store.put(key, entry, lifetime)).await,
-        }
-    }
-
-    fn journals(&self) -> Option<&dyn Journals> {
-        Some(self)
-    }
-
-    async fn remove(&self, _: &StorageKey, _: Token) -> Result<Option<Entry>, StoreError> {
-        self.roll_back().await;
-        Ok(None)
-    }
-}
-
-#[async_trait]
-impl<DB: SqlDatabase> Journals for OpenTransaction<DB> {
-    /// While the transaction is open, `new` is the journal of an unknown outcome, and commits it.
-    async fn swap(
-        &self,
-        key: &StorageKey,
-        expected: EntryVersion,
-        new: Option<Entry>,
-        lifetime: Duration,
-    ) -> store::Result<Swap> {
-        if let Some(journal) = &new
-            && let Ok(transaction) = self.take()
-        {
-            match transaction
-                .commit_with_journal(&self.store, key, expected, journal)
-                .await
-            {
-                Ok(swap) => return Ok(swap),
-                Err(error) => {
-                    tracing::error!(
-                        %key,
-                        %error,
-                        "a request may have had an effect on another service, but its database \
-                         transaction was probably not committed, so its retries are rejected: \
-                         check both, and call `operator().decide`"
-                    );
-                }
-            }
-        }
-        within(TIMEOUT, self.store.swap(key, expected, new, lifetime)).await
-    }
-
-    async fn list(
-        &self,
-        after: ListPosition,
-        limit: usize,
-    ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        within(TIMEOUT, self.store.list(after, limit)).await
-    }
-
-    async fn list_due(
-        &self,
-        workflow: &str,
-        after: ListPosition,
-        limit: usize,
-    ) -> store::Result<Vec<ListPosition>> {
-        within(TIMEOUT, self.store.list_due(workflow, after, limit)).await
-    }
-
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
-        within(TIMEOUT, self.store.count(set)).await
-    }
-
-    fn namespace(&self) -> &str {
-        self.store.namespace()
-    }
-
-    fn sql_store(&self) -> Option<&dyn Any> {
-        self.store.sql_store()
-    }
-}
-
-#[async_trait]
-impl<DB: SqlDatabase> TransactionStore for OpenTransaction<DB> {
-    fn configure(&self, options: TransactionOptions) {
-        *self.options.lock() = options;
-    }
-
-    async fn begin(&self) -> Result<(), StoreError> {
-        let isolation = self.options.lock().isolation;
-        self.lend(HandlerTransaction::begin(&self.store, isolation).await?);
-        Ok(())
-    }
-
-    async fn commit(&self) -> Result<(), StoreError> {
-        self.take()?.commit(COMMIT_TIMEOUT).await
-    }
-
-    async fn roll_back(&self) {
-        if let Ok(transaction) = self.take() {
-            transaction.roll_back().await;
-        }
+            _ => not_committed(error),
+        }),
     }
 }
 

@@ -7,6 +7,8 @@
 //! ```
 
 #[cfg(feature = "_sql")]
+mod open;
+#[cfg(feature = "_sql")]
 mod commit;
 #[cfg(feature = "_sea-orm")]
 #[cfg_attr(
@@ -18,12 +20,12 @@ mod orm;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod tx;
 
+use std::error::Error;
+
 use async_trait::async_trait;
 
 #[cfg(feature = "messages")]
 pub(crate) use self::commit::abandon;
-#[cfg(feature = "_sql")]
-pub(crate) use self::commit::{HandlerTransaction, OpenTransaction};
 #[cfg(feature = "_sea-orm")]
 #[cfg_attr(
     docsrs,
@@ -36,7 +38,11 @@ pub use self::tx::EndedByHand;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::tx::{Tx, TxReceiver};
-use crate::{error::StoreError, settings::IsolationLevel, store::Store};
+#[cfg(feature = "_sql")]
+pub(crate) use self::{commit::HandlerTransaction, open::OpenTransaction};
+use crate::{
+    engine::KeyHolder, error::StoreError, settings::IsolationLevel, storage_key::StorageKey,
+};
 
 /// The options of `#[idempotent(transaction)]` that concern the database.
 #[derive(Debug, Default, Clone, Copy)]
@@ -49,23 +55,32 @@ pub(crate) struct TransactionOptions {
     pub(crate) changes_role: bool,
 }
 
-/// The transaction of one request. The engine uses it like a store: the claim begins the
-/// transaction, the record commits it, and the removal of the claim rolls it back.
+/// The transaction of one request. If the request has a key, its claim begins the
+/// transaction, its record commits it, and its release rolls it back.
 ///
 /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
 /// transaction may have been committed. After any other error, it was not committed. After
 /// [`Busy`](crate::store::StoreErrorKind::Busy), a retry can succeed.
 #[async_trait]
-pub(crate) trait TransactionStore: Store {
+pub(crate) trait RequestTransaction: KeyHolder {
     /// Takes the options of the handler, before the transaction begins.
     fn configure(&self, options: TransactionOptions);
 
     /// Begins the transaction of a request without a key.
     async fn begin(&self) -> Result<(), StoreError>;
 
-    /// Commits the transaction of a request without a key. If the request has a key, `put` stores
-    /// its record and commits.
+    /// Commits the transaction of a request without a key.
     async fn commit(&self) -> Result<(), StoreError>;
 
     async fn roll_back(&self);
+}
+
+/// Logs a transaction that could not begin, or that may not have been committed.
+pub(crate) fn report_failure(key: Option<StorageKey>, handler: &'static str, error: &StoreError) {
+    tracing::error!(
+        key = key.map(display),
+        handler,
+        error = error as &(dyn Error + 'static),
+        "a request fails, because its transaction could not begin or may not have been committed"
+    );
 }

@@ -9,15 +9,21 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{error::Failure, registry::Registry};
+use super::{
+    error::Failure,
+    journal::{Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, WEEK, too_many_conflicts},
+    limit::Reservation,
+    registry::Registry,
+};
 use crate::{
-    engine::{Rejection, Request, WorkflowJournal},
-    fingerprint::Payloads,
+    clock::FOREVER,
+    engine::{ClaimResult, KeyHolder, Policy, Rejection, Request},
+    error::StoreError,
     record::Record,
+    settings::Settings,
     store::{
-        self, Entry, EntryVersion, JournalEntry, Swap,
+        self, Entry, EntryVersion, JournalEntry, Put, Swap,
         claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
-        journal::{Journal, MAX_CONFLICTS, ParkReason, too_many_conflicts},
         journals_of,
     },
 };
@@ -44,6 +50,8 @@ pub(super) struct State {
     /// `Steps` has them instead.
     pub(super) journal: Option<(Journal, EntryVersion)>,
     pub(super) failure: Option<Failure>,
+    /// Counts a new workflow towards the limit of its caller.
+    reservation: Option<Reservation>,
     reference: Option<String>,
     is_continued: bool,
     /// True if the release has found an open journal of another attempt.
@@ -64,100 +72,181 @@ impl Attempt {
         })
     }
 
+    /// The options of an attempt that has no HTTP request.
+    pub(crate) fn policy(settings: &Settings, workflow: &'static str) -> Policy {
+        Policy {
+            retention: WEEK,
+            ..Policy::new(settings, workflow, Duration::ZERO)
+        }
+    }
+
+    /// True if the claim has taken over an open journal.
+    pub(crate) fn is_continued(&self) -> bool {
+        self.state.lock().is_continued
+    }
+
     /// True if this attempt has lost its claim, and another one has begun the workflow.
     pub(crate) fn is_overtaken(&self) -> bool {
         self.state.lock().is_overtaken
+    }
+
+    /// The reference in the label of the journal, as far as this attempt knows it.
+    pub(crate) fn reference(&self) -> Option<String> {
+        self.state.lock().reference.clone()
     }
 
     pub(super) fn set_reference(&self, reference: Option<String>) {
         self.state.lock().reference = reference;
     }
 
+    /// Call this after each write of the journal.
+    pub(super) fn count_as_open(&self) {
+        if let Some(reservation) = self.state.lock().reservation.take() {
+            reservation.opened();
+        }
+    }
+
     async fn take_over(
         &self,
         request: &Request,
-        stored: Box<JournalEntry>,
-    ) -> store::Result<ClaimOutcome> {
-        let mut journal = Journal::read(&stored)?;
+        stored: &JournalEntry,
+    ) -> store::Result<ClaimResult> {
+        let mut journal = Journal::read(stored)?;
         let expected = journal.entry_version();
-        let is_retry = journal.fingerprint.compare(&request.fingerprint) == Payloads::Same;
-        if is_retry {
+        let is_same_payload = request.compare_unfinished(&journal.fingerprint);
+        if is_same_payload.is_ok() {
             self.set_reference(journal.content.label.reference.clone());
         }
         if journal.is_owned_by(request.token) {
             // The reply to an earlier takeover was lost.
-        } else if let lease_left @ Some(_) = journal.lease_left() {
-            return Ok(ClaimOutcome::InProgress {
-                fingerprint: journal.fingerprint,
-                lease_left,
-            });
+        } else if journal.lease_left().is_some() {
+            return Ok(ClaimResult::InProgress(Some(journal.fingerprint)));
         } else if !journal.is_open() {
             let salt = journal.content.salt;
-            journal = request.new_journal();
+            journal = new_journal(request);
             journal.content.salt = salt;
-        } else if is_retry && self.can_continue(&journal) {
-            journal.begin_attempt();
+        } else if let Err(rejection) =
+            is_same_payload.and_then(|()| self.check_can_continue(request, &journal))
+        {
+            return Ok(ClaimResult::Rejected(rejection));
         } else {
-            return Ok(ClaimOutcome::Journal(stored));
+            journal.begin_attempt();
         }
         if journal.parked().is_none() {
-            journal.content.owner = Some(request.owner());
+            journal.content.owner = Some(owner(request));
         }
-        if let Swap::Rejected { .. } = journal
-            .replace(request.store(), &request.key, expected)
-            .await?
-        {
-            return Ok(not_claimed(request));
+        let swap = journal.replace(request.store(), &request.key, expected);
+        if let Swap::Rejected { .. } = swap.await? {
+            // The key has changed since it was read. A request claims it again.
+            return Ok(ClaimResult::InProgress(None));
         }
-        if journal.parked().is_some() {
+        if let Some(reason) = journal.parked() {
             report_parked(request, &journal);
-            return Ok(ClaimOutcome::Journal(journal.to_stored()));
+            return Ok(ClaimResult::Rejected(parked_rejection(reason)));
         }
         let mut state = self.state.lock();
         state.is_continued = journal.is_open();
         let version = journal.entry_version();
         state.journal = Some((journal, version));
-        Ok(ClaimOutcome::Claimed)
+        Ok(ClaimResult::Claimed)
     }
 
-    fn can_continue(&self, journal: &Journal) -> bool {
-        journal.content.workflow.as_ref().is_some_and(|workflow| {
-            !workflow.waits_for_operator() && self.registry.find(&workflow.name).is_some()
-        })
+    fn check_can_continue(&self, request: &Request, journal: &Journal) -> Result<(), Rejection> {
+        let workflow = journal.content.workflow.as_ref();
+        let workflow = workflow.ok_or(Rejection::WorkflowUnavailable)?;
+        if let Some(reason) = workflow.parked {
+            return Err(parked_rejection(reason));
+        }
+        if workflow.is_paused {
+            return Err(Rejection::WorkflowParked);
+        }
+        if self.registry.find(&workflow.name).is_none() {
+            tracing::warn!(
+                key = %request.key,
+                handler = request.policy.handler,
+                workflow = workflow.name,
+                "a request gets a 503, because its key belongs to a workflow that this release \
+                 does not run: keep the registration until all its journals have ended"
+            );
+            return Err(Rejection::WorkflowUnavailable);
+        }
+        Ok(())
+    }
+
+    /// Gives up the key if the caller of this new workflow has too many unfinished ones.
+    async fn check_limit(&self, request: &Request) -> store::Result<ClaimResult> {
+        let Some(caller) = request.scope.caller_id() else {
+            return Ok(ClaimResult::Claimed);
+        };
+        let reservation = self.registry.limit.reserve(request, caller).await;
+        if let Some(reservation) = reservation.map_err(after_claim)? {
+            self.state.lock().reservation = Some(reservation);
+            return Ok(ClaimResult::Claimed);
+        }
+        tracing::warn!(
+            key = %request.key,
+            handler = request.policy.handler,
+            "a request gets a 429, because its caller has too many unfinished workflows: find out \
+             why they do not end, or raise `max_open_journals_per_caller`"
+        );
+        // The caller waits for its own release. Otherwise a flood would fill the retry queue, which
+        // all callers share.
+        self.release(request).await.map_err(after_claim)?;
+        Ok(ClaimResult::Rejected(Rejection::TooManyWorkflows))
     }
 }
 
 #[async_trait]
-impl WorkflowJournal for Attempt {
-    async fn claim(&self, request: &Request) -> store::Result<ClaimOutcome> {
+impl KeyHolder for Attempt {
+    async fn claim(&self, request: &Request) -> store::Result<ClaimResult> {
         // An earlier claim of this attempt may have been confirmed too late to count.
         *self.state.lock() = State::default();
-        let outcome = match self.origin {
-            Origin::Request => {
-                claim_rules::claim_outcome(request.put_claim().await?, request.fingerprint)
-            }
-            Origin::Worker => match request.store().get(&request.key).await? {
+        let Request { key, .. } = request;
+        if self.origin == Origin::Worker {
+            return match request.store().get(key).await? {
                 Some(Entry::Journal(stored)) if stored.state.is_open() => {
-                    ClaimOutcome::Journal(stored)
+                    self.take_over(request, &stored).await
                 }
-                _ => not_claimed(request),
-            },
+                _ => Ok(ClaimResult::InProgress(None)),
+            };
+        }
+        let result = match claim_rules::claim(request.store(), key, request.claim()).await? {
+            ClaimOutcome::Journal(stored) => self.take_over(request, &stored).await?,
+            outcome => ClaimResult::new(request, outcome),
         };
-        match outcome {
-            ClaimOutcome::Journal(stored) => self.take_over(request, stored).await,
-            outcome => Ok(outcome),
+        match result {
+            ClaimResult::Claimed if !self.is_continued() => self.check_limit(request).await,
+            result => Ok(result),
         }
     }
 
+    /// The version of the journal stays the same, so that the next write of a step still succeeds.
     async fn renew(&self, request: &Request) -> store::Result<RenewOutcome> {
-        match self.origin {
-            Origin::Request => request.renew_claim().await,
-            Origin::Worker => {
-                request
-                    .renew_journal(request.store().get(&request.key).await?)
-                    .await
+        let Request { key, token, .. } = request;
+        let store = request.store();
+        let stored = match self.origin {
+            Origin::Worker => store.get(key).await?,
+            // Until its first step is stored, a request has a claim.
+            Origin::Request => {
+                let claim = request.claim();
+                match store.put(key, Entry::Claim(claim), claim.lease).await? {
+                    Put::Rejected {
+                        stored: journal @ Entry::Journal(_),
+                    } => Some(journal),
+                    put => return Ok(claim_rules::renew_outcome(put)),
+                }
             }
+        };
+        let Some(journal) = Journal::owned_by(*token, stored.as_ref())? else {
+            return Ok(RenewOutcome::Lost);
+        };
+        // If another write came first and has kept the owner, that write has renewed the lease.
+        if let Swap::Rejected { stored } = journal.swap(store, key, journal.entry_version()).await?
+            && Journal::owned_by(*token, stored.as_ref())?.is_none()
+        {
+            return Ok(RenewOutcome::Lost);
         }
+        Ok(RenewOutcome::Renewed)
     }
 
     async fn complete(
@@ -168,12 +257,16 @@ impl WorkflowJournal for Attempt {
     ) -> store::Result<CompleteOutcome> {
         let Request { key, token, .. } = request;
         let store = request.store();
-        let written = self.state.lock().journal.clone();
+        let written = {
+            let mut state = self.state.lock();
+            state.reservation = None;
+            state.journal.clone()
+        };
         let Some((mut journal, mut expected @ EntryVersion::Journal { .. })) = written else {
             // No step was stored, so no provider has seen a key.
             return claim_rules::complete(store, key, *token, Arc::clone(record), lifetime).await;
         };
-        for _ in 0..MAX_CONFLICTS {
+        loop {
             let record = Arc::new(Record {
                 journal: Some(journal.to_closed()),
                 ..Record::clone(record)
@@ -182,12 +275,14 @@ impl WorkflowJournal for Attempt {
                 token: *token,
                 record: Arc::clone(&record),
             };
-            let Swap::Rejected { stored } = journals_of(store)?
-                .swap(key, expected, Some(new), lifetime)
-                .await?
-            else {
+            let swap = journals_of(store)?.swap(key, expected, Some(new), lifetime);
+            let Swap::Rejected { stored } = swap.await? else {
+                if let Some(caller) = journal.caller {
+                    self.registry.limit.closed(caller);
+                }
                 return Ok(CompleteOutcome::Stored);
             };
+            // A workflow is cancelled only once, so this repeats the write at most once.
             if !journal.adopt_cancellation(*token, stored.as_ref()) {
                 // This finds out whose entry it is. If the store has lost the journal, the record
                 // still keeps a retry from running.
@@ -195,7 +290,6 @@ impl WorkflowJournal for Attempt {
             }
             expected = journal.entry_version();
         }
-        Err(too_many_conflicts())
     }
 
     /// This starts from the stored journal, which may have a step whose reply was lost.
@@ -203,6 +297,7 @@ impl WorkflowJournal for Attempt {
         let Request {
             key, token, engine, ..
         } = request;
+        self.state.lock().reservation = None;
         let mut stored = request.store().remove(key, *token).await?;
         for _ in 0..MAX_CONFLICTS {
             let Some(mut journal) = Journal::owned_by(*token, stored.as_ref())? else {
@@ -218,7 +313,9 @@ impl WorkflowJournal for Attempt {
             if journal.is_open() {
                 let label = &mut journal.content.label;
                 label.reference = self.reference().or_else(|| label.reference.take());
-                engine.journal_limit.left_open(&journal);
+                if let Some(caller) = journal.caller {
+                    self.registry.limit.left_open(caller);
+                }
             }
             let expected = journal.entry_version();
             match journal.replace(request.store(), key, expected).await? {
@@ -232,30 +329,52 @@ impl WorkflowJournal for Attempt {
         Err(too_many_conflicts())
     }
 
-    fn is_continued(&self) -> bool {
-        self.state.lock().is_continued
+    fn is_fenced(&self) -> bool {
+        true
     }
 
-    fn rejection(&self, journal: &Journal) -> Rejection {
-        match &journal.content.workflow {
-            Some(workflow) if workflow.parked == Some(ParkReason::NeedsDecision) => {
-                Rejection::OutcomeUnknown
-            }
-            Some(workflow) if workflow.waits_for_operator() => Rejection::WorkflowParked,
-            _ => Rejection::WorkflowUnavailable,
-        }
-    }
-
-    fn reference(&self) -> Option<String> {
-        self.state.lock().reference.clone()
+    /// The running request may have opened a journal, so its client must not give up the key.
+    fn conflict(&self) -> Rejection {
+        Rejection::KeyInUse
     }
 }
 
-/// The key has changed since it was read. A request claims it again, and the worker goes on.
-fn not_claimed(request: &Request) -> ClaimOutcome {
-    ClaimOutcome::InProgress {
-        fingerprint: request.fingerprint,
-        lease_left: None,
+/// Returns a journal without steps, whose owner is `request`.
+pub(super) fn new_journal(request: &Request) -> Journal {
+    let Request { scope, policy, .. } = request;
+    let route = match policy.metrics.route() {
+        "" => policy.handler,
+        route => route,
+    };
+    let mut journal = Journal::new(request.fingerprint);
+    journal.caller = scope.caller_id();
+    journal.content.owner = Some(owner(request));
+    journal.content.label = JournalLabel {
+        route: format!("{} {route}", scope.method().unwrap_or_default()),
+        subject: scope.subject().map(JournalLabel::text),
+        reference: None,
+    };
+    journal
+}
+
+fn owner(request: &Request) -> Owner {
+    let lease = if request.is_leased() {
+        request.policy.lease
+    } else {
+        FOREVER
+    };
+    Owner::new(request.token, lease)
+}
+
+/// The engine sends no release after a command that was never sent. But this one follows a claim.
+fn after_claim(error: StoreError) -> StoreError {
+    StoreError::busy("the unfinished workflows of the caller were not counted").with_source(error)
+}
+
+fn parked_rejection(reason: ParkReason) -> Rejection {
+    match reason {
+        ParkReason::NeedsDecision => Rejection::OutcomeUnknown,
+        _ => Rejection::WorkflowParked,
     }
 }
 

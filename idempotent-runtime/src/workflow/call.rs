@@ -11,16 +11,14 @@ use tracing::Instrument as _;
 use super::{
     Steps,
     error::{StepError, StepErrorKind},
+    journal::{Step, StepKind, StepState},
     registry::Point,
     step::CurrentStep,
 };
 use crate::{
     clock::{self, Instant},
     fingerprint::json_digest,
-    store::{
-        Journals,
-        journal::{Step, StepKind, StepState},
-    },
+    store::namespace_of,
 };
 
 /// How long a provider remembers an idempotency key. Look it up in the documentation of the
@@ -288,7 +286,7 @@ fn provider_key(current: &CurrentStep<'_>) -> String {
         position,
         ..
     } = &*current.steps;
-    let namespace = request.store().journals().map_or("", Journals::namespace);
+    let namespace = namespace_of(request.store());
     let opened_at = journal.opened_at.unwrap_or_default();
     current
         .step

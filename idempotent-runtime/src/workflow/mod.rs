@@ -9,8 +9,8 @@
 //   run.rs        closes the journal with the response, or ends the ownership with the error
 //   worker.rs     starts the next attempt when the journal is due
 //
-// `journal.rs` has the rules that need no store: when a call may be repeated, when a journal is due
-// or parked, and what operators change.
+// `journal/` has the stored format, and the rules that need no store: when a call may be repeated,
+// when a journal is due or parked, and what operators change.
 
 mod worker;
 mod run;
@@ -22,8 +22,10 @@ mod value;
 mod step;
 mod attempt;
 mod registry;
+mod limit;
+pub(crate) mod gauges;
 mod input;
-mod journal;
+pub(crate) mod journal;
 mod error;
 
 use std::{fmt, sync::Arc};
@@ -34,6 +36,7 @@ use axum::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
+use self::journal::{Journal, JournalLabel, Step};
 pub(crate) use self::{
     attempt::Attempt,
     error::FailureKind,
@@ -46,13 +49,7 @@ pub use self::{
 };
 #[cfg(feature = "testing")]
 pub(crate) use self::{error::Failure, registry::Point, worker::continue_journal};
-use crate::{
-    engine::Request,
-    store::{
-        EntryVersion,
-        journal::{Journal, JournalLabel, Step},
-    },
-};
+use crate::{engine::Request, store::EntryVersion};
 
 /// Work with several effects, which the library finishes with or without the client.
 ///

@@ -14,13 +14,14 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{Steps, Workflow, input};
+use super::{Steps, Workflow, input, limit::JournalLimit};
 
 const MAX_NAME_LENGTH: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct Registry {
     pub(super) workflows: Vec<Registered>,
+    pub(super) limit: JournalLimit,
     /// Stops the worker.
     pub(super) shutdown: CancellationToken,
     pub(super) worker_task: Mutex<Option<JoinHandle<()>>>,

@@ -8,9 +8,10 @@ use tokio::{select, time::timeout};
 
 use super::{
     Steps, Workflow,
-    attempt::Attempt,
+    attempt::{Attempt, new_journal},
     error::{Failure, FailureKind, StepErrorKind},
     input,
+    journal::{Journal, StoredWorkflow},
     registry::Registered,
 };
 use crate::{
@@ -20,10 +21,7 @@ use crate::{
     metrics,
     protocol::remove_own_headers,
     record::Record,
-    store::{
-        EntryVersion,
-        journal::{Journal, StoredWorkflow},
-    },
+    store::EntryVersion,
 };
 
 /// An attempt is cancelled if it ends no step for `call_timeout` plus this time.
@@ -58,7 +56,7 @@ impl Attempt {
             return Err(OpenError::TooLarge);
         }
         input::read::<W>(&input).map_err(OpenError::Invalid)?;
-        let mut journal = request.new_journal();
+        let mut journal = new_journal(request);
         journal.content.workflow = Some(StoredWorkflow {
             name: W::NAME.to_owned(),
             input,
@@ -104,7 +102,12 @@ impl Attempt {
                 closed
             }
             Err(failure) => {
-                report_failure(request, workflow.name, &failure);
+                report_failure(
+                    request,
+                    workflow.name,
+                    self.reference().as_deref(),
+                    &failure,
+                );
                 self.state.lock().failure = Some(failure.clone());
                 lease.release().await.map(Finished::Replay).ok_or(failure)
             }
@@ -213,7 +216,12 @@ async fn close(
     }
 }
 
-fn report_failure(request: &Request, workflow: &'static str, failure: &Failure) {
+fn report_failure(
+    request: &Request,
+    workflow: &'static str,
+    reference: Option<&str>,
+    failure: &Failure,
+) {
     use FailureKind::{Panic, Step};
     use StepErrorKind::{InvalidResult, Misuse, ShuttingDown};
 
@@ -223,7 +231,7 @@ fn report_failure(request: &Request, workflow: &'static str, failure: &Failure) 
         _ => "failed",
     };
     metrics::workflow_attempts(workflow, outcome).increment(1);
-    let (key, reference, error) = (request.key, request.reference(), &failure.message);
+    let (key, error) = (request.key, &failure.message);
     match failure.kind {
         Step(ShuttingDown) => {
             tracing::info!(

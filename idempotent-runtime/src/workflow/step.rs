@@ -7,15 +7,13 @@ use super::{
     Steps,
     attempt::Origin,
     error::{StepError, StepErrorKind},
+    journal::{Journal, Step, StepState},
     registry::Point,
 };
 use crate::{
     error::with_sources,
     spans::OutcomeSpan,
-    store::{
-        self, StoreError, StoreErrorKind, Swap,
-        journal::{Journal, Step, StepState},
-    },
+    store::{self, StoreError, StoreErrorKind, Swap},
 };
 
 /// The step that the workflow has reached. Unless [`end`](Self::end) is called, it counts as
@@ -199,6 +197,7 @@ impl<'a> CurrentStep<'a> {
         }
         self.steps.stored = journal.entry_version();
         self.steps.journal = journal;
+        self.steps.attempt.count_as_open();
         if !self.step.is_in_doubt() {
             self.notify(Point::ResultStored);
         }

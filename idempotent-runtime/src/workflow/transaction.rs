@@ -12,15 +12,13 @@ use super::{
     Steps,
     attempt::Origin,
     error::{StepError, StepErrorKind},
+    journal::{Step, StepKind},
     registry::Point,
     step::CurrentStep,
 };
 use crate::{
     record::Token,
-    store::{
-        Journals, SqlDatabase, SqlStore,
-        journal::{Step, StepKind},
-    },
+    store::{Journals, SqlDatabase, SqlStore},
     transaction::{HandlerTransaction, Tx},
 };
 
@@ -110,7 +108,13 @@ impl Steps {
         journal.version = Token::unique();
         let (key, expected) = (step.steps.request.key, step.steps.stored);
         let committed = transaction
-            .commit_with_journal(&store, &key, expected, &journal.to_entry())
+            .commit_with_swap(
+                &store,
+                &key,
+                expected,
+                &journal.to_entry(),
+                journal.lifetime(),
+            )
             .boxed()
             .await;
         step.confirm(journal, committed)?;

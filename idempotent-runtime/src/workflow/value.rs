@@ -4,8 +4,12 @@ use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
 use tracing::Instrument as _;
 
-use super::{Steps, error::StepError, step::CurrentStep};
-use crate::store::journal::{Step, StepKind};
+use super::{
+    Steps,
+    error::StepError,
+    journal::{Step, StepKind},
+    step::CurrentStep,
+};
 
 impl Steps {
     /// Reads a value that can change between attempts, such as the time, an exchange rate or a

@@ -17,39 +17,43 @@ use tracing::Instrument as _;
 use super::{
     attempt::{Attempt, Origin},
     error::Failure,
+    gauges::update_gauges,
+    journal::Journal,
     registry::Registry,
 };
 use crate::{
     background::BackgroundTask,
     clock,
-    engine::{Engine, HandlerKind, Policy, Request, try_admit},
+    engine::{Engine, Policy, Request, try_admit},
     fingerprint::Fingerprint,
     metrics,
     spans::OutcomeSpan,
     storage_key::{Scope, StorageKey},
-    store::{self, Entry, ListPosition, journal::Journal, journals_of},
+    store::{self, Entry, ListPosition, journals_of},
 };
 
 const PAGE_SIZE: usize = 100;
 const LAG_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Registry {
-    /// Starts the worker, unless it runs. A request calls this too, in case the Tokio runtime in
-    /// which the worker was started has ended.
+    /// Starts the worker and the gauges, unless they run. A request with a workflow calls this too,
+    /// in case the Tokio runtime in which they were started has ended.
     pub(crate) fn start_worker(self: &Arc<Self>, engine: &Arc<Engine>) {
         let mut task = self.worker_task.lock();
-        let is_needed = !self.is_empty() && !self.shutdown.is_cancelled();
-        if is_needed
+        if !self.shutdown.is_cancelled()
             && task.as_ref().is_none_or(JoinHandle::is_finished)
             && let Ok(runtime) = Handle::try_current()
         {
+            let gauges = update_gauges(Arc::downgrade(engine));
             let worker = Arc::new(Worker {
                 engine: Arc::clone(engine),
                 registry: Arc::clone(self),
                 slots: Arc::new(Semaphore::new(engine.settings.workflows.worker_concurrency)),
                 takeovers: BackgroundTask::new("worker"),
             });
-            *task = Some(runtime.spawn(worker.run()));
+            *task = Some(runtime.spawn(async {
+                join(worker.run(), gauges).await;
+            }));
         }
     }
 
@@ -140,7 +144,7 @@ impl Worker {
             journal = self.read_due(&key).await?;
         }
         if let Some(journal) = journal.filter(|_| !self.registry.shutdown.is_cancelled()) {
-            let mut policy = Policy::for_workflow(&self.engine.settings, workflow);
+            let mut policy = Attempt::policy(&self.engine.settings, workflow);
             // A step may need the longer `lease` of the handler.
             let lease_ms = journal
                 .content
@@ -204,19 +208,18 @@ pub(crate) async fn continue_journal(
     policy: Policy,
 ) -> store::Result<Option<Failure>> {
     let attempt = Attempt::new(registry, Origin::Worker);
-    let kind = HandlerKind::Workflow(Arc::clone(&attempt) as _);
     let request = Request::new(
         Arc::clone(engine),
         key,
         Scope::new(),
         fingerprint,
         policy,
-        kind,
+        Arc::clone(&attempt) as _,
     );
     let Some(lease) = try_admit(&request).await? else {
         return Ok(None);
     };
-    let (workflow, reference) = (policy.handler, request.reference());
+    let (workflow, reference) = (policy.handler, attempt.reference());
     tracing::info!(%key, workflow, reference, "the worker continues a workflow");
     let span = OutcomeSpan::workflow(&key, workflow);
     let _attached = request.attach_span(span.handle());

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use axum::http::request::Parts;
+use axum::{Router, http::request::Parts, routing::post};
 use idempotent_runtime::{
-    Settings,
+    IdempotencyLayer, Settings, Verdict,
     admin::{Admin, Operator},
     testing::Fault,
 };
 use idempotent_tests::{
     http::{keyed, send},
-    service::{Run, Service},
+    service::Service,
     wait::eventually,
 };
 use serde_json::{Value, json};
@@ -147,15 +147,17 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_run_without_a_workflow_can_be_closed_but_not_steered() {
+async fn a_withheld_request_can_be_closed_but_not_steered() {
     let moment = Duration::from_millis(100);
     let settings = Settings::default()
         .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
-    let replica = Service::default()
-        .replica_with(settings)
-        .next_run(Run::new().panics());
-    let app = replica.app.clone();
-    drop(tokio::spawn(async move { send(&app, keyed("/unknown", "k", "")).await }).await);
+    let replica = Service::default().replica_with(settings);
+    let withhold = post(async || (Verdict::Withhold, ()));
+    let app = Router::new().route("/unknown", withhold);
+    let app = app.layer(IdempotencyLayer::new(replica.runtime.clone()));
+    send(&app, keyed("/unknown", "k", ""))
+        .await
+        .assert_fresh(200);
     let olga = async |_: Parts| Ok::<_, ()>(Operator::decider("olga"));
     let site = Site {
         admin: Admin::new(replica.runtime.clone(), olga),
@@ -165,7 +167,7 @@ async fn a_lost_run_without_a_workflow_can_be_closed_but_not_steered() {
 
     let lookup = json!({ "route": "POST /unknown", "key": "k" });
     let find = async || json_of(&site.post("api/lookup", lookup.clone()).await);
-    eventually("the run is lost and can be decided", async || {
+    eventually("the request can be decided", async || {
         let found = find().await;
         found["state"] == "outcome_unknown" && found["journal"]["version"].is_string()
     })
@@ -177,16 +179,12 @@ async fn a_lost_run_without_a_workflow_can_be_closed_but_not_steered() {
     let pause = json!({ "id": stuck.id, "action": "pause", "reason": "ticket 17" });
     assert_shows(
         &site.post("api/workflow", pause).await,
-        422,
-        &["no workflow"],
+        409,
+        &["no unfinished workflow"],
     );
     let form = stuck.form("17").replace("step_result", "close&status=201");
     assert_eq!(site.submit(&stuck.page(), &form).await.status, 303);
-    assert_shows(
-        &send(&replica.app, keyed("/unknown", "k", "")).await,
-        201,
-        &["17"],
-    );
+    assert_shows(&send(&app, keyed("/unknown", "k", "")).await, 201, &["17"]);
 }
 
 /// As a `serde_json::Value`, the number would be rounded and the fields would be sorted.

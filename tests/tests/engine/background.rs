@@ -95,7 +95,6 @@ async fn an_idle_service_is_silent_until_its_next_request() {
     .await;
 }
 
-/// A run can end with an unknown outcome.
 #[tokio::test(start_paused = true)]
 async fn the_journals_are_counted_after_the_end_of_a_long_run() {
     let replica = Service::default()
@@ -108,15 +107,14 @@ async fn the_journals_are_counted_after_the_end_of_a_long_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unknown_outcome_of_another_process_is_reported_after_a_start_or_a_request() {
+async fn a_journal_of_another_process_is_reported_after_a_start_or_a_request() {
     for is_restart in [true, false] {
         Reports::of(async |reports| {
-            let service = Service::default();
+            let store = LeasedStore::new();
+            let service = Service::on([store.clone()]);
             let mut replica = service.replica();
             wait_minutes(10).await;
-            let crashing = service.replica().next_run(Run::new().panics());
-            drop(crashing.spawn("/unknown", "x").await);
-            drop(crashing);
+            Payments::on(store).leave_open("k").await;
             wait_minutes(1).await;
 
             if is_restart {
@@ -125,7 +123,7 @@ async fn an_unknown_outcome_of_another_process_is_reported_after_a_start_or_a_re
                 replica.send("/", "x").await.assert_fresh(201);
             }
             wait_minutes(1).await;
-            assert_eq!(reports.value("journals_in_doubt"), Some(1));
+            assert_eq!(reports.value("journals_open"), Some(1));
             // The gauges follow the journal without a further request.
             let reads = replica.link.seen(Operation::Read);
             wait_minutes(1).await;

@@ -47,15 +47,13 @@ async fn draining_waits_for_the_release_of_a_claim_without_a_client() {
     }
 }
 
-/// With `on_lost_run = "unknown"`, a claim is released again only if a late claim or renewal can
-/// arrive.
 #[tokio::test(start_paused = true)]
 async fn draining_does_not_wait_for_a_lease_after_a_slow_release() {
     let service = Service::default();
     let one = service.replica().next_run(Run::new().status(502));
     one.link
         .next(Operation::Release, Fault::DelayReply(millis(700)));
-    assert_eq!(one.send("/unknown", "x").await.status, 502);
+    assert_eq!(one.send("/closed", "x").await.status, 502);
     let start = Instant::now();
     one.runtime.drain(Duration::MAX).await.unwrap();
     assert!(start.elapsed() < LEASE / 2, "{:?}", start.elapsed());

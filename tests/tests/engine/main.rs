@@ -9,7 +9,6 @@
 mod single_flight;
 mod waiting;
 mod lease_renewal;
-mod lost_run;
 mod circuit_breaker;
 mod failed_lookups;
 mod unanswered_claims;

@@ -223,18 +223,17 @@ async fn a_rejected_request_releases_its_key() {
     b.assert_fresh(201);
 }
 
-/// The claim of A arrives after its release. With `on_lost_run = "unknown"` it would stay until
-/// an operator decides.
+/// The claim of A arrives after its release.
 #[tokio::test(start_paused = true)]
-async fn a_claim_that_arrives_after_its_release_is_released_too() {
+async fn a_claim_that_arrives_after_its_release_blocks_its_key_for_one_lease_at_most() {
     let service = Service::default();
     let (one, two) = (service.replica(), service.replica());
     one.link.always(Operation::Claim, Fault::Late(millis(500)));
-    let a = one.send("/unknown", "x").await;
+    let a = one.send("/closed", "x").await;
     assert_eq!(a.problem(), "urn:idempotency:store-unavailable");
     one.link.heal();
     sleep(LEASE + millis(1000)).await;
-    let b = two.send("/unknown", "x").await;
+    let b = two.send("/closed", "x").await;
     b.assert_fresh(201);
 }
 

@@ -189,12 +189,12 @@ async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_long_queue_gives_no_unknown_outcome_to_a_request_that_never_ran() {
+async fn a_long_queue_does_not_block_the_key_of_a_request_that_never_ran() {
     let replica = Service::default().replica();
     replica
         .link
         .next(Operation::Claim, Fault::DelayReply(millis(10)));
-    let mut claiming = Box::pin(replica.send("/unknown", "x"));
+    let mut claiming = Box::pin(replica.send("/closed", "x"));
     timeout(millis(1), &mut claiming).await.unwrap_err();
     for n in 0..10_000 {
         let request = send(&replica.app, keyed("/", &n.to_string(), "x"));
@@ -202,6 +202,6 @@ async fn a_long_queue_gives_no_unknown_outcome_to_a_request_that_never_ran() {
     }
     drop(claiming);
     sleep(Duration::from_mins(1)).await;
-    let retry = replica.send("/unknown", "x").await;
+    let retry = replica.send("/closed", "x").await;
     retry.assert_fresh(201);
 }

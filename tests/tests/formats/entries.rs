@@ -108,8 +108,8 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
         panic!("not a journal");
     };
     for (set, count) in [
-        (JournalSet::Open, 9),
-        (JournalSet::InDoubt, 7),
+        (JournalSet::Open, 8),
+        (JournalSet::InDoubt, 6),
         (JournalSet::Parked, 4),
         (JournalSet::OpenBy(payment.caller.unwrap()), 8),
     ] {
@@ -117,7 +117,7 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     }
     let open = journals.list(ListPosition::START, 20).await.unwrap();
     let due = journals.list_due("payment", ListPosition::START, 20).await;
-    assert_eq!((open.len(), due.unwrap().len()), (9, 4));
+    assert_eq!((open.len(), due.unwrap().len()), (8, 4));
 }
 
 #[tokio::test]
@@ -126,11 +126,6 @@ async fn new_requests_write_what_the_fixtures_have() {
     let shop = Shop::on(database.open().await);
     shop.send("/orders", "record").await.assert_fresh(201);
     Request::named("claim").assert_like(&shop.seen("record"));
-
-    shop.send("/transfers", "open_whole_run")
-        .await
-        .assert_fresh(200);
-    Request::named("open_whole_run").assert_like(&shop.seen("open_whole_run"));
 
     let once = shop
         .runtime

@@ -64,7 +64,6 @@ async fn the_worker_finishes_stored_payments_with_the_same_provider_keys(raw: im
 
 async fn stored_unknown_outcomes_wait_for_a_decision(raw: impl RawStore) {
     let shop = Shop::on(raw.open_loaded().await);
-    assert_eq!(shop.send("/transfers", "open_whole_run").await.status, 409);
     let parked = Request::named("open_needs_decision");
     assert_eq!(shop.send("/payments", &parked.name).await.status, 409);
 

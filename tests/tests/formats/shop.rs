@@ -99,11 +99,6 @@ async fn order(State(world): State<World>, _item: String) -> (StatusCode, &'stat
     (StatusCode::CREATED, "order 7")
 }
 
-#[idempotent(on_store_failure = "closed", on_lost_run = "unknown")]
-async fn transfer(State(world): State<World>, _item: String) {
-    world.add_effect("transfer".to_owned()).await;
-}
-
 pub(crate) struct Shop {
     pub(crate) runtime: IdempotencyRuntime,
     app: Router,
@@ -139,7 +134,6 @@ impl Shop {
         let app = Router::new()
             .route("/orders", post(order))
             .route("/payments", post(pay))
-            .route("/transfers", post(transfer))
             .with_state(world.clone())
             .layer(Extension(runtime.clone()));
         Self {

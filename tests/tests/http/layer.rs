@@ -12,8 +12,8 @@ use axum::{
     routing::{any, post as on_post},
 };
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyContext, IdempotencyLayer, IdempotencyRuntime, OnLostRun,
-    Verdict, idempotent,
+    Caller, ErrorKind, IdempotencyContext, IdempotencyLayer, IdempotencyRuntime, Verdict,
+    idempotent,
 };
 use idempotent_tests::{
     http::{InMemory, Outcome::Fresh, Runs, keyed, post, send},
@@ -155,30 +155,17 @@ fn with_timeout(layer: IdempotencyLayer, status: u16) -> Router {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_below_the_layer_is_unknown_until_the_retention_ends() {
+async fn a_timeout_below_the_layer_is_unknown_for_a_week() {
     for status in [408, 504] {
         let runtime = IdempotencyRuntime::builder(Caller::shared()).verdict(|_| Verdict::Release);
         let layer = IdempotencyLayer::new(runtime.build().unwrap());
         let app = with_timeout(layer.retention(Duration::from_hours(2)).unwrap(), status);
         assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
-        advance(Duration::from_mins(119)).await;
+        advance(Duration::from_mins(7 * 24 * 60 - 1)).await;
         let retry = send(&app, keyed("/", "k", "")).await;
         assert_eq!(retry.problem(), "urn:idempotency:outcome-unknown");
         advance(Duration::from_mins(2)).await;
         assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_layer_can_keep_a_timeout_unknown_beyond_the_retention() {
-    for layer in [
-        layer().verdict(|_| Verdict::Withhold),
-        layer().on_lost_run(OnLostRun::Unknown),
-    ] {
-        let app = with_timeout(layer, 408);
-        assert_eq!(send(&app, keyed("/", "k", "")).await.status, 408);
-        advance(Duration::from_hours(8 * 24)).await;
-        assert_eq!(send(&app, keyed("/", "k", "")).await.status, 409);
     }
 }
 

@@ -15,7 +15,6 @@ use super::shop::Shop;
 
 on_both! {
     after_the_clock_was_set_back_a_lost_claim_blocks_its_key_for_one_lease
-    after_the_clock_was_set_back_a_lost_run_is_still_noticed
     after_the_clock_was_set_back_a_running_request_keeps_its_key
 }
 
@@ -26,9 +25,9 @@ fn replica(shop: &Shop) -> Replica {
 }
 
 /// Sends a request whose replica dies while the handler is running. Then the clock is set back.
-async fn lose_a_run(shop: &Shop, path: &str) {
+async fn lose_a_run(shop: &Shop) {
     let dying = replica(shop).next_run(Run::new().delay_ms(60_000));
-    let lost = dying.spawn(path, "x");
+    let lost = dying.spawn("/", "x");
     until(|| shop.service.runs.count() == 1).await;
     dying.link.down(Fault::Hang);
     lost.abort();
@@ -44,7 +43,7 @@ async fn set_clock_back(shop: &Shop) {
 }
 
 async fn after_the_clock_was_set_back_a_lost_claim_blocks_its_key_for_one_lease(shop: Shop) {
-    lose_a_run(&shop, "/").await;
+    lose_a_run(&shop).await;
     let start = Instant::now();
     replica(&shop).send("/", "x").await.assert_fresh(201);
     let waited = start.elapsed();
@@ -52,17 +51,6 @@ async fn after_the_clock_was_set_back_a_lost_claim_blocks_its_key_for_one_lease(
         (LEASE / 2..LEASE * 4).contains(&waited),
         "the retry ran after {waited:?}"
     );
-}
-
-async fn after_the_clock_was_set_back_a_lost_run_is_still_noticed(shop: Shop) {
-    lose_a_run(&shop, "/unknown").await;
-    let start = Instant::now();
-    for _ in 0..2 {
-        let retry = replica(&shop).send("/unknown", "x").await;
-        assert_eq!(retry.problem(), "urn:idempotency:outcome-unknown");
-    }
-    assert!(start.elapsed() < LEASE * 4, "{:?}", start.elapsed());
-    assert_eq!(shop.service.runs.count(), 1);
 }
 
 async fn after_the_clock_was_set_back_a_running_request_keeps_its_key(shop: Shop) {

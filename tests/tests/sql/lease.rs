@@ -79,10 +79,9 @@ const SLOW: &str = "
         FOR EACH ROW EXECUTE FUNCTION slow();";
 
 /// The client leaves while the server writes the claim, so the claim is stored after its release.
-/// With `on_lost_run = "unknown"` it would reject all retries until an operator decides.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_claim_that_arrives_after_its_release_is_removed() {
+async fn a_retry_runs_after_a_claim_that_arrived_after_its_release() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(10)).await;
     sqlx::raw_sql(SLOW)
@@ -93,11 +92,11 @@ async fn a_claim_that_arrives_after_its_release_is_removed() {
     let replica = service.replica_with(Settings::default().lease(LEASE));
     hang_up(
         &replica.app,
-        keyed("/unknown", "k", "x"),
+        keyed("/closed", "k", "x"),
         Duration::from_millis(100),
     )
     .await;
     sleep(Duration::from_millis(400)).await;
-    replica.send("/unknown", "x").await.assert_fresh(201);
+    replica.send("/closed", "x").await.assert_fresh(201);
     assert_eq!(service.runs.count(), 1);
 }

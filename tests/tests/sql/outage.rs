@@ -45,7 +45,7 @@ async fn a_response_is_stored_after_a_crash_of_the_server() {
 }
 
 /// A commit waits for a replica that is away. So the claim takes effect after its request was
-/// rejected, and nobody else would remove it before its retention is over.
+/// rejected.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_claim_that_commits_too_late_is_released() {
@@ -65,7 +65,7 @@ async fn a_claim_that_commits_too_late_is_released() {
         sleep(SECOND / 2).await;
     };
     wait_for("nobody").await;
-    assert_eq!(replica.send("/unknown", "x").await.status, 409);
+    assert_eq!(replica.send("/closed", "x").await.status, 409);
     wait_for("").await;
     let claims = async || {
         let claims = "SELECT count(*) FROM idempotency_records WHERE record IS NULL";
@@ -75,7 +75,7 @@ async fn a_claim_that_commits_too_late_is_released() {
             .unwrap()
     };
     eventually("the claim is released", async || claims().await == 0).await;
-    replica.send("/unknown", "x").await.assert_fresh(201);
+    replica.send("/closed", "x").await.assert_fresh(201);
 }
 
 /// Connections are refused in the first case. In the second one nothing arrives any more.

@@ -2,19 +2,19 @@
 
 use std::{io, time::Duration};
 
-use axum::{Extension, http::StatusCode, routing::post};
+use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
     Caller, MemoryStore, idempotent,
     operator::{KeyState, ParkReason, StepOutcome},
 };
-use idempotent_tests::log::Log;
+use idempotent_tests::{http::send, log::Log};
 use tokio::time::{advance, sleep};
 
 use crate::{
     payment::{Attempt, Outcome, charge_then_error, pay_for_cart},
-    provider::{DAY, KEYS, Plan, Provider},
+    provider::{DAY, KEYS, Plan},
     shop::{Shop, from_user},
-    whole_runs::{timeout_is_unknown, withholding},
+    withholding::withholding,
 };
 
 fn with_limit_of_two(shop: Shop) -> Shop {
@@ -47,41 +47,27 @@ pub(crate) async fn the_limit_does_not_apply_to_a_shared_scope(shop: Shop) {
     }
 }
 
-pub(crate) async fn unknown_outcomes_count_towards_the_limit(shop: Shop) {
+pub(crate) async fn the_limit_counts_running_workflows_and_stops_no_plain_request(shop: Shop) {
     let shop = with_limit_of_two(shop).with_caller(Caller::subject());
-    let replica = shop.clone().with_route(post(withholding)).replica();
-    for key in ["a", "b"] {
-        shop.provider.next("charge", Plan::LoseReply);
-        assert_eq!(replica.send(from_user("ann", key)).await, "504 unfinished");
-    }
-    assert_eq!(
-        replica.send(from_user("ann", "c")).await,
-        "429 too-many-unfinished"
-    );
-    assert_eq!(
-        replica.send(from_user("ann", "a")).await,
-        "409 outcome-unknown"
-    );
-    assert_eq!(shop.provider.keys("charge").len(), 2);
-    assert_eq!(replica.send(from_user("bob", "c")).await, "201");
-}
-
-pub(crate) async fn the_limit_does_not_stop_the_writing_of_an_unknown_outcome(shop: Shop) {
-    #[idempotent(verdict = timeout_is_unknown)]
-    async fn pay(provider: Extension<Provider>) -> StatusCode {
-        provider.gate.pass().await;
-        StatusCode::GATEWAY_TIMEOUT
-    }
-
-    let shop = with_limit_of_two(shop).with_caller(Caller::subject());
-    let replica = shop.clone().with_route(post(pay)).replica();
-    let runs = ["a", "b", "c", "d"].map(|key| tokio::spawn(replica.send(from_user("ann", key))));
-    shop.provider.gate.wait_for_arrivals(4).await;
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt.shop.provider.gate.pass().await;
+        attempt.call("charge").await?;
+        Err("the warehouse is down".into())
+    });
+    let runs = ["a", "b"].map(|key| tokio::spawn(replica.send(from_user("ann", key))));
+    shop.provider.gate.wait_for_arrivals(2).await;
+    let third = || replica.send(from_user("ann", "c"));
+    assert_eq!(third().await, "429 too-many-unfinished");
     shop.provider.gate.open();
     for run in runs {
-        assert_eq!(run.await.unwrap(), "504 unfinished");
+        assert_eq!(run.await.unwrap(), "502 workflow-failed");
     }
-    assert_eq!(replica.journals().await.len(), 4);
+    assert_eq!(third().await, "429 too-many-unfinished");
+
+    let plain = Router::new().route("/pay", post(withholding));
+    let plain = plain.layer(Extension(shop.provider.clone()));
+    let plain = plain.layer(Extension(replica.runtime.clone()));
+    send(&plain, from_user("ann", "c")).await.assert_fresh(201);
 }
 
 async fn in_300_instalments(mut attempt: Attempt<'_>) -> Outcome {
@@ -208,9 +194,6 @@ async fn large_responses_evict_neither_journals_nor_their_records() {
     let replica = shop.replica();
     assert_eq!(replica.pay_with("closed", 5).await, "201");
     replica.fail_at("charge", Plan::LoseReply).await;
-    let without_steps = shop.clone().with_route(post(withholding)).replica();
-    shop.provider.next("charge", Plan::LoseReply);
-    assert_eq!(without_steps.pay_with("unknown", 5).await, "504 unfinished");
 
     let exports = shop.with_route(post(export)).replica();
     // The first export runs again at the end, because its record was evicted.
@@ -220,10 +203,6 @@ async fn large_responses_evict_neither_journals_nor_their_records() {
     }
     assert_eq!(replica.pay_with("closed", 5).await, "201 replay");
     assert_eq!(replica.state().await, Some(KeyState::Unfinished));
-    assert_eq!(
-        without_steps.pay_with("unknown", 5).await,
-        "409 outcome-unknown"
-    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,7 +25,7 @@ mod skipping;
 mod provider_keys;
 mod store_clock;
 mod closing;
-mod whole_runs;
+mod withholding;
 mod listing;
 mod decisions;
 mod limits;
@@ -56,14 +56,13 @@ stores! {
         provider_keys::a_forgotten_request_runs_again_with_new_keys,
         closing::an_error_before_the_first_stored_step_frees_the_key,
         closing::a_closed_journal_keeps_its_label_and_its_steps,
-        whole_runs::an_unknown_outcome_with_scope_headers_is_listed_and_decided,
-        whole_runs::a_timeout_below_the_layer_is_decided_by_its_id,
-        whole_runs::work_that_panics_runs_once_on_three_replicas_and_is_listed,
+        withholding::an_unknown_outcome_is_decided_by_the_id_in_the_log,
+        withholding::a_timeout_below_the_layer_is_decided_by_its_id,
         listing::a_journal_shows_its_label_steps_times_and_provider_keys,
         decisions::after_the_decision_no_effect_the_same_payload_runs_with_a_new_key,
         decisions::of_two_opposite_decisions_exactly_one_counts,
         decisions::no_retry_ships_after_an_operator_has_closed_the_journal,
-        limits::unknown_outcomes_count_towards_the_limit,
+        limits::the_limit_counts_running_workflows_and_stops_no_plain_request,
         limits::the_limit_of_bytes_stops_the_next_step_and_never_a_result,
         limits::huge_subjects_references_and_errors_do_not_break_the_list,
     }
@@ -157,8 +156,7 @@ stores! {
         closing::an_error_or_a_panic_between_two_steps_keeps_the_journal_open,
         closing::a_problem_has_the_reference_and_not_the_error,
         closing::the_error_of_the_handler_is_never_stored,
-        whole_runs::a_panicked_handler_blocks_its_key_until_a_decision,
-        whole_runs::once_keeps_its_retention_after_the_decision_no_effect,
+        withholding::an_unknown_outcome_lasts_a_week_whatever_the_retention,
         listing::filters_search_past_the_first_page_of_the_store,
         listing::invalid_page_sizes_cursors_and_versions_are_rejected,
         listing::find_and_forget_work_by_id,
@@ -170,7 +168,6 @@ stores! {
         decisions::a_journal_cannot_be_decided_while_a_retry_is_running,
         decisions::a_journal_can_only_be_closed_without_a_step_in_doubt,
         limits::the_limit_does_not_apply_to_a_shared_scope,
-        limits::the_limit_does_not_stop_the_writing_of_an_unknown_outcome,
         limits::a_long_loop_is_parked_until_the_limit_of_steps_is_raised,
         limits::a_journal_that_is_full_before_its_first_effect_frees_the_key,
         limits::a_lower_limit_does_not_stop_the_steps_that_are_recorded,
@@ -193,7 +190,6 @@ stores! {
         key_lifetime::a_crashed_call_without_keys_waits_for_a_decision,
         closing::a_final_response_that_could_not_be_stored_is_stored_later,
         closing::no_success_is_sent_while_an_operator_can_still_close_the_journal,
-        whole_runs::a_lost_run_is_listed_without_a_retry,
         listing::gauges_show_open_journals_those_in_doubt_and_the_oldest_age,
         decisions::a_decision_whose_reply_was_lost_has_succeeded,
     }

@@ -8,7 +8,7 @@ use crate::{
     payment::{Payment, ship_if_reachable},
     provider::{Plan, Provider},
     shop::{Shop, close},
-    whole_runs::{charge_without_steps, timeout_is_unknown},
+    withholding::{charge_without_steps, timeout_is_unknown},
 };
 
 pub(crate) async fn a_call_may_take_longer_than_the_lease(shop: Shop) {

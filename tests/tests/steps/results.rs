@@ -4,8 +4,7 @@ use std::{collections::HashMap, io, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    ErrorKind, OnLostRun, RedisStore, StepError, once::OnceError, operator::Decision,
-    workflow::StepErrorKind,
+    ErrorKind, RedisStore, StepError, once::OnceError, operator::Decision, workflow::StepErrorKind,
 };
 use idempotent_tests::redis::RedisServer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -177,17 +176,11 @@ pub(crate) async fn a_monthly_job_keeps_its_result_for_its_whole_retention(shop:
 async fn assert_stored_for_35_days(shop: Shop, millis_left: impl AsyncFnOnce() -> Vec<String>) {
     let runtime = shop.replica().runtime;
     let retention = 35 * DAY;
-    let job = |name| {
-        runtime
-            .once(name, async { Ok::<_, ()>(1) })
-            .retention(retention)
-    };
-    // The first record replaces a claim, and the second one a journal.
-    job("report").await.unwrap();
-    job("payout").on_lost_run(OnLostRun::Unknown).await.unwrap();
+    let job = runtime.once("report", async { Ok::<_, ()>(1) });
+    job.retention(retention).await.unwrap();
     runtime.drain(Duration::from_secs(10)).await.unwrap();
     let lifetimes = millis_left().await;
-    assert_eq!(lifetimes.len(), 2, "{lifetimes:?}");
+    assert_eq!(lifetimes.len(), 1, "{lifetimes:?}");
     for millis in lifetimes {
         let left = Duration::from_millis(millis.parse().unwrap());
         assert!(left.abs_diff(retention).as_secs() < 60, "{left:?}");

@@ -3,7 +3,7 @@
 use axum::{Extension, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    MemoryStore, RuntimeBuilder, Settings, StepError, Tx, idempotent,
+    MemoryStore, Settings, StepError, Tx, idempotent,
     operator::{Decision, StepKind},
     workflow::StepErrorKind,
 };
@@ -13,10 +13,10 @@ use tokio::time::sleep;
 
 use crate::{
     database::{Database, insert_event},
-    payment::{Attempt, Outcome, charge_then_error},
+    payment::{Attempt, Outcome},
     provider::{Plan, Provider},
     shop::{Replica, Shop},
-    whole_runs::{charge_without_steps, timeout_is_unknown},
+    withholding::{charge_without_steps, decide_by_id, timeout_is_unknown},
 };
 
 databases! {
@@ -247,13 +247,10 @@ async fn in_transaction<DB: Backend>(provider: Extension<Provider>, mut tx: Tx<D
 }
 
 async fn operators_see_and_decide_the_store_for_transactions<DB: Backend>(database: Database<DB>) {
-    let shop = database.shop();
     let store = database.store.clone();
-    let configure = move |builder: RuntimeBuilder| builder.transactions(store.clone());
-    let same_store_twice = shop.with_builder(configure.clone()).replica();
     let shop = Shop::on(MemoryStore::new())
         .with_short_margin()
-        .with_builder(configure);
+        .with_builder(move |builder| builder.transactions(store.clone()));
     let replica = shop
         .clone()
         .with_route(post(in_transaction::<DB>))
@@ -261,20 +258,7 @@ async fn operators_see_and_decide_the_store_for_transactions<DB: Backend>(databa
     shop.provider.next("charge", Plan::ServerError);
     assert_eq!(replica.pay().await, "504 unfinished");
     assert_eq!(replica.pay().await, "409 outcome-unknown");
-    assert_eq!(same_store_twice.steps().await, "run: in doubt");
-    let journal = replica.decidable_journal().await;
-
-    shop.replica_with(charge_then_error)
-        .pay_with("in-memory", 5)
-        .await;
-    let [older, younger] = replica.journals().await.try_into().unwrap();
-    assert_eq!((older.id, &*younger.steps[0].name), (journal.id, "charge"));
-
-    replica
-        .try_decide(&journal, Decision::NoEffect)
-        .await
-        .unwrap();
+    decide_by_id(&replica, Decision::NoEffect).await;
     assert_eq!(replica.pay().await, "201");
     assert_eq!(replica.pay().await, "201 replay");
-    assert_eq!(replica.journal().await.id, younger.id);
 }

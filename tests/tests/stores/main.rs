@@ -64,6 +64,5 @@ idempotent_tests::stores! {
     }
 
     [leased, redis, postgres, sqlite] => {
-        unknown_outcome::the_outcome_of_a_dead_replica_can_be_decided,
     }
 }

@@ -10,12 +10,11 @@ use axum::{
 use idempotent_runtime::{
     ErrorKind, Verdict, idempotent,
     operator::{Decision, KeyState, OpenJournal},
-    testing::Fault,
 };
 use idempotent_tests::{
     by_key::ByKey as _,
-    http::{Runs, keyed, send, until},
-    service::{Replica, Run, Service},
+    http::{Runs, keyed, send},
+    service::{Replica, Service},
     wait::eventually,
 };
 use serde_json::json;
@@ -124,27 +123,6 @@ pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: 
     two.runtime.forget_key(None, ROUTE, "k").await.unwrap();
     assert_eq!(find().await, None);
     assert_eq!(pay(&one).await.text(), "run 2");
-}
-
-/// The replica dies while it runs a handler with `on_lost_run = "unknown"`.
-pub(crate) async fn the_outcome_of_a_dead_replica_can_be_decided(service: Service) {
-    let (dying, living) = (
-        replica(&service).next_run(Run::new().delay_ms(60_000)),
-        replica(&service),
-    );
-    let lost = dying.spawn("/unknown", "tea");
-    until(|| service.runs.count() == 1).await;
-    dying.link.down(Fault::Hang);
-    lost.abort();
-    assert_eq!(
-        living.send("/unknown", "tea").await.problem(),
-        "urn:idempotency:outcome-unknown"
-    );
-    let paid = Decision::close(StatusCode::CREATED, json!(7));
-    decide(&living, "POST /unknown", paid).await;
-    let reply = living.send("/unknown", "tea").await;
-    reply.assert_replayed(201);
-    assert_eq!(reply.text(), "7");
 }
 
 pub(crate) async fn a_request_that_had_no_effect_can_run_again(service: Service) {

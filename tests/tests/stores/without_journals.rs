@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    ErrorKind, OnLostRun, Verdict, idempotent, lock::InProcessLock, once::OnceError,
-    operator::Decision, store::LockedStore,
+    ErrorKind, Verdict, idempotent, lock::InProcessLock, operator::Decision, store::LockedStore,
 };
 use idempotent_tests::{
     by_key::ByKey as _,
@@ -39,36 +38,6 @@ async fn forget_says_that_it_needs_journals_and_keeps_the_record() {
     replica.send("/", "tea").await.assert_replayed(201);
 }
 
-#[tokio::test(start_paused = true)]
-async fn on_lost_run_unknown_is_a_500_with_advice() {
-    let (log, _guard) = Log::begin();
-    let service = service();
-    let reply = service.replica().send("/unknown", "tea").await;
-    reply.assert_fresh(500);
-    assert_eq!(reply.problem(), "urn:idempotency:misconfigured");
-    assert_eq!(service.runs.count(), 0);
-    let [line] = log.with("needs a store with journals").try_into().unwrap();
-    assert!(
-        line.contains("ERROR") && line.contains("remove the option"),
-        "{line}"
-    );
-}
-
-#[tokio::test(start_paused = true)]
-async fn once_with_on_lost_run_unknown_is_an_error_with_advice() {
-    let (log, _guard) = Log::begin();
-    let (runtime, runs) = (service().replica().runtime, Runs::default());
-    let counted = runs.clone();
-    let once = runtime.once("payout", async move { Ok::<_, String>(counted.add()) });
-    let result = once.on_lost_run(OnLostRun::Unknown).await;
-    assert!(
-        matches!(result, Err(OnceError::StoreUnavailable)),
-        "{result:?}"
-    );
-    assert_eq!(runs.count(), 0);
-    assert_eq!(log.with("needs a store with journals").len(), 1);
-}
-
 #[idempotent(retention = "1h")]
 async fn withhold(Extension(runs): Extension<Runs>) -> (Verdict, (StatusCode, String)) {
     (
@@ -90,7 +59,7 @@ async fn withhold_logs_an_error_and_rejects_retries_for_a_week() {
     let (log, _guard) = Log::begin();
     let service = service();
     pay(&service.replica(), &service).await.assert_fresh(502);
-    let [line] = log.with("cannot be listed or decided").try_into().unwrap();
+    let [line] = log.with("get a 409 for a week").try_into().unwrap();
     assert!(line.contains("ERROR"), "{line}");
     for wait in [Duration::ZERO, 167 * HOUR] {
         sleep(wait).await;

@@ -4,7 +4,7 @@ use std::{future::pending, io, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    ErrorKind, OnLostRun,
+    ErrorKind,
     operator::{Decision, OperatorHandle},
     testing::{Fault, Operation},
 };
@@ -209,16 +209,13 @@ async fn only_an_open_workflow_can_be_paused_resumed_or_cancelled() {
     assert_eq!(front.pay("a").await, "201");
     let runtime = &front.runtime;
     let job = runtime.once("job", pending::<io::Result<()>>());
-    tokio::spawn(job.on_lost_run(OnLostRun::Unknown).into_future());
+    tokio::spawn(job.into_future());
     sleep(INTERVAL).await;
 
     for (id, kind) in [
         (front.id("a").await, ErrorKind::Conflict),
         (key(1), ErrorKind::Conflict),
-        (
-            OperatorHandle::id_of_once("job"),
-            ErrorKind::InvalidArgument,
-        ),
+        (OperatorHandle::id_of_once("job"), ErrorKind::Conflict),
     ] {
         for result in [
             runtime.operator().pause(id).await,

@@ -250,7 +250,7 @@ impl RedisStore {
                 }
             }
             Err(error) if error.kind() == StoreErrorKind::Unreadable => {
-                store::journal::report_unlisted(&id, &error);
+                store::report_unlisted(&id, &error);
             }
             Err(error) => return Err(error),
         }

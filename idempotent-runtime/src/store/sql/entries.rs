@@ -20,7 +20,7 @@ use crate::{
     storage_key::StorageKey,
     store::{
         Claim, Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put,
-        Schedule, StoreError, Swap, format, journal::report_unlisted,
+        Schedule, StoreError, Swap, format, report_unlisted,
     },
 };
 

@@ -16,16 +16,17 @@ use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use tokio::{sync::watch, time::sleep_until};
 
+use super::{
+    Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store, Swap,
+    journals_of, namespace_of,
+};
 use crate::{
     clock::{self, Instant},
     error::{StoreError, StoreErrorKind},
     record::Token,
     settings::Settings,
     storage_key::StorageKey,
-    store::{
-        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
-        Swap, journals_of,
-    },
+    store,
 };
 
 /// If a command still fails after a probe, further failures start no probe for this time. Each
@@ -47,10 +48,10 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// Only a probe decides that the store is down: the store cannot be reached, or gives no answer for
 /// the grace period. Other failed commands return `Busy`, so that no handler fails open.
-pub(super) struct CircuitBreaker {
+pub(crate) struct CircuitBreaker {
     store: Arc<dyn Store>,
     /// The timeout of a command. A command that stores a large response gets more time.
-    pub(super) timeout: Duration,
+    timeout: Duration,
     grace_period: Duration,
     circuit: watch::Sender<Circuit>,
     /// When a command last failed although it was sent after a probe.
@@ -63,7 +64,7 @@ pub(super) struct CircuitBreaker {
     /// How many claims and renewals of all requests got no answer. Such a claim can still reach the
     /// store later, even after its release. So a request sends its release again if this number has
     /// changed since the request began.
-    pub(super) unanswered_claims: AtomicU64,
+    unanswered_claims: AtomicU64,
     /// A reference for the task that probes. It is weak, so that the task ends when the circuit
     /// breaker is dropped.
     this: Weak<Self>,
@@ -103,7 +104,7 @@ enum Failure {
 
 impl CircuitBreaker {
     /// The timeout of a command comes from `settings`, unless the store asks for more.
-    pub(super) fn new(store: Arc<dyn Store>, settings: &Settings) -> Arc<Self> {
+    pub(crate) fn new(store: Arc<dyn Store>, settings: &Settings) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             timeout: settings.store_timeout.max(store.timeout()),
             grace_period: settings.store_grace_period,
@@ -117,8 +118,12 @@ impl CircuitBreaker {
         })
     }
 
+    pub(crate) fn unanswered_claims(&self) -> u64 {
+        self.unanswered_claims.load(Ordering::Relaxed)
+    }
+
     /// When the store went down, if it is down now.
-    pub(super) fn down_since(&self) -> Option<Instant> {
+    pub(crate) fn down_since(&self) -> Option<Instant> {
         match *self.circuit.borrow() {
             Circuit::Open { since, .. } => Some(since),
             _ => None,
@@ -126,7 +131,7 @@ impl CircuitBreaker {
     }
 
     /// Waits until the store is known to work.
-    pub(super) async fn until_closed(&self) {
+    pub(crate) async fn until_closed(&self) {
         let is_closed = |circuit: &Circuit| matches!(circuit, Circuit::Closed { .. });
         // This cannot fail, because `self` keeps the sender.
         drop(self.circuit.subscribe().wait_for(is_closed).await);
@@ -442,7 +447,7 @@ impl Journals for CircuitBreaker {
     }
 
     fn namespace(&self) -> &str {
-        self.store.journals().map_or("", Journals::namespace)
+        namespace_of(&*self.store)
     }
 
     fn sql_store(&self) -> Option<&dyn Any> {

@@ -1,5 +1,5 @@
 //! The format of a journal: its owner, its label, its workflow and its steps. Stores keep this as
-//! JSON. The module `workflow` has the rules for steps and attempts.
+//! JSON. `rules.rs` says how steps, attempts and operators change it.
 //!
 //! All times come from the clock of the store. A writer leaves a time out to say "now", and the
 //! reader fills in the time of that write. So the clock costs no round trip.
@@ -7,21 +7,19 @@
 //! Each write replaces the whole journal. So a journal with an unknown field is unreadable:
 //! otherwise an older release would ignore this field, and then delete it.
 
+mod rules;
+
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Entry, EntryVersion, Store, Swap,
-    journal_entry::{JournalEntry, JournalState, Schedule},
-    journals_of,
-};
 use crate::{
     clock::{self, UnixMillis},
     error::StoreError,
     fingerprint::Fingerprint,
     record::Token,
     storage_key::{CallerId, StorageKey},
+    store::{Entry, EntryVersion, JournalEntry, JournalState, Schedule, Store, Swap, journals_of},
 };
 
 const FORMAT_VERSION: u32 = 1;
@@ -57,9 +55,7 @@ pub(crate) struct Content {
     /// keys.
     pub(crate) salt: Option<u128>,
     pub(crate) label: JournalLabel,
-    /// The `retention` of the request, for a record that an operator writes.
-    pub(crate) retention_ms: i64,
-    /// `None` in the journal of an unknown outcome, and in an empty journal.
+    /// `None` in an empty journal.
     pub(crate) workflow: Option<StoredWorkflow>,
     pub(crate) steps: Vec<Step>,
 }
@@ -92,13 +88,12 @@ impl Owner {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JournalLabel {
-    /// The method and the route, such as `POST /orders/{id}`, or `once`. For a handler without a
+    /// The method and the route, such as `POST /orders/{id}`. For a handler without a
     /// route, the name of the handler follows the method.
     pub route: String,
     /// The name of the caller, if it has a [`Subject`](crate::Subject).
     pub subject: Option<String>,
-    /// The value of [`Steps::reference`](crate::Steps::reference), or the key of
-    /// [`once`](crate::IdempotencyRuntime::once).
+    /// The value of [`Steps::reference`](crate::Steps::reference).
     pub reference: Option<String>,
 }
 
@@ -175,7 +170,8 @@ pub enum StepKind {
     Transaction,
     /// A value that was read: [`Steps::value`](crate::Steps::value).
     Value,
-    /// The whole run of a handler without a workflow, or of `once`. Its name is `run`.
+    /// A handler without a workflow, whose outcome is unknown. Operators see it as one step with
+    /// the name `run`.
     Run,
 }
 
@@ -223,13 +219,6 @@ impl Step {
         }
     }
 
-    pub(crate) fn whole_run(margin: Duration) -> Self {
-        Self {
-            margin_ms: clock::to_millis(margin),
-            ..Self::new(StepKind::Run, "run")
-        }
-    }
-
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.state == StepState::InDoubt
     }
@@ -239,7 +228,7 @@ impl Step {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClosedContent {
     pub(crate) label: JournalLabel,
-    pub(crate) workflow: Option<String>,
+    pub(crate) workflow: String,
     pub(crate) is_cancelled: bool,
     pub(crate) opened_at: UnixMillis,
     pub(crate) steps: Vec<Step>,
@@ -350,7 +339,9 @@ impl Journal {
         let workflow = self.content.workflow.as_ref();
         let closed = ClosedContent {
             label: self.content.label.clone(),
-            workflow: workflow.map(|workflow| workflow.name.clone()),
+            workflow: workflow
+                .map(|workflow| workflow.name.clone())
+                .unwrap_or_default(),
             is_cancelled: workflow.is_some_and(|workflow| workflow.is_cancelled),
             opened_at: self.opened_at.unwrap_or_else(clock::unix_millis),
             steps: self.content.steps.clone(),
@@ -435,29 +426,6 @@ impl Journal {
         self.content.steps.last().filter(|step| step.is_in_doubt())
     }
 
-    /// True for the journal of an unknown outcome, whose only step is the whole run.
-    pub(crate) fn is_whole_run(&self) -> bool {
-        self.step_in_doubt()
-            .is_some_and(|step| step.kind == StepKind::Run)
-    }
-
-    /// If the clock was set back behind the first try of a step in doubt, makes sure that its key
-    /// stays expired when the clock catches up. The margin begins again with the next write.
-    /// Returns true if the journal has changed.
-    pub(crate) fn expire_future_try(&mut self) -> bool {
-        let now = Some(self.read_at);
-        let Some(step) = self.content.steps.last_mut() else {
-            return false;
-        };
-        if !step.is_in_doubt() || step.first_try <= now {
-            return false;
-        }
-        step.key_lifetime_ms = 0;
-        step.first_try = None;
-        step.last_try = None;
-        true
-    }
-
     pub(crate) fn is_owned_by(&self, token: Token) -> bool {
         self.content.owner.map(Owner::token) == Some(token)
     }
@@ -479,13 +447,4 @@ fn unreadable() -> StoreError {
 
 pub(crate) fn too_many_conflicts() -> StoreError {
     StoreError::busy("other writes kept changing the journal")
-}
-
-/// One unreadable journal must not hide all others, so a list reports it and goes on.
-pub(crate) fn report_unlisted(key: &StorageKey, error: &StoreError) {
-    tracing::error!(
-        %key,
-        %error,
-        "an open journal is left out of the list: look at its entry in the store"
-    );
 }

@@ -5,16 +5,14 @@ use std::{mem, time::Duration};
 
 use sha2::{Digest, Sha256};
 
-use super::error::{Failure, FailureKind, StepErrorKind};
+use super::{Journal, ParkReason, Step, StepState, WEEK, shorten};
 use crate::{
     clock::{self, UnixMillis},
     random,
     record::Token,
     storage_key::StorageKey,
-    store::{
-        Entry,
-        journal::{Journal, ParkReason, Step, StepState, WEEK, shorten},
-    },
+    store::Entry,
+    workflow::error::{Failure, FailureKind, StepErrorKind},
 };
 
 /// A journal is parked after this many takeovers that stored neither a result nor an error.
@@ -23,7 +21,7 @@ const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_ERROR_CHARS: usize = 1000;
 
 impl Step {
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
         self.kind == other.kind
             && self.name == other.name
             && self.input_digest == other.input_digest
@@ -76,11 +74,11 @@ impl Journal {
                 .is_some_and(|step| !step.may_retry_at(self.read_at))
     }
 
-    pub(super) fn parked(&self) -> Option<ParkReason> {
+    pub(crate) fn parked(&self) -> Option<ParkReason> {
         self.content.workflow.as_ref()?.parked
     }
 
-    pub(super) fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.content
             .workflow
             .as_ref()
@@ -95,14 +93,14 @@ impl Journal {
     }
 
     /// True if the last attempt was lost after a takeover, so that it may have killed its process.
-    pub(super) fn keeps_crashing(&self) -> bool {
+    pub(crate) fn keeps_crashing(&self) -> bool {
         let workflow = self.content.workflow.as_ref();
         self.content.owner.is_some() && workflow.is_some_and(|workflow| workflow.takeovers > 0)
     }
 
     /// Counts a takeover, before any code of the application runs. Parks the journal instead if no
     /// attempt may begin.
-    pub(super) fn begin_attempt(&mut self) {
+    pub(crate) fn begin_attempt(&mut self) {
         let is_lost = self.content.owner.take().is_some();
         self.park_if_stuck();
         let Some(workflow) = &mut self.content.workflow else {
@@ -120,7 +118,7 @@ impl Journal {
     /// Call this after a write of the owner `token` was rejected. Returns true if only a
     /// cancellation has come between. Then this journal is the `stored` one, and the write can be
     /// repeated.
-    pub(super) fn adopt_cancellation(&mut self, token: Token, stored: Option<&Entry>) -> bool {
+    pub(crate) fn adopt_cancellation(&mut self, token: Token, stored: Option<&Entry>) -> bool {
         let Ok(Some(mut stored)) = Self::owned_by(token, stored) else {
             return false;
         };
@@ -136,7 +134,7 @@ impl Journal {
     }
 
     /// A stored result shows that the workflow makes progress.
-    pub(super) fn count_result(&mut self) {
+    pub(crate) fn count_result(&mut self) {
         if let Some(workflow) = &mut self.content.workflow {
             workflow.takeovers = 0;
             workflow.failures = 0;
@@ -144,7 +142,7 @@ impl Journal {
     }
 
     /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run.
-    pub(super) fn end_attempt(&mut self, failure: Option<&Failure>, max_backoff: Duration) {
+    pub(crate) fn end_attempt(&mut self, failure: Option<&Failure>, max_backoff: Duration) {
         use FailureKind::{Panic, Step};
         use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown};
 
@@ -180,6 +178,20 @@ impl Journal {
             workflow.backoff_ms = 0;
         }
         self.park_if_stuck();
+    }
+
+    /// If the clock was set back behind the first try of a step in doubt, makes sure that its key
+    /// stays expired when the clock catches up. The margin begins again with the next write.
+    fn expire_future_try(&mut self) {
+        let now = Some(self.read_at);
+        if let Some(step) = self.content.steps.last_mut()
+            && step.is_in_doubt()
+            && step.first_try > now
+        {
+            step.key_lifetime_ms = 0;
+            step.first_try = None;
+            step.last_try = None;
+        }
     }
 
     fn park_if_stuck(&mut self) {

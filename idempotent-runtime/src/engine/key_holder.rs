@@ -1,0 +1,100 @@
+//! How a request holds its key. The caller of the engine chooses this once.
+
+use std::{sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+
+use super::{Rejection, Request, events};
+use crate::{
+    fingerprint::Fingerprint,
+    record::Record,
+    store::{
+        self,
+        claim_rules::{ClaimOutcome, CompleteOutcome, RenewOutcome},
+    },
+};
+
+/// Holds the key of one request: a claim in the store, a transaction, or an attempt of a workflow.
+///
+/// The engine decides when a method is called. It repeats a call that has failed, and may drop any
+/// of these futures.
+#[async_trait]
+pub(crate) trait KeyHolder: Send + Sync {
+    async fn claim(&self, request: &Request) -> store::Result<ClaimResult>;
+
+    async fn renew(&self, request: &Request) -> store::Result<RenewOutcome>;
+
+    /// Stores the record, which expires after `lifetime`.
+    async fn complete(
+        &self,
+        request: &Request,
+        record: &Arc<Record>,
+        lifetime: Duration,
+    ) -> store::Result<CompleteOutcome>;
+
+    /// Gives up the key. If another request has succeeded meanwhile, returns its record.
+    async fn release(&self, request: &Request) -> store::Result<Option<Arc<Record>>>;
+
+    /// Waits until the store reports a change of the key.
+    async fn changed(&self, request: &Request) {
+        request.store().changed(&request.key).await;
+    }
+
+    /// For how long a release that has failed is sent again.
+    fn release_period(&self, request: &Request) -> Duration {
+        request.policy.lease
+    }
+
+    /// True if the store rejects the writes of a request that has lost its key. Then such a loss
+    /// cannot double an effect, and a response is final only after the store has confirmed it.
+    fn is_fenced(&self) -> bool {
+        false
+    }
+
+    /// True if the claim, the effects and the record are committed together. Then the claim needs
+    /// no lease, and a request that ends without its record has had no effect.
+    fn is_atomic(&self) -> bool {
+        false
+    }
+
+    /// The rejection if a request with a different payload is running under the key.
+    fn conflict(&self) -> Rejection {
+        Rejection::KeyReused
+    }
+}
+
+/// What a request has found under its key.
+pub(crate) enum ClaimResult {
+    Claimed,
+    Completed(Arc<Record>),
+    /// Another request is running. Its fingerprint is `None` if it cannot be read yet.
+    InProgress(Option<Fingerprint>),
+    /// Waiting would not help.
+    Rejected(Rejection),
+}
+
+impl ClaimResult {
+    /// What the answer of the store means for a request that continues no earlier work.
+    pub(crate) fn new(request: &Request, outcome: ClaimOutcome) -> Self {
+        match outcome {
+            ClaimOutcome::Claimed => Self::Claimed,
+            ClaimOutcome::Completed(record) => Self::Completed(record),
+            ClaimOutcome::InProgress {
+                fingerprint,
+                lease_left,
+            } => Self::InProgress(lease_left.map(|_| fingerprint)),
+            ClaimOutcome::LeaseExpired { fingerprint } => {
+                Self::Rejected(request.reject_unknown(&fingerprint))
+            }
+            ClaimOutcome::Journal(workflow) => {
+                if workflow.state.is_open()
+                    && let Err(rejection) = request.compare_unfinished(&workflow.fingerprint)
+                {
+                    return Self::Rejected(rejection);
+                }
+                events::key_of_workflow(request);
+                Self::Rejected(Rejection::WorkflowUnavailable)
+            }
+        }
+    }
+}

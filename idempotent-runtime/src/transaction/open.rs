@@ -1,0 +1,233 @@
+//! Holds the key of a request in the transaction of its handler.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use scopeguard::{ScopeGuard, guard};
+
+use super::{
+    RequestTransaction, TransactionOptions, Tx,
+    commit::{HandlerTransaction, abandon},
+    report_failure,
+};
+use crate::{
+    engine::{ClaimResult, KeyHolder, Request},
+    error::StoreError,
+    record::Record,
+    storage_key::StorageKey,
+    store::{
+        self, Claim, Entry, EntryVersion, Put, SqlDatabase, SqlStore, Swap,
+        claim_rules::{self, CompleteOutcome, RenewOutcome},
+        sql::{Dialect, SqlPool as _, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, unstable::close, within},
+    },
+};
+
+/// How long a request without a key waits for the reply to its commit. Its client cannot find out
+/// later whether the transaction was committed, so this is long.
+const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The transaction that a request runs in.
+pub(crate) struct OpenTransaction<DB: SqlDatabase> {
+    store: SqlStore<DB>,
+    options: Mutex<TransactionOptions>,
+    /// The argument of the handler, until the handler takes it.
+    tx: Mutex<Option<Tx<DB>>>,
+    /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and
+    /// after its end.
+    transaction: Mutex<Option<HandlerTransaction<DB>>>,
+}
+
+impl<DB: SqlDatabase> OpenTransaction<DB> {
+    pub(crate) fn new(store: SqlStore<DB>) -> Self {
+        Self {
+            store,
+            options: Mutex::default(),
+            tx: Mutex::default(),
+            transaction: Mutex::default(),
+        }
+    }
+
+    /// The argument of the handler.
+    ///
+    /// # Panics
+    ///
+    /// If the transaction has not begun, or if this is called twice.
+    #[expect(
+        clippy::expect_used,
+        reason = "generated code calls `tx` once, after the `BEGIN`"
+    )]
+    pub(crate) fn tx(&self) -> Tx<DB> {
+        let tx = self.tx.lock().take();
+        tx.expect("the transaction has not begun, or the handler has its `Tx` already")
+    }
+
+    fn lend(&self, (tx, transaction): (Tx<DB>, HandlerTransaction<DB>)) {
+        *self.tx.lock() = Some(tx);
+        *self.transaction.lock() = Some(transaction);
+    }
+
+    fn take(&self) -> Result<HandlerTransaction<DB>, StoreError> {
+        // If the handler has not taken the `Tx`, it is still here. Dropping it returns the
+        // transaction to `transaction`.
+        drop(self.tx.lock().take());
+        let transaction = self.transaction.lock().take();
+        transaction.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
+    }
+
+    async fn begin_with_claim(
+        &self,
+        key: &StorageKey,
+        claim: &Entry,
+        lifetime: Duration,
+    ) -> Result<Put, StoreError> {
+        tracing::trace!(%key, "beginning a transaction");
+        self.store.table.locate(&*self.store.pool).await?;
+        if DB::DIALECT == Dialect::Sqlite {
+            let mut connection = self.store.pool.reader(TRANSACTION_QUEUE_TIMEOUT).await?;
+            // If the key is taken already, this request need not wait for other writers. So this is
+            // checked first.
+            let found = self.store.find_rejection(&mut connection, key, claim);
+            if let Some(rejection) = within(TIMEOUT, found).await? {
+                return Ok(rejection);
+            }
+        }
+        let isolation = self.options.lock().isolation;
+        let begun = self.store.pool.begin(self.store.idle_timeout, isolation);
+        let (transaction, permit) = begun.await?;
+        tracing::trace!(%key, "claiming in the transaction");
+        // After an error, or if the client disconnects meanwhile, the connection is closed, because
+        // its last command may never get a reply.
+        let mut transaction = guard(transaction, close::<DB>);
+        let claimed = self.store.write(&mut transaction, key, claim, lifetime);
+        let put = within(TIMEOUT, claimed).await?.unwrap_or(Put::Locked);
+        let transaction = ScopeGuard::into_inner(transaction);
+        if let Put::Written { .. } = put {
+            tracing::trace!(%key, "claimed in the transaction");
+            self.lend(HandlerTransaction::new(transaction, permit).await?);
+        } else {
+            abandon(transaction).await;
+        }
+        Ok(put)
+    }
+
+    /// Commits the transaction with the record of an unknown outcome, so that the database shows
+    /// what was tried. The record is stored even if the commit fails.
+    async fn withhold(
+        &self,
+        request: &Request,
+        record: &Arc<Record>,
+        lifetime: Duration,
+    ) -> store::Result<CompleteOutcome> {
+        let Request { key, token, .. } = request;
+        if let Ok(transaction) = self.take() {
+            let claim = EntryVersion::Claim { token: *token };
+            let new = record_entry(request, record);
+            let swap = transaction.commit_with_swap(&self.store, key, claim, &new, lifetime);
+            match swap.await {
+                Ok(Swap::Written { .. }) => return Ok(CompleteOutcome::Stored),
+                swap => tracing::error!(
+                    %key,
+                    error = swap.err().map(display),
+                    "a request may have had an effect on another service, but its database \
+                     transaction was probably not committed, so its retries are rejected: check \
+                     both, and call `operator().decide`"
+                ),
+            }
+        }
+        let record = Arc::clone(record);
+        within(
+            TIMEOUT,
+            claim_rules::complete(&self.store, key, *token, record, lifetime),
+        )
+        .await
+    }
+}
+
+#[async_trait]
+impl<DB: SqlDatabase> KeyHolder for OpenTransaction<DB> {
+    async fn claim(&self, request: &Request) -> store::Result<ClaimResult> {
+        // Other requests see this claim only if the handler commits the transaction itself. Then
+        // its outcome is unknown, which a claim without a lease says until the retention is over.
+        let claim = Entry::Claim(Claim {
+            lease: Duration::ZERO,
+            ..request.claim()
+        });
+        let put = self.begin_with_claim(&request.key, &claim, request.policy.retention);
+        let outcome = claim_rules::claim_outcome(put.await?, request.fingerprint);
+        Ok(ClaimResult::new(request, outcome))
+    }
+
+    /// The claim lasts as long as the connection.
+    async fn renew(&self, _: &Request) -> store::Result<RenewOutcome> {
+        Ok(RenewOutcome::Renewed)
+    }
+
+    async fn complete(
+        &self,
+        request: &Request,
+        record: &Arc<Record>,
+        lifetime: Duration,
+    ) -> store::Result<CompleteOutcome> {
+        if record.response().is_none() {
+            return self.withhold(request, record, lifetime).await;
+        }
+        let record = record_entry(request, record);
+        let changes_role = self.options.lock().changes_role;
+        self.take()?
+            .commit_with_record(&self.store, &request.key, &record, changes_role)
+            .await
+            .inspect_err(|error| {
+                report_failure(Some(request.key), request.policy.handler, error);
+            })?;
+        Ok(CompleteOutcome::Stored)
+    }
+
+    async fn release(&self, _: &Request) -> store::Result<Option<Arc<Record>>> {
+        self.roll_back().await;
+        Ok(None)
+    }
+
+    /// The database does not report the end of another transaction.
+    async fn changed(&self, _: &Request) {
+        pending::<()>().await;
+    }
+
+    fn is_fenced(&self) -> bool {
+        true
+    }
+
+    fn is_atomic(&self) -> bool {
+        true
+    }
+}
+
+#[async_trait]
+impl<DB: SqlDatabase> RequestTransaction for OpenTransaction<DB> {
+    fn configure(&self, options: TransactionOptions) {
+        *self.options.lock() = options;
+    }
+
+    async fn begin(&self) -> Result<(), StoreError> {
+        let isolation = self.options.lock().isolation;
+        self.lend(HandlerTransaction::begin(&self.store, isolation).await?);
+        Ok(())
+    }
+
+    async fn commit(&self) -> Result<(), StoreError> {
+        self.take()?.commit(COMMIT_TIMEOUT).await
+    }
+
+    async fn roll_back(&self) {
+        if let Ok(transaction) = self.take() {
+            transaction.roll_back().await;
+        }
+    }
+}
+
+fn record_entry(request: &Request, record: &Arc<Record>) -> Entry {
+    Entry::Record {
+        token: request.token,
+        record: Arc::clone(record),
+    }
+}
