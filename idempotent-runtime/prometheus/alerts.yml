@@ -56,8 +56,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A workflow is parked or paused, and does not end without an operator.
+          summary: A workflow is parked, and does not end without an operator.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowparked
+
+      - alert: IdempotencyWorkflowPaused
+        expr: max by (job) (idempotency_journals_paused) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: An operator has paused a workflow, and nobody has resumed it.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowpaused
 
       - alert: IdempotencyWorkerLagging
         expr: max by (job, workflow) (idempotency_worker_lag) > 300

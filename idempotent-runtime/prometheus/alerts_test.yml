@@ -118,7 +118,7 @@ tests:
         values: 0x9 1x20 0x10
       - series: idempotency_journals_parked{job="none", instance="a"}
         values: 0x40
-      - series: idempotency_journals_parked{job="short-pause", instance="a"}
+      - series: idempotency_journals_parked{job="quick-decision", instance="a"}
         values: 0x13 1x8 0x20
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowParked", alertstate="firing"})
@@ -131,6 +131,22 @@ tests:
       - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowParked", alertstate="firing"})
         eval_time: 35m
         exp_samples: []
+
+  - name: IdempotencyWorkflowPaused
+    interval: 1m
+    input_series:
+      - series: idempotency_journals_paused{job="forgotten", instance="a"}
+        values: 1x40
+      - series: idempotency_journals_paused{job="short-pause", instance="a"}
+        values: 0x15 1x25
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowPaused", alertstate="firing"})
+        eval_time: 29m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowPaused", alertstate="firing"})
+        eval_time: 31m
+        exp_samples:
+          - { labels: '{job="forgotten"}', value: 1 }
 
   - name: IdempotencyWorkerLagging
     interval: 1m

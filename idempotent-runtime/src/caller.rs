@@ -103,7 +103,7 @@ impl Caller {
     ///
     /// A client with new credentials counts as a new caller, so its retry runs the handler again.
     /// Other schemes, such as `Digest`, identify nobody, because their header is different in each
-    /// attempt.
+    /// attempt. A request with two `Authorization` headers gets a 400.
     #[must_use]
     pub fn authorization() -> Self {
         Source::Authorization.into()
@@ -224,6 +224,10 @@ impl Caller {
             .iter()
             .filter(|source| key_source == KeySource::Header || !is_weak(source))
         {
+            if matches!(source, Source::Authorization) && is_repeated(parts, &header::AUTHORIZATION)
+            {
+                return Ok(Identity::Ambiguous(header::AUTHORIZATION));
+            }
             if let Some((part, caller)) = self.find(source, parts)? {
                 scope.caller(part, &caller);
                 return Ok(Identity::Known);
@@ -307,6 +311,14 @@ pub(crate) enum Identity {
     Known,
     /// The caller is unknown, for this reason.
     Unknown(String),
+    /// The request has this header more than once.
+    Ambiguous(HeaderName),
+}
+
+/// True if the request has this header more than once. A retry with one of the values would have
+/// another storage key.
+pub(crate) fn is_repeated(parts: &Parts, name: &HeaderName) -> bool {
+    parts.headers.get_all(name).iter().nth(1).is_some()
 }
 
 impl From<Source> for Caller {
@@ -326,11 +338,8 @@ impl fmt::Debug for Caller {
 
 /// The credentials of `Authorization: Bearer` or `Basic`.
 fn credentials(headers: &HeaderMap) -> Option<CallerName<'_>> {
-    let mut values = headers.get_all(header::AUTHORIZATION).iter();
-    let (Some(value), None) = (values.next(), values.next()) else {
-        return None;
-    };
-    let mut words = value
+    let mut words = headers
+        .get(header::AUTHORIZATION)?
         .as_bytes()
         .trim_ascii()
         .splitn(2, |&byte| byte == b' ');

@@ -78,7 +78,11 @@ pub(crate) fn describe() {
     );
     describe_gauge!(
         "idempotency.journals_parked",
-        "Workflows that are parked or paused, and wait for an operator"
+        "Workflows that are parked, and wait for an operator"
+    );
+    describe_gauge!(
+        "idempotency.journals_paused",
+        "Workflows that an operator has paused"
     );
     describe_gauge!(
         "idempotency.worker_lag",
@@ -234,10 +238,17 @@ pub(crate) fn stored_bytes(bytes: usize) {
     clippy::cast_precision_loss,
     reason = "a gauge is an f64, which is exact up to 2^53"
 )]
-pub(crate) fn journals(open: usize, in_doubt: usize, parked: usize, oldest_age: Duration) {
+pub(crate) fn journals(
+    open: usize,
+    in_doubt: usize,
+    parked: usize,
+    paused: usize,
+    oldest_age: Duration,
+) {
     gauge!("idempotency.journals_open").set(open as f64);
     gauge!("idempotency.journals_in_doubt").set(in_doubt as f64);
     gauge!("idempotency.journals_parked").set(parked as f64);
+    gauge!("idempotency.journals_paused").set(paused as f64);
     gauge!("idempotency.oldest_journal_age").set(oldest_age);
 }
 

@@ -403,7 +403,7 @@ impl RuntimeBuilder {
     ///
     /// The order and the case of the names do not matter, nor does a header that a request does
     /// not have. **If a release adds or removes a header that a request has, a retry of that
-    /// request runs again.**
+    /// request runs again.** A request with a key gets a 400 if it has one of these headers twice.
     pub fn scope_headers<I>(mut self, names: I) -> Self
     where
         I: IntoIterator<Item: Into<String>>,

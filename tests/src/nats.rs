@@ -4,6 +4,7 @@ use std::{
     env,
     ffi::OsString,
     fs::{self, File},
+    path::PathBuf,
     process::{Child, Command, Stdio},
 };
 
@@ -97,6 +98,14 @@ impl NatsServer {
     #[must_use]
     pub fn url(&self) -> String {
         format!("nats://127.0.0.1:{}", self.port)
+    }
+
+    /// The directory with the messages of a stream. Its durable consumers are in another one.
+    #[must_use]
+    pub fn messages_of(&self, stream: &str) -> PathBuf {
+        self.dir
+            .path()
+            .join(format!("jetstream/$G/streams/{stream}/msgs"))
     }
 
     /// Kills the server.

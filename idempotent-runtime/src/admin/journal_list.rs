@@ -28,6 +28,7 @@ pub(super) struct ListQuery {
     route: String,
     last_step: String,
     parked: String,
+    paused: String,
     in_doubt: String,
     older_than: String,
     after: String,
@@ -55,13 +56,14 @@ impl ListQuery {
         if let Some(name) = filled(&self.last_step) {
             filter = filter.last_step(name);
         }
-        if let Some(parked) = filled(&self.parked) {
-            let invalid = |_| Problem::invalid("`parked` must be `true` or `false`");
-            filter = filter.parked(parked.parse().map_err(invalid)?);
+        if let Some(parked) = flag("parked", &self.parked)? {
+            filter = filter.parked(parked);
         }
-        if let Some(in_doubt) = filled(&self.in_doubt) {
-            let invalid = |_| Problem::invalid("`in_doubt` must be `true` or `false`");
-            filter = filter.in_doubt(in_doubt.parse().map_err(invalid)?);
+        if let Some(paused) = flag("paused", &self.paused)? {
+            filter = filter.paused(paused);
+        }
+        if let Some(in_doubt) = flag("in_doubt", &self.in_doubt)? {
+            filter = filter.in_doubt(in_doubt);
         }
         if let Some(age) = filled(&self.older_than) {
             let invalid = |_| Problem::invalid("the age must be a duration such as 15m, 2h or 3d");
@@ -72,6 +74,11 @@ impl ListQuery {
         }
         Ok(filter)
     }
+}
+
+fn flag(name: &str, field: &str) -> Result<Option<bool>, Problem> {
+    let flag = filled(field).map(str::parse).transpose();
+    flag.map_err(|_| Problem::invalid(format!("`{name}` must be `true` or `false`")))
 }
 
 #[derive(Serialize)]

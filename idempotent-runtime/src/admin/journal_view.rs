@@ -27,6 +27,8 @@ pub(super) struct JournalView {
     pub(super) steps: Vec<StepView>,
     /// The decisions that are allowed now.
     pub(super) decisions: &'static [DecisionKind],
+    #[serde(skip)]
+    pub(super) is_read_only: bool,
 }
 
 #[derive(Serialize)]
@@ -144,7 +146,7 @@ impl From<OpenJournal> for JournalView {
 
         let state = RequestState::of(&journal);
         let decisions: &[_] = match journal.steps.last() {
-            _ if journal.version.is_none() => &[],
+            _ if journal.version.is_none() || journal.is_read_only => &[],
             // For a whole run, `StepResult` is the same as `Close` with a 200.
             Some(step) if step.kind == StepKind::Run => &[Close, NoEffect],
             Some(step) if step.is_in_doubt() => &[StepResult, NoEffect],
@@ -163,6 +165,7 @@ impl From<OpenJournal> for JournalView {
             age_seconds: journal.age.into(),
             steps: journal.steps.into_iter().map(StepView::from).collect(),
             decisions,
+            is_read_only: journal.is_read_only,
         }
     }
 }
@@ -256,6 +259,7 @@ impl From<RecordedStep> for StepView {
             }
             StepOutcome::Skipped => view.skipped = true,
             StepOutcome::Result(json) => view.result = RawValue::from_string(json).ok(),
+            StepOutcome::ResultOmitted => {}
         }
         view
     }

@@ -100,6 +100,12 @@ impl Admin {
         // the router, which can have parameters or be rewritten by a proxy.
         let router = Router::new()
             .route("/", get(redirect_to_overview))
+            // A layer that trims trailing slashes makes `/admin/` look like `/admin`. The redirect
+            // then leads a browser to `/admin/admin/overview`.
+            .route(
+                "/{root}/overview",
+                get(async || Redirect::to("../overview")),
+            )
             .route("/overview", get(overview::page))
             .route("/journals", get(journal_list::page))
             .route("/request", get(request::page).post(request::decide))

@@ -37,6 +37,7 @@ struct StoreSummary {
 struct JournalSummary {
     open: usize,
     parked: usize,
+    paused: usize,
     in_doubt: usize,
     oldest_age_seconds: Seconds,
     oldest: Vec<JournalView>,
@@ -96,6 +97,7 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
     Ok(JournalSummary {
         open: stats.open,
         parked: stats.parked,
+        paused: stats.paused,
         in_doubt: stats.in_doubt,
         oldest_age_seconds: stats.oldest_age.into(),
         oldest: oldest.into_iter().map(JournalView::for_list).collect(),

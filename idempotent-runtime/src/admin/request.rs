@@ -132,6 +132,10 @@ impl RequestPage<'_> {
         open.or_else(|| Some(&self.closed_journal()?.steps))
     }
 
+    fn is_read_only(&self) -> bool {
+        self.journal().is_some_and(|journal| journal.is_read_only)
+    }
+
     fn is_paused(&self) -> bool {
         self.workflow().is_some_and(|workflow| workflow.paused)
     }

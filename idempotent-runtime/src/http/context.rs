@@ -60,6 +60,10 @@ pub(super) struct KeyedRun {
 
 impl IdempotencyContext {
     /// The client's key.
+    ///
+    /// **Do not send it to a provider unchanged.** A client can choose the key of another client,
+    /// or the provider key of a workflow's step. Put a prefix with the caller before it:
+    /// `format!("client:{user_id}:{key}")`.
     #[must_use]
     pub fn key(&self) -> Option<&IdempotencyKey> {
         self.keyed_run().map(|run| &run.key)

@@ -5,7 +5,7 @@ use std::sync::Once;
 use axum::{
     body::Body,
     extract::MatchedPath,
-    http::{Extensions, HeaderValue, Method, StatusCode, header},
+    http::{Extensions, HeaderName, HeaderValue, Method, StatusCode, header},
     response::Response,
 };
 
@@ -36,6 +36,8 @@ pub(super) enum Problem<'a> {
     ArgumentKeyMalformed(&'a Error),
     /// The handler has the option `shared_scope`, and the key is not a random UUID.
     KeyGuessable,
+    /// A header that identifies the caller or the scope of the key is sent more than once.
+    HeaderRepeated(&'a HeaderName),
     CallerUnidentified,
     /// The service cannot handle any request of this kind, until somebody changes its code. The log
     /// says what is missing.
@@ -115,6 +117,15 @@ impl Problem<'_> {
                     "The idempotency key of this operation must be a random UUID (version 4 or 7). \
                      Keep it secret."
                         .to_owned(),
+            },
+            Self::HeaderRepeated(name) => Description {
+                status: StatusCode::BAD_REQUEST,
+                name: BLANK,
+                title: "Bad Request",
+                detail: format!(
+                    "The `{name}` header is sent more than once: send it once, and keep the \
+                     idempotency key."
+                ),
             },
             Self::UploadStalled => Description {
                 status: StatusCode::REQUEST_TIMEOUT,

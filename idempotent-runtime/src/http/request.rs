@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     body::has_content_type,
-    caller::{Identity, Subject},
+    caller::{Identity, Subject, is_repeated},
     engine::{KeyHolder, Request},
     fingerprint::{Comparison, Fingerprint},
     idempotency_key::{self, ArgumentKey, KeySource},
@@ -69,6 +69,9 @@ impl KeyedRequest {
             }
         }
         for name in &runtime.scope_headers {
+            if is_repeated(parts, name) {
+                return Err(Problem::HeaderRepeated(name).response(Some(&runtime)));
+            }
             push_header(&mut scope, parts, name);
         }
         let route = parts.extensions.get::<MatchedPath>().cloned();
@@ -143,13 +146,19 @@ impl KeyedRequest {
             Some(_) => Ok(Identity::Known),
             None => mem::replace(&mut self.caller, Ok(Identity::Known)),
         };
-        if let Identity::Unknown(why) = caller.map_err(|response| *response)? {
-            tracing::error!(
-                handler = options.handler,
-                "the caller of a request is unknown, so its idempotency key cannot be used and it \
-                 gets a 500: {why}"
-            );
-            return Err(Problem::CallerUnidentified.response(Some(&self.runtime)));
+        match caller.map_err(|response| *response)? {
+            Identity::Known => {}
+            Identity::Ambiguous(header) => {
+                return Err(Problem::HeaderRepeated(&header).response(Some(&self.runtime)));
+            }
+            Identity::Unknown(why) => {
+                tracing::error!(
+                    handler = options.handler,
+                    "the caller of a request is unknown, so its idempotency key cannot be used and \
+                     it gets a 500: {why}"
+                );
+                return Err(Problem::CallerUnidentified.response(Some(&self.runtime)));
+            }
         }
         if let Some(subject) = subject {
             self.scope.set_subject(subject.as_str());
@@ -208,7 +217,7 @@ impl KeyedRequest {
     }
 }
 
-/// Adds the name before each value. So an absent header adds nothing, and an empty one adds its
+/// Adds the name before the value. So an absent header adds nothing, and an empty one adds its
 /// name.
 fn push_header(scope: &mut Scope, parts: &Parts, name: &HeaderName) {
     let mut push = |value: &[u8]| {
@@ -220,7 +229,7 @@ fn push_header(scope: &mut Scope, parts: &Parts, name: &HeaderName) {
             scope.push(Part::HeaderValue, value);
         }
     };
-    for value in parts.headers.get_all(name) {
+    if let Some(value) = parts.headers.get(name) {
         push(value.as_bytes());
     }
     // An HTTP/2 request can have the host in its URI instead of a header (RFC 9113, section 8.3.1).

@@ -4,11 +4,11 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
-    error::{Error, ErrorKind, StoreErrorKind},
+    error::{Error, ErrorKind},
     store::{Journals, ListPosition, report_unlisted},
     workflow::{
         gauges::{JournalStats, count_journals},
-        journal::{Journal, JournalLabel, StoredWorkflow},
+        journal::{Journal, JournalLabel},
     },
 };
 
@@ -27,6 +27,7 @@ pub struct JournalFilter {
     reference: Option<String>,
     workflow: Option<String>,
     parked: Option<bool>,
+    paused: Option<bool>,
     last_step: Option<String>,
     in_doubt: Option<bool>,
     after: Option<JournalCursor>,
@@ -70,7 +71,15 @@ impl JournalFilter {
         self
     }
 
-    /// Selects only workflows that are parked or paused, or only the other journals.
+    /// Selects only workflows that an operator has [paused](OperatorHandle::pause), or only the
+    /// other journals.
+    pub fn paused(mut self, paused: bool) -> Self {
+        self.paused = Some(paused);
+        self
+    }
+
+    /// Selects only parked workflows, or only the other journals. A paused workflow never counts
+    /// as parked, so a script that resumes parked workflows leaves it alone.
     pub fn parked(mut self, parked: bool) -> Self {
         self.parked = Some(parked);
         self
@@ -110,12 +119,12 @@ impl JournalFilter {
             (&self.workflow, workflow.map(|workflow| &workflow.name)),
             (&self.last_step, content.steps.last().map(|step| &step.name)),
         ];
+        let is_paused = workflow.is_some_and(|workflow| workflow.is_paused);
+        let is_parked = workflow.is_some_and(|workflow| workflow.parked.is_some());
         let flags = [
             (self.in_doubt, journal.step_in_doubt().is_some()),
-            (
-                self.parked,
-                workflow.is_some_and(StoredWorkflow::waits_for_operator),
-            ),
+            (self.parked, is_parked && !is_paused),
+            (self.paused, is_paused),
         ];
         texts
             .iter()
@@ -131,18 +140,10 @@ impl JournalFilter {
         store: &dyn Journals,
         limit: usize,
     ) -> Result<Vec<(ListPosition, OpenJournal)>, Error> {
-        let mut batch_size = BATCH_SIZE;
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
         let mut found = Vec::new();
         loop {
-            let batch = match store.list(after, batch_size).await {
-                // A few journals with large results can make a batch too slow.
-                Err(error) if error.kind() == StoreErrorKind::Busy && batch_size > 1 => {
-                    batch_size /= 10;
-                    continue;
-                }
-                batch => batch?,
-            };
+            let batch = store.list(after, BATCH_SIZE).await?;
             for (id, entry) in &batch {
                 after = entry.position(*id).unwrap_or(after);
                 match Journal::read(entry) {
@@ -158,7 +159,7 @@ impl JournalFilter {
                     return Ok(found);
                 }
             }
-            if batch.len() < batch_size {
+            if batch.len() < BATCH_SIZE {
                 return Ok(found);
             }
         }

@@ -74,8 +74,9 @@ impl OperatorHandle<'_> {
         for (store, entry) in self.entries(id).await? {
             let open = open_journal(&entry)?;
             let open = open.map(|journal| OpenJournal::new(namespace_of(store), id, &journal));
-            if let found @ Some(_) = open.or_else(|| unknown_outcome(id, &entry, margin)) {
-                return Ok(found);
+            if let Some(mut found) = open.or_else(|| unknown_outcome(id, &entry, margin)) {
+                found.is_read_only = store.journals().is_none();
+                return Ok(Some(found));
             }
         }
         Ok(None)

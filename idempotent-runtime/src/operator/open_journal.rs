@@ -38,6 +38,8 @@ pub struct OpenJournal {
     pub is_running: bool,
     /// The steps in their order. A workflow has none if its first call had no effect.
     pub steps: Vec<RecordedStep>,
+    /// True in a store without journals, which cannot keep a decision.
+    pub is_read_only: bool,
 }
 
 /// Whether and when an unfinished workflow continues. Its input is never shown.
@@ -95,6 +97,10 @@ pub enum StepOutcome {
     Skipped,
     /// The result as JSON text, exactly as it is stored.
     Result(String),
+    /// The step has a result, which [`journal`](OperatorHandle::journal) returns. A
+    /// [list](OperatorHandle::journals) may omit the results of a journal whose input and results
+    /// together have more than 4 KiB.
+    ResultOmitted,
 }
 
 /// The version of a journal. It round-trips through `Display` and `FromStr`.
@@ -155,6 +161,7 @@ impl OpenJournal {
                 journal.opened_at.unwrap_or_default(),
                 &content.steps,
             ),
+            is_read_only: false,
         }
     }
 }
@@ -191,6 +198,7 @@ pub(super) fn recorded_steps(
                     decidable_at: time(decidable_at),
                 },
                 StepState::Skipped => StepOutcome::Skipped,
+                StepState::Result(json) if json.is_empty() => StepOutcome::ResultOmitted,
                 StepState::Result(json) => StepOutcome::Result(json.clone()),
             },
         }

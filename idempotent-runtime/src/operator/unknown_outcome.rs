@@ -31,6 +31,7 @@ pub(super) fn unknown_outcome(
     let age = clock::from_millis(clock::pausable_unix_millis() - ended);
     let ended = time(Some(ended));
     Some(OpenJournal {
+        is_read_only: false,
         id,
         version: (age >= margin).then_some(JournalVersion(entry.token())),
         label: JournalLabel::default(),

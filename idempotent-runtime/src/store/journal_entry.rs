@@ -27,9 +27,11 @@ pub struct JournalEntry {
     pub state: JournalState,
     /// The caller whose limit this journal counts towards. `None` in a shared scope.
     pub caller: Option<CallerId>,
-    /// When the worker continues this journal. `None` in an [empty](JournalState::Empty) one.
+    /// When the worker continues this journal. `None` if it is paused or
+    /// [empty](JournalState::Empty).
     pub schedule: Option<Schedule>,
-    /// The owner, the label, the input and the steps. A store does not interpret these bytes.
+    /// The owner, the label, the input and the steps. A store does not interpret these bytes. If
+    /// they have several lines, the first is a summary for [lists](super::Journals::list).
     pub content: Bytes,
     /// When the journal was opened. A store replaces `None` with the time of the write.
     pub opened_at: Option<UnixMillis>,
@@ -45,6 +47,12 @@ impl JournalEntry {
         self.opened_at.get_or_insert(now);
         self.written_at = now;
         self.read_at = now;
+    }
+
+    /// The content without its summary. In a list, this can be the summary itself.
+    pub(crate) fn last_line(&self) -> &[u8] {
+        let start = memchr::memchr(b'\n', &self.content).map_or(0, |end| end + 1);
+        self.content.get(start..).unwrap_or_default()
     }
 
     /// Returns the position of this journal in the list, or `None` if the journal is not open.
@@ -72,7 +80,7 @@ pub struct Schedule {
     /// The [name](crate::Workflow::NAME) of the workflow.
     pub workflow: String,
     /// The time from the write of the journal to its due time, in whole milliseconds. `None` if the
-    /// journal is parked or paused.
+    /// journal is parked.
     pub due_in: Option<Duration>,
 }
 
@@ -141,6 +149,8 @@ pub enum JournalSet {
     InDoubt,
     /// The journals whose [`Schedule`] has no due time.
     Parked,
+    /// The paused workflows: the open journals without a [`Schedule`].
+    Paused,
     /// All open journals of this caller.
     OpenBy(CallerId),
 }
@@ -153,6 +163,7 @@ impl JournalSet {
             Self::Open => journal.state.is_open(),
             Self::InDoubt => journal.state == JournalState::InDoubt,
             Self::Parked => matches!(journal.schedule, Some(Schedule { due_in: None, .. })),
+            Self::Paused => journal.state.is_open() && journal.schedule.is_none(),
             Self::OpenBy(caller) => journal.state.is_open() && journal.caller == Some(caller),
         }
     }

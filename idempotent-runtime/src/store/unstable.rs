@@ -39,6 +39,9 @@ pub trait Journals: Send + Sync {
     /// Returns the first `limit` open journals that come `after` a position, in the order of their
     /// [positions](JournalEntry::position). Returns fewer only at the end of the list. The cost
     /// must not depend on the number of records.
+    ///
+    /// A store on a server returns only the first line of each [content](JournalEntry::content), so
+    /// that large journals do not slow the list down. **Never write a listed journal back.**
     async fn list(
         &self,
         after: ListPosition,

@@ -25,8 +25,10 @@ pub struct JournalStats {
     pub open: usize,
     /// The open journals with a step in doubt.
     pub in_doubt: usize,
-    /// The workflows that are parked or paused.
+    /// The workflows that are parked, and not paused.
     pub parked: usize,
+    /// The workflows that an operator has paused.
+    pub paused: usize,
     /// The age of the oldest open journal. Zero if there is none.
     pub oldest_age: Duration,
 }
@@ -36,6 +38,7 @@ impl JournalStats {
         open: 0,
         in_doubt: 0,
         parked: 0,
+        paused: 0,
         oldest_age: Duration::ZERO,
     };
 }
@@ -60,7 +63,13 @@ pub(super) async fn update_gauges(engine: Weak<Engine>) {
         let stats = task.attempt(consequence, count_journals(&*store)).await;
         is_empty = stats == Some(JournalStats::NONE);
         if let Some(stats) = stats {
-            metrics::journals(stats.open, stats.in_doubt, stats.parked, stats.oldest_age);
+            metrics::journals(
+                stats.open,
+                stats.in_doubt,
+                stats.parked,
+                stats.paused,
+                stats.oldest_age,
+            );
         }
     }
 }
@@ -76,6 +85,7 @@ pub(crate) async fn count_journals(store: &dyn Store) -> store::Result<JournalSt
         open: journals.count(JournalSet::Open).await?,
         in_doubt: journals.count(JournalSet::InDoubt).await?,
         parked: journals.count(JournalSet::Parked).await?,
+        paused: journals.count(JournalSet::Paused).await?,
         oldest_age: clock::from_millis(
             oldest.opened_at.map_or(0, |opened| oldest.read_at - opened),
         ),

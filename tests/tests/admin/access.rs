@@ -228,3 +228,20 @@ async fn all_links_work_wherever_the_router_is_mounted() {
         }
     }
 }
+
+/// As `NormalizePathLayer` does, before the router sees the request.
+#[tokio::test(start_paused = true)]
+async fn the_root_leads_to_the_overview_if_a_layer_trims_trailing_slashes() {
+    let site = Site::new();
+    for root in ["/admin", "/admin/"] {
+        let mut url = Url::parse(&format!("http://shop.example{root}")).unwrap();
+        for _ in 0..3 {
+            let request = Request::get(url.path().trim_end_matches('/')).header("operator", "olga");
+            let reply = site.send(request.body(Body::empty()).unwrap()).await;
+            if let Some(location) = reply.headers.get("location") {
+                url = url.join(location.to_str().unwrap()).unwrap();
+            }
+        }
+        assert_eq!(url.path(), "/admin/overview", "{root}");
+    }
+}

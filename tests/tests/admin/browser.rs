@@ -131,9 +131,7 @@ async fn a_killed_payment_is_decided_and_finishes_with_one_charge() {
     };
 
     browser.open(&admin).await;
-    browser
-        .press("//a[contains(., 'Parked or paused')]", ENTER)
-        .await;
+    browser.press("//a[contains(., 'Parked')]", ENTER).await;
     browser.find("//h1[.='Open journals']").await;
     browser
         .press(

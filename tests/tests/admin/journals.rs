@@ -1,15 +1,18 @@
 //! Lists, lookups and decisions.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use axum::{Router, http::request::Parts, routing::post};
+use axum::{Extension, Router, http::request::Parts, routing::post};
 use idempotent_runtime::{
-    IdempotencyLayer, Settings, Verdict,
+    Caller, IdempotencyLayer, IdempotencyRuntime, RedisStore, Settings, Verdict,
     admin::{Admin, Operator},
+    idempotent,
+    store::{LockedStore, RedisCache, Store},
     testing::Fault,
 };
 use idempotent_tests::{
     http::{keyed, send},
+    redis::RedisServer,
     service::Service,
     wait::eventually,
 };
@@ -312,4 +315,40 @@ async fn a_request_is_found_by_id_by_key_or_by_job() {
         .await
         .unwrap();
     assert_eq!(job().await["state"], "finished");
+}
+
+#[tokio::test]
+async fn a_store_without_journals_offers_no_decision() {
+    #[idempotent]
+    async fn withhold() -> (Verdict, ()) {
+        (Verdict::Withhold, ())
+    }
+
+    let server = RedisServer::start();
+    let redis = RedisStore::connect(&server.url(), "tests").await.unwrap();
+    let store: Arc<dyn Store> = Arc::new(LockedStore::new(RedisCache::new(redis)));
+    let moment = Duration::from_millis(1);
+    let settings = Settings::default()
+        .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
+    let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
+    let runtime = builder.store(Arc::clone(&store)).build().unwrap();
+    let app = Router::new().route("/", post(withhold));
+    send(&app.layer(Extension(runtime.clone())), keyed("/", "k", "")).await;
+    let olga = async |_: Parts| Ok::<_, ()>(Operator::decider("olga"));
+    let site = Site {
+        admin: Admin::new(runtime.clone(), olga),
+        runtime,
+        store: store.into(),
+    };
+
+    let lookup = json!({ "route": "POST /", "key": "k" });
+    let find = async || json_of(&site.post("api/lookup", lookup.clone()).await)["journal"].clone();
+    eventually("the margin has passed", async || {
+        find().await["version"].is_string()
+    })
+    .await;
+    let journal = find().await;
+    assert_eq!(journal["decisions"], json!([]));
+    let page = site.get(&Stuck::of(&journal).page()).await;
+    assert_shows(&page, 200, &["This store cannot keep a decision"]);
 }

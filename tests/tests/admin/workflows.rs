@@ -32,8 +32,11 @@ pub(crate) async fn a_decision_during_a_pause_takes_effect_after_the_resume(site
     assert_shows(&steer("pause").await, 200, &paused);
     assert_shows(&site.pay("ada").await, 409, &["workflow-parked"]);
     let overview = json_of(&site.get("api/overview").await);
-    assert_eq!(overview["journals"]["parked"], 1);
-    let listed = json_of(&site.get("api/journals?parked=true").await);
+    assert_eq!(overview["journals"]["parked"], 0);
+    assert_eq!(overview["journals"]["paused"], 1);
+    let parked = json_of(&site.get("api/journals?parked=true").await);
+    assert_eq!(parked["journals"], Value::Array(Vec::new()));
+    let listed = json_of(&site.get("api/journals?paused=true").await);
     assert_eq!(listed["journals"][0]["state"], "paused");
 
     let stuck = site.stuck("ada").await;
@@ -161,7 +164,7 @@ async fn a_parked_workflow_says_why_and_what_helps() {
         let list = site.get(&format!("journals?subject={customer}")).await;
         assert_shows(&list, 200, &[listed]);
     }
-    let tile = "Parked or paused <strong>3</strong>";
+    let tile = "Parked <strong>3</strong>";
     assert_shows(&site.get("overview").await, 200, &[tile]);
 }
 
@@ -285,5 +288,24 @@ async fn each_audit_line_has_the_reference() {
     assert_eq!(lines.len(), 13, "{lines:#?}");
     for line in lines {
         assert!(line.contains(r#"reference="order of ada""#), "{line}");
+    }
+}
+
+/// A script that resumes parked workflows must not resume one that an operator has stopped.
+#[tokio::test(start_paused = true)]
+async fn a_parked_workflow_that_is_paused_counts_only_as_paused() {
+    let site = Site::with_worker();
+    site.pay(KEYLESS).await;
+    site.wait_for_state(KEYLESS, "parked").await;
+    site.steer(KEYLESS, "pause").await;
+    let overview = json_of(&site.get("api/overview").await);
+    for (state, count) in [("parked", 0), ("paused", 1)] {
+        assert_eq!(overview["journals"][state], count, "{state}");
+        let listed = json_of(&site.get(&format!("api/journals?{state}=true")).await);
+        assert_eq!(
+            listed["journals"].as_array().unwrap().len(),
+            count,
+            "{state}"
+        );
     }
 }

@@ -110,7 +110,8 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     for (set, count) in [
         (JournalSet::Open, 8),
         (JournalSet::InDoubt, 6),
-        (JournalSet::Parked, 4),
+        (JournalSet::Parked, 3),
+        (JournalSet::Paused, 1),
         (JournalSet::OpenBy(payment.caller.unwrap()), 8),
     ] {
         assert_eq!(journals.count(set).await.unwrap(), count, "{set:?}");

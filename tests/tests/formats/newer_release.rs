@@ -107,8 +107,8 @@ fn a_newer_or_damaged_or_foreign_value_is_an_error_and_never_an_entry() {
             assert_unreadable(changed, "");
         }
     }
-    let paused = Request::named("open_paused").bytes();
-    assert_unreadable(paused.replacen("payment:parked", "later", 1), "keep it");
+    let parked = Request::named("open_needs_decision").bytes();
+    assert_unreadable(parked.replacen("payment:parked", "later", 1), "keep it");
     let record = Request::named("record_with_headers").bytes();
     for (old, new) in [
         ("\"status\":201", "\"status\":20"),

@@ -371,21 +371,35 @@ async fn different_values_of_scope_headers_never_share_a_key() {
         &[][..],
         &[("a", "")],
         &[("b", "")],
-        &[("a", ""), ("a", "")],
         &[("a", ""), ("b", "")],
         &[("a", "x")],
         &[("a", "X")],
         &[("b", "x")],
-        &[("a", "x"), ("a", "x")],
-        &[("a", "x"), ("a", "y")],
-        &[("a", "y"), ("a", "x")],
         &[("a", "x"), ("b", "y")],
-        &[("a", "x"), ("a", "b"), ("a", "y")],
         &[("a", "x, y")],
         &[("a", "xy")],
     ] {
         let reply = send(&app, with_all(headers)).await;
         assert_eq!(reply.outcome(), Fresh(200), "{headers:?}");
+    }
+}
+
+/// Otherwise the request and its retry would belong to different callers.
+#[tokio::test]
+async fn a_repeated_header_that_identifies_the_caller_is_rejected() {
+    let fallback = Caller::from_fn(|_| Ok(Some(Subject::new("guest"))));
+    for name in ["x-merchant", "authorization"] {
+        let runs = Runs::default();
+        let runtime = IdempotencyRuntime::builder(Caller::authorization().or(fallback.clone()))
+            .scope_headers(["x-merchant"])
+            .build()
+            .unwrap();
+        let app = router(&runs).layer(Extension(runtime));
+        let header = (name, "Bearer a");
+        let repeated = send(&app, with_all(&[header, header])).await;
+        send(&app, with_all(&[header])).await.assert_fresh(200);
+        assert_eq!((repeated.status.as_u16(), runs.count()), (400, 1), "{name}");
+        assert!(repeated.text().contains(name), "{}", repeated.text());
     }
 }
 

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{BoxError, Extension, Router, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, KeyLifetime, RedisStore, Steps, Workflow, idempotent,
+    operator::{JournalFilter, StepOutcome},
     store::{
         StorageKey,
         unstable::{JournalSet, Journals as _, ListPosition},
@@ -160,7 +161,7 @@ async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
     let payments = Payments::on(store.clone());
     let id = payments.leave_open("k").await;
     payments.runtime.operator().pause(id).await.unwrap();
-    assert_eq!(store.count(JournalSet::Parked).await.unwrap(), 1);
+    assert_eq!(store.count(JournalSet::Paused).await.unwrap(), 1);
     server.cli(&["DEL", &stored(&id)]);
     assert_eq!(payments.listed().await, []);
     assert_eq!(keys(&server), []);
@@ -223,4 +224,81 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals() {
     server.cli(&["SET", &key, &journal]);
     assert!(payments.listed().await.contains(&damaged));
     payments.pay("damaged").await.assert_fresh(200);
+}
+
+#[tokio::test]
+async fn a_damaged_member_of_an_index_hides_no_journal() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let first = Payments::on(store.clone());
+    let id = first.leave_open("k").await;
+    // More than one read of the index returns.
+    for number in 0..20 {
+        for list in ["open".to_owned(), format!("due {WORKFLOW}")] {
+            let member = format!("{list} 000000000000001 damaged-{number}");
+            server.cli(&["ZADD", &index(id), "0", &member]);
+        }
+    }
+    assert_eq!(first.listed().await, [id]);
+    Payments::with_worker(store).wait_until_finished(id).await;
+}
+
+/// Stores a result of 900 KB, and then fails.
+#[derive(Serialize, Deserialize)]
+struct Report;
+
+impl Workflow for Report {
+    const NAME: &str = "report";
+    type State = ();
+    type Response = ();
+
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<(), BoxError> {
+        let fetch = async |_| Ok::<_, BoxError>("x".repeat(900_000));
+        steps.call("fetch", &(), KeyLifetime::NoKeys, fetch).await?;
+        Err("the printer is down".into())
+    }
+}
+
+#[idempotent(workflow, subject = "alice")]
+async fn report() -> Report {
+    Report
+}
+
+/// A large reply would hold up the renewals, which use the same connection.
+#[tokio::test]
+async fn a_list_does_not_transfer_large_results() {
+    let server = RedisServer::start();
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .settings(settings().workflows(|workflows| workflows.worker_concurrency(0)))
+        .store(store(&server).await)
+        .workflow::<Report>(())
+        .build()
+        .unwrap();
+    let app = Router::new()
+        .route("/", post(report))
+        .layer(Extension(runtime.clone()));
+    for key in ["a", "b", "c"] {
+        assert_eq!(send(&app, keyed("/", key, "")).await.status, 502);
+    }
+    runtime.drain(Duration::from_secs(10)).await.unwrap();
+
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    let operator = runtime.operator();
+    let filter = JournalFilter::new().last_step("fetch");
+    let listed = operator.journals(&filter).await.unwrap().journals;
+    assert_eq!(
+        (listed.len(), operator.journal_stats().await.unwrap().open),
+        (3, 3)
+    );
+    let stats = server.cli(&["INFO", "stats"]);
+    let sent = stats
+        .lines()
+        .find_map(|line| line.strip_prefix("total_net_output_bytes:"));
+    let sent: usize = sent.unwrap().trim().parse().unwrap();
+    assert!(sent < 20_000, "{sent} bytes");
+
+    let journal = operator.journal(listed[0].id).await.unwrap().unwrap();
+    assert!(
+        matches!(&journal.steps[0].outcome, StepOutcome::Result(json) if json.len() == 900_002)
+    );
 }

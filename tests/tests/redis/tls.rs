@@ -10,6 +10,7 @@ use idempotent_tests::{
     free_port,
     process::run_alone,
     redis::RedisServer,
+    service::Service,
     store::{claim, key, record},
     tls::{file, install_provider},
 };
@@ -133,7 +134,44 @@ async fn connect_with_the_wrong_schemes() {
         (format!("redis://127.0.0.1:{port}"), "expects TLS"),
         (server.url().replace("redis:", "rediss:"), "has no TLS"),
     ] {
-        let error = RedisStore::connect(&url, NAMESPACE).await.unwrap_err();
-        assert!(error.to_string().contains(advice), "{error:#}");
+        let errors = [
+            RedisStore::connect(&url, NAMESPACE).await,
+            RedisStore::connect_sentinel([&url], "orders", NAMESPACE).await,
+            RedisStore::connect_cluster([&url], NAMESPACE).await,
+        ];
+        for error in errors.map(Result::unwrap_err) {
+            assert!(format!("{error:#}").contains(advice), "{error:#}");
+        }
+    }
+
+    // The sentinel has no TLS, but names the encrypted port of the master.
+    let sentinel = RedisServer::sentinel(&[&format!("sentinel monitor orders 127.0.0.1 {port} 1")]);
+    let connected = RedisStore::connect_sentinel([sentinel.url()], "orders", NAMESPACE).await;
+    assert!(format!("{:#}", connected.unwrap_err()).contains("expects TLS"));
+}
+
+#[test]
+fn a_server_with_another_scheme_that_starts_late_is_not_down() {
+    drop(run_alone("tls::start_before_the_server", &[]));
+}
+
+#[tokio::test]
+#[ignore = "another test runs it in a process of its own"]
+async fn start_before_the_server() {
+    install_provider();
+    let (mut server, port) = server();
+    for url in [
+        format!("redis://127.0.0.1:{port}"),
+        server.url().replace("redis:", "rediss:"),
+    ] {
+        server.kill();
+        let service = Service::on([store_at(&url).await]);
+        server.restart();
+        let replica = service.replica();
+        // The first request may give up before the probe has ended.
+        for _ in 0..3 {
+            assert_eq!(replica.send("/", "tea").await.status, 503, "{url}");
+        }
+        assert_eq!(service.runs.count(), 0, "{url}");
     }
 }

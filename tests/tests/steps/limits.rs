@@ -119,7 +119,8 @@ pub(crate) async fn the_limit_of_bytes_stops_the_next_step_and_never_a_result(sh
     });
     let small = small.replica_with(with_large_receipt);
     assert_eq!(small.pay().await, "409 workflow-parked");
-    let journal = small.journal().await;
+    let id = small.journal().await.id;
+    let journal = small.runtime.operator().journal(id).await.unwrap().unwrap();
     let [charge] = journal.steps.try_into().unwrap();
     assert_eq!(
         charge.outcome,

@@ -173,12 +173,12 @@ async fn a_parked_payment_is_reported_while_another_database_is_down() {
     let _runtime = builder().transactions(other).build().unwrap();
     wait_for_gauges().await;
     wait_for_gauges().await;
-    let parked = metrics.value("journals_parked");
+    let paused = metrics.value("journals_paused");
 
     let _runtime = builder().build().unwrap();
     wait_for_gauges().await;
-    assert_eq!(metrics.value("journals_parked"), Some(1), "with one store");
-    assert_eq!(parked, Some(1), "with a second store that is down");
+    assert_eq!(metrics.value("journals_paused"), Some(1), "with one store");
+    assert_eq!(paused, Some(1), "with a second store that is down");
 }
 
 /// An order with data that the customer chooses.

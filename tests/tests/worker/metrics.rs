@@ -77,13 +77,13 @@ async fn attempts_are_counted_by_workflow_and_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gauges_show_parked_journals_and_a_worker_that_does_not_run() {
+async fn gauges_show_paused_journals_and_a_worker_that_does_not_run() {
     let metrics = Metrics::new();
     let _recording = metrics.record();
     let next_update = async || {
         wait_for_gauges().await;
         [
-            "journals_parked",
+            "journals_paused",
             r#"worker_lag{workflow="checkout"}"#,
             r#"worker_lag{workflow="top-up"}"#,
         ]
@@ -122,6 +122,6 @@ async fn a_replica_without_requests_also_updates_the_gauges() {
 
     let _worker = shop.worker();
     wait_for_gauges().await;
-    assert_eq!(metrics.value("journals_parked"), Some(1));
+    assert_eq!(metrics.value("journals_paused"), Some(1));
     assert_eq!(metrics.value("journals_open"), Some(1));
 }

@@ -81,15 +81,16 @@ pub(crate) async fn journals_are_found_by_subject_reference_workflow_and_parking
         (all().reference("a"), "a"),
         (all().workflow("checkout"), "a ab c"),
         (all().workflow("top-up"), "d"),
-        (all().parked(true), "ab"),
-        (all().parked(false), "a c d"),
-        (all().subject("ann").workflow("checkout").parked(false), "a"),
+        (all().parked(true), ""),
+        (all().paused(true), "ab"),
+        (all().paused(false), "a c d"),
+        (all().subject("ann").workflow("checkout").paused(false), "a"),
     ] {
         let case = format!("{filter:?}");
         assert_eq!(front.references(filter).await, references, "{case}");
     }
     let stats = front.runtime.operator().journal_stats().await.unwrap();
-    assert_eq!((stats.open, stats.parked), (4, 1));
+    assert_eq!((stats.open, stats.parked, stats.paused), (4, 0, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -20,7 +20,7 @@ use super::{
     message::Received,
     options::NatsOptions,
     publisher::send,
-    topology::{Subscription, check_name, declare_failure_streams},
+    topology::{Position, Subscription, check_name, declare_failure_streams},
 };
 use crate::{
     clock,
@@ -292,9 +292,12 @@ impl<DB: SqlDatabase> Worker<DB> {
         let permits = Arc::new(Semaphore::new(prefetch.into()));
         let subscriber = format!("the NATS consumer `{name}` of `{filter}`");
         let mut attempts = Attempts::default();
+        let mut newest = None;
         loop {
             let begun = clock::now();
-            let Err(failure) = self.consume(subscription, &permits, &mut attempts).await;
+            let Err(failure) = self
+                .consume(subscription, &permits, &mut attempts, &mut newest)
+                .await;
             let connection = &self.nats.connection;
             let failure = match connection.denial() {
                 Some(denial) => Failure::permanent(format!("{denial} ({failure})")),
@@ -311,12 +314,15 @@ impl<DB: SqlDatabase> Worker<DB> {
         subscription: &Subscription,
         permits: &Arc<Semaphore>,
         attempts: &mut Attempts,
+        newest: &mut Option<Position>,
     ) -> Result<Infallible, Failure> {
         let name = &self.nats.name;
         let filter = &subscription.filter;
         let jetstream = self.nats.connection.jetstream().await?;
         declare_failure_streams(&jetstream, name).await?;
-        let durable = subscription.declare(&jetstream, self.nats.ack_wait).await?;
+        let durable = subscription
+            .declare(&jetstream, self.nats.ack_wait, newest)
+            .await?;
         tracing::info!("the consumer `{name}` of this process handles the messages of `{filter}`");
         let statistics = jetstream.client().statistics();
         let begun = clock::now();
@@ -337,7 +343,14 @@ impl<DB: SqlDatabase> Worker<DB> {
                     .available_permits()
                     .min(max_batch.unwrap_or(usize::MAX))
             };
-            let pull = pin!(self.pull(&durable, subscription.prefix.as_deref(), permits, count));
+            let remember = |position| {
+                // After a new connection, the stream may have lost messages. `declare` checks that.
+                if statistics.connects.load(Relaxed) == connects {
+                    *newest = Some(position).max(*newest);
+                }
+            };
+            let prefix = subscription.prefix.as_deref();
+            let pull = pin!(self.pull(&durable, prefix, permits, count, remember));
             let pulled = clock::within(PULL_TIMEOUT, pull).await;
             if statistics.connects.load(Relaxed) != connects {
                 return Err(
@@ -357,6 +370,7 @@ impl<DB: SqlDatabase> Worker<DB> {
         prefix: Option<&str>,
         permits: &Arc<Semaphore>,
         count: usize,
+        mut remember: impl FnMut(Position),
     ) -> Outcome {
         let progress_interval = durable.cached_info().config.ack_wait / 3;
         let request = durable.batch().max_messages(count);
@@ -368,6 +382,12 @@ impl<DB: SqlDatabase> Worker<DB> {
         while let Some(delivery) = batch.next().await {
             let delivery = delivery?;
             missing = missing.saturating_sub(1);
+            if let Ok(info) = delivery.info() {
+                remember(Position {
+                    sequence: info.stream_sequence,
+                    time: info.published.into(),
+                });
+            }
             let permit = Arc::clone(permits).acquire_owned().await?;
             let received = Received::new(&delivery, prefix, &self.nats.find_id);
             let worker = Arc::clone(self);

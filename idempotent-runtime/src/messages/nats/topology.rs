@@ -1,10 +1,10 @@
 //! Names the subjects, streams and durable consumers, and creates the missing ones.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_nats::jetstream::{
     Context,
-    consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull},
+    consumer::{AckPolicy, DeliverPolicy, FromConsumer as _, Info, PullConsumer, pull},
     context::{CreateStreamErrorKind, RequestErrorKind},
     response::Response,
     stream::{Config, ConsumerErrorKind, RetentionPolicy, Stream},
@@ -83,11 +83,13 @@ impl Subscription {
         }
     }
 
-    /// Creates the stream and the durable consumer, unless they exist.
+    /// Creates the stream and the durable consumer, unless they exist. `newest` is the newest
+    /// message that this process has received.
     pub(super) async fn declare(
         &self,
         jetstream: &Context,
         ack_wait: Duration,
+        newest: &mut Option<Position>,
     ) -> Result<PullConsumer, Failure> {
         let Self {
             filter,
@@ -118,19 +120,27 @@ impl Subscription {
             },
             ..Default::default()
         };
-        let durable = stream.get_or_create_consumer(durable_name, config).await;
-        let durable = durable.map_err(|error| match error.kind() {
-            ConsumerErrorKind::JetStream(error) => api_failure(
-                &format!("create the durable consumer `{durable_name}`"),
-                &error,
-            ),
-            ConsumerErrorKind::InvalidConsumerType => Failure::permanent(format!(
-                "the durable consumer `{durable_name}` pushes its messages: create it again as a \
-                 pull consumer"
-            )),
-            _ => error.into(),
-        })?;
+        let mut durable = declare_durable(&stream, durable_name, config).await?;
         check_durable(durable.cached_info(), filter, self.order, retention)?;
+        if has_lost_messages(&stream, durable.cached_info(), *newest).await? {
+            let problem = format!(
+                "the stream for `{filter}` has lost its newest messages, so the durable consumer \
+                 `{durable_name}` would skip the next ones"
+            );
+            // Deleting the durable consumer would drop the messages that it has not acknowledged.
+            if retention == RetentionPolicy::Interest {
+                tracing::error!("{problem}: publish the events since the restart of NATS again");
+            } else {
+                tracing::error!("{problem}. It is created again, and repeats older messages");
+                let mut config =
+                    pull::Config::try_from_consumer_config(durable.cached_info().config.clone())
+                        .map_err(|error| Failure::permanent(error.to_string()))?;
+                config.deliver_policy = self.start(retention);
+                stream.delete_consumer(durable_name).await?;
+                durable = declare_durable(&stream, durable_name, config).await?;
+            }
+            *newest = None;
+        }
         Ok(durable)
     }
 
@@ -148,6 +158,49 @@ impl Subscription {
             _ => DeliverPolicy::All,
         }
     }
+}
+
+/// Where and when a stream has stored a message.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    pub(super) sequence: u64,
+    pub(super) time: SystemTime,
+}
+
+/// After a crash, a stream can come back without its newest messages. It then gives their sequence
+/// numbers to new messages, which a durable consumer takes for delivered.
+async fn has_lost_messages(
+    stream: &Stream,
+    durable: &Info,
+    newest: Option<Position>,
+) -> Result<bool, Failure> {
+    // The stream is read after the durable consumer, so that a new message cannot look lost.
+    if durable.delivered.stream_sequence > stream.get_info().await?.state.last_sequence {
+        return Ok(true);
+    }
+    let Some(newest) = newest else {
+        return Ok(false);
+    };
+    // An error usually means that the message was acknowledged or has expired.
+    let stored = stream.get_raw_message(newest.sequence).await;
+    Ok(stored.is_ok_and(|stored| stored.time > newest.time))
+}
+
+async fn declare_durable(
+    stream: &Stream,
+    name: &str,
+    config: pull::Config,
+) -> Result<PullConsumer, Failure> {
+    let durable = stream.get_or_create_consumer(name, config).await;
+    durable.map_err(|error| match error.kind() {
+        ConsumerErrorKind::JetStream(error) => {
+            api_failure(&format!("create the durable consumer `{name}`"), &error)
+        }
+        ConsumerErrorKind::InvalidConsumerType => Failure::permanent(format!(
+            "the durable consumer `{name}` pushes its messages: create it again as a pull consumer"
+        )),
+        _ => error.into(),
+    })
 }
 
 /// Returns the stream that stores the subjects of `filter`. If there is none, creates `missing`.

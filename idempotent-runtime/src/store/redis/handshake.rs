@@ -1,8 +1,8 @@
 //! Logs in to a server. After a failure, the error shows whether the server is reachable.
 
-use std::{future::pending, io, pin::pin, time::Duration};
+use std::{future::pending, io, time::Duration};
 
-use futures_util::{StreamExt as _, future::select, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError,
     RedisResult, aio::MultiplexedConnection, cmd,
@@ -10,14 +10,19 @@ use redis::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
+    select,
     task::spawn_blocking,
     time::timeout,
 };
 
-use super::errors::{busy, connect_failed, explain_handshake, is_closed, is_rejection, unusable};
+use super::errors::{
+    busy, connect_failed, explain_handshake, is_closed, is_rejection, is_unreachable, unusable,
+};
 use crate::{error::StoreErrorKind, store::probe};
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// If a login takes longer, the server is checked for a TLS mismatch.
+const SLOW_LOGIN: Duration = Duration::from_millis(500);
 /// After one server has rejected the client, the next server must answer in this time.
 const NEXT_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -25,15 +30,37 @@ pub(super) async fn handshake(
     server: ConnectionInfo,
     config: &AsyncConnectionConfig,
 ) -> RedisResult<MultiplexedConnection> {
-    let login = pin!(log_in(server.clone(), config));
-    let look_for_pause = pin!(async {
+    let login = async {
+        match log_in(server.clone(), config).await {
+            Err(error) if !is_unreachable(&error) && !is_rejection(&error) => {
+                Err(find_tls_mismatch(&server).await.unwrap_or(error))
+            }
+            connection => connection,
+        }
+    };
+    let look_for_pause = async {
         probe::until_slow().await;
-        if answers_invalid_command(server).await {
+        if answers_invalid_command(server.clone()).await {
             probe::mark_reachable();
         }
         pending().await
-    });
-    let (connection, _) = select(login, look_for_pause).await.factor_first();
+    };
+    // A server without TLS waits for the end of the line, so the login hangs.
+    let look_for_mismatch = async {
+        timeout(SLOW_LOGIN, probe::until_slow())
+            .await
+            .unwrap_or_default();
+        match find_tls_mismatch(&server).await {
+            Some(mismatch) => Err(mismatch),
+            None => pending().await,
+        }
+    };
+    let connection = select! {
+        biased;
+        connection = login => connection,
+        never = look_for_pause => never,
+        mismatch = look_for_mismatch => mismatch,
+    };
     connection.map_err(explain_handshake)
 }
 
@@ -109,9 +136,9 @@ async fn ping(server: ConnectionInfo) -> RedisResult<()> {
     reply.await.map_err(io::Error::other)?
 }
 
-/// Returns the cure if the server expects TLS and the URL does not, or the reverse. Such a server
+/// Returns an error if the server expects TLS and the URL does not, or the reverse. Such a server
 /// closes connections or stays silent, which looks like an outage.
-pub(super) async fn find_tls_mismatch(server: &ConnectionInfo) -> Option<&'static str> {
+async fn find_tls_mismatch(server: &ConnectionInfo) -> Option<RedisError> {
     /// A TLS server answers this empty `ClientHello` with an alert.
     const CLIENT_HELLO: &[u8] = &[0x16, 3, 1, 0, 4, 1, 0, 0, 0];
     const TLS_ALERT: u8 = 0x15;
@@ -126,12 +153,16 @@ pub(super) async fn find_tls_mismatch(server: &ConnectionInfo) -> Option<&'stati
         socket.read_u8().await
     };
     let first_byte = timeout(PING_TIMEOUT, first_byte).await.ok()?.ok()?;
-    match (request, first_byte) {
-        (CLIENT_HELLO, TLS_ALERT) => Some("The server expects TLS: use `rediss://`"),
-        (CLIENT_HELLO, _) => None,
-        (_, b'+' | b'-') => Some("The server has no TLS on this port: check the URL"),
-        _ => None,
-    }
+    let problem = match (request, first_byte) {
+        (CLIENT_HELLO, TLS_ALERT) => "expects TLS: use `rediss://`",
+        (CLIENT_HELLO, _) => return None,
+        (_, b'+' | b'-') => "has no TLS on this port: check the URL",
+        _ => return None,
+    };
+    Some(unusable(&format!(
+        "the server at {} {problem}",
+        server.addr()
+    )))
 }
 
 /// Runs all attempts at once, and returns the first success. If all fail, returns the error that is

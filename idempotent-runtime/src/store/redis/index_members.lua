@@ -9,8 +9,8 @@ local function index_members(value)
   local workflow, due_in = string.match(schedule, '^(.+):(%d+)$')
   if workflow then
     table.insert(members, string.format('due %s %015d %s', workflow, written + due_in, id))
-  elseif schedule ~= 'none' then
-    table.insert(members, 'parked ' .. id)
+  else
+    table.insert(members, (schedule == 'none' and 'paused ' or 'parked ') .. id)
   end
   return members
 end

@@ -9,7 +9,8 @@
 //! caller <caller> <id>
 //! in_doubt <id>                  only while a step is in doubt
 //! due <workflow> <time> <id>     only a workflow with a due time
-//! parked <id>                    only a workflow without one
+//! parked <id>                    only a parked workflow
+//! paused <id>                    only a paused workflow
 //! ```
 
 use std::{any::Any, collections::BTreeMap, time::Duration};
@@ -25,8 +26,8 @@ use super::{
     write,
 };
 use crate::store::{
-    self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, StorageKey, Store,
-    StoreError, StoreErrorKind, Swap, UnixMillis, format,
+    self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, StorageKey,
+    StoreErrorKind, Swap, UnixMillis, format,
 };
 
 static SWAP: Lazy<Script> = Lazy::new(|| {
@@ -34,6 +35,12 @@ static SWAP: Lazy<Script> = Lazy::new(|| {
         include_str!("find.lua"),
         include_str!("index_members.lua"),
         include_str!("swap.lua")
+    ))
+});
+static GET_LISTED: Lazy<Script> = Lazy::new(|| {
+    Script::new(concat!(
+        include_str!("find.lua"),
+        include_str!("get_listed.lua")
     ))
 });
 static LIST_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("list_due.lua")));
@@ -57,6 +64,13 @@ pub(super) fn hash_tag(key: &StorageKey) -> u8 {
 enum List<'a> {
     Open,
     Due { workflow: &'a str },
+}
+
+fn parse_position(member: &str, prefix: &str) -> Option<ListPosition> {
+    let mut fields = member.strip_prefix(prefix)?.split(' ').skip(1);
+    let time = fields.next()?.parse().ok()?;
+    let key = fields.next()?.parse().ok()?;
+    Some(ListPosition { time, key })
 }
 
 impl RedisStore {
@@ -173,32 +187,45 @@ impl RedisStore {
             List::Due { workflow } => format!("due {workflow}"),
         };
         // `!` is the character after the space.
-        let start = format!("({prefix} {:015} {}!", after.time, after.key);
-        let members: RedisResult<Vec<String>> = match list {
-            List::Open => {
-                let mut range = cmd("ZRANGE");
-                range.arg(&index).arg(start).arg("(open!");
-                range.arg("BYLEX").arg("LIMIT").arg(0).arg(limit);
-                self.connection.send(&range).await
+        let mut start = format!("({prefix} {:015} {}!", after.time, after.key);
+        let mut found = BTreeMap::new();
+        while found.len() < limit {
+            let missing = limit - found.len();
+            let members: RedisResult<Vec<String>> = match list {
+                List::Open => {
+                    let mut range = cmd("ZRANGE");
+                    range.arg(&index).arg(&start).arg("(open!");
+                    range.arg("BYLEX").arg("LIMIT").arg(0).arg(missing);
+                    self.connection.send(&range).await
+                }
+                List::Due { .. } => {
+                    let missing = missing.to_string();
+                    let values = [start.as_bytes(), prefix.as_bytes(), missing.as_bytes()];
+                    self.connection
+                        .run(&LIST_DUE, &[&index], &values, None)
+                        .await
+                }
+            };
+            let members = members.map_err(|error| explain(&index, error))?;
+            let is_last = members.len() < missing;
+            for member in members {
+                start = format!("({member}");
+                if let Some(position) = parse_position(&member, &prefix) {
+                    found.insert(position, member);
+                } else {
+                    // An error would hide all journals from operators and from the worker.
+                    tracing::error!(
+                        index,
+                        member,
+                        "a member of an index is damaged: remove it with `ZREM`"
+                    );
+                }
             }
-            List::Due { .. } => {
-                let limit = limit.to_string();
-                let values = [start.as_bytes(), prefix.as_bytes(), limit.as_bytes()];
-                self.connection
-                    .run(&LIST_DUE, &[&index], &values, None)
-                    .await
+            if is_last {
+                break;
             }
-        };
-        let members = members.map_err(|error| explain(&index, error))?;
-        let parsed = members.into_iter().map(|member| {
-            let mut fields = member.strip_prefix(&prefix)?.split(' ').skip(1);
-            let time = fields.next()?.parse().ok()?;
-            let key = fields.next()?.parse().ok()?;
-            Some((ListPosition { time, key }, member))
-        });
-        parsed
-            .collect::<Option<_>>()
-            .ok_or_else(|| StoreError::unreadable(format!("the index {index} is damaged")))
+        }
+        Ok(found)
     }
 
     /// Returns `None` if the entry no longer has this member of the index.
@@ -230,12 +257,16 @@ impl RedisStore {
         member: String,
     ) -> store::Result<Option<(StorageKey, JournalEntry)>> {
         let id = position.key;
-        match self.get(&id).await {
+        let key = self.key(&id);
+        match read(
+            &key,
+            self.connection.run(&GET_LISTED, &[&key], &[], None).await,
+        ) {
             Ok(Some(Entry::Journal(journal))) if journal.position(id) == Some(position) => {
                 return Ok(Some((id, *journal)));
             }
             Ok(_) => {
-                let keys = [&*self.key(&id), &*self.index(hash_tag(&id))];
+                let keys = [&*key, &*self.index(hash_tag(&id))];
                 let is_lost: bool = self
                     .connection
                     .run(&UNLIST, &keys, &[member.as_bytes()], None)
@@ -298,6 +329,7 @@ impl Journals for RedisStore {
             JournalSet::Open => "open".to_owned(),
             JournalSet::InDoubt => "in_doubt".to_owned(),
             JournalSet::Parked => "parked".to_owned(),
+            JournalSet::Paused => "paused".to_owned(),
             JournalSet::OpenBy(caller) => format!("caller {}", encode(caller)),
         };
         let counts = (0..HASH_TAGS).map(|tag| async move {

@@ -228,14 +228,9 @@ impl RedisStore {
         let connection = Connection::new(server, check_key(namespace.as_str()));
         if let Err(error) = connection.reconnect().await {
             let server = &connection.server;
-            let unusable = Error::new(ErrorKind::Store, format!("{server} cannot be used"));
             if is_rejection(&error) {
+                let unusable = Error::new(ErrorKind::Store, format!("{server} cannot be used"));
                 return Err(unusable.with_source(error));
-            }
-            if let Server::Single(server) = server
-                && let Some(advice) = handshake::find_tls_mismatch(server).await
-            {
-                return Err(unusable.with_source(error).with_advice(advice));
             }
             tracing::warn!(
                 "{server} cannot be reached, so the service starts without it and connects later: \

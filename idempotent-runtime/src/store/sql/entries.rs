@@ -357,6 +357,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             JournalSet::Open => include_str!("common/count_open.sql"),
             JournalSet::InDoubt => include_str!("common/count_in_doubt.sql"),
             JournalSet::Parked => include_str!("common/count_parked.sql"),
+            JournalSet::Paused => include_str!("common/count_paused.sql"),
             JournalSet::OpenBy(caller) => {
                 values.push(Value::Bytes(caller));
                 include_str!("common/count_by_caller.sql")

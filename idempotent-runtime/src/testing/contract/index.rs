@@ -128,6 +128,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         ("open journals", JournalSet::Open),
         ("journals in doubt", JournalSet::InDoubt),
         ("parked journals", JournalSet::Parked),
+        ("paused journals", JournalSet::Paused),
         (
             "journals of the first caller",
             JournalSet::OpenBy(first.caller()),

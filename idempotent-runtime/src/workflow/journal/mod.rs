@@ -4,12 +4,15 @@
 //! All times come from the clock of the store. A writer leaves a time out to say "now", and the
 //! reader fills in the time of that write. So the clock costs no round trip.
 //!
+//! If the input and the results are large, a first line has the same JSON without them. Lists read
+//! only this summary.
+//!
 //! Each write replaces the whole journal. So a journal with an unknown field is unreadable:
 //! otherwise an older release would ignore this field, and then delete it.
 
 mod rules;
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +34,8 @@ pub(crate) const WEEK: Duration = Duration::from_hours(7 * 24);
 pub(crate) const MAX_CONFLICTS: usize = 8;
 /// A caller may choose its subject or its reference, and must not be able to fill the list.
 const MAX_LABEL_CHARS: usize = 256;
+/// A journal whose input and results have more bytes gets a summary.
+const MAX_LISTED_DATA_BYTES: usize = 4096;
 
 #[derive(Clone)]
 #[cfg_attr(test, derive(Debug))]
@@ -258,7 +263,7 @@ impl Journal {
     }
 
     pub(crate) fn read(entry: &JournalEntry) -> Result<Self, StoreError> {
-        let content = serde_json::from_slice::<Content>(&entry.content).ok();
+        let content = serde_json::from_slice::<Content>(entry.last_line()).ok();
         let content = content.filter(|content| content.format == FORMAT_VERSION);
         let mut journal = Self {
             version: entry.version,
@@ -313,20 +318,48 @@ impl Journal {
     }
 
     pub(crate) fn to_stored(&self) -> Box<JournalEntry> {
+        let workflow = self.content.workflow.as_ref();
         Box::new(JournalEntry {
             version: self.version,
             fingerprint: self.fingerprint,
             state: self.state(),
             caller: self.caller,
-            schedule: self.content.workflow.as_ref().map(|workflow| Schedule {
-                workflow: workflow.name.clone(),
-                due_in: self.due_in(),
-            }),
-            content: self.to_json().into(),
+            schedule: workflow
+                .filter(|workflow| !workflow.is_paused)
+                .map(|workflow| Schedule {
+                    workflow: workflow.name.clone(),
+                    due_in: self.due_in(),
+                }),
+            content: self.to_lines().into(),
             opened_at: self.opened_at,
             written_at: self.written_at,
             read_at: self.read_at,
         })
+    }
+
+    /// The JSON, after its summary if it needs one. There, the input and the results are empty.
+    fn to_lines(&self) -> Vec<u8> {
+        let mut summary = self.content.clone();
+        let input = summary
+            .workflow
+            .iter_mut()
+            .map(|workflow| &mut workflow.input);
+        let results = summary
+            .steps
+            .iter_mut()
+            .filter_map(|step| match &mut step.state {
+                StepState::Result(json) => Some(json),
+                _ => None,
+            });
+        let omitted: usize = input.chain(results).map(|json| mem::take(json).len()).sum();
+        if omitted <= MAX_LISTED_DATA_BYTES {
+            return self.to_json();
+        }
+        [
+            serde_json::to_vec(&summary).unwrap_or_default(),
+            self.to_json(),
+        ]
+        .join(&b'\n')
     }
 
     pub(crate) fn to_json(&self) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! Durable consumers, progress reports and copies of failed messages.
 
-use std::{future::pending, time::Duration};
+use std::{fs, future::pending, ops::Range, time::Duration};
 
 use async_nats::jetstream::consumer::{DeliverPolicy, Info, pull};
 use idempotent_runtime::{
@@ -12,7 +12,7 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::sleep};
 
 use super::TestStream;
 use crate::{
-    broker::{Broker as _, Running, assert_rejected, new_message, publish},
+    broker::{Broker as _, Running, assert_rejected, new_message, proxied, publish},
     payments::{PAID, Payments, paid, settings},
 };
 
@@ -281,4 +281,57 @@ async fn handle_the_message_after(headers: &[u8]) {
     let running = Running::start(broker.source("billing"), consumer);
     payments.until_handled(1).await;
     running.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_events_are_handled_while_the_durable_consumer_is_ahead_of_its_stream() {
+    lose_the_end_of_the_stream(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_events_are_handled_after_they_have_overtaken_the_durable_consumer() {
+    lose_the_end_of_the_stream(6).await;
+}
+
+/// The stream loses four handled events, and gives their sequence numbers to new events.
+async fn lose_the_end_of_the_stream(new_events: usize) {
+    let (mut broker, payments) = (TestStream::new().await, Payments::new().await);
+    let (proxy, url) = proxied(broker.url());
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let running = Running::start(broker.source_at(&url, "billing"), consumer);
+    let publish = async |broker: &TestStream, numbers: Range<usize>| {
+        for id in numbers.map(|number| number.to_string()) {
+            broker.publish(&id, &paid(&id)).await;
+        }
+    };
+    publish(&broker, 0..1).await;
+    let mut backup = Vec::new();
+    broker
+        .restart_with(|messages| {
+            let files = fs::read_dir(messages)
+                .unwrap()
+                .map(|file| file.unwrap().path());
+            backup.extend(files.map(|file| (fs::read(&file).unwrap(), file)));
+        })
+        .await;
+    publish(&broker, 1..5).await;
+    payments.until_handled(5).await;
+    eventually("all are acknowledged", async || {
+        broker.len("billing").await == Some(0)
+    })
+    .await;
+
+    proxy.cut();
+    broker
+        .restart_with(|_| {
+            for (bytes, file) in backup {
+                fs::write(file, bytes).unwrap();
+            }
+        })
+        .await;
+    publish(&broker, 5..5 + new_events).await;
+    proxy.pass();
+    payments.until_handled(5 + new_events).await;
+    running.end().await;
+    assert_eq!(payments.items().await.len(), 5 + new_events);
 }

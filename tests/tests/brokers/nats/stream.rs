@@ -1,6 +1,6 @@
 //! A NATS server for one test, and its streams.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
 use async_nats::{
     HeaderMap,
@@ -29,6 +29,16 @@ pub(crate) struct TestStream {
 }
 
 impl TestStream {
+    /// Restarts the server, and lets `change` work on the files of the events while it is down.
+    pub(super) async fn restart_with(&mut self, change: impl FnOnce(&Path)) {
+        block_in_place(|| {
+            self.server.stop();
+            change(&self.server.messages_of("shop"));
+            self.server.start_again();
+        });
+        self.jetstream = connect(&self.url).await;
+    }
+
     /// The state of the durable consumer that receives all events.
     pub(super) async fn durable(&self, name: &str) -> Option<Info> {
         let stream = self.jetstream.get_stream_no_info("shop").await.unwrap();

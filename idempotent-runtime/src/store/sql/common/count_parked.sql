@@ -1,4 +1,4 @@
--- Counts the workflows without a due time. The `IN` condition selects a partial index.
+-- Counts the parked workflows. The `IN` condition selects a partial index.
 SELECT count(*)
 FROM idempotency_records
 WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt')

@@ -6,7 +6,10 @@ SELECT
     fingerprint,
     CEIL(EXTRACT(EPOCH FROM leased_until - statement_timestamp()) * 1000)::bigint AS lease_left,
     record,
-    journal, journal_state, caller, opened_at, written_at,
+    -- Only the first line, which is the summary of a large journal.
+    substring(journal FOR COALESCE(NULLIF(position('\x0a'::bytea IN journal), 0) - 1, length(journal)))
+        AS journal,
+    journal_state, caller, opened_at, written_at,
     workflow, due_at - written_at AS due_in,
     FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
 FROM idempotency_records
