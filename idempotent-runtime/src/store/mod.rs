@@ -135,15 +135,16 @@ pub use self::sql::SqliteStore;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::sql::{Migration, SqlDatabase, SqlStore, Table};
-pub(crate) use self::unstable::{
-    CallerId, EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition,
-    Schedule, Swap, UnixMillis,
-};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
     memory::{MemoryStore, WhenFull},
 };
 pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
+pub(crate) use self::{
+    journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition, Schedule},
+    unstable::{EntryVersion, Journals, Swap},
+};
+pub(crate) use crate::{clock::UnixMillis, storage_key::CallerId};
 pub use crate::{
     error::{StoreError, StoreErrorKind},
     fingerprint::Fingerprint,

@@ -183,7 +183,7 @@ async fn a_withheld_request_can_be_closed_but_not_steered() {
     assert_shows(
         &site.post("api/workflow", pause).await,
         409,
-        &["no unfinished workflow"],
+        &["no open journal"],
     );
     let form = stuck.form("17").replace("step_result", "close&status=201");
     assert_eq!(site.submit(&stuck.page(), &form).await.status, 303);

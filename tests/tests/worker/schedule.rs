@@ -181,6 +181,7 @@ async fn attempts_that_hang_outside_a_call_are_cancelled_and_others_finish() {
     let slots_taken = Instant::now();
 
     front.fail_at("ship", "healthy", Plan::LoseReply).await;
+    sleep(30 * SECOND).await;
     assert_eq!(front.finished("healthy").await, SHIPPED);
     let waited = slots_taken.elapsed();
     assert!((64 * SECOND..67 * SECOND).contains(&waited), "{waited:?}");

@@ -7,8 +7,10 @@ SELECT
     leased_until - CAST(unixepoch('subsec') * 1000 AS INTEGER) AS lease_left,
     record,
     -- Only the first line, which is the summary of a large journal.
-    substr(journal, 1, COALESCE(NULLIF(instr(journal, x'0a'), 0) - 1, length(journal)))
-        AS journal,
+    CASE instr(journal, x'0a')
+        WHEN 0 THEN journal
+        ELSE substr(journal, 1, instr(journal, x'0a') - 1)
+    END AS journal,
     journal_state, caller, opened_at, written_at,
     workflow, due_at - written_at AS due_in,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at
