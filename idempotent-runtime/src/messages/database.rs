@@ -13,8 +13,8 @@ use crate::{
     store::{
         SqlDatabase,
         sql::{
-            COMMAND_QUEUE_TIMEOUT, Dialect, OwnConnections, SqlErrorKind, SqlPool as _, SqlTable,
-            TRANSACTION_QUEUE_TIMEOUT, check_table, retry_on_conflict, unstable::close,
+            COMMAND_QUEUE_TIMEOUT, Dialect, OwnConnections, RowLimit, SqlErrorKind, SqlPool as _,
+            SqlTable, TRANSACTION_QUEUE_TIMEOUT, check_table, retry_on_conflict, unstable::close,
         },
     },
     transaction::{HandlerTransaction, Tx, abandon},
@@ -29,6 +29,7 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
 pub(super) struct Database<DB: SqlDatabase> {
     pub(super) pool: DB::Pool,
     pub(super) table: SqlTable,
+    purge_limit: RowLimit,
 }
 
 impl<DB: SqlDatabase> Database<DB> {
@@ -38,6 +39,7 @@ impl<DB: SqlDatabase> Database<DB> {
         Self {
             pool: DB::Pool::new(pool, OwnConnections { for_batches, spare }),
             table,
+            purge_limit: RowLimit::new(DB::MAX_PURGED_ROWS),
         }
     }
 
@@ -66,6 +68,31 @@ impl<DB: SqlDatabase> Database<DB> {
         values: &[Value<'_>],
         send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
     ) -> Result<T, Failure> {
+        self.try_write(statement, values, send)
+            .await
+            .map_err(outage)
+    }
+
+    /// Runs a statement that changes a limited number of rows, and returns how many it has changed.
+    /// The limit is its last parameter, after the `values`.
+    pub(super) async fn write_some(
+        &self,
+        statement: Statement,
+        values: &[Value<'_>],
+    ) -> Result<u64, Failure> {
+        let write = |limit: u32| async move {
+            let values = [values, &[Value::Number(limit.into())]].concat();
+            self.try_write(statement, &values, DB::execute).await
+        };
+        self.purge_limit.run(write).await.map_err(outage)
+    }
+
+    async fn try_write<T>(
+        &self,
+        statement: Statement,
+        values: &[Value<'_>],
+        send: impl AsyncFn(&mut DB::Connection, &SqlStr, &[Value<'_>]) -> sqlx::Result<T>,
+    ) -> sqlx::Result<T> {
         let write = || async {
             self.table.locate(&self.pool).await?;
             let statement = self.table.statement(statement.sql::<DB>());
@@ -77,7 +104,7 @@ impl<DB: SqlDatabase> Database<DB> {
             let written = within(TIMEOUT, send(&mut connection, &statement, values)).await;
             connection.finish(written)
         };
-        retry_on_conflict(write, is_conflict).await.map_err(outage)
+        retry_on_conflict(write, is_conflict).await
     }
 
     /// Returns the number that the statement selects.

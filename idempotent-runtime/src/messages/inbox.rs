@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use sqlx::Pool;
+use tokio::time::timeout;
 
 use super::{
     database::{Database, Statement, Value, statement},
@@ -36,6 +37,8 @@ const INSERT: &str = include_str!("sql/inbox_insert.sql");
 /// `SKIP LOCKED` leaves out rows that another replica is deleting.
 const PURGE: Statement = statement!("inbox_purge.sql" in "sql");
 const PURGE_INTERVAL: Duration = Duration::from_hours(1);
+/// How long a purge may delay a delivery. The next purge continues with the smaller batches.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(15);
 const FAILED_PURGE_BACKOFF: Duration = Duration::from_mins(1);
 /// A handler may not run longer than this, because RabbitMQ waits only 30 minutes for an
 /// acknowledgement.
@@ -276,7 +279,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
 
     async fn purge_batch(&self) -> Result<u64, Failure> {
         let values = [Value::Time(self.retention), Value::Text(&self.consumer)];
-        self.database.write(PURGE, &values, DB::execute).await
+        self.database.write_some(PURGE, &values).await
     }
 
     /// Deletes one batch of old message ids. The delivery of a message waits until this returns, so
@@ -290,7 +293,11 @@ impl<DB: SqlDatabase> Inbox<DB> {
             }
             *next_purge = now + PURGE_INTERVAL;
         }
-        let purge = async { self.purge_batch().await.map_err(|error| error.to_string()) };
+        let purge = async {
+            let purged = timeout(PURGE_TIMEOUT, self.purge_batch()).await;
+            let purged = purged.map_err(|_| "the database is too slow".to_owned())?;
+            purged.map_err(|error| error.to_string())
+        };
         let consequence = "expired message ids were not deleted from the inbox";
         match self.purge_task.attempt(consequence, purge).await {
             Some(0) => {}

@@ -252,18 +252,19 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// [`InvalidArgument`](ErrorKind::InvalidArgument): the message id, the event type or the name
     /// of a header is empty, longer than 255 bytes or has control characters, or the body is larger
     /// than 64 MiB.
-    /// [`Store`](ErrorKind::Store): the database was down at start-up, so the schema of the table
-    /// is not known yet. This cannot happen if the [`Table`] has a schema.
+    /// [`Store`](ErrorKind::Store): the database was down at start-up, so the table has not been
+    /// checked yet. This call starts the check, so try again.
     pub fn statement(&self, message: &Message) -> Result<OutboxStatement, Error> {
         check(message)
             .map_err(|failure| Error::new(ErrorKind::InvalidArgument, failure.to_string()))?;
         if !self.database.table.is_located() {
-            // Without its schema, the statement could reach a tenant's table, which has no relay.
+            // The table may be too old or lose events. Without its schema, the statement could also
+            // reach a tenant's table, which has no relay.
             let database = Arc::clone(&self.database);
             let locate = async move { database.table.locate(&database.pool).await.map(drop) };
             drop(Handle::try_current().map(|runtime| runtime.spawn(locate)));
-            let message = "the schema of the outbox is not known yet, because the database was \
-                down at start-up: try again";
+            let message = "the table of the outbox has not passed its check yet, because the \
+                database was down at start-up: try again. The relay logs why a check fails";
             return Err(Error::new(ErrorKind::Store, message));
         }
         let values = vec![

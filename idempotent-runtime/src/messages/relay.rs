@@ -210,13 +210,13 @@ impl<DB: SqlDatabase> Relay<DB> {
         );
         if count > 0 {
             while database
-                .write(END_FUTURE_BACKOFFS, &[self.namespace()], DB::execute)
+                .write_some(END_FUTURE_BACKOFFS, &[self.namespace()])
                 .await?
                 > 0
             {}
         }
         let values = [self.namespace(), Value::Time(self.dead_retention)];
-        while database.write(PURGE, &values, DB::execute).await? > 0 {}
+        while database.write_some(PURGE, &values).await? > 0 {}
         Ok(())
     }
 

@@ -175,7 +175,12 @@ impl<'a, DB: SqlDatabase> RelayLoop<'a, DB> {
     }
 
     fn backoff_after(&mut self, step: Outcome) -> Option<Duration> {
-        Some(self.database_outage.count(&step.err()?))
+        let backoff = self.database_outage.count(&step.err()?);
+        if self.leases.is_empty() {
+            return Some(backoff);
+        }
+        // Perhaps only one statement fails, and the leases can still be renewed.
+        Some(backoff.min(self.settings.lease / 3))
     }
 
     /// Waits until the next step may have something to do.

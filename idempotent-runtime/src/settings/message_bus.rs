@@ -54,8 +54,9 @@ settings! {
 
         /// How many messages are handled at the same time. Each of them uses a connection of the
         /// database pool, so the pool must have more connections than this number. With a smaller
-        /// pool, the consumer handles fewer messages and logs a warning.
-        prefetch: u16 = 10, 1..=1000;
+        /// pool, the consumer handles fewer messages and logs a warning. The default fits the
+        /// default pool of `sqlx`.
+        prefetch: u16 = 8, 1..=1000;
 
         /// How long a handler may take for one message. After that the handler is stopped, and the
         /// message has failed. The range ends before the 30 minutes after which RabbitMQ redelivers

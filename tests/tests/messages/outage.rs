@@ -169,6 +169,28 @@ async fn a_relay_replaces_connections_to_a_read_only_server() {
     relay.stop().await;
 }
 
+/// The backoff after a failed statement grows to 10 s, which is longer than this lease.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_row_that_cannot_be_leased_delays_no_renewal() {
+    let shop = Shop::postgres().await;
+    let broker = Broker::new().slow(Duration::from_mins(10));
+    shop.enqueue([message("in work")]).await;
+    let relay = Relay::new(&shop.outbox, broker.clone()).lease(Duration::from_secs(2));
+    let relay = start(relay.unwrap());
+    until(|| broker.sent().len() == 1).await;
+    shop.run("ALTER TABLE outbox_messages ADD CHECK (body <> 'bad' OR leased_by IS NULL)")
+        .await;
+    shop.enqueue([message("bad")]).await;
+    let expired = "SELECT count(*) FROM outbox_messages
+        WHERE event_type = $1 AND leased_by IS NOT NULL AND due_at <= clock_timestamp()";
+    for _ in 0..80 {
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!(shop.messages(expired).await, 0);
+    }
+    relay.abort().await;
+}
+
 /// Some events are new, some have failed, and a dead relay was publishing others.
 async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatabase>(
     shop: Shop<DB>,

@@ -43,6 +43,8 @@ use super::stores;
 const SOON: Duration = Duration::from_secs(3);
 /// Too large for a batch.
 const LARGE: usize = 100_000;
+/// Occurs in the values of a batch, but not in the statement that a new connection prepares.
+const BATCH_VALUES: &[u8] = br#""may_insert":"#;
 
 fn token(number: u64) -> Token {
     Token::from_bytes(u128::from(number).to_be_bytes())
@@ -329,13 +331,13 @@ async fn replays_share_a_round_trip_and_a_large_replay_needs_only_one() {
     }
 }
 
-/// Returns when both connections for batches have prepared their statement.
+/// Returns when at least two connections have sent a batch.
 async fn open_both_connections(store: &PostgresStore) {
     let open = "SELECT count(*) FROM pg_stat_activity
         WHERE datname = current_database() AND query LIKE '-- Writes a batch%'";
     eventually("two connections have sent a batch", async || {
         assert_claimed(store, 1000..1200).await;
-        count(store.pool(), open).await == 2
+        count(store.pool(), open).await >= 2
     })
     .await;
 }
@@ -347,7 +349,7 @@ async fn a_lost_reply_is_an_unknown_outcome_for_each_write_of_its_batch() {
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
     open_both_connections(&store).await;
-    proxy.lose_reply_to(b"may_insert", Then::Close);
+    proxy.lose_reply_to(BATCH_VALUES, Then::Close);
     for claimed in claim_all(&store, 0..10).await {
         assert_eq!(claimed.unwrap_err().kind(), StoreErrorKind::Unavailable);
     }
@@ -367,7 +369,7 @@ async fn writes_go_on_while_both_batches_wait_for_dead_connections() {
     let watcher = stores::postgres(database.pool(1)).await;
     let mut unanswered = Vec::new();
     for n in 0..2 {
-        proxy.lose_reply_to(b"may_insert", Then::Hang);
+        proxy.lose_reply_to(BATCH_VALUES, Then::Hang);
         let store = store.clone();
         let mut write = Box::pin(async move { complete(&store, n, 1).await });
         assert!(write.as_mut().now_or_never().is_none());

@@ -12,6 +12,7 @@ mod journals;
 mod round_trips;
 mod contract;
 mod group_commit;
+mod queues;
 mod lease;
 mod clock;
 mod cancel;

@@ -390,3 +390,26 @@ async fn requests_do_not_fail_open_if_the_table_turns_out_to_be_too_old() {
     replica.send("/", "a").await.assert_fresh(201);
     replica.send("/", "a").await.assert_replayed(201);
 }
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_outbox_gives_no_statement_for_a_table_that_it_has_not_checked() {
+    let mut server = PostgresServer::start();
+    let table = Table::new("public.outbox_messages").unwrap();
+    Outbox::migrate_table(&server.pool(1), &table)
+        .await
+        .unwrap();
+    run(&server.pool(1), "ALTER TABLE outbox_messages SET UNLOGGED").await;
+    server.kill();
+    let outbox = Outbox::with_table(server.pool(2), "tests", table).await;
+    let outbox = outbox.unwrap();
+    server.restart();
+
+    let message = Message::new("1", "test", "");
+    outbox.statement(&message).unwrap_err();
+    run(&server.pool(1), "ALTER TABLE outbox_messages SET LOGGED").await;
+    eventually("the table is checked", async || {
+        outbox.statement(&message).is_ok()
+    })
+    .await;
+}

@@ -191,6 +191,8 @@ async fn an_old_server_is_an_error() {
     let old = "CREATE FUNCTION current_setting(name text) RETURNS text RETURN
         CASE name WHEN 'server_version_num' THEN '130023' ELSE pg_catalog.current_setting(name) END";
     run(&pool, old).await;
+    // The statements that the first connection has prepared do not see the new function.
+    let pool = database.pool(1);
     for table in TABLES {
         let error = rejection(&pool, table).await;
         assert!(error.contains("14 or later"), "{error}");

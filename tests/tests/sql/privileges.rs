@@ -161,6 +161,43 @@ async fn a_named_schema_without_usage_is_an_error_with_the_cure() {
     start().await.unwrap();
 }
 
+/// PostgreSQL skips such a schema, so the table seems to be missing, or another table takes its place.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_table_in_a_schema_of_the_search_path_without_usage_is_not_replaced() {
+    for (schema, entry) in [
+        ("app", "App"),
+        ("\"My App\"", "\"My App\""),
+        ("", "\"$user\""),
+    ] {
+        let roles = Roles::new().await;
+        let role = &roles.role;
+        let schema = if schema.is_empty() { role } else { schema };
+        roles
+            .run(format!(
+                "CREATE SCHEMA {schema}; GRANT CREATE ON SCHEMA public TO {role};
+                ALTER ROLE {role} SET search_path = {entry}, public;
+                BEGIN; SET LOCAL search_path = {schema}; {}; COMMIT",
+                migration_sql(PostgresStore::migrations, STORE)
+            ))
+            .await;
+        let error = PostgresStore::migrate(&roles.service).await.unwrap_err();
+        assert!(
+            format!("{error:#}").contains("GRANT USAGE ON SCHEMA"),
+            "{error:#}"
+        );
+        let second = sqlx::query_scalar("SELECT to_regclass('public.idempotency_records')::text");
+        assert_eq!(
+            second.fetch_one(&roles.admin).await.ok(),
+            Some(None::<String>)
+        );
+
+        PostgresStore::migrate(&roles.admin).await.unwrap();
+        let error = rejection(&roles.service, STORE).await;
+        assert!(error.contains("GRANT USAGE ON SCHEMA"), "{error}");
+    }
+}
+
 /// Since PostgreSQL 15, this is the default for the schema `public`.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]

@@ -12,6 +12,7 @@ use async_trait::async_trait;
 use futures_util::future::join_all;
 use idempotent_runtime::{
     PostgresStore,
+    messages::{InProcessBus, Inbox, Outbox, Relay},
     store::{
         Entry, Put, SqlDatabase, SqlStore, StorageKey, Store, StoreError, Token,
         unstable::claim_rules::ClaimOutcome,
@@ -23,9 +24,14 @@ use idempotent_tests::{
     service::Service,
     sqlite::SqliteFile,
     store::{Commands as _, HOUR, claim, key, record},
+    wait::eventually,
 };
+use sqlx::PgPool;
 
-use super::stores;
+use super::{
+    stores,
+    tables::{INBOX, OUTBOX, STORE, migrate, run},
+};
 
 /// More than one purge removes.
 const EXPIRED: u64 = 700;
@@ -120,6 +126,61 @@ async fn processes_can_purge_at_the_same_time_with_serializable_transactions() {
 async fn only_expired_rows_are_removed_from_sqlite() {
     let file = SqliteFile::new();
     only_expired_rows_go([stores::sqlite(&file).await, stores::sqlite(&file).await]).await;
+}
+
+/// 400 expired rows need 800 ms, and each statement may take 300 ms.
+async fn with_slow_deletes(database: &PostgresDatabase, table: &str, insert: &str) -> PgPool {
+    let admin = database.pool(1);
+    migrate(&admin).await;
+    let slow = format!(
+        "INSERT INTO {table} {insert} FROM generate_series(1, 400) AS n;
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN PERFORM pg_sleep(0.002); RETURN OLD; END';
+        CREATE TRIGGER slow BEFORE DELETE ON {table} FOR EACH ROW EXECUTE FUNCTION slow();
+        DO $$ BEGIN EXECUTE format(
+            'ALTER DATABASE %I SET statement_timeout = 300', current_database());
+        END $$"
+    );
+    run(&admin, slow).await;
+    database.pool(2)
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_store_purges_smaller_batches_after_a_statement_timeout() {
+    let database = PostgresDatabase::new().await;
+    let insert = "(namespace, key, token, fingerprint, expires_at)
+        SELECT 'tests', n::text::bytea, '', '', 'epoch'";
+    let store = stores::postgres(with_slow_deletes(&database, STORE, insert).await).await;
+    // After fewer rows, the runtime would wait for a minute.
+    let first = Store::purge(&store).await.unwrap();
+    assert!(first >= 100, "{first}");
+    assert_eq!(first + store.purge().await.unwrap(), 400);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_inbox_purges_smaller_batches_after_a_statement_timeout() {
+    let database = PostgresDatabase::new().await;
+    let insert = "(consumer, message_id, event_type, processed_at) SELECT 'tests', n, '', 'epoch'";
+    let pool = with_slow_deletes(&database, INBOX, insert).await;
+    let inbox = Inbox::new(pool, "tests").await.unwrap();
+    assert_eq!(inbox.purge().await.unwrap(), 400);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_relay_purges_smaller_batches_after_a_statement_timeout() {
+    let database = PostgresDatabase::new().await;
+    let insert = "(namespace, message_id, event_type, body, headers, dead_at)
+        SELECT 'tests', n, '', '', '[]', 'epoch'";
+    let pool = with_slow_deletes(&database, OUTBOX, insert).await;
+    let outbox = Outbox::new(pool, "tests").await.unwrap();
+    let is_purged = async || outbox.stats().await.is_ok_and(|stats| stats.dead == 0);
+    let relay = Relay::new(&outbox, InProcessBus::new()).dead_retention(HOUR);
+    relay
+        .run(eventually("no dead letter is left", is_purged))
+        .await;
 }
 
 /// A store that has some batches of expired entries.

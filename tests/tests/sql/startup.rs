@@ -4,7 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     Caller, Error, ErrorKind, IdempotencyRuntime, PostgresStore, Settings, SqliteStore,
-    messages::Inbox,
+    messages::{Consumer, Inbox, MessageBusSettings, Outbox},
     store::{Store as _, StoreErrorKind, Table, Token, unstable::claim_rules::ClaimOutcome},
 };
 use idempotent_tests::{
@@ -48,6 +48,23 @@ async fn a_timeout_that_the_store_cannot_use_is_reported() {
         error.to_string().contains("but this store needs"),
         "{error}"
     );
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_default_settings_and_the_default_pool_cause_no_warning() {
+    let database = PostgresDatabase::new().await;
+    let pool = PgPool::connect(database.url()).await.unwrap();
+    let (log, _guard) = Log::begin();
+    super::tables::migrate(&pool).await;
+    PostgresStore::new(pool.clone(), "tests").await.unwrap();
+    Outbox::new(pool.clone(), "tests").await.unwrap();
+    let inbox = Inbox::new(pool, "tests").await.unwrap();
+    drop(Consumer::new(inbox, MessageBusSettings::default()).unwrap());
+    let mut warnings = log.with("WARN");
+    // On a busy machine, `sqlx` warns of slow statements and connections.
+    warnings.retain(|warning| !warning.contains("slow"));
+    assert_eq!(warnings, [""; 0]);
 }
 
 #[tokio::test]

@@ -24,12 +24,19 @@ pub(crate) trait Driver: Database<Row: Columns> {
     const DIALECT: Dialect;
     /// How long a command of the store may take.
     const COMMAND_TIMEOUT: Duration;
+    /// How many rows one statement of a purge deletes at most.
+    const MAX_PURGED_ROWS: u32;
 
     /// Tests the login, and returns a pool for an application that has none.
     fn open_pool(url: &str) -> impl Future<Output = Result<Pool<Self>, Error>> + Send;
 
     /// Rejects the settings of a pool that break a promise of this library.
     fn check_settings(_: &Pool<Self>) -> impl Future<Output = Result<(), Error>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Fails if a table that seems to be missing is only hidden from this connection.
+    fn check_missing_table(_: &mut Self::Connection, _table: &str) -> impl Reply<()> {
         ready(Ok(()))
     }
 
@@ -103,7 +110,13 @@ pub(crate) struct OwnConnections {
 
 /// The permit to write to SQLite, until this is dropped. `None` with PostgreSQL, which allows many
 /// writers at a time.
-pub(crate) type WritePermit = Option<OwnedMutexGuard<()>>;
+pub(crate) type WritePermit = Option<WriteLocks>;
+
+#[derive(Debug)]
+pub(crate) struct WriteLocks {
+    pub(super) _writer: OwnedMutexGuard<()>,
+    pub(super) _transaction: Option<OwnedMutexGuard<()>>,
+}
 
 /// Makes SQLite turn each commit of a connection into a rollback, until it is released. Dropping it
 /// does not release it, because a statement may still be running.

@@ -205,6 +205,15 @@ pub(super) fn is_lock_timeout(error: &sqlx::Error) -> bool {
     code.as_deref() == Some("55P03") || is_file_locked(error)
 }
 
+/// True if a statement has exceeded the `statement_timeout` of the server, or our own timeout.
+pub(super) fn is_timeout(error: &sqlx::Error) -> bool {
+    match error {
+        sqlx::Error::Io(error) => error.kind() == io::ErrorKind::TimedOut,
+        sqlx::Error::Database(error) => error.code().as_deref() == Some("57014"),
+        _ => false,
+    }
+}
+
 impl From<sqlx::Error> for StoreError {
     fn from(error: sqlx::Error) -> Self {
         store_error(&error).explaining(error)

@@ -4,15 +4,18 @@
 //! this until the queue is empty. It never waits for more writes, so a write that is alone is sent
 //! at once.
 //!
+//! The writes of running requests go first, so a backlog of new keys costs no request its lease.
+//!
 //! A batch handles only the usual cases. In every other case the caller sends its write alone.
 
 use std::{
-    collections::{HashSet, VecDeque},
-    fmt,
-    sync::Arc,
+    collections::VecDeque,
+    fmt, iter,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
+use hashbrown::HashMap;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use tokio::{
@@ -28,10 +31,15 @@ use super::{
     driver::SqlPool as _,
     entry_row::EntryRow,
     errors::{SqlErrorKind, is_file_locked, store_error},
+    key_queue::{KeyQueues, Turn},
     queries::SqlDatabase,
 };
 use crate::{
-    background::BackgroundTask, clock, error::StoreError, storage_key::StorageKey, store::Entry,
+    background::BackgroundTask,
+    clock::{self, Instant},
+    error::StoreError,
+    record::Token,
+    store::{Entry, Put},
 };
 
 const MAX_BATCH_SIZE: usize = 64;
@@ -40,15 +48,25 @@ const MAX_BATCH_SIZE: usize = 64;
 const STALL_TIMEOUT: Duration = Duration::from_millis(250);
 /// A task that has got no connection pauses for this time. The other task may have one.
 const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
+/// A batch whose callers have all left is awaited for this time. Meanwhile no later write for their
+/// keys can overtake it.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The writes that wait for a batch.
+/// The writes that wait for their key or for a batch.
 pub(super) struct WriteQueue {
+    pub(super) keys: Arc<KeyQueues>,
+    /// The claims that this store has written, with the ends of their leases. Nothing else tells a
+    /// renewal from a new claim.
+    claims: Mutex<HashMap<Token, Instant>>,
     state: Mutex<State>,
     task: BackgroundTask,
 }
 
 struct State {
-    writes: VecDeque<Write>,
+    /// The writes for new keys.
+    new: VecDeque<Write>,
+    /// Renewals, records and swaps.
+    urgent: VecDeque<Write>,
     /// How many more tasks may be started.
     idle_tasks: u32,
     /// How many batches have been taken from the queue.
@@ -58,7 +76,8 @@ struct State {
 }
 
 struct Write {
-    key: StorageKey,
+    /// Ends if the caller leaves before a batch has taken this write.
+    turn: Weak<Turn>,
     json: String,
     /// Dropped without a reply if the caller must send this write alone.
     reply: oneshot::Sender<Reply>,
@@ -69,14 +88,42 @@ type Reply = Result<EntryRow, Arc<sqlx::Error>>;
 impl WriteQueue {
     pub(super) fn new(idle_tasks: u32) -> Self {
         Self {
+            keys: Arc::default(),
+            claims: Mutex::default(),
             state: Mutex::new(State {
-                writes: VecDeque::new(),
+                new: VecDeque::new(),
+                urgent: VecDeque::new(),
                 idle_tasks,
                 batches: 0,
                 is_stalled: false,
             }),
             task: BackgroundTask::new("group_commit"),
         }
+    }
+
+    /// True if `entry` is neither a record nor a renewal.
+    fn is_new(&self, entry: &Entry) -> bool {
+        !matches!(entry, Entry::Record { .. }) && !self.claims.lock().contains_key(&entry.token())
+    }
+
+    /// Remembers a claim that was written. Any other write ends the claim of its request.
+    pub(super) fn track_claim(&self, entry: &Entry, reply: &Put) {
+        let (Entry::Claim(claim), Put::Written { .. }) = (entry, reply) else {
+            return self.forget_claim(entry.token());
+        };
+        let mut claims = self.claims.lock();
+        if claims.len() == claims.capacity() {
+            let now = clock::now();
+            claims.retain(|_, lease_end| now < *lease_end);
+            // So that the next search for ended leases is far away.
+            let running = claims.len();
+            claims.reserve(running);
+        }
+        claims.insert(claim.token, clock::after(claim.lease));
+    }
+
+    pub(super) fn forget_claim(&self, token: Token) {
+        self.claims.lock().remove(&token);
     }
 }
 
@@ -88,25 +135,19 @@ impl fmt::Debug for WriteQueue {
 }
 
 impl State {
-    /// Takes the oldest writes. A statement can write each key only once, so a second write of a
-    /// key stays in the queue.
-    fn take_batch(&mut self) -> Vec<Write> {
+    /// A statement can write each key only once. The turns ensure this.
+    fn take_batch(&mut self) -> Vec<(Arc<Turn>, Write)> {
         self.batches += 1;
         self.is_stalled = false;
-        let (mut batch, mut keys) = (Vec::new(), HashSet::new());
-        while batch.len() < MAX_BATCH_SIZE
-            && let Some(write) = self.writes.pop_front()
-        {
-            if write.reply.is_closed() {
-                continue;
-            }
-            if !keys.insert(write.key) {
-                self.writes.push_front(write);
-                break;
-            }
-            batch.push(write);
-        }
-        batch
+        iter::from_fn(|| self.urgent.pop_front().or_else(|| self.new.pop_front()))
+            .filter_map(|write| Some((write.turn.upgrade()?, write)))
+            .take(MAX_BATCH_SIZE)
+            .collect()
+    }
+
+    fn is_waiting(&self, turn: &Arc<Turn>) -> bool {
+        let mut writes = self.urgent.iter().chain(&self.new);
+        writes.any(|write| write.turn.as_ptr() == Arc::as_ptr(turn))
     }
 }
 
@@ -119,26 +160,32 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// The batch has failed in a way that concerns all its writes. It may have been committed.
     pub(super) async fn write_in_batch(
         &self,
-        key: &StorageKey,
+        turn: &Arc<Turn>,
         condition: Condition,
         entry: &Entry,
         lifetime: Duration,
     ) -> Result<Option<EntryRow>, StoreError> {
-        let Some(json) = batch::encode(key, condition, entry, lifetime) else {
+        let Some(json) = batch::encode(&turn.key, condition, entry, lifetime) else {
             return Ok(None);
         };
         self.table.locate(&*self.pool).await?;
         let (reply, mut replied) = oneshot::channel();
-        let key = *key;
-        let mut batches = self.enqueue(Write { key, json, reply });
+        let is_new = matches!(condition, Condition::FreeOrOwnClaim) && self.queue.is_new(entry);
+        let write = Write {
+            turn: Arc::downgrade(turn),
+            json,
+            reply,
+        };
+        let mut batches = self.enqueue(write, is_new);
         let reply = loop {
             if let Ok(reply) = timeout(STALL_TIMEOUT, &mut replied).await {
                 break reply;
             }
             let mut state = self.queue.state.lock();
-            if state.batches == batches && state.writes.iter().any(|write| write.key == key) {
+            if state.batches == batches && state.is_waiting(turn) {
                 state.is_stalled = true;
-                state.writes.clear();
+                state.urgent.clear();
+                state.new.clear();
             }
             batches = state.batches;
         };
@@ -147,11 +194,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// Returns how many batches have been taken so far.
-    fn enqueue(&self, write: Write) -> u64 {
+    fn enqueue(&self, write: Write, is_new: bool) -> u64 {
         let mut state = self.queue.state.lock();
         let batches = state.batches;
         if state.idle_tasks > 0 || !state.is_stalled {
-            state.writes.push_back(write);
+            let writes = if is_new {
+                &mut state.new
+            } else {
+                &mut state.urgent
+            };
+            writes.push_back(write);
         }
         drop(state);
         self.start_idle_task();
@@ -177,22 +229,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         loop {
             {
                 let mut state = self.queue.state.lock();
-                if state.writes.is_empty() {
+                if state.urgent.is_empty() && state.new.is_empty() {
                     return state.idle_tasks += 1;
                 }
             }
             let consequence = "the idempotency store is slower, because it has no connection for \
                 its batches";
+            let sent = self.queue.task.attempt(consequence, self.send_batches());
             // If no task sends the waiting writes, their callers get the error when they try alone.
-            if self
-                .queue
-                .task
-                .attempt(consequence, self.send_batches())
-                .await
-                .is_none()
-            {
+            if sent.await.is_none() {
                 self.start_idle_task();
                 sleep(CONNECT_BACKOFF).await;
+                return self.queue.state.lock().idle_tasks += 1;
             }
         }
     }
@@ -213,12 +261,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 None => return Ok(()),
             }
             let waited = sent_at.elapsed() * writes;
-            if self
-                .pool
-                .after_batch(&mut connection, waited)
-                .await
-                .is_err()
-            {
+            let is_working = self.pool.after_batch(&mut connection, waited).await.is_ok();
+            if !is_working {
                 return Ok(());
             }
             if acquired_at.elapsed() >= DB::Pool::MAX_CONNECTION_USE {
@@ -233,17 +277,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     async fn commit_batch(
         &self,
         mut connection: ConnectionGuard<DB>,
-        batch: Vec<Write>,
+        batch: Vec<(Arc<Turn>, Write)>,
     ) -> Option<ConnectionGuard<DB>> {
         let (writes, mut callers): (Vec<_>, Vec<_>) = batch
             .into_iter()
-            .map(|write| (write.json, (write.key, write.reply)))
+            .map(|(turn, write)| (write.json, (turn, write.reply)))
             .unzip();
         // Each caller has its own timeout.
         let abandoned = async {
             for (_, reply) in &mut callers {
                 reply.closed().await;
             }
+            sleep(ABANDON_TIMEOUT).await;
         };
         let rows = select! {
             biased;
@@ -255,7 +300,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 for row in rows {
                     let caller = callers
                         .iter()
-                        .position(|(key, _)| key.as_bytes() == row.key());
+                        .position(|(turn, _)| turn.key.as_bytes() == row.key());
                     if let Some(caller) = caller {
                         drop(callers.swap_remove(caller).1.send(Ok(row)));
                     }

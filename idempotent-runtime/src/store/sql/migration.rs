@@ -52,8 +52,9 @@ impl<DB: SqlDatabase> Migration<DB> {
     /// # Errors
     ///
     /// [`Store`](ErrorKind::Store): the database cannot be reached, a statement fails, the
-    /// statements do not record the version, the table exists without a version, or other
-    /// transactions use the table for a minute. The table then has all of this migration or none.
+    /// statements do not record the version, the table exists without a version or in a schema
+    /// of the `search_path` that this role may not use, or other transactions use the table for a
+    /// minute. The table then has all of this migration or none.
     pub async fn apply(&self, pool: &Pool<DB>) -> Result<(), Error> {
         DB::check_settings(pool).await?;
         let started = clock::now();
@@ -70,9 +71,15 @@ impl<DB: SqlDatabase> Migration<DB> {
 
     async fn apply_once(&self, pool: &Pool<DB>) -> sqlx::Result<()> {
         // Checked before the transaction, so that the usual start takes no lock.
-        if !self.is_missing(&mut *pool.acquire().await?).await? {
+        let mut connection = pool.acquire().await?;
+        if !self.is_missing(&mut connection).await? {
             return Ok(());
         }
+        if self.read_version(&mut connection).await? == TableVersion::NoTable {
+            // A second table would have none of the records, so retries would run again.
+            DB::check_missing_table(&mut connection, &self.table.to_string()).await?;
+        }
+        drop(connection);
         let mut transaction = pool.begin_with(BEGIN.sql::<DB>()).await?;
         if !self.is_missing(&mut transaction).await? {
             // Another replica was faster.

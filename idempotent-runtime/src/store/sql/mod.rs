@@ -12,9 +12,11 @@
 )]
 
 mod group_commit;
+mod key_queue;
 mod batch;
 mod entries;
 mod entry_row;
+mod row_limit;
 mod startup;
 mod migration;
 mod table;
@@ -46,6 +48,7 @@ use self::{
     entry_row::EntryRow,
     errors::{login_failed, unless_conflict},
     group_commit::WriteQueue,
+    key_queue::Turn,
 };
 pub(crate) use self::{
     driver::{
@@ -53,6 +56,7 @@ pub(crate) use self::{
     },
     errors::{SqlErrorKind, is_access_denied, reason, source},
     migration::{migration_functions, migrations},
+    row_limit::RowLimit,
     startup::check_table,
     table::{RoleChange, SqlTable},
     table_version::{MigrationFile, Schema, migration_file},
@@ -156,6 +160,7 @@ pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<DB::Pool>,
     pub(crate) table: Arc<SqlTable>,
     queue: Arc<WriteQueue>,
+    purge_limit: Arc<RowLimit>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
@@ -239,6 +244,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             pool: Arc::new(DB::Pool::new(pool, own)),
             table: Arc::new(SqlTable::new::<DB>(&SCHEMA, table)?),
             queue: Arc::new(WriteQueue::new(own.for_batches)),
+            purge_limit: Arc::new(RowLimit::new(DB::MAX_PURGED_ROWS)),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };
@@ -313,16 +319,17 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns `None` if the entry must be written alone.
     async fn put_in_batch(
         &self,
-        key: &StorageKey,
+        turn: &Arc<Turn>,
         entry: &Entry,
         lifetime: Duration,
     ) -> store::Result<Option<Put>> {
+        let key = &turn.key;
         if let Entry::Claim(_) = entry
             && let Some(rejection) = self.reject_early(key, entry).await?
         {
             return Ok(Some(rejection));
         }
-        let row = self.write_in_batch(key, Condition::FreeOrOwnClaim, entry, lifetime);
+        let row = self.write_in_batch(turn, Condition::FreeOrOwnClaim, entry, lifetime);
         Ok(match row.await? {
             Some(EntryRow::Written(row)) => Some(Put::Written {
                 replaced: row.replaced.map(|_| entry.token()),
@@ -359,16 +366,16 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns `None` if the entry must be written alone.
     async fn swap_in_batch(
         &self,
-        key: &StorageKey,
+        turn: &Arc<Turn>,
         expected: EntryVersion,
         new: &Entry,
         lifetime: Duration,
     ) -> store::Result<Option<Swap>> {
-        let row = self.write_in_batch(key, Condition::Stored(expected), new, lifetime);
+        let row = self.write_in_batch(turn, Condition::Stored(expected), new, lifetime);
         Ok(match row.await? {
             Some(EntryRow::Written(row)) => Some(Swap::Written { at: row.at }),
             Some(EntryRow::Found(row)) => {
-                let stored = self.read(key, *row)?;
+                let stored = self.read(&turn.key, *row)?;
                 let is_locked = stored.version() == expected;
                 let stored = Some(stored);
                 (!is_locked).then_some(Swap::Rejected { stored })
@@ -434,11 +441,17 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let mut put = self.put_in_batch(key, &entry, lifetime).await?;
+        let turn = self.queue.keys.turn(key).await;
+        if let Some(rejection) = turn.shared_rejection(&entry) {
+            return Ok(rejection);
+        }
+        let mut put = self.put_in_batch(&turn, &entry, lifetime).await?;
         if put.is_none() {
             put = retry_while_none(|| self.put_alone(key, &entry, lifetime)).await?;
         }
         let put = put.unwrap_or(Put::Locked);
+        turn.share(&put);
+        self.queue.track_claim(&entry, &put);
         if let Put::Rejected {
             stored: Entry::Claim(other),
         } = &put
@@ -451,6 +464,8 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
+        let _turn = self.queue.keys.turn(key).await;
+        self.queue.forget_claim(token);
         let removed = retry_while_none(|| async move {
             let (mut connection, _permit) = self.writer().await?;
             let removal = self.remove_claim(&mut connection, key, token).await;
@@ -475,12 +490,15 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {
-        let purged = retry_while_none(|| async {
+        let purge = |limit: u32| async move {
             let (mut connection, _permit) = self.writer().await?;
             // Not prepared, because the table may grow a lot until the next purge.
-            let purged = DB::run(&mut connection, self.sql(PURGE)).await;
-            Ok(unless_conflict(connection.finish(purged))?)
-        });
+            let purge = PURGE.sql::<DB>().replace("$1", &limit.to_string());
+            let purged = DB::run(&mut connection, self.table.statement(&purge)).await;
+            connection.finish(purged)
+        };
+        let purged =
+            retry_while_none(|| async { Ok(unless_conflict(self.purge_limit.run(purge).await)?) });
         Ok(purged.await?.unwrap_or_default())
     }
 
@@ -498,8 +516,9 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         new: Option<Entry>,
         lifetime: Duration,
     ) -> store::Result<Swap> {
+        let turn = self.queue.keys.turn(key).await;
         if let Some(new) = &new
-            && let Some(swap) = self.swap_in_batch(key, expected, new, lifetime).await?
+            && let Some(swap) = self.swap_in_batch(&turn, expected, new, lifetime).await?
         {
             return Ok(swap);
         }
@@ -569,6 +588,7 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
             pool: Arc::clone(&self.pool),
             table: Arc::clone(&self.table),
             queue: Arc::clone(&self.queue),
+            purge_limit: Arc::clone(&self.purge_limit),
             namespace: self.namespace.clone(),
             idle_timeout: self.idle_timeout,
         }

@@ -157,10 +157,10 @@ impl SqlTable {
         }))
     }
 
-    /// True if [`statement`](Self::statement) does not depend on the `search_path`.
+    /// True if [`locate`](Self::locate) has succeeded.
     #[cfg(feature = "messages")]
     pub(crate) fn is_located(&self) -> bool {
-        self.location.get().is_some() || self.table.schema.is_some()
+        self.location.get().is_some()
     }
 
     /// Replaces the default name in a statement with the name of this table. Call

@@ -5,4 +5,4 @@ WHERE id = ANY (ARRAY (
     WHERE namespace = $1 AND num_nulls(ordering_key) IN (0, 1) AND dead_at IS NULL
         AND due_at > statement_timestamp()
         AND coalesce(waiting_since, enqueued_at) > clock_timestamp()
-    LIMIT 5000 FOR UPDATE SKIP LOCKED))
+    LIMIT $2 FOR UPDATE SKIP LOCKED))

@@ -2,4 +2,4 @@ DELETE FROM inbox_messages
 WHERE consumer = $2 AND message_id IN (
     SELECT message_id FROM inbox_messages
     WHERE consumer = $2 AND processed_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER) - $1
-    LIMIT 500)
+    LIMIT $3)

@@ -1,15 +1,21 @@
 -- Finds what is wrong with the table $1 and with the server. `inspection.rs` explains each finding.
 -- Returns no row if the table is missing. Reads only the catalogs, so it also works on a replica.
-WITH RECURSIVE target AS (
+WITH RECURSIVE search_path AS (
+    SELECT replace(coalesce(replace(name[1], '""', '"'), lower(name[2])), '$user', current_user) AS entry, place
+    FROM regexp_matches(current_setting('search_path'), '"((?:[^"]|"")*)"|([^ ,]+)', 'g')
+        WITH ORDINALITY AS entries (name, place)
+),
+target AS (
     SELECT pg_class.oid, format('%I.%I', nspname, relname) AS name, relowner, relnamespace,
         ARRAY (SELECT attname::text FROM pg_attribute WHERE attrelid = pg_class.oid) AS columns
     FROM parse_ident($1) AS parts, pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+        LEFT JOIN search_path ON entry = nspname
     WHERE relname = parts[cardinality(parts)] AND CASE
-        -- Without `USAGE` on the schema, `to_regclass` fails or does not find the table.
         WHEN cardinality(parts) = 2 THEN nspname = parts[1]
-        WHEN to_regclass($1) IS NOT NULL THEN pg_class.oid = to_regclass($1)
-        ELSE nspname = ANY (regexp_split_to_array(current_setting('search_path'), '[", ]+'))
+        -- `to_regclass` skips a schema without `USAGE`, and may find another table in a later one.
+        ELSE pg_class.oid = to_regclass($1) OR place IS NOT NULL
     END
+    ORDER BY place NULLS FIRST
     LIMIT 1
 ),
 descendants AS (

@@ -157,7 +157,10 @@ pub(super) async fn check_connection_limit(
 ///
 /// [`Configuration`](sqlx::Error::Configuration): the table must not be used, and the text says
 /// why. Any other error: the database has failed.
-async fn inspect(connection: &mut PgConnection, table: &str) -> sqlx::Result<Vec<String>> {
+pub(super) async fn inspect(
+    connection: &mut PgConnection,
+    table: &str,
+) -> sqlx::Result<Vec<String>> {
     let inspect = sqlx::query_scalar(include_str!("inspect.sql")).bind(table);
     let json: String = match inspect.fetch_optional(connection).await {
         Ok(Some(json)) => json,

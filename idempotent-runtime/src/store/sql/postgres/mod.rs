@@ -9,7 +9,7 @@ mod inspection;
 use std::time::Duration;
 
 use sqlx::{
-    PgPool, Postgres,
+    PgConnection, PgPool, Postgres,
     postgres::{PgQueryResult, PgRow},
 };
 use url::Url;
@@ -32,6 +32,7 @@ impl Driver for Postgres {
     type Pool = PostgresPool;
     const DIALECT: Dialect = Dialect::Postgres;
     const COMMAND_TIMEOUT: Duration = TIMEOUT;
+    const MAX_PURGED_ROWS: u32 = 5000;
 
     async fn open_pool(url: &str) -> Result<PgPool, Error> {
         const EXAMPLE: &str = "postgres://USER:PASSWORD@HOST:5432/DATABASE?sslmode=verify-full";
@@ -47,6 +48,10 @@ impl Driver for Postgres {
         let advice = "Check the URL, and that the server is running";
         let pool = database_url::pool_options::<Self>(log_in(&options), advice).await?;
         Ok(pool.connect_lazy_with(options))
+    }
+
+    async fn check_missing_table(connection: &mut PgConnection, table: &str) -> sqlx::Result<()> {
+        inspection::inspect(connection, table).await.map(drop)
     }
 
     fn rows_affected(result: &PgQueryResult) -> u64 {

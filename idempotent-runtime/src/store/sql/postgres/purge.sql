@@ -6,7 +6,7 @@ WITH expired AS MATERIALIZED (
     FROM idempotency_records
     WHERE expires_at <= statement_timestamp()
     ORDER BY expires_at
-    LIMIT 5000
+    LIMIT $1
     FOR UPDATE SKIP LOCKED
 )
 DELETE FROM idempotency_records AS stored

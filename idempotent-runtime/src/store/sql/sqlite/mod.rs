@@ -35,6 +35,8 @@ impl Driver for Sqlite {
     const DIALECT: Dialect = Dialect::Sqlite;
     /// A command waits for the writers in this process, and then for other processes.
     const COMMAND_TIMEOUT: Duration = TIMEOUT.saturating_mul(2);
+    /// All other writers wait meanwhile.
+    const MAX_PURGED_ROWS: u32 = 500;
 
     async fn open_pool(url: &str) -> Result<Pool<Self>, Error> {
         let options = database_url::parse::<Self>(url);

@@ -16,7 +16,7 @@ use crate::{
     settings::IsolationLevel,
     store::sql::{
         connection_guard::ConnectionGuard,
-        driver::{Location, OwnConnections, Role, SqlPool, WritePermit},
+        driver::{Location, OwnConnections, Role, SqlPool, WriteLocks, WritePermit},
         errors::busy,
         timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, within},
     },
@@ -29,9 +29,16 @@ const BEGIN: &str = "BEGIN IMMEDIATE; SAVEPOINT idempotent";
 #[derive(Debug)]
 pub(crate) struct FilePool {
     application: SqlitePool,
+    queues: FileQueues,
+}
+
+#[derive(Debug, Clone, Default)]
+struct FileQueues {
     /// Locked while this process writes to SQLite, which allows one writer at a time. Others wait
     /// here without a connection, and do not get the error "database is locked".
-    writer: Arc<Mutex<()>>,
+    writers: Arc<Mutex<()>>,
+    /// Transactions wait here first, so that a renewal waits for only one of them.
+    transactions: Arc<Mutex<()>>,
 }
 
 type Guard = ConnectionGuard<Sqlite>;
@@ -43,7 +50,7 @@ impl SqlPool<Sqlite> for FilePool {
 
     fn new(application: SqlitePool, _: OwnConnections) -> Self {
         Self {
-            writer: writer_of(application.connect_options().get_filename()),
+            queues: queues_of(application.connect_options().get_filename()),
             application,
         }
     }
@@ -62,7 +69,7 @@ impl SqlPool<Sqlite> for FilePool {
     }
 
     async fn writer(&self, limit: Duration) -> sqlx::Result<(Guard, WritePermit)> {
-        let permit = self.write_permit(limit).await?;
+        let permit = write_permit(limit, self.queues.lock_for_command()).await?;
         Ok((self.reader(limit).await?, permit))
     }
 
@@ -75,7 +82,11 @@ impl SqlPool<Sqlite> for FilePool {
         _: Duration,
         _: Option<IsolationLevel>,
     ) -> sqlx::Result<(SqliteTransaction<'static>, WritePermit)> {
-        let permit = self.write_permit(TRANSACTION_QUEUE_TIMEOUT).await?;
+        let permit = write_permit(
+            TRANSACTION_QUEUE_TIMEOUT,
+            self.queues.lock_for_transaction(),
+        )
+        .await?;
         if let Some(transaction) = within(TIMEOUT, self.application.try_begin_with(BEGIN)).await? {
             return Ok((transaction, permit));
         }
@@ -102,12 +113,28 @@ impl SqlPool<Sqlite> for FilePool {
     }
 }
 
-impl FilePool {
-    /// Waits until no other command of this process writes.
-    async fn write_permit(&self, limit: Duration) -> sqlx::Result<WritePermit> {
-        let permit = timeout(limit, Arc::clone(&self.writer).lock_owned()).await;
-        permit.map(Some).map_err(|_| busy())
+impl FileQueues {
+    async fn lock_for_command(&self) -> WriteLocks {
+        WriteLocks {
+            _writer: Arc::clone(&self.writers).lock_owned().await,
+            _transaction: None,
+        }
     }
+
+    async fn lock_for_transaction(&self) -> WriteLocks {
+        let transaction = Arc::clone(&self.transactions).lock_owned().await;
+        WriteLocks {
+            _transaction: Some(transaction),
+            ..self.lock_for_command().await
+        }
+    }
+}
+
+async fn write_permit(
+    limit: Duration,
+    locks: impl Future<Output = WriteLocks>,
+) -> sqlx::Result<WritePermit> {
+    timeout(limit, locks).await.map(Some).map_err(|_| busy())
 }
 
 /// `acquire` tests its connection. If it were dropped during this test, it would close the
@@ -122,14 +149,14 @@ async fn acquire_in_task<T: Send + 'static>(
     }
 }
 
-/// The lock for all writers of this file in this process, even if they use different pools.
-fn writer_of(file: &Path) -> Arc<Mutex<()>> {
-    static WRITERS: Lazy<parking_lot::Mutex<HashMap<PathBuf, Arc<Mutex<()>>>>> =
+/// The queues for all writers of this file in this process, even if they use different pools.
+fn queues_of(file: &Path) -> FileQueues {
+    static QUEUES: Lazy<parking_lot::Mutex<HashMap<PathBuf, FileQueues>>> =
         Lazy::new(parking_lot::Mutex::default);
     // With the name "" or ":memory:", each pool has a database of its own.
     if let Some("" | ":memory:") = file.to_str() {
-        return Arc::default();
+        return FileQueues::default();
     }
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-    Arc::clone(WRITERS.lock().entry(file).or_default())
+    QUEUES.lock().entry(file).or_default().clone()
 }

@@ -4,5 +4,5 @@ WHERE (namespace, key) IN (
     FROM idempotency_records
     WHERE expires_at <= CAST(unixepoch('subsec') * 1000 AS INTEGER)
     ORDER BY expires_at
-    LIMIT 500
+    LIMIT $1
 )
