@@ -62,7 +62,4 @@ idempotent_tests::stores! {
         leases::a_dead_replica_frees_its_key_after_the_lease,
         leases::a_late_failure_does_not_free_the_key_of_another_run,
     }
-
-    [leased, redis, postgres, sqlite] => {
-    }
 }
