@@ -97,9 +97,9 @@ pub enum StepOutcome {
     Skipped,
     /// The result as JSON text, exactly as it is stored.
     Result(String),
-    /// The step has a result, which [`journal`](OperatorHandle::journal) returns. A
-    /// [list](OperatorHandle::journals) may omit the results of a journal whose input and results
-    /// together have more than 4 KiB.
+    /// The step has a result, which [`journal`](super::OperatorHandle::journal) returns. A
+    /// [list](super::OperatorHandle::journals) may omit the results of a journal whose input and
+    /// results together have more than 4 KiB.
     ResultOmitted,
 }
 
