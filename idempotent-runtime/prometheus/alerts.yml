@@ -68,6 +68,15 @@ groups:
           summary: An operator has paused a workflow, and nobody has resumed it.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowpaused
 
+      - alert: IdempotencyWorkflowCrashing
+        expr: max by (job) (max_over_time(idempotency_journals_crashing[2m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The attempts of a workflow keep dying with their process.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkflowcrashing
+
       - alert: IdempotencyWorkerLagging
         expr: max by (job, workflow) (idempotency_worker_lag) > 300
         for: 5m

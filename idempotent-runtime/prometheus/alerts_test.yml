@@ -148,6 +148,23 @@ tests:
         exp_samples:
           - { labels: '{job="forgotten"}', value: 1 }
 
+  - name: IdempotencyWorkflowCrashing
+    interval: 1m
+    input_series:
+      # The replica is often down, so its gauge has gaps.
+      - series: idempotency_journals_crashing{job="deadly-input", instance="a"}
+        values: 1 stale 1 stale 1 stale 1 stale 1 stale 1
+      - series: idempotency_journals_crashing{job="three-restarts", instance="a"}
+        values: 0x5 1x1 0x10
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowCrashing", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyWorkflowCrashing", alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{job="deadly-input"}', value: 1 }
+
   - name: IdempotencyWorkerLagging
     interval: 1m
     input_series:

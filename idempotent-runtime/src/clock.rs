@@ -108,8 +108,12 @@ pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut future: F) ->
 /// Exponential backoff with jitter: up to `min` after the first failure, then twice as long after
 /// each further failure in a row, and at most `max`.
 pub(crate) fn backoff(min: Duration, max: Duration, failures: u32) -> Duration {
+    jittered(backoff_without_jitter(min, max, failures))
+}
+
+pub(crate) fn backoff_without_jitter(min: Duration, max: Duration, failures: u32) -> Duration {
     let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
-    jittered(min.saturating_mul(factor).min(max))
+    min.saturating_mul(factor).min(max)
 }
 
 /// A random time between half of `delay` and `delay`. Otherwise clients that failed at the same

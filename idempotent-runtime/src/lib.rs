@@ -140,6 +140,7 @@ pub mod lock;
 mod body;
 mod spans;
 mod caller;
+mod verdict;
 mod record;
 mod idempotency_key;
 mod storage_key;
@@ -194,9 +195,10 @@ pub use self::{
     error::{Error, ErrorKind},
     http::{IdempotencyContext, IdempotencyLayer},
     idempotency_key::IdempotencyKey,
-    runtime::{IdempotencyRuntime, RuntimeBuilder, Verdict},
+    runtime::{IdempotencyRuntime, RuntimeBuilder},
     settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,
+    verdict::Verdict,
     workflow::{KeyLifetime, StepError, Steps, Workflow},
 };
 

@@ -77,6 +77,10 @@ pub(crate) fn describe() {
         "Open journals with a step that has no result"
     );
     describe_gauge!(
+        "idempotency.journals_crashing",
+        "Workflows whose attempts keep dying with their process"
+    );
+    describe_gauge!(
         "idempotency.journals_parked",
         "Workflows that are parked, and wait for an operator"
     );
@@ -241,12 +245,14 @@ pub(crate) fn stored_bytes(bytes: usize) {
 pub(crate) fn journals(
     open: usize,
     in_doubt: usize,
+    crashing: usize,
     parked: usize,
     paused: usize,
     oldest_age: Duration,
 ) {
     gauge!("idempotency.journals_open").set(open as f64);
     gauge!("idempotency.journals_in_doubt").set(in_doubt as f64);
+    gauge!("idempotency.journals_crashing").set(crashing as f64);
     gauge!("idempotency.journals_parked").set(parked as f64);
     gauge!("idempotency.journals_paused").set(paused as f64);
     gauge!("idempotency.oldest_journal_age").set(oldest_age);

@@ -24,50 +24,11 @@ use crate::{
     protocol::Protocol,
     settings::Settings,
     store::{MemoryStore, Store},
+    verdict::Verdict,
     workflow::{Registry, Workflow},
 };
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
-
-/// Whether the response of a handler is stored.
-///
-/// By default a 2xx is stored. If the status does not show the outcome, the response can carry its
-/// verdict:
-///
-/// ```
-/// use axum::{Json, response::Redirect};
-/// use idempotent_runtime::{Verdict, idempotent};
-///
-/// #[idempotent]
-/// async fn order(item: String) -> Result<(Verdict, Redirect), (Verdict, Json<&'static str>)> {
-///     if item.is_empty() {
-///         // This error is sent as a 200.
-///         return Err((Verdict::Release, Json("choose an item")));
-///     }
-///     Ok((Verdict::Store, Redirect::to("/orders/1")))
-/// }
-/// ```
-///
-/// The verdict of the response comes first, then the option `verdict` of the handler or the layer,
-/// then [`RuntimeBuilder::verdict`]. The response of a [`Workflow`] is stored whatever they say.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Verdict {
-    /// The handler has taken effect. Its response is stored, and a retry gets this response.
-    Store,
-    /// The handler has taken no effect. The key is free again, and a retry runs the handler.
-    Release,
-    /// The outcome is unknown, for example because a payment provider has not answered. A record
-    /// says so for a week, and retries get a 409 until an operator
-    /// [decides](crate::operator::OperatorHandle::decide). If the handler has a transaction, the
-    /// transaction is committed, so that the database shows what was tried.
-    ///
-    /// No list shows such a request: an error in the log has its id, and an alert counts it.
-    /// **A retry runs the handler again** after the week, after the store has evicted the record,
-    /// and while the store is down, unless the handler
-    /// [fails closed](crate::OnStoreFailure::Closed). A [`Workflow`] has none of these gaps.
-    Withhold,
-}
 
 pub(crate) type VerdictFn = dyn Fn(&Parts) -> Verdict + Send + Sync;
 
@@ -198,7 +159,8 @@ impl IdempotencyRuntime {
     /// Checks whether the store accepts claims, for a readiness check.
     ///
     /// This claims a key that no request uses, and releases the key again. So it sends two commands
-    /// to the store. Each command may take as long as `store_timeout`. Stores that are only for
+    /// to the store, and concurrent calls share them.
+    /// Each command may take as long as `store_timeout`. Stores that are only for
     /// [transactions](RuntimeBuilder::transactions) are not checked.
     ///
     /// While [`Health::is_guarded`] is `false`, new requests fail open or get a 503. If your

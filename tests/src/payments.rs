@@ -203,5 +203,6 @@ pub fn settings() -> Settings {
         workflows
             .worker_interval(Duration::from_millis(50))
             .max_backoff(Duration::from_millis(50))
+            .max_open_journals_per_caller(10_000)
     })
 }

@@ -28,9 +28,9 @@ CREATE TABLE idempotency_records (
 );
 CREATE INDEX idempotency_records_expires_at ON idempotency_records (expires_at);
 CREATE INDEX idempotency_records_journals
-    ON idempotency_records (namespace, opened_at, key) WHERE journal_state IN ('open', 'in_doubt');
+    ON idempotency_records (namespace, opened_at, key) WHERE journal_state <> 'empty';
 CREATE INDEX idempotency_records_callers
-    ON idempotency_records (namespace, caller) WHERE journal_state IN ('open', 'in_doubt');
+    ON idempotency_records (namespace, caller) WHERE journal_state <> 'empty';
 CREATE INDEX idempotency_records_due
     ON idempotency_records (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;
 

@@ -37,6 +37,7 @@ pub(super) struct WorkflowView {
     pub(super) paused: bool,
     pub(super) cancelled: bool,
     pub(super) parked: Option<ParkReason>,
+    pub(super) lost_attempts: u32,
     pub(super) next_attempt: Option<Timestamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) last_error: Option<String>,
@@ -213,6 +214,7 @@ impl WorkflowView {
             paused: workflow.is_paused,
             cancelled: workflow.is_cancelled,
             parked: workflow.parked,
+            lost_attempts: workflow.lost_attempts,
             next_attempt: workflow
                 .next_attempt
                 .filter(|_| is_scheduled)

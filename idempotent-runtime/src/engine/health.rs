@@ -1,9 +1,17 @@
 //! Tells a readiness check whether the store accepts claims, and how many handlers and writes are
 //! unfinished.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
 
-use super::Engine;
+use tokio::sync::Mutex;
+
+use super::{Engine, detached::Detached};
 use crate::{
     error::StoreError,
     fingerprint::Fingerprint,
@@ -60,9 +68,18 @@ impl Health {
     }
 }
 
+/// Lets concurrent health checks share one result, so that a flood of them cannot load the store.
+#[derive(Default)]
+pub(super) struct SharedCheck {
+    /// How many checks have ended.
+    ended: AtomicU64,
+    /// The last result. It is locked while a check runs.
+    is_up: Arc<Mutex<bool>>,
+}
+
 impl Engine {
-    pub(crate) async fn health(&self) -> Health {
-        let is_up = self.try_claim().await.is_ok();
+    pub(crate) async fn health(self: &Arc<Self>) -> Health {
+        let is_up = self.is_store_up().await;
         let down_since = self.breaker.as_ref().and_then(|store| store.down_since());
         let since = down_since.map_or(Duration::ZERO, |since| since.elapsed());
         let store = if is_up {
@@ -76,6 +93,22 @@ impl Engine {
             pending_writes: self.retry_queue.tasks.len(),
             pending_bytes: self.retry_queue.bytes(),
         }
+    }
+
+    async fn is_store_up(self: &Arc<Self>) -> bool {
+        let ended = self.health_check.ended.load(Ordering::Relaxed);
+        let mut is_up = Arc::clone(&self.health_check.is_up).lock_owned().await;
+        if self.health_check.ended.load(Ordering::Relaxed) != ended {
+            return *is_up;
+        }
+        let engine = Arc::clone(self);
+        // If this caller leaves, the next one waits for the same check.
+        Detached::new(async move {
+            *is_up = engine.try_claim().await.is_ok();
+            engine.health_check.ended.fetch_add(1, Ordering::Relaxed);
+            *is_up
+        })
+        .await
     }
 
     /// Claims a test key that no request uses, and releases it. A read would not show whether the

@@ -160,9 +160,9 @@ impl Lease {
         &mut self,
         body: Option<Bytes>,
     ) -> Result<Option<Arc<Record>>, Rejection> {
-        // A renewal may still be in flight. It does no harm, because a renewal never replaces a
-        // record.
-        self.renewal = None;
+        if let Some(renewal) = &self.renewal {
+            renewal.end_run();
+        }
         let Some(LastWrite::Complete(record)) = &mut self.last_write else {
             return Ok(None);
         };
@@ -171,7 +171,13 @@ impl Lease {
         }
         let own = Arc::clone(record);
         let needs_confirmation = needs_confirmation(&self.request, &own);
-        match self.send_last_write().await {
+        let stored = self.send_last_write().await;
+        if stored.is_ok() {
+            // A renewal may still be in flight. It does no harm, because a renewal never replaces
+            // a record.
+            self.renewal = None;
+        }
+        match stored {
             Ok(Some(stored)) if Arc::ptr_eq(&own, &stored) => Ok(None),
             Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
             _ if !needs_confirmation => Ok(None),
@@ -275,6 +281,7 @@ impl Drop for Lease {
         request.engine.retry_queue.push(PendingWrite {
             request: Arc::clone(request),
             last_write,
+            has_run: self.run.is_some(),
             leader: self.leader.take(),
             renewal: self.renewal.take(),
         });

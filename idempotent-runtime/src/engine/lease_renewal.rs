@@ -1,4 +1,4 @@
-//! Renews the claim of a running request, so that its lease does not end before the handler does.
+//! Renews the claim of a running request, so that its lease does not end before its record is stored.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use tokio::{
     select,
     sync::{Notify, Semaphore},
     task::JoinHandle,
-    time::sleep_until,
+    time::{sleep_until, timeout_at},
 };
 
 use super::{Engine, Request, events};
@@ -34,6 +34,7 @@ const CLAIM_DELAY: Duration = Duration::from_millis(250);
 /// shortest lease is first renewed after 333 ms.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(100);
 /// This many renewals are sent at the same time, so that a store is not overloaded after an outage.
+/// A lease in its last third is renewed without a permit.
 const MAX_CONCURRENT_RENEWALS: usize = 32;
 
 /// Starts the renewals of running requests when they are due.
@@ -66,6 +67,8 @@ pub(crate) struct RunningClaim {
     /// `None` while the request runs without a claim, because the store was down.
     lease_end: Mutex<Option<Instant>>,
     is_lost: AtomicBool,
+    /// True after the handler has ended. A loss of the claim is then no longer reported.
+    has_ended: AtomicBool,
     stop: Notify,
     /// Sends the renewals. The handler cannot do this itself, because it may block its thread.
     task: Mutex<Option<JoinHandle<()>>>,
@@ -85,6 +88,7 @@ impl LeaseRenewal {
             first_renewal,
             lease_end: Mutex::new(claimed_at.map(|claimed_at| claimed_at + lease)),
             is_lost: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
             stop: Notify::new(),
             task: Mutex::new(None),
         });
@@ -101,12 +105,21 @@ impl LeaseRenewal {
         self.0.task.lock().is_some()
     }
 
+    /// Call this when the handler has ended. The renewals continue.
+    pub(super) fn end_run(&self) {
+        if self.0.is_lost() {
+            self.0.lose("the lease expired before it could be renewed");
+        }
+        self.0.has_ended.store(true, Ordering::Relaxed);
+    }
+
     /// Stops the renewals. If a renewal is already in flight, this waits for its end. Otherwise the
     /// renewal could arrive after the release of the claim, and write the claim again.
     ///
     /// If this future is dropped too early, the method can be called again.
     pub(super) async fn stop(&self) {
-        self.0.end();
+        self.end_run();
+        self.0.stop.notify_one();
         let stopped = poll_fn(|context| match &mut *self.0.task.lock() {
             Some(task) => task.poll_unpin(context).map(drop),
             None => Poll::Ready(()),
@@ -117,7 +130,8 @@ impl LeaseRenewal {
 
 impl Drop for LeaseRenewal {
     fn drop(&mut self) {
-        self.0.end();
+        self.end_run();
+        self.0.stop.notify_one();
         let RunningClaim {
             request,
             first_renewal,
@@ -131,22 +145,21 @@ impl Drop for LeaseRenewal {
 impl RunningClaim {
     /// True if the claim is lost, so that a duplicate may be running at the same time.
     pub(crate) fn is_lost(&self) -> bool {
-        let is_over = |lease_end: Instant| lease_end <= clock::now();
+        let is_over = |lease_end: Instant| !self.has_ended() && lease_end <= clock::now();
         self.is_lost.load(Ordering::Relaxed) || self.lease_end.lock().is_some_and(is_over)
     }
 
-    /// Stops the renewals, because the handler has ended. If the lease expires from now on, this is
-    /// not reported as a lost claim.
-    fn end(&self) {
-        self.stop.notify_one();
-        if self.is_lost() {
-            self.lose("the lease expired before it could be renewed");
-        }
-        *self.lease_end.lock() = None;
+    fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
+    }
+
+    /// The end of the lease, unless the request has none or it has passed.
+    fn running_lease_end(&self) -> Option<Instant> {
+        self.lease_end.lock().filter(|end| *end > clock::now())
     }
 
     fn lose(&self, reason: &str) {
-        if !self.is_lost.swap(true, Ordering::Relaxed) {
+        if !self.has_ended() && !self.is_lost.swap(true, Ordering::Relaxed) {
             events::claim_lost(&self.request, reason);
         }
     }
@@ -187,7 +200,11 @@ async fn renew(renewal: Arc<RunningClaim>) {
         let permit = async {
             sleep_until(due).await;
             store.until_closed().await;
-            request.engine.renewal_queue.permits.acquire().await
+            let permit = request.engine.renewal_queue.permits.acquire();
+            match renewal.running_lease_end() {
+                Some(end) => timeout_at(end - lease / 3, permit).await.ok(),
+                None => Some(permit.await),
+            }
         };
         let permit = select! {
             biased;
@@ -201,7 +218,6 @@ async fn renew(renewal: Arc<RunningClaim>) {
         let renewed = request.holder.renew(request).await;
         drop(permit);
         if stop.notified().now_or_never().is_some() {
-            // The handler has ended, so a lost claim has no consequences and is not reported.
             return;
         }
         due = sent + lease / 3;
@@ -209,7 +225,8 @@ async fn renew(renewal: Arc<RunningClaim>) {
         match renewed {
             Ok(RenewOutcome::Renewed) => *renewal.lease_end.lock() = Some(sent + lease),
             Ok(RenewOutcome::Restored) => {
-                if renewal.lease_end.lock().replace(sent + lease).is_some() {
+                if renewal.lease_end.lock().replace(sent + lease).is_some() && !renewal.has_ended()
+                {
                     events::claim_restored(request);
                 }
             }
@@ -229,12 +246,19 @@ async fn renew(renewal: Arc<RunningClaim>) {
                     .lose("another request with the same key has run meanwhile and succeeded");
             }
             Err(error) => {
-                let consequence = "the claim of a running handler was not renewed, and the renewal \
-                    is sent again soon";
-                events::store_failed(request, "renew", &error, consequence);
+                // The retry queue reports the failures of a request that has ended.
+                if !renewal.has_ended() {
+                    let consequence = "the claim of a running handler was not renewed, and the \
+                        renewal is sent again soon";
+                    events::store_failed(request, "renew", &error, consequence);
+                }
                 // While the lease is valid, several attempts must fit into it.
-                let max_backoff = if renewal.is_lost() { lease } else { lease / 5 };
-                due = sent + clock::backoff(lease / 10, max_backoff, failures);
+                let has_expired = renewal
+                    .lease_end
+                    .lock()
+                    .is_some_and(|end| end <= clock::now());
+                let max_backoff = if has_expired { lease } else { lease / 5 };
+                due = sent + clock::backoff_without_jitter(lease / 10, max_backoff, failures);
             }
         }
     }

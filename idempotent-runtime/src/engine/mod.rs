@@ -57,6 +57,7 @@ pub(crate) use self::{
     store_claim::StoreClaim,
 };
 use self::{
+    health::SharedCheck,
     lease_renewal::{RenewalQueue, start_renewals},
     purge::purge,
     retry_queue::RetryQueue,
@@ -88,6 +89,7 @@ pub(crate) struct Engine {
     pub(crate) uncounted_runs: TaskTracker,
     retry_queue: RetryQueue,
     renewal_queue: RenewalQueue,
+    health_check: SharedCheck,
     /// The first is the store of the runtime. The others are databases that only transactions use.
     pub(crate) stores: Arc<[Arc<dyn Store>]>,
     /// True if the service works without requests, so that it is never idle.
@@ -212,6 +214,7 @@ impl Engine {
             uncounted_runs: TaskTracker::new(),
             retry_queue: RetryQueue::default(),
             renewal_queue: RenewalQueue::default(),
+            health_check: SharedCheck::default(),
             has_worker,
             background: Mutex::default(),
         })

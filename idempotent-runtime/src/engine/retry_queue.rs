@@ -110,11 +110,12 @@ pub(super) fn needs_confirmation(request: &Request, record: &Record) -> bool {
 pub(super) struct PendingWrite {
     pub(super) request: Arc<Request>,
     pub(super) last_write: LastWrite,
-    /// Gives the record to duplicates in this process. `None` if the handler never began, and for
-    /// the worker, which tries again if this write is given up.
+    /// False if the request has ended before its handler began.
+    pub(super) has_run: bool,
+    /// Gives the record to duplicates in this process. The worker has none.
     pub(super) leader: Option<Leader>,
-    /// The renewal is stopped before the claim is released. Otherwise a late renewal would write
-    /// the claim again.
+    /// Continues until the store has the record, so that the claim prevents duplicates in other
+    /// processes. It is stopped before a release, or a late renewal would write the claim again.
     pub(super) renewal: Option<LeaseRenewal>,
 }
 
@@ -144,7 +145,7 @@ impl RetryQueue {
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
-        let is_unused_claim = write.leader.is_none() && write.request.is_leased();
+        let is_unused_claim = !write.has_run && write.request.is_leased();
         if is_unused_claim && self.tasks.len() >= MAX_UNUSED_CLAIMS {
             return;
         }
@@ -189,16 +190,14 @@ impl PendingWrite {
         let request = Arc::clone(&self.request);
         let queue = &request.engine.retry_queue;
         let is_release = matches!(self.last_write, LastWrite::Release);
-        if let Some(renewal) = self.renewal.take().filter(|_| is_release) {
-            renewal.stop().await;
+        match &self.renewal {
+            Some(renewal) if is_release => renewal.stop().await,
+            Some(renewal) => renewal.end_run(),
+            None => {}
         }
 
         let began = clock::now();
         let lifetime = self.last_write.lifetime(&request);
-        let (renewal_interval, mut next_renewal) = match request.leasing_store() {
-            Some(_) => (request.policy.lease / 3, began),
-            None => (MAX_RETRY_BACKOFF, began + lifetime),
-        };
         let permits = if is_release {
             &queue.release_permits
         } else {
@@ -206,8 +205,7 @@ impl PendingWrite {
         };
         for failures in 1.. {
             let permit = permits.acquire().await;
-            let now = clock::now();
-            let age = now - began;
+            let age = began.elapsed();
             if age >= lifetime {
                 if !is_release {
                     events::record_expired(&request);
@@ -225,17 +223,12 @@ impl PendingWrite {
             if is_release {
                 // Dropping the leader lets the next request in this process claim the key.
                 self.leader = None;
-            } else if now >= next_renewal && request.holder.renew(&request).await.is_ok() {
-                // Until the store has the record, the claim must prevent duplicates in other
-                // processes.
-                next_renewal = now + renewal_interval;
             }
             drop(permit);
             // The backoff grows with the number of pending writes, so that only about a thousand
             // are sent in a second.
-            let max_backoff = Duration::from_millis(queue.tasks.len() as u64)
-                .max(MAX_RETRY_BACKOFF)
-                .min(renewal_interval);
+            let max_backoff =
+                Duration::from_millis(queue.tasks.len() as u64).max(MAX_RETRY_BACKOFF);
             sleep(clock::backoff(MIN_RETRY_BACKOFF, max_backoff, failures)).await;
             if let Some(store) = request.leasing_store() {
                 store.until_closed().await;

@@ -40,7 +40,7 @@ use crate::{
     error::{Error, ErrorKind},
     fingerprint::json_digest,
     idempotency_key::ArgumentKey,
-    runtime::Verdict,
+    verdict::Verdict,
     workflow::{IntoWorkflow, Steps},
 };
 

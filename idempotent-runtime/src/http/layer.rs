@@ -24,8 +24,9 @@ use tower_service::Service;
 use super::{FromArguments, HandlerFuture, Idempotent, Options, VerdictRule, context::BelowLayer};
 use crate::{
     error::{Error, ErrorKind},
-    runtime::{IdempotencyRuntime, Verdict},
+    runtime::IdempotencyRuntime,
     settings::{LEASE_BOUNDS, OnStoreFailure, RETENTION_BOUNDS, WAIT_BOUNDS, in_bounds},
+    verdict::Verdict,
 };
 
 /// Protects all routes below it. **Authentication must run outside this layer.**

@@ -38,9 +38,10 @@ use crate::{
     metrics::RouteMetrics,
     openapi::OptionalKey,
     protocol::{UNFINISHED_HEADER, remove_own_headers},
-    runtime::{self, Runtime, Verdict},
+    runtime::{self, Runtime},
     spans::OutcomeSpan,
     transaction::{self, RequestTransaction, TransactionOptions},
+    verdict::Verdict,
 };
 
 pin_project! {

@@ -7,7 +7,10 @@ use axum::{
     response::{IntoResponseParts, ResponseParts},
 };
 
-use crate::runtime::{Runtime, Verdict, VerdictFn};
+use crate::{
+    runtime::{Runtime, VerdictFn},
+    verdict::Verdict,
+};
 
 /// The option `verdict` of an attribute or a layer.
 #[derive(Clone)]

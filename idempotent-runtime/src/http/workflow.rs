@@ -216,7 +216,7 @@ async fn run<F: Future<Output: IntoWorkflow>>(
         }
     }
     match attempt.run(&request, lease).await {
-        Ok(Finished::Response(response)) => without_release(response),
+        Ok(Finished::Response(response)) => response,
         Ok(Finished::Replay(record)) => replay(&record),
         Err(failure) => unfinished(problem_of(failure.kind)),
     }
@@ -256,7 +256,6 @@ fn problem_of(failure: FailureKind) -> Problem<'static> {
     let step = match failure {
         FailureKind::Step(step) => step,
         FailureKind::Workflow | FailureKind::Panic => return Problem::WorkflowFailed,
-        FailureKind::UnreadableInput => return Problem::Rejected(Rejection::WorkflowUnavailable),
         FailureKind::NotClosed(rejection) => return Problem::Rejected(rejection),
     };
     match step {
@@ -267,6 +266,7 @@ fn problem_of(failure: FailureKind) -> Problem<'static> {
         StepErrorKind::Diverged => Problem::StepsDiverged,
         StepErrorKind::LeaseLost => Problem::Rejected(Rejection::InFlight),
         StepErrorKind::StoreUnavailable => Problem::Rejected(Rejection::StoreUnavailable),
+        StepErrorKind::UnknownField => Problem::Rejected(Rejection::WorkflowUnavailable),
         StepErrorKind::JournalFull => Problem::Rejected(Rejection::WorkflowParked),
         StepErrorKind::InvalidResult | StepErrorKind::Misuse => Problem::Misconfigured,
     }

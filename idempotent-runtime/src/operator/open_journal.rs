@@ -55,6 +55,9 @@ pub struct WorkflowStatus {
     pub is_cancelled: bool,
     /// Why the workflow waits for an operator, if it is parked.
     pub parked: Option<ParkReason>,
+    /// How many attempts in a row were lost, because their process died or could not reach the
+    /// store. From the third on, the next attempt waits for a backoff that doubles each time.
+    pub lost_attempts: u32,
     /// Why the last failed attempt has ended, in at most 1,000 characters. It contains the errors
     /// of the application and of its providers.
     pub last_error: Option<String>,
@@ -146,6 +149,9 @@ impl OpenJournal {
                 is_paused: workflow.is_paused,
                 is_cancelled: workflow.is_cancelled,
                 parked: workflow.parked,
+                lost_attempts: workflow
+                    .lost_attempts
+                    .saturating_add((content.owner.is_some() && !is_running).into()),
                 last_error: workflow.last_error.clone(),
                 next_attempt: journal
                     .due_at()

@@ -25,8 +25,8 @@ impl OperatorHandle<'_> {
         self.steer(id, "paused", Journal::pause).await
     }
 
-    /// Makes a workflow due now. This ends a pause, a backoff, and the parking after crashes or a
-    /// full journal. A call that needs a [decision](Self::decide) still needs it.
+    /// Makes a workflow due now. This ends a pause, any backoff, and the parking of a full
+    /// journal. A call that needs a [decision](Self::decide) still needs it.
     ///
     /// # Errors
     ///

@@ -53,7 +53,7 @@ prop_compose! {
     fn journal()(
         version in token(),
         fingerprint in fingerprint(),
-        state in select(&[JournalState::Empty, JournalState::Open, JournalState::InDoubt][..]),
+        state in select(&[JournalState::Empty, JournalState::Open, JournalState::InDoubt, JournalState::Crashing][..]),
         caller: Option<[u8; 16]>,
         schedule in option::of(("none|[!-~]{1,9}", any::<Option<u64>>())),
         content: Vec<u8>,

@@ -20,15 +20,14 @@ settings! {
         /// before the provider forgets the key.
         call_grace_period: Duration = MINUTE, MILLISECOND..=24 * HOUR;
 
-        /// How many open journals one caller may have. Then its new requests get a 429. Retries of
-        /// an open journal are never stopped, and a shared scope has no limit. The sender of a
-        /// webhook is a single caller.
+        /// How many unfinished workflows one caller may have. Then its new workflows get a 429, so
+        /// that one customer cannot occupy the worker. Retries and other requests are never
+        /// stopped, and a shared scope has no limit. Raise this if a merchant or the sender of a
+        /// webhook is one caller.
         ///
-        /// The limit is approximate: running requests can exceed it, and a replica checks it only
-        /// for a caller that has left a journal open there. Callers identified by `Basic`
-        /// credentials share 65,536 counters, because the store must not get a full digest of a
-        /// password.
-        max_open_journals_per_caller: usize = 10_000, 1..=usize::MAX;
+        /// The limit is approximate. A replica counts the workflows that it runs, and asks the store
+        /// only about a caller that has left a journal open there.
+        max_open_journals_per_caller: usize = 100, 1..=usize::MAX;
 
         /// How many steps a workflow may have. A workflow that needs more is parked before its next
         /// step. Each write of a step sends the whole journal, so the cost of a workflow grows with
@@ -49,7 +48,7 @@ settings! {
         ///
         /// 0 turns the worker off. At least one replica must have a worker, or a workflow continues
         /// only when its client retries.
-        worker_concurrency: usize = 8, 0..=10_000;
+        worker_concurrency: usize = 32, 0..=10_000;
 
         /// How long the worker waits before it looks for due journals again. For each registered
         /// workflow, this takes one query in a database, or 64 commands in Redis.

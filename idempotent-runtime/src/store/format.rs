@@ -64,7 +64,7 @@ struct Response<'a> {
     journal: Option<Cow<'a, str>>,
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 

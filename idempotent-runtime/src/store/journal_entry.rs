@@ -96,6 +96,8 @@ pub enum JournalState {
     Open,
     /// The journal is open, and a step is in doubt.
     InDoubt,
+    /// The journal is open, and its attempts keep dying with their process. A step may be in doubt.
+    Crashing,
 }
 
 impl JournalState {
@@ -105,18 +107,20 @@ impl JournalState {
         self != Self::Empty
     }
 
-    /// Returns the name under which stores keep this state: `empty`, `open` or `in_doubt`.
+    /// Returns the name under which stores keep this state: `empty`, `open`, `in_doubt` or
+    /// `crashing`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Empty => "empty",
             Self::Open => "open",
             Self::InDoubt => "in_doubt",
+            Self::Crashing => "crashing",
         }
     }
 
     /// Returns the state with this [`name`](Self::name).
     pub(crate) fn from_name(name: &str) -> Option<Self> {
-        let all = [Self::Empty, Self::Open, Self::InDoubt];
+        let all = [Self::Empty, Self::Open, Self::InDoubt, Self::Crashing];
         all.into_iter().find(|state| state.name() == name)
     }
 }
@@ -147,6 +151,8 @@ pub enum JournalSet {
     Open,
     /// The journals in the state [`JournalState::InDoubt`].
     InDoubt,
+    /// The journals in the state [`JournalState::Crashing`].
+    Crashing,
     /// The journals whose [`Schedule`] has no due time.
     Parked,
     /// The paused workflows: the open journals without a [`Schedule`].
@@ -162,6 +168,7 @@ impl JournalSet {
         match self {
             Self::Open => journal.state.is_open(),
             Self::InDoubt => journal.state == JournalState::InDoubt,
+            Self::Crashing => journal.state == JournalState::Crashing,
             Self::Parked => matches!(journal.schedule, Some(Schedule { due_in: None, .. })),
             Self::Paused => journal.state.is_open() && journal.schedule.is_none(),
             Self::OpenBy(caller) => journal.state.is_open() && journal.caller == Some(caller),

@@ -226,16 +226,7 @@ impl<W: Workflow> Round<W> {
         for _ in 0..MAX_ATTEMPTS {
             let is_after_crash = self.crash.lock().point.is_some();
             let failure = match finisher {
-                Finisher::Worker if is_after_crash => {
-                    let attempt = continue_journal(
-                        &self.engine,
-                        &self.registry,
-                        self.key,
-                        FINGERPRINT,
-                        self.policy(),
-                    );
-                    attempt.await.ok().flatten()
-                }
+                Finisher::Worker if is_after_crash => self.run_worker().await,
                 _ => self.send_request().await?,
             };
             let has_crashed = self.crash.lock().point.is_some();
@@ -272,6 +263,14 @@ impl<W: Workflow> Round<W> {
 
     fn policy(&self) -> Policy {
         Attempt::policy(&self.engine.settings, W::NAME)
+    }
+
+    async fn run_worker(&self) -> Option<Failure> {
+        let stored = self.engine.store().get(&self.key).await.ok()??;
+        let policy = self.policy();
+        continue_journal(&self.engine, &self.registry, self.key, stored, policy)
+            .await
+            .ok()?
     }
 
     /// Runs an attempt as a handler with the option `workflow` does.

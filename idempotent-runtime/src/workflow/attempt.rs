@@ -3,7 +3,7 @@
 //! `put` and `remove` never change a journal: they only return it. Each change is then a
 //! compare-and-set, so only the owner writes, and a command that arrives late changes nothing.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -11,7 +11,9 @@ use tokio::sync::Notify;
 
 use super::{
     error::Failure,
-    journal::{Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, WEEK, too_many_conflicts},
+    journal::{
+        Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, Step, WEEK, too_many_conflicts,
+    },
     limit::Reservation,
     registry::Registry,
 };
@@ -50,12 +52,23 @@ pub(super) struct State {
     /// `Steps` has them instead.
     pub(super) journal: Option<(Journal, EntryVersion)>,
     pub(super) failure: Option<Failure>,
+    /// The journal that the worker has read, for its first claim.
+    pub(super) listed: Option<Entry>,
+    pub(super) unconfirmed: Option<KnownOutcome>,
     /// Counts a new workflow towards the limit of its caller.
     reservation: Option<Reservation>,
     reference: Option<String>,
     is_continued: bool,
     /// True if the release has found an open journal of another attempt.
     is_overtaken: bool,
+}
+
+/// How a step has ended, while the store has not confirmed it.
+#[derive(Clone)]
+pub(super) struct KnownOutcome {
+    pub(super) position: usize,
+    /// `None` for a call that had no effect.
+    pub(super) step: Option<Step>,
 }
 
 impl Attempt {
@@ -99,9 +112,11 @@ impl Attempt {
         self.state.lock().reference = reference;
     }
 
-    /// Call this after each write of the journal.
-    pub(super) fn count_as_open(&self) {
-        if let Some(reservation) = self.state.lock().reservation.take() {
+    /// Call this after the store has confirmed a write of the journal.
+    pub(super) fn confirm_write(&self) {
+        let mut state = self.state.lock();
+        state.unconfirmed = None;
+        if let Some(reservation) = state.reservation.take() {
             reservation.opened();
         }
     }
@@ -160,13 +175,15 @@ impl Attempt {
         if workflow.is_paused {
             return Err(Rejection::WorkflowParked);
         }
-        if self.registry.find(&workflow.name).is_none() {
+        if journal.waits_after_crashes() && !journal.needs_decision() {
+            return Err(Rejection::InFlight);
+        }
+        if let Err(reason) = self.registry.check(workflow) {
             tracing::warn!(
                 key = %request.key,
                 handler = request.policy.handler,
                 workflow = workflow.name,
-                "a request gets a 503, because its key belongs to a workflow that this release \
-                 does not run: keep the registration until all its journals have ended"
+                "a retry of an open journal gets a 503, because {reason}"
             );
             return Err(Rejection::WorkflowUnavailable);
         }
@@ -200,10 +217,14 @@ impl Attempt {
 impl KeyHolder for Attempt {
     async fn claim(&self, request: &Request) -> store::Result<ClaimResult> {
         // An earlier claim of this attempt may have been confirmed too late to count.
-        *self.state.lock() = State::default();
-        let Request { key, .. } = request;
+        let listed = mem::take(&mut *self.state.lock()).listed;
+        let key = &request.key;
         if self.origin == Origin::Worker {
-            return match request.store().get(key).await? {
+            let stored = match listed {
+                None => request.store().get(key).await?,
+                listed => listed,
+            };
+            return match stored {
                 Some(Entry::Journal(stored)) if stored.state.is_open() => {
                     self.take_over(request, &stored).await
                 }
@@ -308,7 +329,19 @@ impl KeyHolder for Attempt {
                     _ => None,
                 });
             };
-            let failure = self.state.lock().failure.clone();
+            let (failure, unconfirmed) = {
+                let state = self.state.lock();
+                (state.failure.clone(), state.unconfirmed.clone())
+            };
+            if let Some(KnownOutcome { position, step }) = unconfirmed
+                && journal
+                    .content
+                    .steps
+                    .get(position)
+                    .is_some_and(Step::is_in_doubt)
+            {
+                journal.set_last_step(position, step);
+            }
             journal.end_attempt(failure.as_ref(), engine.settings.workflows.max_backoff);
             if journal.is_open() {
                 let label = &mut journal.content.label;
@@ -327,6 +360,14 @@ impl KeyHolder for Attempt {
             }
         }
         Err(too_many_conflicts())
+    }
+
+    /// Without the outcome of a call, an operator may have to find it out.
+    fn release_period(&self, request: &Request) -> Duration {
+        match self.state.lock().unconfirmed {
+            Some(_) => WEEK,
+            None => request.policy.lease,
+        }
     }
 
     fn is_fenced(&self) -> bool {
@@ -374,7 +415,7 @@ fn after_claim(error: StoreError) -> StoreError {
 fn parked_rejection(reason: ParkReason) -> Rejection {
     match reason {
         ParkReason::NeedsDecision => Rejection::OutcomeUnknown,
-        _ => Rejection::WorkflowParked,
+        ParkReason::JournalFull => Rejection::WorkflowParked,
     }
 }
 
@@ -388,9 +429,6 @@ fn report_parked(request: &Request, journal: &Journal) {
         Some(ParkReason::NeedsDecision) => {
             "a call may have taken effect and must not be sent again: ask its provider, and decide \
              the step"
-        }
-        Some(ParkReason::Crashes) => {
-            "its attempts keep crashing or panicking: fix the cause, and resume it"
         }
         Some(ParkReason::JournalFull) => {
             "its journal is full: raise `max_journal_steps` or `max_journal_bytes`, and resume it"

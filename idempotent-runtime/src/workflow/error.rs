@@ -45,6 +45,9 @@ pub enum StepErrorKind {
     /// The result is larger than [`max_response_bytes`](crate::Settings::max_response_bytes), or
     /// does not round-trip through JSON. A call whose result cannot be stored stays in doubt. 500.
     InvalidResult,
+    /// The stored result has a field that this release does not know, so a newer release must
+    /// continue the workflow. 503.
+    UnknownField,
     /// The service uses the API incorrectly. The message says what to change. 500.
     Misuse,
 }
@@ -77,8 +80,6 @@ pub(crate) enum FailureKind {
     /// The workflow has returned an error of its own, or has made no progress.
     Workflow,
     Panic,
-    /// This release cannot read the stored input.
-    UnreadableInput,
     /// The workflow has a response, but the store has not accepted it.
     NotClosed(Rejection),
 }

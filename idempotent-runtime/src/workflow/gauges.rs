@@ -23,8 +23,10 @@ const INTERVAL: Duration = Duration::from_secs(30);
 pub struct JournalStats {
     /// All open journals.
     pub open: usize,
-    /// The open journals with a step in doubt.
+    /// The open journals with a step in doubt, except those that keep crashing.
     pub in_doubt: usize,
+    /// The workflows that are tried again after three or more lost attempts in a row.
+    pub crashing: usize,
     /// The workflows that are parked, and not paused.
     pub parked: usize,
     /// The workflows that an operator has paused.
@@ -37,6 +39,7 @@ impl JournalStats {
     const NONE: Self = Self {
         open: 0,
         in_doubt: 0,
+        crashing: 0,
         parked: 0,
         paused: 0,
         oldest_age: Duration::ZERO,
@@ -66,6 +69,7 @@ pub(super) async fn update_gauges(engine: Weak<Engine>) {
             metrics::journals(
                 stats.open,
                 stats.in_doubt,
+                stats.crashing,
                 stats.parked,
                 stats.paused,
                 stats.oldest_age,
@@ -84,6 +88,7 @@ pub(crate) async fn count_journals(store: &dyn Store) -> store::Result<JournalSt
     Ok(JournalStats {
         open: journals.count(JournalSet::Open).await?,
         in_doubt: journals.count(JournalSet::InDoubt).await?,
+        crashing: journals.count(JournalSet::Crashing).await?,
         parked: journals.count(JournalSet::Parked).await?,
         paused: journals.count(JournalSet::Paused).await?,
         oldest_age: clock::from_millis(

@@ -24,7 +24,7 @@ mod attempt;
 mod registry;
 mod limit;
 pub(crate) mod gauges;
-mod input;
+mod json;
 pub(crate) mod journal;
 mod error;
 

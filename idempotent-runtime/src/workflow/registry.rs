@@ -2,6 +2,7 @@
 
 use std::{
     any::{TypeId, type_name},
+    panic::catch_unwind,
     sync::Arc,
 };
 
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{Steps, Workflow, input, limit::JournalLimit};
+use super::{Steps, Workflow, journal::StoredWorkflow, json::read_input, limit::JournalLimit};
 
 const MAX_NAME_LENGTH: usize = 64;
 
@@ -61,6 +62,8 @@ pub(crate) enum Point<'a> {
 
 /// A workflow without its type.
 pub(super) trait Runner: Send + Sync {
+    fn check_input(&self, input: &str) -> Result<(), String>;
+
     /// Fails if the input cannot be read.
     fn run<'a>(
         &'a self,
@@ -72,12 +75,17 @@ pub(super) trait Runner: Send + Sync {
 struct WithState<W: Workflow>(Arc<W::State>);
 
 impl<W: Workflow> Runner for WithState<W> {
+    fn check_input(&self, input: &str) -> Result<(), String> {
+        catch_unwind(|| read_input::<W>(input).map(drop))
+            .unwrap_or_else(|_| Err("a panic in its `Deserialize`".to_owned()))
+    }
+
     fn run<'a>(
         &'a self,
         input: &str,
         steps: &'a mut Steps,
     ) -> Result<BoxFuture<'a, Result<Response, BoxError>>, String> {
-        let workflow: W = input::read(input)?;
+        let workflow: W = read_input(input)?;
         Ok(Box::pin(async move {
             Ok(workflow.run(&self.0, steps).await?.into_response())
         }))
@@ -105,6 +113,23 @@ impl Registry {
 
     pub(super) fn find(&self, name: &str) -> Option<&Registered> {
         self.workflows.iter().find(|workflow| workflow.name == name)
+    }
+
+    /// Fails with the reason and its cure if this release cannot continue the workflow.
+    pub(super) fn check(&self, stored: &StoredWorkflow) -> Result<(), String> {
+        let Some(workflow) = self.find(&stored.name) else {
+            return Err(
+                "this release does not run its workflow: keep the registration until all \
+                its journals have ended"
+                    .to_owned(),
+            );
+        };
+        workflow.runner.check_input(&stored.input).map_err(|reason| {
+            format!(
+                "this release cannot read its input, because of {reason}: keep running a release \
+                 that can"
+            )
+        })
     }
 
     /// Returns an error message for each name that is malformed or used twice.

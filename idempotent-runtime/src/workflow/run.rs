@@ -10,8 +10,8 @@ use super::{
     Steps, Workflow,
     attempt::{Attempt, new_journal},
     error::{Failure, FailureKind, StepErrorKind},
-    input,
     journal::{Journal, StoredWorkflow},
+    json::read_input,
     registry::Registered,
 };
 use crate::{
@@ -22,6 +22,7 @@ use crate::{
     protocol::remove_own_headers,
     record::Record,
     store::EntryVersion,
+    verdict::Verdict,
 };
 
 /// An attempt is cancelled if it ends no step for `call_timeout` plus this time.
@@ -55,7 +56,7 @@ impl Attempt {
         if stored_bytes > request.engine.settings.workflows.max_journal_bytes / 4 {
             return Err(OpenError::TooLarge);
         }
-        input::read::<W>(&input).map_err(OpenError::Invalid)?;
+        read_input::<W>(&input).map_err(OpenError::Invalid)?;
         let mut journal = new_journal(request);
         journal.content.workflow = Some(StoredWorkflow {
             name: W::NAME.to_owned(),
@@ -147,7 +148,7 @@ impl Attempt {
                 .unwrap_or_default();
             let run = workflow.runner.run(&input, steps).map_err(|reason| {
                 let message = format!("the stored input cannot be read: {reason}");
-                Failure::new(FailureKind::UnreadableInput, message)
+                Failure::new(FailureKind::Workflow, message)
             })?;
             let returned = run.await;
             steps.check_end(returned)
@@ -203,6 +204,16 @@ async fn close(
     mut response: Response,
 ) -> Result<Finished, Failure> {
     remove_own_headers(response.headers_mut(), &request.engine.settings);
+    if let Some(verdict) = response.extensions_mut().remove::<Verdict>()
+        && verdict != Verdict::Store
+    {
+        tracing::warn!(
+            key = %request.key,
+            handler = request.policy.handler,
+            "the response of a workflow has `Verdict::{verdict:?}`, which is ignored, because `Ok` \
+             is final: remove the verdict, or return an `Err` to try again"
+        );
+    }
     // The body is read first, so that a shutdown cannot close the journal without it.
     let body = read_body(&mut response, request).await;
     lease.record_success(response.status(), recorded_headers(response.headers()));

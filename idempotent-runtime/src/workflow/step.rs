@@ -5,9 +5,10 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     Steps,
-    attempt::Origin,
+    attempt::{KnownOutcome, Origin},
     error::{StepError, StepErrorKind},
     journal::{Journal, Step, StepState},
+    json::drops_field,
     registry::Point,
 };
 use crate::{
@@ -122,27 +123,33 @@ impl<'a> CurrentStep<'a> {
         Ok(())
     }
 
-    pub(super) fn read_result<T: DeserializeOwned>(&mut self) -> Result<T, StepError> {
+    pub(super) fn read_result<T: Serialize + DeserializeOwned>(&mut self) -> Result<T, StepError> {
         let StepState::Result(json) = &self.step.state else {
             let message = "did not run, because this attempt has diverged: an earlier attempt \
                 skipped it, and now it has no `skip_after`";
             return Err(self.error(StepErrorKind::Diverged, message));
         };
-        serde_json::from_str(json).map_err(|error| {
-            let message = "has a result that cannot be read back from its JSON: change its type, \
-                or correct the result with a decision";
-            self.error_from(StepErrorKind::InvalidResult, message, error)
-        })
+        let read =
+            serde_json::from_str(json).and_then(|result| Ok((drops_field(json, &result)?, result)));
+        match read {
+            Ok((false, result)) => Ok(result),
+            Ok((true, _)) => {
+                let message = "has a result with a field that this release does not know: keep \
+                    running a release that knows it, or correct the result with a decision";
+                Err(self.error(StepErrorKind::UnknownField, message))
+            }
+            Err(error) => {
+                let message = "has a result that cannot be read back from its JSON: change its \
+                    type, or correct the result with a decision";
+                Err(self.error_from(StepErrorKind::InvalidResult, message, error))
+            }
+        }
     }
 
     /// Returns a copy of the journal that ends with `step`. Only the last step ever changes.
     pub(super) fn journal_with(&self, step: Option<&Step>) -> Journal {
         let mut journal = self.steps.journal.clone();
-        journal.content.steps.truncate(self.steps.position);
-        journal.content.steps.extend(step.cloned());
-        if step.is_some_and(|step| !step.is_in_doubt()) {
-            journal.count_result();
-        }
+        journal.set_last_step(self.steps.position, step.cloned());
         journal
     }
 
@@ -157,6 +164,7 @@ impl<'a> CurrentStep<'a> {
     }
 
     async fn write_journal(&mut self, step: Option<Step>) -> Result<(), StepError> {
+        self.remember_outcome(step.as_ref());
         loop {
             let mut journal = self.journal_with(step.as_ref());
             let Steps {
@@ -180,6 +188,21 @@ impl<'a> CurrentStep<'a> {
         }
     }
 
+    /// If the write of `step` fails, the store may have a call in doubt whose outcome this process
+    /// knows. The end of the attempt stores that outcome.
+    fn remember_outcome(&self, step: Option<&Step>) {
+        let step = match step {
+            // An earlier try is in doubt, and stays so.
+            Some(step) if step.is_in_doubt() && self.steps.journal.step_in_doubt().is_some() => {
+                return;
+            }
+            // A first try is not sent unless this write is confirmed.
+            step => step.filter(|step| !step.is_in_doubt()).cloned(),
+        };
+        let position = self.steps.position;
+        self.steps.attempt.state.lock().unconfirmed = Some(KnownOutcome { position, step });
+    }
+
     /// Handles the reply to the write of `journal`.
     pub(super) fn confirm(
         &mut self,
@@ -197,7 +220,7 @@ impl<'a> CurrentStep<'a> {
         }
         self.steps.stored = journal.entry_version();
         self.steps.journal = journal;
-        self.steps.attempt.count_as_open();
+        self.steps.attempt.confirm_write();
         if !self.step.is_in_doubt() {
             self.notify(Point::ResultStored);
         }
@@ -205,7 +228,9 @@ impl<'a> CurrentStep<'a> {
     }
 
     /// Returns the result to the workflow.
-    pub(super) fn end_with_result<T: DeserializeOwned>(mut self) -> Result<T, StepError> {
+    pub(super) fn end_with_result<T: Serialize + DeserializeOwned>(
+        mut self,
+    ) -> Result<T, StepError> {
         let result = self.read_result()?;
         self.end();
         Ok(result)

@@ -3,15 +3,14 @@
 //! The worker is one more retry. It takes over a journal by the same compare-and-set as a request,
 //! so every replica runs it all the time.
 
-use std::{sync::Arc, time::Duration};
-
-use futures_util::future::{join, join_all};
-use tokio::{
-    runtime::Handle,
-    sync::{OwnedSemaphorePermit, Semaphore},
-    task::JoinHandle,
-    time::sleep,
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
 };
+
+use axum::BoxError;
+use futures_util::future::{join, join_all};
+use tokio::{runtime::Handle, sync::Semaphore, task::JoinHandle, time::sleep};
 use tracing::Instrument as _;
 
 use super::{
@@ -23,9 +22,8 @@ use super::{
 };
 use crate::{
     background::BackgroundTask,
-    clock,
+    clock::{self, UnixMillis},
     engine::{Engine, Policy, Request, try_admit},
-    fingerprint::Fingerprint,
     metrics,
     spans::OutcomeSpan,
     storage_key::{Scope, StorageKey},
@@ -97,22 +95,29 @@ impl Worker {
         }
     }
 
-    /// Starts an attempt for each due journal. The cursor moves past journals that stay due, such
-    /// as unreadable ones, so they hold up no other.
+    /// Starts an attempt for each journal that is due now. Journals that become due meanwhile wait
+    /// for the next pass, so that a pass ends and the worker comes back to all that it has missed.
+    /// The cursor moves past journals that stay due, such as unreadable ones.
     async fn start_due(self: &Arc<Self>, workflow: &'static str) -> store::Result<()> {
         let journals = journals_of(self.engine.store())?;
+        // The first read of this pass tells the time on the clock of the store.
+        let began_at = Arc::new(OnceLock::new());
         let mut after = ListPosition::START;
         loop {
             let page = journals.list_due(workflow, after, PAGE_SIZE).await?;
             for due in &page {
-                let slot = Arc::clone(&self.slots).acquire_owned().await.ok();
-                let (worker, key) = (Arc::clone(self), due.key);
+                if began_at.get().is_some_and(|began_at| due.time > *began_at) {
+                    return Ok(());
+                }
+                let slot = Arc::clone(&self.slots).acquire_owned().await;
+                let (worker, key, began_at) = (Arc::clone(self), due.key, Arc::clone(&began_at));
                 drop(self.engine.uncounted_runs.spawn(async move {
                     let consequence = format!(
                         "the worker cannot take over the due journal {key} of `{workflow}`"
                     );
-                    let attempt = worker.attempt(workflow, key, slot);
+                    let attempt = worker.attempt(workflow, key, &began_at);
                     worker.takeovers.attempt(&consequence, attempt).await;
+                    drop(slot);
                 }));
             }
             match page.last() {
@@ -127,52 +132,30 @@ impl Worker {
         &self,
         workflow: &'static str,
         key: StorageKey,
-        mut slots: Option<OwnedSemaphorePermit>,
-    ) -> store::Result<()> {
-        let mut journal = self.read_due(&key).await?;
-        if journal.as_ref().is_some_and(Journal::keeps_crashing) {
-            // It runs alone, so that its next crash is not counted against other journals.
-            drop(slots);
-            let all = self
-                .engine
-                .settings
-                .workflows
-                .worker_concurrency
-                .try_into()
-                .unwrap_or(u32::MAX);
-            slots = Arc::clone(&self.slots).acquire_many_owned(all).await.ok();
-            journal = self.read_due(&key).await?;
-        }
-        if let Some(journal) = journal.filter(|_| !self.registry.shutdown.is_cancelled()) {
-            let mut policy = Attempt::policy(&self.engine.settings, workflow);
-            // A step may need the longer `lease` of the handler.
-            let lease_ms = journal
-                .content
-                .workflow
-                .as_ref()
-                .map_or(0, |stored| stored.lease_ms);
-            policy.lease = policy.lease.max(clock::from_millis(lease_ms));
-            continue_journal(
-                &self.engine,
-                &self.registry,
-                key,
-                journal.fingerprint,
-                policy,
-            )
-            .await?;
-        }
-        drop(slots);
-        Ok(())
-    }
-
-    /// Returns `None` if the journal is no longer due, because the list may be old.
-    async fn read_due(&self, key: &StorageKey) -> store::Result<Option<Journal>> {
-        let Some(Entry::Journal(stored)) = self.engine.store().get(key).await? else {
-            return Ok(None);
+        began_at: &OnceLock<UnixMillis>,
+    ) -> Result<(), BoxError> {
+        let Some(Entry::Journal(stored)) = self.engine.store().get(&key).await? else {
+            return Ok(());
         };
+        began_at.get_or_init(|| stored.read_at);
         let journal = Journal::read(&stored)?;
+        // The list may be old.
         let is_due = journal.due_at().is_some_and(|due| due <= journal.read_at);
-        Ok(is_due.then_some(journal))
+        let stored_workflow = journal.content.workflow.filter(|_| is_due);
+        let Some(stored_workflow) =
+            stored_workflow.filter(|_| !self.registry.shutdown.is_cancelled())
+        else {
+            return Ok(());
+        };
+        self.registry.check(&stored_workflow)?;
+        let mut policy = Attempt::policy(&self.engine.settings, workflow);
+        // A step may need the longer `lease` of the handler.
+        policy.lease = policy
+            .lease
+            .max(clock::from_millis(stored_workflow.lease_ms));
+        let stored = Entry::Journal(stored);
+        continue_journal(&self.engine, &self.registry, key, stored, policy).await?;
+        Ok(())
     }
 
     /// A replica without a worker also reports this, so that an alert notices if none has one.
@@ -198,16 +181,18 @@ impl Worker {
     }
 }
 
-/// Takes over the journal under `key`, and runs one attempt. Returns the failure of this attempt,
-/// if it has begun and failed. An error means that the store has failed before the attempt.
+/// Takes over the journal that was `stored` under `key`, and runs one attempt. Returns the failure
+/// of this attempt, if it has begun and failed. An error means that the store has failed before.
 pub(crate) async fn continue_journal(
     engine: &Arc<Engine>,
     registry: &Arc<Registry>,
     key: StorageKey,
-    fingerprint: Fingerprint,
+    stored: Entry,
     policy: Policy,
 ) -> store::Result<Option<Failure>> {
     let attempt = Attempt::new(registry, Origin::Worker);
+    let fingerprint = *stored.fingerprint();
+    attempt.state.lock().listed = Some(stored);
     let request = Request::new(
         Arc::clone(engine),
         key,

@@ -14,8 +14,6 @@ pub(crate) const REFUSED: &str = "refused";
 pub(crate) const SLOW: &str = "slow";
 /// The charge is the first step.
 pub(crate) const UNRESERVED: &str = "unreserved";
-/// The workflow panics before the charge.
-pub(crate) const PANICKING: &str = "panicking";
 /// The workflow fills its journal before the charge.
 pub(crate) const ENDLESS: &str = "endless";
 
@@ -57,7 +55,6 @@ impl Workflow for Payment {
                 .call("reserve", &(), KeyLifetime::AtLeast(DAY), reserve)
                 .await?;
         }
-        assert_ne!(customer, PANICKING, "the test has planned this panic");
 
         let keys = match customer {
             KEYLESS => KeyLifetime::NoKeys,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::{advance, sleep};
 
 use crate::{
-    payment::{CARD, ENDLESS, KEYLESS, PANICKING, REFUSED, SLOW, UNRESERVED},
+    payment::{CARD, ENDLESS, KEYLESS, REFUSED, SLOW, UNRESERVED},
     site::{FORM, Site, assert_shows, json_of},
 };
 
@@ -149,7 +149,6 @@ async fn a_parked_workflow_says_why_and_what_helps() {
     let site = Site::with_worker();
     for (customer, reason, listed, advice) in [
         (KEYLESS, "needs_decision", "Needs a decision", "can lag"),
-        (PANICKING, "crashes", "Keeps crashing", "fix the cause"),
         (ENDLESS, "journal_full", "is full", "max_journal_steps"),
     ] {
         site.pay(customer).await;
@@ -164,7 +163,7 @@ async fn a_parked_workflow_says_why_and_what_helps() {
         let list = site.get(&format!("journals?subject={customer}")).await;
         assert_shows(&list, 200, &[listed]);
     }
-    let tile = "Parked <strong>3</strong>";
+    let tile = "Parked <strong>2</strong>";
     assert_shows(&site.get("overview").await, 200, &[tile]);
 }
 

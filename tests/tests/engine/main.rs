@@ -15,6 +15,7 @@ mod unanswered_claims;
 mod outage;
 mod retry_queue;
 mod drain;
+mod fairness;
 mod background;
 mod protocol;
 mod random_faults;

@@ -110,7 +110,8 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     for (set, count) in [
         (JournalSet::Open, 8),
         (JournalSet::InDoubt, 6),
-        (JournalSet::Parked, 3),
+        (JournalSet::Parked, 2),
+        (JournalSet::Crashing, 1),
         (JournalSet::Paused, 1),
         (JournalSet::OpenBy(payment.caller.unwrap()), 8),
     ] {
@@ -118,7 +119,7 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     }
     let open = journals.list(ListPosition::START, 20).await.unwrap();
     let due = journals.list_due("payment", ListPosition::START, 20).await;
-    assert_eq!((open.len(), due.unwrap().len()), (8, 4));
+    assert_eq!((open.len(), due.unwrap().len()), (8, 5));
 }
 
 #[tokio::test]

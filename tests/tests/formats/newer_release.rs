@@ -28,7 +28,7 @@ async fn a_journal_with_an_unknown_field_or_variant_is_neither_run_nor_changed(r
         (r#""format":1"#, r#""format":2"#),
         (r#""kind":"call""#, r#""kind":"later""#),
         (r#""state":"skipped""#, r#""state":"later""#),
-        (r#""parked":null"#, r#""parked":"later""#),
+        (r#""input":"#, r#""parked":"later","input":"#),
     ];
     let fields = fields.iter().map(|(old, new)| (old.as_str(), new.as_str()));
     for (old, new) in fields.chain(variants) {

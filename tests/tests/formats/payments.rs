@@ -19,13 +19,14 @@ on_stores! { [redis, postgres, sqlite]
     stored_unknown_outcomes_wait_for_a_decision
 }
 
-const DUE: [&str; 4] = [
+const DUE: [&str; 5] = [
     "open_running",
+    "open_crashes",
     "open_failed",
     "open_salted",
     "open_cancelled",
 ];
-const WAITING: [&str; 3] = ["open_paused", "open_crashes", "open_journal_full"];
+const WAITING: [&str; 2] = ["open_paused", "open_journal_full"];
 
 async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl RawStore) {
     let shop = Shop::on(raw.open_loaded().await);
@@ -92,18 +93,20 @@ async fn a_rewritten_journal_keeps_every_field() {
     };
     let database = Database::<Sqlite>::new().await;
     let shop = Shop::on(database.open_loaded().await);
-    // A pause would also remove the owner of `open_running`.
+    // A pause would also remove the owners of the first two.
     for name in DUE
         .into_iter()
-        .skip(1)
+        .skip(2)
         .chain(WAITING)
         .chain(["open_needs_decision"])
     {
         let request = Request::named(name);
         shop.runtime.operator().pause(request.key()).await.unwrap();
-        let paused =
-            content(request.entry()).replace(r#""is_paused":false"#, r#""is_paused":true"#);
-        assert_eq!(content(shop.entry(&request).await), paused);
+        let without_pause = |entry| content(entry).replace(r#","is_paused":true"#, "");
+        assert_eq!(
+            without_pause(shop.entry(&request).await),
+            without_pause(request.entry())
+        );
     }
 }
 

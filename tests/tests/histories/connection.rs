@@ -133,6 +133,7 @@ fn describe(entry: Option<&Entry>) -> &'static str {
             JournalState::Empty => "an empty journal",
             JournalState::Open => "an open journal",
             JournalState::InDoubt => "a journal in doubt",
+            JournalState::Crashing => "a journal that keeps crashing",
         },
     }
 }

@@ -7,7 +7,6 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use idempotent_runtime::operator::ParkReason;
 use tokio::{
     runtime::Builder,
     task::JoinSet,
@@ -194,7 +193,6 @@ impl History {
         if !self.serving_replicas().any(|replica| replica.has_worker) {
             self.start_replica();
         }
-        let mut has_crashed = false;
         for turn in 1..=MAX_FINAL_TURNS {
             // A provider that repeats a 500 must forget its key.
             advance(if turn % 4 == 0 {
@@ -209,12 +207,7 @@ impl History {
                 // The check has found that nobody is owed money or goods.
                 return Ok(());
             };
-            if self.operator.unblock(&journal).await == Some(ParkReason::Crashes) {
-                if has_crashed {
-                    return Err("a journal is parked again, although nothing has crashed");
-                }
-                has_crashed = true;
-            }
+            self.operator.unblock(&journal).await;
             // A workflow that has read the cart outside a step needs its old cart.
             self.change_cart();
         }

@@ -74,7 +74,7 @@ const SITUATIONS: &[&str] = &[
     "resumes: Ok",
     "cancels: Ok",
     "finds the journal parked: NeedsDecision",
-    "finds the journal parked: Crashes",
+    "finds that the journal keeps crashing",
     "workflow-failed",
     "workflow-parked",
     "steps-diverged",

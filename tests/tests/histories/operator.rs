@@ -70,8 +70,8 @@ impl Operator {
         }
     }
 
-    /// Does only what a workflow cannot do by itself. Returns the reason if it was parked.
-    pub(crate) async fn unblock(&self, journal: &OpenJournal) -> Option<ParkReason> {
+    /// Does only what a workflow cannot do by itself.
+    pub(crate) async fn unblock(&self, journal: &OpenJournal) {
         let status = journal.workflow.as_ref().unwrap();
         if let Some(reason) = status.parked {
             self.process
@@ -84,12 +84,14 @@ impl Operator {
         } else if status.is_paused || status.parked.is_some() {
             self.resume().await;
         }
-        status.parked
     }
 
     /// A call may need a decision only if it cannot be sent again.
     pub(crate) fn check_parking(&self, journal: &OpenJournal) -> Result<(), &'static str> {
         let status = journal.workflow.as_ref().unwrap();
+        if status.lost_attempts >= 3 {
+            self.process.log("finds that the journal keeps crashing");
+        }
         if status.parked != Some(ParkReason::NeedsDecision) {
             return Ok(());
         }

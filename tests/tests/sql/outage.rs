@@ -48,7 +48,7 @@ async fn a_response_is_stored_after_a_crash_of_the_server() {
 /// rejected.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_claim_that_commits_too_late_is_released() {
+async fn a_claim_that_commits_too_late_blocks_its_key_for_one_lease_at_most() {
     let server = PostgresServer::start();
     let service = Service::on([stores::postgres(server.pool(5)).await]);
     let settings = Settings::default().lease(SECOND * 9).wait(Duration::ZERO);
@@ -67,14 +67,7 @@ async fn a_claim_that_commits_too_late_is_released() {
     wait_for("nobody").await;
     assert_eq!(replica.send("/closed", "x").await.status, 409);
     wait_for("").await;
-    let claims = async || {
-        let claims = "SELECT count(*) FROM idempotency_records WHERE record IS NULL";
-        sqlx::query_scalar::<_, i64>(claims)
-            .fetch_one(&admin)
-            .await
-            .unwrap()
-    };
-    eventually("the claim is released", async || claims().await == 0).await;
+    sleep(SECOND * 9).await;
     replica.send("/closed", "x").await.assert_fresh(201);
 }
 

@@ -4,17 +4,20 @@ use std::{io, time::Duration};
 
 use axum::{http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Verdict, idempotent,
+    BoxError, MemoryStore, Steps, Verdict, Workflow, idempotent,
     operator::StepOutcome,
     testing::{Fault, Operation},
 };
-use idempotent_tests::http::{keyed, send};
+use idempotent_tests::{
+    http::{keyed, send},
+    log::Log,
+};
 use serde_json::Value;
 use tokio::time::advance;
 
 use crate::{
     payment::{Payment, charge_and_ship, charge_then_error, checkout_cart},
-    provider::Plan,
+    provider::{Plan, Provider},
     shop::{Shop, close},
 };
 
@@ -269,4 +272,32 @@ pub(crate) async fn no_success_is_sent_while_an_operator_can_still_close_the_jou
     replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
     assert_eq!(replica.pay().await, "410 replay");
     assert_eq!(shop.replica().pay().await, "410 replay");
+}
+
+#[tokio::test]
+async fn the_verdict_of_a_workflow_is_ignored_with_a_warning() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Declined;
+
+    impl Workflow for Declined {
+        const NAME: &str = "declined";
+        type State = Provider;
+        type Response = (Verdict, StatusCode);
+
+        async fn run(self, _: &Provider, _: &mut Steps) -> Result<Self::Response, BoxError> {
+            Ok((Verdict::Release, StatusCode::PAYMENT_REQUIRED))
+        }
+    }
+
+    #[idempotent(workflow)]
+    async fn pay() -> Declined {
+        Declined
+    }
+
+    let (log, _guard) = Log::begin();
+    let shop = Shop::on(MemoryStore::new()).with_workflow::<Declined>();
+    let replica = shop.with_route(post(pay)).replica();
+    assert_eq!(replica.pay().await, "402");
+    assert_eq!(replica.pay().await, "402 replay");
+    assert_eq!(log.with("`Verdict::Release`, which is ignored").len(), 1);
 }

@@ -251,7 +251,7 @@ pub(crate) async fn a_release_may_add_optional_fields(shop: Shop) {
     assert_eq!(shop.provider.effects(), "charge 5");
 }
 
-/// Stores the input, and retries on a release that cannot read it. Returns the last error.
+/// Stores the input, and retries on a release that cannot read it. Returns its log line.
 async fn assert_unreadable(shop: &Shop, key: &str, input: Value) -> String {
     let (log, _guard) = Log::begin();
     let writer = replica_for(shop, move || input.clone());
@@ -267,8 +267,7 @@ async fn assert_unreadable(shop: &Shop, key: &str, input: Value) -> String {
     assert_eq!(shop.provider.effects(), effects);
     let workflow = reader.workflow().await;
     assert_eq!(workflow.parked, None);
-    let error = workflow.last_error.unwrap();
-    assert!(!error.contains("secret"), "{error}");
+    let [error] = log.with("cannot read its input").try_into().unwrap();
     assert_eq!(log.with("secret"), [""; 0]);
     // Another release can still finish the workflow.
     assert_eq!(writer.pay_with(key, 5).await, "200");

@@ -64,7 +64,7 @@ pub(crate) async fn an_unknown_outcome_lasts_a_week_whatever_the_retention(shop:
     let replica = shop.clone().with_route(post(withholding)).replica();
     shop.provider.next("charge", Plan::LoseReply);
     assert_eq!(replica.pay().await, "504 unfinished");
-    advance(7 * DAY - Duration::from_secs(1)).await;
+    advance(Duration::from_secs(7 * 24 * 60 * 60 - 1)).await;
     assert_eq!(replica.pay().await, "409 outcome-unknown");
     advance(Duration::from_secs(2)).await;
     assert_eq!(replica.pay().await, "201");

@@ -213,8 +213,8 @@ async fn a_worker_with_an_old_list_or_an_old_journal_runs_nothing() {
     const DELAY: Duration = Duration::from_secs(10);
 
     for change in [Closed, Forgotten, Expired, Paused, TakenOver] {
-        // The worker reads the list, checks that the journal is due, and reads it for the takeover.
-        for late_read in 1..=3 {
+        // The worker reads the list, and then the journal.
+        for late_read in 1..=2 {
             let store = LeasedStore::new();
             let shop = Shop::on(store.clone()).with_settings(|settings| {
                 settings

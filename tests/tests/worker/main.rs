@@ -17,6 +17,7 @@ mod attempts;
 mod schedule;
 mod releases;
 mod parking;
+mod incidents;
 mod pause;
 mod refunds;
 mod transactions;
@@ -42,7 +43,7 @@ stores! {
         schedule::only_the_worker_waits_for_the_due_time,
         releases::a_replica_that_does_not_know_the_workflow_writes_nothing,
         parking::a_call_without_an_effect_runs_again_after_the_decision,
-        parking::panics_park_a_journal_until_it_is_resumed,
+        parking::a_panic_is_an_ordinary_error,
         pause::a_pause_takes_the_journal_from_a_running_attempt,
         refunds::a_cancel_skips_a_charge_and_refunds_a_paid_order,
         refunds::a_cancel_during_the_charge_ends_in_a_refund,

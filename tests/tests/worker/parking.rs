@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use idempotent_runtime::{
     KeyLifetime,
-    operator::{Decision, JournalFilter, ParkReason, StepOutcome},
+    operator::{Decision, ParkReason, StepOutcome},
 };
 use idempotent_tests::{log::Log, service::LEASE};
 use serde_json::json;
@@ -17,11 +17,8 @@ use crate::{
     },
     metrics::{Metrics, wait_for_gauges},
     provider::{DAY, Plan},
-    shop::{Shop, jump, let_workers_run},
+    shop::{Replica, Shop, jump, let_workers_run},
 };
-
-/// The number of takeovers in a row that may crash.
-const MAX_CRASHES: usize = 5;
 
 fn charge_without_keys(mut attempt: Attempt<'_>) -> BoxFuture<'_, Outcome> {
     Box::pin(async move {
@@ -132,71 +129,32 @@ async fn a_result_of_the_wrong_type_is_shown_and_can_be_corrected() {
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
 }
 
-pub(crate) async fn panics_park_a_journal_until_it_is_resumed(shop: Shop) {
+pub(crate) async fn a_panic_is_an_ordinary_error(shop: Shop) {
     let shop = shop.with_settings(|settings| {
         settings.workflows(|workflows| workflows.max_backoff(Duration::from_millis(1)))
     });
     let replica = shop.worker();
     shop.provider.always("paid a", Plan::Panic);
     assert_eq!(replica.pay("a").await, "502 workflow-failed");
-
-    assert_eq!(replica.parked("a").await, ParkReason::Crashes);
+    shop.provider.wait_for_calls("paid a", 10).await;
     replica.failed_with("a", "has planned this panic").await;
-    assert_eq!(replica.pay("a").await, "409 workflow-parked");
-    replica.fail_at("ship", "b", Plan::LoseReply).await;
-    assert_eq!(replica.finished("b").await, SHIPPED);
-    assert_eq!(shop.provider.calls("start a"), 1 + MAX_CRASHES);
+    assert_eq!(replica.pay("a").await, "502 workflow-failed");
 
-    // The count begins again, so one more panic does not park the journal.
     shop.provider.always("paid a", Plan::Succeed);
-    shop.provider.next("paid a", Plan::Panic);
-    replica
-        .runtime
-        .operator()
-        .resume(replica.id("a").await)
-        .await
-        .unwrap();
     assert_eq!(replica.finished("a").await, SHIPPED);
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_always_panics_parks_its_journal() {
-    let shop = Shop::leased();
-    let replica = shop.worker();
-    shop.provider.always("charge", Plan::Panic);
-    assert_eq!(replica.pay("a").await, "502 workflow-failed");
-    assert_eq!(replica.parked("a").await, ParkReason::Crashes);
-    assert_eq!(shop.provider.effects("a"), CHARGED);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_panics_of_retries_also_park_a_journal() {
-    let shop = Shop::leased();
-    let front = shop.front();
-    shop.provider.always("paid", Plan::Panic);
-    for _ in 0..20 {
-        front.pay("a").await;
-    }
-    assert_eq!(front.pay("a").await, "409 workflow-parked");
-    assert_eq!(shop.provider.calls("start"), 1 + MAX_CRASHES);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_crash_in_the_last_attempt_parks_with_an_error_a_metric_and_a_log_line() {
+async fn parking_has_an_error_a_metric_and_a_log_line() {
     let (log, _guard) = Log::begin();
     let metrics = Metrics::new();
     let _recording = metrics.record();
-    let shop = Shop::leased();
-    let front = shop.front();
-    front.fail_at("ship", "order-7", Plan::ServerError).await;
-    for _ in 0..MAX_CRASHES {
-        crash_a_worker(&shop, "order-7").await;
-    }
+    let shop = Shop::leased().with_program(charge_without_keys);
+    let (front, _worker) = (shop.front(), shop.worker());
+    shop.crash_at("charge", "order-7").await;
 
-    let _worker = shop.worker();
-    assert_eq!(front.parked("order-7").await, ParkReason::Crashes);
-    assert_eq!(shop.provider.calls("start"), 1 + MAX_CRASHES);
+    front.parked("order-7").await;
     assert!(front.status("order-7").await.last_error.is_some());
     let [line] = log.with("parked").try_into().unwrap();
     let id = front.id("order-7").await.to_string();
@@ -206,21 +164,38 @@ async fn a_crash_in_the_last_attempt_parks_with_an_error_a_metric_and_a_log_line
     assert_eq!(metrics.value("journals_parked"), Some(1));
 }
 
+/// Returns how long the journal waits after the lease of the last crash.
+async fn backoff_after(crashes: usize, shop: &Shop, front: &Replica) -> Duration {
+    for _ in 0..crashes {
+        crash_a_worker(shop, "a").await;
+    }
+    sleep(LEASE).await;
+    let journal = front.journal("a").await;
+    let due = journal.workflow.unwrap().next_attempt.unwrap();
+    due.duration_since(journal.opened_at + journal.age)
+        .unwrap_or_default()
+}
+
 #[tokio::test(start_paused = true)]
-async fn a_stored_error_or_result_resets_the_count_of_crashes() {
+async fn the_third_crash_begins_a_backoff_that_no_retry_shortens() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
     let shop = Shop::leased();
     let front = shop.front();
-    let crash_almost_too_often = async || {
-        for _ in 1..MAX_CRASHES {
-            crash_a_worker(&shop, "a").await;
-        }
-    };
     front.fail_at("charge", "a", Plan::ServerError).await;
-    crash_almost_too_often().await;
-    front.fail_at("charge", "a", Plan::ServerError).await;
-    crash_almost_too_often().await;
-    shop.crash_at("paid", "a").await;
-    crash_almost_too_often().await;
+    assert_eq!(backoff_after(2, &shop, &front).await, Duration::ZERO);
+    for seconds in [14..=30, 29..=60] {
+        let backoff = backoff_after(1, &shop, &front).await;
+        assert!(seconds.contains(&backoff.as_secs()), "{backoff:?}");
+        let attempts = shop.provider.calls("start");
+        let worker = shop.worker();
+        sleep(backoff.checked_sub(Duration::from_secs(1)).unwrap()).await;
+        assert_eq!(front.pay("a").await, "409 in-flight");
+        assert_eq!(shop.provider.calls("start"), attempts);
+        drop(worker);
+    }
+    assert_eq!(front.status("a").await.lost_attempts, 4);
+    assert_eq!(metrics.value("journals_crashing"), Some(1));
 
     let _worker = shop.worker();
     assert_eq!(front.finished("a").await, SHIPPED);
@@ -228,37 +203,34 @@ async fn a_stored_error_or_result_resets_the_count_of_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn healthy_journals_are_not_parked_with_one_that_kills_its_process() {
-    let shop = Shop::leased().with_program(|mut attempt| {
-        Box::pin(async move {
-            attempt.call("charge").await?;
-            attempt.provider.pass("paid", attempt.order).await?;
-            // A healthy attempt has stored nothing when its process dies.
-            sleep(Duration::from_millis(500)).await;
-            attempt.call("ship").await?;
-            Ok(SHIPPED)
-        })
-    });
+async fn a_stored_error_a_stored_result_or_a_resume_resets_the_backoff_after_crashes() {
+    let shop = Shop::leased();
     let front = shop.front();
-    front.fail_at("paid", "fatal", Plan::LoseReply).await;
-    let healthy = front.abandon("healthy-", 6).await;
-    shop.provider.always("paid fatal", Plan::Hang);
-    for restart in 1..=MAX_CRASHES {
-        sleep(2 * LEASE).await;
-        let worker = shop.worker();
-        shop.provider
-            .wait_for_calls("paid fatal", 1 + restart)
-            .await;
-        worker.kill();
-    }
+    let id = front.fail_at("charge", "a", Plan::ServerError).await;
+    sleep(backoff_after(3, &shop, &front).await).await;
+    front.fail_at("charge", "a", Plan::ServerError).await;
+    assert_eq!(backoff_after(2, &shop, &front).await, Duration::ZERO);
+
+    sleep(backoff_after(1, &shop, &front).await).await;
+    shop.crash_at("paid", "a").await;
+    assert_eq!(backoff_after(1, &shop, &front).await, Duration::ZERO);
+
+    assert!(backoff_after(1, &shop, &front).await > Duration::ZERO);
+    front.runtime.operator().resume(id).await.unwrap();
+    assert_eq!(backoff_after(2, &shop, &front).await, Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backoff_after_crashes_can_outlast_a_key_and_then_parks_its_call() {
+    let shop = Shop::leased();
+    let front = shop.front();
+    front.fail_at("charge", "a", Plan::LoseReply).await;
+    advance(DAY.checked_sub(Duration::from_secs(110)).unwrap()).await;
+    assert!(backoff_after(3, &shop, &front).await.as_secs() >= 14);
 
     let _worker = shop.worker();
-    assert_eq!(front.parked("fatal").await, ParkReason::Crashes);
-    for order in &healthy {
-        assert_eq!(front.finished(order).await, SHIPPED);
-        assert_eq!(shop.provider.effects(order), CHARGED_AND_SHIPPED);
-    }
-    assert_eq!(front.references(JournalFilter::new()).await, "fatal");
+    assert_eq!(front.parked("a").await, ParkReason::NeedsDecision);
+    assert_eq!(shop.provider.calls("charge"), 1);
 }
 
 #[tokio::test(start_paused = true)]

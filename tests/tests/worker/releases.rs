@@ -109,12 +109,12 @@ async fn an_unreadable_input_waits_for_a_release_that_can_read_it() {
     new.front().fail_at("ship", "a", Plan::ServerError).await;
 
     let replica = old.worker();
-    let error = replica.failed_with("a", "input").await;
     sleep(Duration::from_mins(1)).await;
     assert_eq!(replica.pay("a").await, "503 workflow-unavailable");
     assert_eq!(replica.status("a").await.parked, None);
     assert_eq!(old.provider.calls("start"), 1);
-    assert!(!error.contains(COUPON), "{error}");
+    assert_eq!(replica.journal_writes(), 0);
+    assert_ne!(log.with("cannot read its input"), [""; 0]);
     assert_eq!(log.with(COUPON), [""; 0]);
     drop(replica);
 

@@ -193,6 +193,7 @@ async fn attempts_that_hang_outside_a_call_are_cancelled_and_others_finish() {
         shop.provider
             .always(&format!("paid {order}"), Plan::Succeed);
     }
+    sleep(70 * SECOND).await;
     for order in &hanging {
         assert_eq!(front.finished(order).await, SHIPPED);
         assert_eq!(shop.provider.effects(order), CHARGED_AND_SHIPPED);

@@ -66,6 +66,8 @@ impl From<Service> for Shop {
         shop.with_settings(|settings| {
             settings
                 .workflows(|workflows| workflows.worker_interval(INTERVAL).max_backoff(MAX_BACKOFF))
+                // One customer places all orders.
+                .workflows(|workflows| workflows.max_open_journals_per_caller(10_000))
                 // A retry waits for a running attempt, even on a busy machine.
                 .wait(Duration::from_secs(20))
         })

@@ -47,7 +47,7 @@ async fn every_payment_finishes_if_the_table_is_migrated_under_the_old_release<D
     }
     migrating.await.unwrap().unwrap();
     let open = "SELECT journal_state FROM idempotency_records
-        WHERE journal_state IN ('open', 'in_doubt') AND priority = 0";
+        WHERE journal_state <> 'empty' AND priority = 0";
     assert_eq!(database.query(open.into()).await.len(), stuck.len() + 1);
 
     // The connections of the old release have prepared their statements before the migration.

@@ -5,7 +5,7 @@ local function index_members(value)
   if not opened or state == 'empty' then return {} end
   local id = string.sub(KEYS[1], -64)
   local members = {'open ' .. opened .. ' ' .. id .. ' ' .. caller, 'caller ' .. caller .. ' ' .. id}
-  if state == 'in_doubt' then table.insert(members, 'in_doubt ' .. id) end
+  if state == 'in_doubt' or state == 'crashing' then table.insert(members, state .. ' ' .. id) end
   local workflow, due_in = string.match(schedule, '^(.+):(%d+)$')
   if workflow then
     table.insert(members, string.format('due %s %015d %s', workflow, written + due_in, id))

@@ -8,6 +8,7 @@
 //! open <opened> <id> <caller>
 //! caller <caller> <id>
 //! in_doubt <id>                  only while a step is in doubt
+//! crashing <id>                  instead, while its attempts keep crashing
 //! due <workflow> <time> <id>     only a workflow with a due time
 //! parked <id>                    only a parked workflow
 //! paused <id>                    only a paused workflow
@@ -328,6 +329,7 @@ impl Journals for RedisStore {
         let prefix = &match set {
             JournalSet::Open => "open".to_owned(),
             JournalSet::InDoubt => "in_doubt".to_owned(),
+            JournalSet::Crashing => "crashing".to_owned(),
             JournalSet::Parked => "parked".to_owned(),
             JournalSet::Paused => "paused".to_owned(),
             JournalSet::OpenBy(caller) => format!("caller {}", encode(caller)),

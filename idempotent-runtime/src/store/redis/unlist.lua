@@ -6,6 +6,7 @@ local opened, id, caller = string.match(ARGV[1], '^open (%d+) (%x+) (%S+)')
 local stored_opened = string.match(redis.call('GET', KEYS[1]) or '', '^IDP1J %x+ (%d+)')
 if stored_opened == opened then return 0 end
 if not stored_opened then
-  redis.call('ZREM', KEYS[2], 'caller ' .. caller .. ' ' .. id, 'in_doubt ' .. id, 'parked ' .. id, 'paused ' .. id)
+  redis.call('ZREM', KEYS[2], 'caller ' .. caller .. ' ' .. id,
+    'in_doubt ' .. id, 'crashing ' .. id, 'parked ' .. id, 'paused ' .. id)
 end
 return redis.call('ZREM', KEYS[2], ARGV[1])

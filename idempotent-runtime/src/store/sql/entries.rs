@@ -353,9 +353,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         set: JournalSet,
     ) -> Result<usize, StoreError> {
         let mut values = vec![Value::Text(self.namespace.as_str())];
+        let mut by_state = |state: JournalState| {
+            values.push(Value::Text(state.name()));
+            include_str!("common/count_by_state.sql")
+        };
         let statement = match &set {
             JournalSet::Open => include_str!("common/count_open.sql"),
-            JournalSet::InDoubt => include_str!("common/count_in_doubt.sql"),
+            JournalSet::InDoubt => by_state(JournalState::InDoubt),
+            JournalSet::Crashing => by_state(JournalState::Crashing),
             JournalSet::Parked => include_str!("common/count_parked.sql"),
             JournalSet::Paused => include_str!("common/count_paused.sql"),
             JournalSet::OpenBy(caller) => {

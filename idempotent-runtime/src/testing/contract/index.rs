@@ -128,6 +128,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         ("open journals", JournalSet::Open),
         ("journals in doubt", JournalSet::InDoubt),
         ("parked journals", JournalSet::Parked),
+        ("crashing journals", JournalSet::Crashing),
         ("paused journals", JournalSet::Paused),
         (
             "journals of the first caller",
@@ -150,6 +151,7 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         journal(first, JournalState::Open, 2),
         with_workflow(JournalState::InDoubt, None),
         with_workflow(JournalState::Open, Some(LONG)),
+        with_workflow(JournalState::Crashing, Some(LONG)),
         with_workflow(JournalState::Open, None),
         Some(first.record()),
         with_workflow(JournalState::InDoubt, None),

@@ -222,6 +222,7 @@ impl TestRequests {
                 JournalState::Empty => "empty journal",
                 JournalState::Open => "journal",
                 JournalState::InDoubt => "journal in doubt",
+                JournalState::Crashing => "crashing journal",
             },
             Entry::Record { record, .. } if *record != request.record => "record with changes",
             Entry::Record { .. } => "record",

@@ -7,8 +7,8 @@
 //! If the input and the results are large, a first line has the same JSON without them. Lists read
 //! only this summary.
 //!
-//! Each write replaces the whole journal. So a journal with an unknown field is unreadable:
-//! otherwise an older release would ignore this field, and then delete it.
+//! Each write replaces the whole journal, so fields that have their default are left out. A journal
+//! with an unknown field is unreadable: otherwise an older release would delete this field.
 
 mod rules;
 
@@ -22,7 +22,10 @@ use crate::{
     fingerprint::Fingerprint,
     record::Token,
     storage_key::{CallerId, StorageKey},
-    store::{Entry, EntryVersion, JournalEntry, JournalState, Schedule, Store, Swap, journals_of},
+    store::{
+        Entry, EntryVersion, JournalEntry, JournalState, Schedule, Store, Swap, format::is_default,
+        journals_of,
+    },
 };
 
 const FORMAT_VERSION: u32 = 1;
@@ -55,12 +58,15 @@ pub(crate) struct Journal {
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct Content {
     format: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<Owner>,
     /// Replaces the number of the week in new provider keys, after an operator has given up the old
     /// keys.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) salt: Option<u128>,
     pub(crate) label: JournalLabel,
     /// `None` in an empty journal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) workflow: Option<StoredWorkflow>,
     pub(crate) steps: Vec<Step>,
 }
@@ -127,15 +133,22 @@ pub(crate) struct StoredWorkflow {
     pub(crate) input: String,
     /// The `lease` of the handler.
     pub(crate) lease_ms: i64,
-    /// The takeovers since the last stored result or error.
-    pub(crate) takeovers: u32,
+    /// The attempts since the last stored result or error whose lease has ended.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) lost_attempts: u32,
     /// The failed attempts since the last stored result.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) failures: u32,
-    /// Counts from the last write, while the journal has no owner.
+    /// Counts from the end of the owner's lease, or from the last write if there is no owner.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) backoff_ms: i64,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) last_error: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) parked: Option<ParkReason>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_paused: bool,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_cancelled: bool,
 }
 
@@ -155,9 +168,6 @@ pub enum ParkReason {
     /// have forgotten the key, or the workflow is cancelled. Ask the provider, and
     /// [decide](crate::operator::OperatorHandle::decide).
     NeedsDecision,
-    /// Five takeovers in a row have crashed or panicked. Fix the cause, and
-    /// [resume](crate::operator::OperatorHandle::resume).
-    Crashes,
     /// The journal has reached [`max_journal_steps`](crate::WorkflowSettings::max_journal_steps) or
     /// [`max_journal_bytes`](crate::WorkflowSettings::max_journal_bytes). Raise the limit, and
     /// [resume](crate::operator::OperatorHandle::resume).
@@ -187,14 +197,20 @@ pub(crate) struct Step {
     pub(crate) kind: StepKind,
     pub(crate) name: String,
     /// Only a call has an input.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) input_digest: String,
     /// The salt that the journal had at the first try.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) salt: Option<u128>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) first_try: Option<UnixMillis>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) last_try: Option<UnixMillis>,
     /// How long the provider remembers the key.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) key_lifetime_ms: i64,
     /// How long a try can still take effect after it began.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) margin_ms: i64,
     pub(crate) state: StepState,
 }
@@ -234,6 +250,7 @@ impl Step {
 pub(crate) struct ClosedContent {
     pub(crate) label: JournalLabel,
     pub(crate) workflow: String,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_cancelled: bool,
     pub(crate) opened_at: UnixMillis,
     pub(crate) steps: Vec<Step>,
@@ -423,7 +440,9 @@ impl Journal {
     }
 
     fn state(&self) -> JournalState {
-        if self.step_in_doubt().is_some() {
+        if self.keeps_crashing() {
+            JournalState::Crashing
+        } else if self.step_in_doubt().is_some() {
             JournalState::InDoubt
         } else if self.content.workflow.is_some() {
             JournalState::Open
@@ -432,14 +451,11 @@ impl Journal {
         }
     }
 
-    /// The time from the last write until the worker continues: the lease of the owner, or else the
-    /// backoff.
+    /// The time from the last write until the worker continues.
     pub(crate) fn due_in(&self) -> Option<Duration> {
         let workflow = self.content.workflow.as_ref()?;
-        let millis = self
-            .content
-            .owner
-            .map_or(workflow.backoff_ms, |owner| owner.lease_ms);
+        let lease_ms = self.content.owner.map_or(0, |owner| owner.lease_ms);
+        let millis = lease_ms.saturating_add(workflow.backoff_ms);
         (!workflow.waits_for_operator()).then(|| clock::from_millis(millis))
     }
 
@@ -463,11 +479,16 @@ impl Journal {
         self.content.owner.map(Owner::token) == Some(token)
     }
 
-    /// `None` if no lease runs. A write that lies more than a lease in the future counts as
-    /// expired, so a clock that was set back does not keep the lease of a dead owner alive.
+    /// `None` if no lease runs.
     pub(crate) fn lease_left(&self) -> Option<Duration> {
-        let left = self.content.owner?.lease_ms - (self.read_at - self.written_at).abs();
-        (left > 0).then(|| clock::from_millis(left))
+        self.time_left(clock::from_millis(self.content.owner?.lease_ms))
+    }
+
+    /// What is left of a `period` that began with the last write. A write that lies more than this
+    /// period in the future counts as expired, so a clock that was set back prolongs nothing.
+    fn time_left(&self, period: Duration) -> Option<Duration> {
+        let passed = Duration::from_millis(self.read_at.abs_diff(self.written_at));
+        Some(period.saturating_sub(passed)).filter(|left| !left.is_zero())
     }
 }
 

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 
 use super::{Journal, ParkReason, Step, StepState, WEEK, shorten};
 use crate::{
-    clock::{self, UnixMillis},
+    clock::{self, FOREVER, UnixMillis},
     random,
     record::Token,
     storage_key::StorageKey,
@@ -15,8 +15,11 @@ use crate::{
     workflow::error::{Failure, FailureKind, StepErrorKind},
 };
 
-/// A journal is parked after this many takeovers that stored neither a result nor an error.
-const MAX_TAKEOVERS: u32 = 5;
+/// After this many lost attempts in a row, the next attempt waits.
+const CRASH_THRESHOLD: u32 = 3;
+/// The first backoff after lost attempts. It doubles without a limit, so an input that kills its
+/// process does so at most 15 times on its first day.
+const MIN_CRASH_BACKOFF: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_ERROR_CHARS: usize = 1000;
 
@@ -92,27 +95,40 @@ impl Journal {
         )
     }
 
-    /// True if the last attempt was lost after a takeover, so that it may have killed its process.
-    pub(crate) fn keeps_crashing(&self) -> bool {
-        let workflow = self.content.workflow.as_ref();
-        self.content.owner.is_some() && workflow.is_some_and(|workflow| workflow.takeovers > 0)
+    /// True if the next attempt, or the running one, follows a backoff after lost attempts.
+    pub(super) fn keeps_crashing(&self) -> bool {
+        self.content.workflow.as_ref().is_some_and(|workflow| {
+            workflow.lost_attempts >= CRASH_THRESHOLD && !workflow.waits_for_operator()
+        })
     }
 
-    /// Counts a takeover, before any code of the application runs. Parks the journal instead if no
-    /// attempt may begin.
+    /// True during the backoff after lost attempts. Only an operator can shorten it.
+    pub(crate) fn waits_after_crashes(&self) -> bool {
+        let time_left = self.due_in().and_then(|due_in| self.time_left(due_in));
+        self.content.owner.is_some() && time_left.is_some()
+    }
+
+    /// Prepares a takeover, or parks the journal if no attempt may begin.
+    ///
+    /// A crash can store nothing. So the takeover stores the backoff that applies if this attempt
+    /// is lost too, before any code of the application runs.
     pub(crate) fn begin_attempt(&mut self) {
         let is_lost = self.content.owner.take().is_some();
-        self.park_if_stuck();
+        self.park_if_undecided();
         let Some(workflow) = &mut self.content.workflow else {
             return;
         };
         if is_lost {
             let message = "an attempt was lost: its process has died, or could not reach the store";
             workflow.last_error = Some(message.to_owned());
+            workflow.lost_attempts = workflow.lost_attempts.saturating_add(1);
         }
-        if workflow.parked.is_none() {
-            workflow.takeovers += 1;
-        }
+        let with_this_one = workflow.lost_attempts.saturating_add(1);
+        workflow.backoff_ms = with_this_one
+            .checked_sub(CRASH_THRESHOLD)
+            .map_or(0, |doublings| {
+                clock::to_millis(clock::backoff(MIN_CRASH_BACKOFF, FOREVER, doublings + 1))
+            });
     }
 
     /// Call this after a write of the owner `token` was rejected. Returns true if only a
@@ -134,17 +150,27 @@ impl Journal {
     }
 
     /// A stored result shows that the workflow makes progress.
-    pub(crate) fn count_result(&mut self) {
+    fn count_result(&mut self) {
         if let Some(workflow) = &mut self.content.workflow {
-            workflow.takeovers = 0;
+            workflow.lost_attempts = 0;
             workflow.failures = 0;
+            workflow.backoff_ms = 0;
         }
+    }
+
+    /// Replaces the step at `position` and all later ones.
+    pub(crate) fn set_last_step(&mut self, position: usize, step: Option<Step>) {
+        if step.as_ref().is_some_and(|step| !step.is_in_doubt()) {
+            self.count_result();
+        }
+        self.content.steps.truncate(position);
+        self.content.steps.extend(step);
     }
 
     /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run.
     pub(crate) fn end_attempt(&mut self, failure: Option<&Failure>, max_backoff: Duration) {
-        use FailureKind::{Panic, Step};
-        use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown};
+        use FailureKind::Step;
+        use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown, UnknownField};
 
         self.content.owner = None;
         // If the reply to a write was lost, the store has a result that the attempt does not know.
@@ -160,24 +186,27 @@ impl Journal {
         if let Some(Failure { kind, message }) =
             failure.filter(|failure| failure.kind != Step(ShuttingDown))
         {
-            workflow.failures = workflow.failures.saturating_add(1);
+            // A newer release can continue at once, so this one must not keep it away.
+            let failures = if *kind == Step(UnknownField) {
+                1
+            } else {
+                workflow.failures = workflow.failures.saturating_add(1);
+                workflow.failures
+            };
             workflow.backoff_ms =
-                clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
+                clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, failures));
             workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
-            if *kind != Panic {
-                workflow.takeovers = 0;
-            }
+            workflow.lost_attempts = 0;
             workflow.parked = match kind {
                 Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
                 Step(JournalFull) => Some(ParkReason::JournalFull),
                 _ => None,
             };
         } else {
-            workflow.takeovers = workflow.takeovers.saturating_sub(1);
             // With a backoff, retries that run nothing could postpone the worker for ever.
             workflow.backoff_ms = 0;
         }
-        self.park_if_stuck();
+        self.park_if_undecided();
     }
 
     /// If the clock was set back behind the first try of a step in doubt, makes sure that its key
@@ -194,16 +223,12 @@ impl Journal {
         }
     }
 
-    fn park_if_stuck(&mut self) {
+    fn park_if_undecided(&mut self) {
         self.expire_future_try();
-        let needs_decision = self.needs_decision();
-        let Some(workflow) = &mut self.content.workflow else {
-            return;
-        };
-        if needs_decision {
+        if self.needs_decision()
+            && let Some(workflow) = &mut self.content.workflow
+        {
             workflow.parked = Some(ParkReason::NeedsDecision);
-        } else if workflow.takeovers >= MAX_TAKEOVERS {
-            workflow.parked = Some(ParkReason::Crashes);
         }
     }
 }
@@ -244,13 +269,14 @@ impl Journal {
     /// A running attempt keeps the journal, so that it can still store the result of its call. It
     /// finds the cancellation with its next write.
     pub(crate) fn cancel(&mut self) -> bool {
-        if self.lease_left().is_none() {
-            self.content.owner = None;
-        }
+        let is_running = self.lease_left().is_some();
         let Some(workflow) = &mut self.content.workflow else {
             return false;
         };
-        workflow.backoff_ms = 0;
+        if !is_running {
+            self.content.owner = None;
+            workflow.backoff_ms = 0;
+        }
         !mem::replace(&mut workflow.is_cancelled, true)
     }
 
@@ -290,7 +316,6 @@ impl Journal {
         self.content.owner = None;
         self.count_result();
         if let Some(workflow) = &mut self.content.workflow {
-            workflow.backoff_ms = 0;
             workflow.parked = None;
         }
     }

@@ -21,8 +21,6 @@ const CHECKOUTS: u16 = 300;
 /// one.
 const GROUP: u16 = 10;
 const KILLS: u16 = CHECKOUTS / GROUP;
-/// The library parks a journal after five lost takeovers in a row, and then it needs an operator.
-const MAX_KILLS_PER_JOURNAL: u16 = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_checkout_on_postgres_ends_by_itself_and_the_books_balance() {
@@ -136,24 +134,12 @@ impl Run<'_> {
             process.kill().await;
             interrupted.push(self.journals_of(&name).await);
             replicas.push(self.start(&format!("after-kill-{kill}")).await);
-            let first_recent = (kill + 1).saturating_sub(MAX_KILLS_PER_JOURNAL - 1) * GROUP;
-            self.until_closed_before(Order(first_recent)).await;
         }
         (replicas, interrupted)
     }
 
-    async fn until_closed_before(&self, order: Order) {
-        eventually("the journals of earlier groups close", async || {
-            sleep(Duration::from_millis(200)).await;
-            let journals = self.shop.open_journals().await;
-            journals.range(..order).next().is_none()
-        })
-        .await;
-    }
-
     async fn start(&self, name: &str) -> (String, Process) {
         let replica = Replica {
-            // A lease that expires on a slow machine counts as a crash too.
             lease: Duration::from_secs(4),
             call_timeout: Duration::from_secs(1),
             ..self.shop.replica(name)

@@ -3,7 +3,7 @@
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::join_all;
-use idempotent_runtime::operator::{OpenJournal, ParkReason};
+use idempotent_runtime::operator::OpenJournal;
 use idempotent_tests::{
     example::is_replay,
     postgres::{PostgresDatabase, PostgresServer},
@@ -12,7 +12,11 @@ use idempotent_tests::{
     wait::eventually,
 };
 use sqlx::PgPool;
-use tokio::{join, select, task::block_in_place, time::sleep};
+use tokio::{
+    join, select,
+    task::block_in_place,
+    time::{Instant, sleep},
+};
 
 use super::{
     order::{Order, Step},
@@ -44,7 +48,7 @@ macro_rules! on_both_stores {
 on_both_stores! {
     another_replica_finishes_the_checkout_of_a_killed_one,
     a_replica_that_was_frozen_in_a_call_starts_no_further_step,
-    checkouts_that_kill_or_panic_are_parked_and_all_others_finish,
+    checkouts_that_kill_or_panic_hold_up_no_other,
 }
 
 async fn another_replica_finishes_the_checkout_of_a_killed_one(shop: Shop) {
@@ -135,43 +139,41 @@ async fn a_replica_that_was_frozen_in_a_transaction_commits_nothing() {
     shop.assert_finished(order).await;
 }
 
-async fn checkouts_that_kill_or_panic_are_parked_and_all_others_finish(shop: Shop) {
+async fn checkouts_that_kill_or_panic_hold_up_no_other(shop: Shop) {
     let broken = [Order::KILLS, Order::PANICS];
     let healthy: Vec<_> = (0..20).map(Order).collect();
     // The broken journals are the oldest, so that the worker meets them first.
     abandon_during_charge(&shop, &broken).await;
     abandon_during_charge(&shop, &healthy).await;
 
-    let mut restarts = 0;
-    let b = loop {
-        let mut b = shop.replica("b").start().await;
-        eventually("B is killed, or has nothing left to do", async || {
-            b.has_ended() || shop.open_journals().await.values().all(is_parked)
-        })
-        .await;
-        if !b.has_ended() {
-            break b;
+    // A healthy journal that dies beside the broken one waits too, until jitter has parted them.
+    let deadline = Instant::now() + Duration::from_mins(10);
+    let mut b = shop.replica("b").start().await;
+    loop {
+        let journals = shop.open_journals().await;
+        if b.has_ended() {
+            b = shop.replica("b").start().await;
+        } else if journals.len() == broken.len() && is_backing_off(&journals[&Order::KILLS]) {
+            break;
         }
-        restarts += 1;
-        assert!(restarts < 10, "{:#?}", shop.open_journals().await);
-    };
-    assert!(restarts > 1, "one crash must not park a journal");
+        assert!(Instant::now() < deadline, "{journals:#?}");
+        sleep(Duration::from_millis(50)).await;
+    }
 
-    let parked: Vec<_> = shop.open_journals().await.into_keys().collect();
-    assert_eq!(parked, broken);
     for order in healthy {
         shop.assert_finished(order).await;
     }
+    let retry = shop.send(b.url(), Order::KILLS).await.unwrap();
+    assert_eq!(retry.status(), 409);
     for order in broken {
-        let retry = shop.send(b.url(), order).await.unwrap();
-        assert_eq!(retry.status(), 409, "{order:?}");
-        assert!(retry.text().await.unwrap().contains("workflow-parked"));
         assert_eq!(shop.effects(order).await, [Step::Reserve, Step::Charge]);
     }
 }
 
-fn is_parked(journal: &OpenJournal) -> bool {
-    journal.workflow.as_ref().unwrap().parked == Some(ParkReason::Crashes)
+/// True if the next attempt is at least ten seconds away.
+fn is_backing_off(journal: &OpenJournal) -> bool {
+    let soon = journal.opened_at + journal.age + Duration::from_secs(10);
+    journal.workflow.as_ref().unwrap().next_attempt > Some(soon)
 }
 
 /// Starts a replica without a worker, whose charges get no answer.

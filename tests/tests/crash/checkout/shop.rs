@@ -10,6 +10,7 @@ use idempotent_runtime::{
 use idempotent_tests::{by_key::ByKey as _, redis::RedisServer, wait::eventually};
 use reqwest::{Client, Response};
 use sqlx::PgPool;
+use tokio::time::{Instant, sleep};
 
 use super::{
     order::{Order, Step},
@@ -105,19 +106,20 @@ impl Shop {
 
     /// Fails only if no journal closes for a minute.
     pub(super) async fn until_all_journals_closed(&self) {
-        let mut open = usize::MAX;
-        while open > 0 {
-            let journals = self
-                .observer
-                .operator()
-                .journals(&JournalFilter::new())
-                .await;
-            eventually(&format!("one of these closes: {journals:#?}"), async || {
-                let stats = self.observer.operator().journal_stats().await;
-                let fewer = stats.ok().filter(|stats| stats.open < open);
-                fewer.inspect(|stats| open = stats.open).is_some()
-            })
-            .await;
+        // A journal that many kills have hit waits for minutes.
+        let deadline = Instant::now() + Duration::from_mins(10);
+        let operator = self.observer.operator();
+        while !operator
+            .journal_stats()
+            .await
+            .is_ok_and(|stats| stats.open == 0)
+        {
+            assert!(
+                Instant::now() < deadline,
+                "{:#?}",
+                self.open_journals().await
+            );
+            sleep(Duration::from_millis(50)).await;
         }
     }
 

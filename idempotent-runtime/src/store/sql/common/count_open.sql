@@ -1,4 +1,4 @@
--- Counts the open journals. The `IN` condition selects a partial index.
+-- Counts the open journals. The condition `<>` selects a partial index.
 SELECT count(*)
 FROM idempotency_records
-WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt')
+WHERE namespace = $1 AND journal_state <> 'empty'

@@ -1,4 +1,4 @@
--- Counts the open journals without a schedule. The `IN` condition selects a partial index.
+-- Counts the open journals without a schedule. The condition `<>` selects a partial index.
 SELECT count(*)
 FROM idempotency_records
-WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') AND workflow IS NULL
+WHERE namespace = $1 AND journal_state <> 'empty' AND workflow IS NULL

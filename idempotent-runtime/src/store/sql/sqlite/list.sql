@@ -15,6 +15,6 @@ SELECT
     workflow, due_at - written_at AS due_in,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at
 FROM idempotency_records
-WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') AND (opened_at, key) > ($2, $3)
+WHERE namespace = $1 AND journal_state <> 'empty' AND (opened_at, key) > ($2, $3)
 ORDER BY opened_at, key
 LIMIT $4

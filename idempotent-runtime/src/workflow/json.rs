@@ -1,4 +1,4 @@
-//! Reads the input of a workflow from its JSON.
+//! Reads stored JSON, and notices the fields that a newer release has added.
 
 use std::{
     collections::HashMap,
@@ -12,7 +12,7 @@ use serde_json::Value;
 /// added this field, and the workflow must not continue without it.
 ///
 /// The error quotes no part of the input, because it is logged and shown to operators.
-pub(super) fn read<W: Serialize + DeserializeOwned>(json: &str) -> Result<W, String> {
+pub(super) fn read_input<W: Serialize + DeserializeOwned>(json: &str) -> Result<W, String> {
     let describe = |error: serde_json::Error| {
         format!(
             "an error of the kind `{:?}` at line {}, column {}",
@@ -22,22 +22,24 @@ pub(super) fn read<W: Serialize + DeserializeOwned>(json: &str) -> Result<W, Str
         )
     };
     let input: W = serde_json::from_str(json).map_err(describe)?;
-    // Serde does not report the unknown fields of flattened structs and of most enums. So the input
-    // is written again, and its fields are compared.
-    let known = serde_json::to_string(&input).map_err(describe)?;
-    if known == json {
-        return Ok(input);
-    }
-    let hasher = RandomState::new();
-    let stored = count_fields(json, &hasher).map_err(describe)?;
-    let known = count_fields(&known, &hasher).map_err(describe)?;
-    if stored
-        .iter()
-        .any(|(path, count)| known.get(path) < Some(count))
-    {
-        return Err("it has a field that this release does not know".to_owned());
+    if drops_field(json, &input).map_err(describe)? {
+        return Err("a field that this release does not know".to_owned());
     }
     Ok(input)
+}
+
+/// True if `json` has a field that `value`, which was read from it, does not have.
+pub(super) fn drops_field(json: &str, value: &impl Serialize) -> serde_json::Result<bool> {
+    // Serde does not report the unknown fields of flattened structs and of most enums. So the value
+    // is written again, and its fields are compared.
+    let known = serde_json::to_string(value)?;
+    if known == json {
+        return Ok(false);
+    }
+    let hasher = RandomState::new();
+    let known = count_fields(&known, &hasher)?;
+    let mut stored = count_fields(json, &hasher)?.into_iter();
+    Ok(stored.any(|(path, count)| known.get(&path) < Some(&count)))
 }
 
 /// Counts how often each field occurs, by the hash of its path. A path has no array indexes,

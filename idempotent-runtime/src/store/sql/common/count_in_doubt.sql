@@ -1,4 +1,0 @@
--- Counts the journals in doubt. The `IN` condition selects a partial index.
-SELECT count(*)
-FROM idempotency_records
-WHERE namespace = $1 AND journal_state IN ('open', 'in_doubt') AND journal_state = 'in_doubt'
