@@ -26,7 +26,7 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// If the pending writes take more bytes than this, new requests get a 503, because their success
 /// could not be recorded.
 const MAX_BYTES: usize = 80 << 20;
-/// The measured size of a pending write without its response, in bytes.
+/// The measured size of a pending write without its response and its renewal, in bytes.
 const WRITE_OVERHEAD: usize = 1400;
 /// With this many pending writes, the claim of a request that never ran is left to expire. Clients
 /// that disconnect can cause any number of such claims, and must not fill the queue.

@@ -263,8 +263,8 @@ impl<DB: SqlDatabase> Leases<DB> {
                 metrics::background_errors("relay").increment(1);
                 tracing::warn!(
                     "{left} published messages were not deleted from the outbox, and may be \
-                     published again: unless another relay has taken them over, check the policies \
-                     and triggers of the table"
+                     published again: unless another relay has taken them over, check the locks, \
+                     policies and triggers of the table"
                 );
             }
         }

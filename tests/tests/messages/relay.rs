@@ -550,3 +550,26 @@ async fn a_relay_works_while_the_pool_is_full() {
     drop(connections);
     relay.stop().await;
 }
+
+/// For example, somebody has left a transaction open in `psql`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_leased_row_that_another_program_locks_holds_up_no_other() {
+    let shop = Shop::postgres().await;
+    let broker = Broker::new().slow(Duration::from_secs(1));
+    shop.enqueue([message("tea")]).await;
+    let relay = start(Relay::new(&shop.outbox, broker));
+    let mut lock = shop.begin().await;
+    eventually("the leased row is locked", async || {
+        let select = "SELECT FROM outbox_messages WHERE leased_by IS NOT NULL FOR UPDATE";
+        let row = sqlx::query(select).fetch_optional(&mut *lock).await;
+        row.unwrap().is_some()
+    })
+    .await;
+
+    sleep(Duration::from_secs(2)).await;
+    shop.enqueue(numbered(3)).await;
+    shop.until_left(1).await;
+    lock.rollback().await.unwrap();
+    relay.stop().await;
+}

@@ -1,2 +1,6 @@
+-- A row that another program has locked is skipped, so that it holds up no other.
 DELETE FROM outbox_messages
-WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))
+WHERE id = ANY (ARRAY (
+    SELECT id FROM outbox_messages
+    WHERE leased_by = $1 AND id = ANY (ARRAY (SELECT json_array_elements_text($2::json)::bigint))
+    FOR UPDATE SKIP LOCKED))
