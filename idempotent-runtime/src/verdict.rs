@@ -36,7 +36,7 @@ pub enum Verdict {
     ///
     /// No list shows such a request: an error in the log has its id, and an alert counts it.
     /// **A retry runs the handler again** after the week, after the store has evicted the record,
-    /// and while the store is down, unless the handler
+    /// after a crash in the handler, and while the store is down, unless the handler
     /// [fails closed](crate::OnStoreFailure::Closed). A workflow has none of these gaps.
     Withhold,
 }

@@ -148,7 +148,7 @@ impl From<OpenJournal> for JournalView {
         let state = RequestState::of(&journal);
         let decisions: &[_] = match journal.steps.last() {
             _ if journal.version.is_none() || journal.is_read_only => &[],
-            // For a whole run, `StepResult` is the same as `Close` with a 200.
+            // Without a workflow, `StepResult` is the same as `Close` with a 200.
             Some(step) if step.kind == StepKind::Run => &[Close, NoEffect],
             Some(step) if step.is_in_doubt() => &[StepResult, NoEffect],
             Some(step) if step.outcome != StepOutcome::Skipped => &[StepResult, Close],

@@ -33,6 +33,9 @@ pub enum Decision {
     /// If the JSON has the wrong type, each attempt fails at this step, and no further step runs.
     /// Decide again to correct the result.
     ///
+    /// A field that the type of the result does not have stops the workflow, until another decision
+    /// corrects it.
+    ///
     /// For a request [without a workflow](super::StepKind::Run), this is the same as `Close` with
     /// a 200.
     #[non_exhaustive]

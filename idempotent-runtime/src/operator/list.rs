@@ -91,7 +91,8 @@ impl JournalFilter {
         self
     }
 
-    /// Selects only journals with a step in doubt, or only those without one.
+    /// Selects only journals with a step in doubt, or only those without one. Unlike the gauge,
+    /// this includes the journals that keep crashing.
     pub fn in_doubt(mut self, in_doubt: bool) -> Self {
         self.in_doubt = Some(in_doubt);
         self

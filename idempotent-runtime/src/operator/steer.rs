@@ -40,7 +40,8 @@ impl OperatorHandle<'_> {
     ///
     /// Recorded results stay, a running call stores its result, and all other steps still run. So
     /// the workflow may still succeed. A call with `skip_after` that is in doubt is not sent again,
-    /// and needs a [decision](Self::decide). A paused or parked workflow stays so.
+    /// and needs a [decision](Self::decide). A paused or parked workflow stays so, and a backoff
+    /// after crashes continues.
     ///
     /// # Errors
     ///

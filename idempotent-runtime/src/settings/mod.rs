@@ -54,7 +54,7 @@ macro_rules! settings {
         impl<'de> Deserialize<'de> for $settings {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 #[derive(Deserialize)]
-                #[serde(deny_unknown_fields)]
+                #[serde(deny_unknown_fields, expecting = "a table of settings")]
                 struct File {
                     $($name: Option<serde_json::Value>,)*
                     $(#[serde(default)] $group: $group_type,)?

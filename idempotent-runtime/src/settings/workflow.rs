@@ -26,7 +26,8 @@ settings! {
         /// webhook is one caller.
         ///
         /// The limit is approximate. A replica counts the workflows that it runs, and asks the store
-        /// only about a caller that has left a journal open there.
+        /// only about a caller that has left a journal open there. So after a restart, or on another
+        /// replica, the caller can leave one more. Parked workflows count.
         max_open_journals_per_caller: usize = 100, 1..=usize::MAX;
 
         /// How many steps a workflow may have. A workflow that needs more is parked before its next
@@ -48,7 +49,7 @@ settings! {
         ///
         /// 0 turns the worker off. At least one replica must have a worker, or a workflow continues
         /// only when its client retries.
-        worker_concurrency: usize = 32, 0..=10_000;
+        worker_concurrency: usize = 64, 0..=10_000;
 
         /// How long the worker waits before it looks for due journals again. For each registered
         /// workflow, this takes one query in a database, or 64 commands in Redis.

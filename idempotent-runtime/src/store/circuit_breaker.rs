@@ -97,7 +97,7 @@ enum CommandKind {
 
 /// How a command has failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Failure {
+enum CommandFailure {
     Timeout,
     Error,
 }
@@ -172,8 +172,8 @@ impl CircuitBreaker {
             let answers = self.answers.load(Ordering::Relaxed);
             let answer = clock::within(limit, command()).await;
             let failure = match answer {
-                Some(_) => Failure::Error,
-                None => Failure::Timeout,
+                Some(_) => CommandFailure::Error,
+                None => CommandFailure::Timeout,
             };
             let error = match answer {
                 Some(Err(error)) if error.kind() == StoreErrorKind::Unavailable => error,
@@ -241,7 +241,7 @@ impl CircuitBreaker {
 
     /// Starts a task that probes the store, unless one is running. Returns false during the backoff
     /// after a probe that did not help.
-    fn start_probing(&self, failure: Failure) -> bool {
+    fn start_probing(&self, failure: CommandFailure) -> bool {
         let failed = *self.failed_after_probe.lock();
         let mut is_probing = true;
         let mut interval = Duration::ZERO;
@@ -249,7 +249,8 @@ impl CircuitBreaker {
             let Circuit::Closed { answers } = *circuit else {
                 return false;
             };
-            if failure == Failure::Timeout && answers == self.answers.load(Ordering::Relaxed) {
+            if failure == CommandFailure::Timeout && answers == self.answers.load(Ordering::Relaxed)
+            {
                 // The store answers probes, but no commands. The error `Busy` rejects new requests.
                 // With `Unavailable`, their handlers could run without a claim.
                 interval = MAX_PROBE_INTERVAL;

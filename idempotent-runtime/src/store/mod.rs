@@ -21,7 +21,7 @@
 //!   To keep the journals, also forward the hidden method `journals`:
 //!   `fn journals(&self) -> Option<&dyn store::unstable::Journals> { self.inner.journals() }`.
 //!   Commands for journals then bypass the wrapper. `store::unstable` is exempt from semantic
-//!   versioning.
+//!   versioning, so pin the exact version of this crate.
 //!
 //! # Your cache and your lock
 //!

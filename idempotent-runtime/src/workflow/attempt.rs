@@ -51,6 +51,8 @@ pub(super) struct State {
     /// The journal, and the entry that its next write replaces. While the workflow runs, its
     /// `Steps` has them instead.
     pub(super) journal: Option<(Journal, EntryVersion)>,
+    /// The last write that the store has confirmed. A renewal repeats it.
+    confirmed: Option<Journal>,
     pub(super) failure: Option<Failure>,
     /// The journal that the worker has read, for its first claim.
     pub(super) listed: Option<Entry>,
@@ -112,9 +114,10 @@ impl Attempt {
         self.state.lock().reference = reference;
     }
 
-    /// Call this after the store has confirmed a write of the journal.
-    pub(super) fn confirm_write(&self) {
+    /// Call this after the store has confirmed the write of `journal`.
+    pub(super) fn confirm_write(&self, journal: &Journal) {
         let mut state = self.state.lock();
+        state.confirmed = Some(journal.clone());
         state.unconfirmed = None;
         if let Some(reservation) = state.reservation.take() {
             reservation.opened();
@@ -159,8 +162,10 @@ impl Attempt {
             report_parked(request, &journal);
             return Ok(ClaimResult::Rejected(parked_rejection(reason)));
         }
+        report_crashes(request, &journal);
         let mut state = self.state.lock();
         state.is_continued = journal.is_open();
+        state.confirmed = Some(journal.clone());
         let version = journal.entry_version();
         state.journal = Some((journal, version));
         Ok(ClaimResult::Claimed)
@@ -203,8 +208,8 @@ impl Attempt {
         tracing::warn!(
             key = %request.key,
             handler = request.policy.handler,
-            "a request gets a 429, because its caller has too many unfinished workflows: find out \
-             why they do not end, or raise `max_open_journals_per_caller`"
+            "a request gets a 429, because its caller has too many unfinished workflows: look at \
+             the list of open journals to see why they do not end, or raise `max_open_journals_per_caller`"
         );
         // The caller waits for its own release. Otherwise a flood would fill the retry queue, which
         // all callers share.
@@ -245,25 +250,31 @@ impl KeyHolder for Attempt {
     async fn renew(&self, request: &Request) -> store::Result<RenewOutcome> {
         let Request { key, token, .. } = request;
         let store = request.store();
-        let stored = match self.origin {
-            Origin::Worker => store.get(key).await?,
-            // Until its first step is stored, a request has a claim.
-            Origin::Request => {
-                let claim = request.claim();
-                match store.put(key, Entry::Claim(claim), claim.lease).await? {
-                    Put::Rejected {
-                        stored: journal @ Entry::Journal(_),
-                    } => Some(journal),
-                    put => return Ok(claim_rules::renew_outcome(put)),
-                }
+        let confirmed = self.state.lock().confirmed.clone();
+        let mut stored = None;
+        if let Some(journal) = confirmed {
+            match journal.swap(store, key, journal.entry_version()).await? {
+                Swap::Written { .. } => return Ok(RenewOutcome::Renewed),
+                Swap::Rejected { stored: other } => stored = other,
             }
-        };
-        let Some(journal) = Journal::owned_by(*token, stored.as_ref())? else {
+        }
+        // Until its first step is stored, a request has a claim.
+        if self.origin == Origin::Request && !matches!(stored, Some(Entry::Journal(_))) {
+            let claim = request.claim();
+            match store.put(key, Entry::Claim(claim), claim.lease).await? {
+                Put::Rejected {
+                    stored: journal @ Entry::Journal(_),
+                } => stored = Some(journal),
+                put => return Ok(claim_rules::renew_outcome(put)),
+            }
+        }
+        // The store has a cancellation, or a write that is not confirmed yet.
+        let Some(journal) = Journal::held_by(*token, stored.as_ref())? else {
             return Ok(RenewOutcome::Lost);
         };
         // If another write came first and has kept the owner, that write has renewed the lease.
         if let Swap::Rejected { stored } = journal.swap(store, key, journal.entry_version()).await?
-            && Journal::owned_by(*token, stored.as_ref())?.is_none()
+            && Journal::held_by(*token, stored.as_ref())?.is_none()
         {
             return Ok(RenewOutcome::Lost);
         }
@@ -362,7 +373,8 @@ impl KeyHolder for Attempt {
         Err(too_many_conflicts())
     }
 
-    /// Without the outcome of a call, an operator may have to find it out.
+    /// A release that stores the outcome of a call is retried for longer, because it can spare an
+    /// operator a decision.
     fn release_period(&self, request: &Request) -> Duration {
         match self.state.lock().unconfirmed {
             Some(_) => WEEK,
@@ -416,6 +428,22 @@ fn parked_rejection(reason: ParkReason) -> Rejection {
     match reason {
         ParkReason::NeedsDecision => Rejection::OutcomeUnknown,
         ParkReason::JournalFull => Rejection::WorkflowParked,
+    }
+}
+
+/// Call this after a takeover. Logs a warning if a backoff would follow the loss of this attempt.
+fn report_crashes(request: &Request, journal: &Journal) {
+    if let Some(workflow) = &journal.content.workflow
+        && workflow.backoff_ms > 0
+    {
+        tracing::warn!(
+            key = %request.key,
+            workflow = workflow.name,
+            reference = journal.content.label.reference,
+            lost_attempts = workflow.lost_attempts,
+            "a workflow is tried again after several lost attempts: if its input kills the process, \
+             pause it"
+        );
     }
 }
 

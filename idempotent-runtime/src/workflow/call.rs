@@ -163,7 +163,7 @@ impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, fa
     }
 }
 
-impl<'a, T: Serialize, E: Into<BoxError>> PendingCall<'a, T, E> {
+impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, E> {
     /// Returns the step after it was skipped or has got its result.
     async fn run(self) -> Result<CurrentStep<'a>, StepError> {
         let mut step = CurrentStep::begin(self.steps, self.step)?;

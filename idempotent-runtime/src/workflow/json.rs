@@ -28,6 +28,18 @@ pub(super) fn read_input<W: Serialize + DeserializeOwned>(json: &str) -> Result<
     Ok(input)
 }
 
+/// Returns the JSON of `result`, without the fields that reading it back would drop, such as an
+/// optional `null`. They would look like the fields of a newer release.
+pub(super) fn write_result<T: Serialize + DeserializeOwned>(
+    result: &T,
+) -> serde_json::Result<String> {
+    let json = serde_json::to_string(result)?;
+    match serde_json::from_str::<T>(&json) {
+        Ok(read) if drops_field(&json, &read).unwrap_or(false) => serde_json::to_string(&read),
+        _ => Ok(json),
+    }
+}
+
 /// True if `json` has a field that `value`, which was read from it, does not have.
 pub(super) fn drops_field(json: &str, value: &impl Serialize) -> serde_json::Result<bool> {
     // Serde does not report the unknown fields of flattened structs and of most enums. So the value

@@ -1,7 +1,8 @@
 //! Work with several effects that must finish, such as a charge and a shipment: see [`Workflow`]
 //! and the [guide](crate::guide::workflows).
 
-// An attempt is one run of a workflow, by a request or by the worker:
+// An attempt is one run of a workflow, by a request or by the worker. Both go through the engine,
+// which calls the attempt as its `KeyHolder` to claim, renew, complete and release:
 //
 //   attempt.rs    claims the key, or takes over its journal
 //   run.rs        reads the input, and runs the workflow
@@ -126,8 +127,10 @@ use crate::{engine::Request, store::EntryVersion};
 /// # Releases
 ///
 /// An attempt must reach the recorded steps in the same order, with the same names and inputs. A
-/// release may append steps, and add optional fields to the input. For any other change, register a
-/// new [name](Self::NAME), and keep the old one until its journals have ended.
+/// release may append steps, and add optional fields to the input or to a result. An older release
+/// stops at such a field, and leaves the workflow to a newer one. For any other change, such as a
+/// removed field, register a new [name](Self::NAME), and keep the old one until its journals have
+/// ended.
 ///
 /// The [guide](crate::guide::workflows) has a complete checkout with a refund.
 pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {

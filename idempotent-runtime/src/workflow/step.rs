@@ -8,7 +8,7 @@ use super::{
     attempt::{KnownOutcome, Origin},
     error::{StepError, StepErrorKind},
     journal::{Journal, Step, StepState},
-    json::drops_field,
+    json::{drops_field, write_result},
     registry::Point,
 };
 use crate::{
@@ -109,8 +109,11 @@ impl<'a> CurrentStep<'a> {
         self.steps.journal.opened_at.is_some()
     }
 
-    pub(super) fn set_result(&mut self, value: &impl Serialize) -> Result<(), StepError> {
-        let json = serde_json::to_string(value).map_err(|error| {
+    pub(super) fn set_result<T: Serialize + DeserializeOwned>(
+        &mut self,
+        value: &T,
+    ) -> Result<(), StepError> {
+        let json = write_result(value).map_err(|error| {
             let message = "has a result that cannot be serialized as JSON: change its type";
             self.error_from(StepErrorKind::InvalidResult, message, error)
         })?;
@@ -219,8 +222,8 @@ impl<'a> CurrentStep<'a> {
             self.step = stamped.clone();
         }
         self.steps.stored = journal.entry_version();
+        self.steps.attempt.confirm_write(&journal);
         self.steps.journal = journal;
-        self.steps.attempt.confirm_write();
         if !self.step.is_in_doubt() {
             self.notify(Point::ResultStored);
         }

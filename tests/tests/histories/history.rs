@@ -90,6 +90,7 @@ impl History {
                 84..87 => self.operator.cancel().await,
                 87..90 => self.drain().await,
                 90..94 => self.change_cart(),
+                94 if self.customer_retries => self.crash_repeatedly().await,
                 _ => self.thaw().await,
             }
         }
@@ -134,6 +135,19 @@ impl History {
         let quantity = if self.world.percent(15) { 3 } else { 1 };
         self.tasks.spawn(replica.request(quantity));
         self.let_replicas_work().await;
+    }
+
+    /// The backoff after crashes needs three lost attempts in a row, which are too rare by chance.
+    async fn crash_repeatedly(&mut self) {
+        for _ in 0..3 {
+            let replica = self.choose_replica();
+            self.tasks.spawn(replica.request(1));
+            sleep(Duration::from_millis(self.world.choose(&[3, 4, 5]))).await;
+            for replica in self.serving_replicas() {
+                replica.process.crash("with all others");
+            }
+            advance(CALL_GRACE_PERIOD).await;
+        }
     }
 
     async fn drain(&mut self) {

@@ -5,12 +5,12 @@ use std::{io, sync::Arc, time::Duration};
 use futures_util::future::{BoxFuture, join_all};
 use idempotent_runtime::{
     KeyLifetime, Settings,
-    operator::Decision,
+    operator::{Decision, JournalFilter},
     testing::{Fault, Operation},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -232,12 +232,34 @@ async fn a_pass_ends_although_journals_keep_failing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_cancellation_does_not_end_the_backoff_after_crashes() {
+    let shop = shop();
+    let replica = CrashingReplica::start(&shop, 3 * SECOND);
+    replica.browse(&shop, "fatal");
+    while shop.provider.calls("paid fatal") < 8 {
+        sleep(SECOND).await;
+    }
+    sleep(MINUTE).await;
+    let front = shop.front();
+    let operator = front.runtime.operator();
+    let page = operator.journals(&JournalFilter::new()).await.unwrap();
+    operator.cancel(page.journals[0].id).await.unwrap();
+    sleep(5 * MINUTE).await;
+    assert_eq!(shop.provider.calls("paid fatal"), 8);
+    sleep(12 * MINUTE).await;
+    assert_eq!(shop.provider.calls("paid fatal"), 9);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_customer_whose_payments_hang_delays_another_by_three_minutes_at_most() {
-    for paid_after in [0, 37, 65] {
+    // Only a call has a timeout of its own, so a workflow hangs for longer at `paid`.
+    let cases = ["charge", "paid"].map(|place| [0, 37, 65, 97].map(|time| (place, time)));
+    for (place, paid_after) in cases.concat() {
         let shop = shop();
         let replica = shop.worker();
         for order in numbers(2000) {
-            shop.provider.always(&format!("charge {order}"), Plan::Hang);
+            shop.provider
+                .always(&format!("{place} {order}"), Plan::Hang);
             tokio::spawn(replica.pay_as("greedy", &order));
         }
         sleep(paid_after * SECOND).await;
@@ -301,10 +323,33 @@ async fn an_old_replica_stops_at_a_result_with_a_new_field_and_adds_no_backoff()
         error.contains("`quote`") && error.contains("field"),
         "{error}"
     );
-    drop(replica);
 
+    // The new worker looks just after the old one.
+    sleep(SECOND / 10).await;
     let _worker = new.worker();
     assert_shipped_within(10 * SECOND, &old, &["a".to_owned()]).await;
+}
+
+#[derive(Serialize, Deserialize)]
+struct QuoteWithNull {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    metadata: Option<Value>,
+}
+
+impl Default for QuoteWithNull {
+    fn default() -> Self {
+        let metadata = Some(Value::Null);
+        Self { metadata }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_field_that_is_lost_in_reading_is_not_taken_for_a_new_one() {
+    let shop = shop().with_program(with_quote::<QuoteWithNull>);
+    let orders = numbers(1);
+    leave_paid(&shop, &orders).await;
+    let _worker = shop.worker();
+    assert_shipped_within(10 * SECOND, &shop, &orders).await;
 }
 
 /// Starts the payments, and cuts the replica off from the store during their first call.
@@ -346,8 +391,24 @@ async fn a_call_that_was_stored_but_never_sent_is_not_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pause_a_decision_or_a_takeover_wins_over_a_result_that_comes_late() {
+async fn a_result_that_comes_late_is_stored_after_a_cancellation_or_a_parking() {
     let shop = shop().with_program(without_keys);
+    let (replica, front) = (shop.front(), shop.front());
+    let orders = ["cancelled", "parked"].map(String::from);
+    lose_store_during_charge(&replica, &orders).await;
+    sleep(2 * MINUTE).await;
+    let id = front.id("cancelled").await;
+    front.runtime.operator().cancel(id).await.unwrap();
+    assert_eq!(front.pay("parked").await, "409 outcome-unknown");
+
+    replica.link.heal();
+    let _worker = shop.worker();
+    assert_shipped_within(MINUTE, &shop, &orders).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pause_a_decision_or_a_takeover_wins_over_a_result_that_comes_late() {
+    let shop = shop();
     let (replica, front) = (shop.front(), shop.front());
     let orders = ["paused", "decided", "taken"].map(String::from);
     lose_store_during_charge(&replica, &orders).await;
@@ -357,7 +418,9 @@ async fn a_pause_a_decision_or_a_takeover_wins_over_a_result_that_comes_late() {
     front
         .decide("decided", Decision::step_result(json!(7)))
         .await;
-    assert_eq!(front.pay("taken").await, "409 outcome-unknown");
+    front
+        .fail_at("charge", "taken", Plan::RefuseConnection)
+        .await;
 
     let journals = async || join_all(orders.iter().map(|order| front.journal(order))).await;
     let before = journals().await;
@@ -369,4 +432,18 @@ async fn a_pause_a_decision_or_a_takeover_wins_over_a_result_that_comes_late() {
             (after.version, &after.steps)
         );
     }
+}
+
+/// A claim for a key that has a journal would wait behind the claims of new requests.
+#[tokio::test(start_paused = true)]
+async fn the_renewal_of_a_journal_is_one_write() {
+    let shop = shop();
+    shop.provider.always("charge", Plan::Hang);
+    let replica = shop.front();
+    tokio::spawn(replica.pay("a"));
+    sleep(SECOND).await;
+    let writes = || replica.journal_writes() + replica.link.seen(Operation::Claim);
+    let before = writes();
+    sleep(24 * SECOND).await;
+    assert_eq!(writes() - before, 2);
 }

@@ -115,7 +115,7 @@ impl WriteQueue {
         if claims.len() == claims.capacity() {
             let now = clock::now();
             claims.retain(|_, lease_end| now < *lease_end);
-            // So that the next search for ended leases is far away.
+            // Spare capacity keeps these searches rare.
             let running = claims.len();
             claims.reserve(running);
         }

@@ -76,7 +76,8 @@ pub(crate) struct Content {
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct Owner {
     token: u128,
-    /// Counts from the last write.
+    /// Counts from the last write. 0 if another writer has found the lease ended. Then the owner can
+    /// only store what it knows, and leave.
     lease_ms: i64,
 }
 
@@ -133,7 +134,7 @@ pub(crate) struct StoredWorkflow {
     pub(crate) input: String,
     /// The `lease` of the handler.
     pub(crate) lease_ms: i64,
-    /// The attempts since the last stored result or error whose lease has ended.
+    /// How many attempts in a row have lost their lease without storing a result or an error.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) lost_attempts: u32,
     /// The failed attempts since the last stored result.
@@ -317,6 +318,20 @@ impl Journal {
             return Ok(None);
         };
         Ok(Some(Self::read(stored)?).filter(|journal| journal.is_owned_by(token)))
+    }
+
+    /// Like [`owned_by`](Self::owned_by), unless another writer has found the lease ended.
+    pub(crate) fn held_by(
+        token: Token,
+        stored: Option<&Entry>,
+    ) -> Result<Option<Self>, StoreError> {
+        let is_held = |journal: &Self| {
+            journal
+                .content
+                .owner
+                .is_some_and(|owner| owner.lease_ms > 0)
+        };
+        Ok(Self::owned_by(token, stored)?.filter(is_held))
     }
 
     /// Fills in the times that the write at `now` has left out.

@@ -102,10 +102,21 @@ impl Journal {
         })
     }
 
-    /// True during the backoff after lost attempts. Only an operator can shorten it.
+    /// True during the backoff after lost attempts. Only `resume` or a decision can shorten it.
     pub(crate) fn waits_after_crashes(&self) -> bool {
-        let time_left = self.due_in().and_then(|due_in| self.time_left(due_in));
-        self.content.owner.is_some() && time_left.is_some()
+        self.crash_backoff_left().is_some()
+    }
+
+    fn crash_backoff_left(&self) -> Option<Duration> {
+        self.content.owner.and(self.time_left(self.due_in()?))
+    }
+
+    /// Keeps the next write from renewing a lease that has ended. The owner stays, because it may be
+    /// alive and know the result of its call.
+    fn end_lease(&mut self) {
+        if let Some(owner) = &mut self.content.owner {
+            owner.lease_ms = 0;
+        }
     }
 
     /// Prepares a takeover, or parks the journal if no attempt may begin.
@@ -113,7 +124,8 @@ impl Journal {
     /// A crash can store nothing. So the takeover stores the backoff that applies if this attempt
     /// is lost too, before any code of the application runs.
     pub(crate) fn begin_attempt(&mut self) {
-        let is_lost = self.content.owner.take().is_some();
+        let is_lost = self.content.owner.is_some();
+        self.end_lease();
         self.park_if_undecided();
         let Some(workflow) = &mut self.content.workflow else {
             return;
@@ -121,8 +133,11 @@ impl Journal {
         if is_lost {
             let message = "an attempt was lost: its process has died, or could not reach the store";
             workflow.last_error = Some(message.to_owned());
-            workflow.lost_attempts = workflow.lost_attempts.saturating_add(1);
         }
+        if workflow.parked.is_some() {
+            return;
+        }
+        workflow.lost_attempts = workflow.lost_attempts.saturating_add(is_lost.into());
         let with_this_one = workflow.lost_attempts.saturating_add(1);
         workflow.backoff_ms = with_this_one
             .checked_sub(CRASH_THRESHOLD)
@@ -135,7 +150,7 @@ impl Journal {
     /// cancellation has come between. Then this journal is the `stored` one, and the write can be
     /// repeated.
     pub(crate) fn adopt_cancellation(&mut self, token: Token, stored: Option<&Entry>) -> bool {
-        let Ok(Some(mut stored)) = Self::owned_by(token, stored) else {
+        let Ok(Some(mut stored)) = Self::held_by(token, stored) else {
             return false;
         };
         if self.is_cancelled()
@@ -183,28 +198,25 @@ impl Journal {
         let Some(workflow) = &mut self.content.workflow else {
             return;
         };
+        // With a backoff, retries that run nothing could postpone the worker for ever.
+        workflow.backoff_ms = 0;
+        workflow.parked = None;
         if let Some(Failure { kind, message }) =
             failure.filter(|failure| failure.kind != Step(ShuttingDown))
         {
-            // A newer release can continue at once, so this one must not keep it away.
-            let failures = if *kind == Step(UnknownField) {
-                1
-            } else {
-                workflow.failures = workflow.failures.saturating_add(1);
-                workflow.failures
-            };
-            workflow.backoff_ms =
-                clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, failures));
             workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
-            workflow.lost_attempts = 0;
+            // An old release that stops at a new field changes nothing for the newer one.
+            if *kind != Step(UnknownField) {
+                workflow.lost_attempts = 0;
+                workflow.failures = workflow.failures.saturating_add(1);
+                workflow.backoff_ms =
+                    clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
+            }
             workflow.parked = match kind {
                 Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
                 Step(JournalFull) => Some(ParkReason::JournalFull),
                 _ => None,
             };
-        } else {
-            // With a backoff, retries that run nothing could postpone the worker for ever.
-            workflow.backoff_ms = 0;
         }
         self.park_if_undecided();
     }
@@ -267,15 +279,18 @@ impl Journal {
     }
 
     /// A running attempt keeps the journal, so that it can still store the result of its call. It
-    /// finds the cancellation with its next write.
+    /// finds the cancellation with its next write. A backoff ends, unless it follows crashes.
     pub(crate) fn cancel(&mut self) -> bool {
         let is_running = self.lease_left().is_some();
+        let backoff = self.crash_backoff_left().unwrap_or_default();
+        if !is_running {
+            self.end_lease();
+        }
         let Some(workflow) = &mut self.content.workflow else {
             return false;
         };
         if !is_running {
-            self.content.owner = None;
-            workflow.backoff_ms = 0;
+            workflow.backoff_ms = clock::to_millis(backoff);
         }
         !mem::replace(&mut workflow.is_cancelled, true)
     }
