@@ -153,7 +153,9 @@ async fn checkouts_that_kill_or_panic_hold_up_no_other(shop: Shop) {
         let journals = shop.open_journals().await;
         if b.has_ended() {
             b = shop.replica("b").start().await;
-        } else if journals.len() == broken.len() && is_backing_off(&journals[&Order::KILLS]) {
+        } else if journals.len() == broken.len()
+            && journals.get(&Order::KILLS).is_some_and(is_backing_off)
+        {
             break;
         }
         assert!(Instant::now() < deadline, "{journals:#?}");
