@@ -4,6 +4,7 @@
 //! the pool of the application too. While it is full, a few of them at a time use the own pool.
 
 use std::{
+    pin::pin,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -11,11 +12,7 @@ use std::{
 use parking_lot::Mutex;
 use scopeguard::guard;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
-use tokio::{
-    select,
-    sync::Semaphore,
-    time::{sleep, timeout},
-};
+use tokio::{select, sync::Semaphore, time::timeout};
 
 use super::{
     inspection,
@@ -178,17 +175,20 @@ impl PostgresPool {
             Ok((connection.await?, None))
         };
         if self.limits.spare > 0 && is_full(&self.application) {
-            let permit = select! {
-                biased;
-                permit = Arc::clone(&self.spare_permits).acquire_owned() => permit.ok(),
-                acquired = async {
-                    sleep(SPARE_TIMEOUT).await;
-                    from_application().await
-                } => return acquired,
-            };
+            let mut permit = pin!(Arc::clone(&self.spare_permits).acquire_owned());
             // The server may accept no further connection.
-            if let Ok(connection) = self.own.acquire().await {
-                return Ok((connection, permit));
+            let spare = |permit| async { Some((self.own.acquire().await.ok()?, permit)) };
+            let Ok(permit) = timeout(SPARE_TIMEOUT, &mut permit).await else {
+                // A permit alone must not end the other wait. That could close the only connection
+                // that the server allows.
+                return select! {
+                    biased;
+                    Some(acquired) = async { spare(permit.await.ok()).await } => Ok(acquired),
+                    acquired = from_application() => acquired,
+                };
+            };
+            if let Some(acquired) = spare(permit.ok()).await {
+                return Ok(acquired);
             }
         }
         from_application().await
