@@ -73,6 +73,8 @@ pub(crate) trait Broker: Sized {
     }
     /// Waits until a consumer uses a queue.
     async fn until_consumed(&self, name: &str);
+    /// Waits until the broker has noticed that the last consumer of a queue has stopped.
+    async fn until_unused(&self, _name: &str) {}
     /// Creates the queues of this consumer.
     async fn create_queues<DB: SqlDatabase>(&mut self, name: &str, consumer: Consumer<DB>) {
         let running = Running::start(self.source(name), consumer);

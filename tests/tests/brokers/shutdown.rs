@@ -71,6 +71,8 @@ async fn a_consumer_that_stops_during_its_start_returns_its_messages<B: Broker>(
     let settings = MessageBusSettings::default();
     let consumer = payments.consumer("billing", settings.clone()).await;
     broker.create_queues("billing", consumer).await;
+    // Otherwise the message could go to the consumer that has just stopped.
+    broker.until_unused("billing").await;
     broker.publish("one", &paid("tea")).await;
 
     let (proxy, url) = proxied(broker.url());

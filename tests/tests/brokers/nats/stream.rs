@@ -162,6 +162,14 @@ impl Broker for TestStream {
         .await;
     }
 
+    async fn until_unused(&self, name: &str) {
+        eventually("no pull request is left", async || {
+            let durable = self.durable(name).await;
+            durable.is_some_and(|durable| durable.num_waiting == 0)
+        })
+        .await;
+    }
+
     async fn bind(&mut self, name: &str, event_type: &str, capacity: Option<i32>) {
         let config = Config {
             name: name.to_owned(),
