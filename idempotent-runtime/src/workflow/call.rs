@@ -1,6 +1,6 @@
 //! A step that calls another service.
 
-use std::{fmt, future::poll_fn, pin::pin, task::Poll, time::Duration};
+use std::{fmt, future::poll_fn, mem, pin::pin, task::Poll, time::Duration};
 
 use axum::BoxError;
 use futures_util::future::BoxFuture;
@@ -78,7 +78,7 @@ impl Steps {
             keys,
             send: Box::new(|key| Box::pin(call(key))),
             had_no_effect: Box::new(|_| false),
-            fallback: None,
+            fallbacks: Vec::new(),
             skip_after: None,
         })
     }
@@ -104,7 +104,7 @@ struct PendingCall<'a, T, E> {
     keys: KeyLifetime,
     send: Sender<'a, T, E>,
     had_no_effect: Predicate<'a, E>,
-    fallback: Option<T>,
+    fallbacks: Vec<(Predicate<'a, E>, T)>,
     skip_after: Option<Duration>,
 }
 
@@ -123,10 +123,13 @@ impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, false, MAY_SKIP> {
     }
 }
 
-impl<T, E, const MAY_SKIP: bool> Call<'_, T, E, true, MAY_SKIP> {
+impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, true, MAY_SKIP> {
     /// Stores `result` as the result of a call that had [no effect](Self::no_effect_if). The
     /// workflow can then fall back to another provider, and every attempt takes the same path. If
     /// an earlier try is in doubt, the call returns its error instead.
+    ///
+    /// Another `no_effect_if` may follow, for errors that need another result or a later try. The
+    /// first one that matches counts.
     ///
     /// ```
     /// # use std::io::{self, ErrorKind};
@@ -136,15 +139,17 @@ impl<T, E, const MAY_SKIP: bool> Call<'_, T, E, true, MAY_SKIP> {
     /// # -> Result<Option<String>, StepError> {
     /// let charge_id = steps
     ///     .call("charge", &amount, keys, |key| charge(key, amount))
-    ///     .no_effect_if(|error| error.kind() == ErrorKind::ConnectionRefused)
+    ///     .no_effect_if(|error| error.kind() == ErrorKind::InvalidInput)
     ///     .or_result(None)
+    ///     .no_effect_if(|error| error.kind() == ErrorKind::ConnectionRefused)
     ///     .await?;
     /// # Ok(charge_id)
     /// # }
     /// ```
-    pub fn or_result(mut self, result: T) -> Self {
-        self.0.fallback = Some(result);
-        self
+    pub fn or_result(mut self, result: T) -> Call<'a, T, E, false, MAY_SKIP> {
+        let had_no_effect = mem::replace(&mut self.0.had_no_effect, Box::new(|_| false));
+        self.0.fallbacks.push((had_no_effect, result));
+        Call(self.0)
     }
 }
 
@@ -206,13 +211,17 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
         };
         let result = match answer {
             Ok(result) => result,
+            Err(error) if was_in_doubt => return Err(step.failed(error)),
             Err(error) => {
-                if was_in_doubt || !(self.had_no_effect)(&error) {
-                    return Err(step.failed(error));
-                }
-                let Some(fallback) = self.fallback else {
+                let mut fallbacks = self.fallbacks.into_iter();
+                let fallback =
+                    fallbacks.find_map(|(matches, result)| matches(&error).then_some(result));
+                let Some(fallback) = fallback else {
+                    let had_no_effect = (self.had_no_effect)(&error);
                     let error = step.failed(error);
-                    step.remove().await?;
+                    if had_no_effect {
+                        step.remove().await?;
+                    }
                     return Err(error);
                 };
                 fallback

@@ -37,6 +37,18 @@ pub(crate) async fn no_fallback_follows_a_try_in_doubt(shop: Shop) {
     assert_eq!(shop.provider.effects(), "charge 5, receipt 5");
 }
 
+pub(crate) async fn a_fallback_is_only_for_the_errors_of_its_own_condition(shop: Shop) {
+    let replica = shop.replica_with(async |mut attempt| {
+        let charge = attempt.call("charge");
+        let charge = charge.no_effect_if(|error| !is_refused(error));
+        let charge = charge.or_result(None).no_effect_if(is_refused);
+        Ok(if charge.await?.is_some() { 201 } else { 402 })
+    });
+    replica.fail_at("charge", Plan::RefuseConnection).await;
+    shop.provider.next("charge", Plan::ServerError);
+    assert_eq!(replica.pay().await, "402");
+}
+
 pub(crate) async fn a_retry_does_not_ship_on_a_refunded_charge(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
         attempt.call("charge").await?;

@@ -119,6 +119,7 @@ stores! {
         ownership::a_release_without_the_workflow_leaves_its_journal_alone,
         fallbacks::a_retry_stays_with_the_fallback_provider,
         fallbacks::no_fallback_follows_a_try_in_doubt,
+        fallbacks::a_fallback_is_only_for_the_errors_of_its_own_condition,
         fallbacks::a_retry_does_not_ship_on_a_refunded_charge,
         fallbacks::no_other_step_starts_after_an_error,
         fallbacks::no_other_step_starts_after_a_step_was_dropped,
