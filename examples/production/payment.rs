@@ -9,7 +9,7 @@ use sqlx::Postgres;
 
 use crate::{
     login::Customer,
-    provider::{Charge, ChargeRequest, PROVIDER_KEYS, Provider, is_refused},
+    provider::{Charge, ChargeRequest, PROVIDER_KEYS, Provider, is_invalid, is_refused},
 };
 
 /// A charge that could not begin within this time is skipped, and the order is open again.
@@ -50,6 +50,8 @@ impl Workflow for Payment {
             .call("charge", &request, PROVIDER_KEYS, |key| {
                 provider.charge(key, &request)
             })
+            .no_effect_if(is_invalid)
+            .or_result(Charge::Declined)
             .no_effect_if(is_refused)
             .skip_after(MAX_CHARGE_DELAY)
             .await?;

@@ -1,6 +1,7 @@
-//! The client of the payment provider. Adapt it to the API of yours.
+//! The client of a payment provider that answers within the call. Adapt it to the API of yours. If a
+//! payment can end later, as with 3-D Secure, follow the example `stripe`.
 
-use std::time::Duration;
+use std::{error::Error, fmt, time::Duration};
 
 use idempotent_runtime::{BoxError, KeyLifetime};
 use reqwest::{Client, StatusCode, Url, redirect::Policy};
@@ -60,12 +61,38 @@ impl Provider {
         match response.status() {
             StatusCode::CREATED => Ok(Charge::Paid(response.text().await?)),
             StatusCode::PAYMENT_REQUIRED => Ok(Charge::Declined),
-            status => Err(format!("the provider answered {status}").into()),
+            status => Err(UnexpectedStatus(status).into()),
         }
     }
 }
 
-/// Without a connection nothing was sent, because the client neither retries nor follows redirects.
+#[derive(Debug)]
+struct UnexpectedStatus(StatusCode);
+
+impl fmt::Display for UnexpectedStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the provider answered {}", self.0)
+    }
+}
+
+impl Error for UnexpectedStatus {}
+
+/// This try had no effect, and a later one cannot succeed either. It is not a `Charge::Declined`,
+/// because the provider can also reject a repeat whose first try it has booked.
+pub(crate) fn is_invalid(error: &BoxError) -> bool {
+    status_of(error) == Some(StatusCode::BAD_REQUEST)
+}
+
+/// This try had no effect, but a later one can succeed. Without a connection nothing was sent,
+/// because the client neither retries nor follows redirects.
 pub(crate) fn is_refused(error: &BoxError) -> bool {
     error.downcast_ref().is_some_and(reqwest::Error::is_connect)
+        || matches!(
+            status_of(error),
+            Some(StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS)
+        )
+}
+
+fn status_of(error: &BoxError) -> Option<StatusCode> {
+    error.downcast_ref().map(|UnexpectedStatus(status)| *status)
 }

@@ -231,6 +231,30 @@ async fn an_order_is_paid_once_and_only_by_its_customer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_400_releases_the_order_only_if_no_earlier_try_can_have_charged() {
+    let shop = Shop::start().await;
+    let ada = shop.account("ada", "customer").await;
+    for (key, answers, outcome, state) in [
+        ("invalid", &[400][..], 402, "open"),
+        ("refused-then-invalid", &[429, 401, 400], 402, "open"),
+        ("booked-then-invalid", &[504, 400, 201], 201, "paid"),
+    ] {
+        let path = format!("/orders/{}/payment", shop.order_tea(&ada, key).await);
+        let provider = async {
+            for &answer in answers {
+                let answer = StatusCode::from_u16(answer).unwrap();
+                shop.next_charge().await.send(answer).unwrap();
+            }
+        };
+        let client = eventually(key, async || {
+            status(shop.post(&ada, &path, key)).await == outcome
+        });
+        tokio::join!(provider, client);
+        assert_eq!(shop.order_states().await.last().unwrap(), state, "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sigterm_waits_for_payments_with_and_without_their_client() {
     let mut shop = Shop::start().await;
     let ada = shop.account("ada", "customer").await;
