@@ -9,8 +9,8 @@ use std::{
     net::{Ipv4Addr, UdpSocket},
 };
 
-/// A failed setup, a failed call of the [operator API](crate::operator), a request that the module
-/// `client` cannot send, or a [`drain`](crate::IdempotencyRuntime::drain) that took too long.
+/// A failed setup, a failed method of the [runtime](crate::IdempotencyRuntime) or of the
+/// [operator API](crate::operator), or a request that the module `client` cannot send.
 ///
 /// `{error}` says what has failed and what to do. It does not repeat the
 /// [`source`](StdError::source), which reporters such as `anyhow` print themselves. `{error:#}` and
@@ -50,7 +50,8 @@ pub enum ErrorKind {
     /// A request cannot be sent or stored by the module `client`: its key is malformed, or its body
     /// is a stream that can be sent only once.
     Request,
-    /// An id, version, cursor or message is malformed, or a decision does not fit its journal.
+    /// An id, version, cursor, input or message is malformed, or a decision does not fit its
+    /// journal.
     InvalidArgument,
     /// The entry has changed since the operator read it, or a request is using it. Nothing was
     /// changed: read the entry again.

@@ -199,7 +199,7 @@ pub use self::{
     settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,
     verdict::Verdict,
-    workflow::{KeyLifetime, StepError, Steps, Workflow},
+    workflow::{KeyLifetime, Started, StepError, Steps, Wait, Workflow},
 };
 
 /// Only for the code that the attributes generate. Every release may change these items.

@@ -261,7 +261,7 @@ pub(crate) fn journals(
 /// Registers the counters of a workflow with the value 0, so that an alert also notices the first
 /// failure.
 pub(crate) fn begin_workflow(workflow: &'static str) {
-    for outcome in ["finished", "failed", "panicked", "interrupted"] {
+    for outcome in ["finished", "waiting", "failed", "panicked", "interrupted"] {
         drop(workflow_attempts(workflow, outcome));
     }
 }

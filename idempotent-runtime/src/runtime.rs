@@ -25,7 +25,7 @@ use crate::{
     settings::Settings,
     store::{MemoryStore, Store},
     verdict::Verdict,
-    workflow::{Registry, Workflow},
+    workflow::{Registry, Started, Workflow},
 };
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
@@ -118,6 +118,106 @@ impl IdempotencyRuntime {
                  further runtimes to their routers with `.layer(Extension(runtime))`",
             )
         })
+    }
+
+    /// Returns the [installed](Self::install) runtime. So a workflow can
+    /// [`start`](Self::start) or [`wake`](Self::wake) another one, although the runtime contains
+    /// its state.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Configuration`] if no runtime is installed yet. In a workflow, return this error
+    /// with `?`: the worker may begin a moment before `install`, and tries again.
+    pub fn global() -> Result<&'static Self, Error> {
+        INSTALLED.get().ok_or_else(|| {
+            Error::new(
+                ErrorKind::Configuration,
+                "no idempotency runtime is installed: call `install` after `build`",
+            )
+        })
+    }
+
+    /// Starts a workflow without a request, unless one with this `id` exists. This stores the
+    /// input, and the worker runs the workflow. It waits for no attempt, and nobody gets the
+    /// response.
+    ///
+    /// ```
+    /// # use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, Started, Steps, Workflow};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Renewal { invoice: u64 }
+    /// # impl Workflow for Renewal {
+    /// #     const NAME: &str = "renewal";
+    /// #     type State = ();
+    /// #     type Response = ();
+    /// #     async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> { Ok(()) }
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), BoxError> {
+    /// let runtime = IdempotencyRuntime::builder(Caller::shared()).workflow::<Renewal>(()).build()?;
+    /// assert_eq!(runtime.start("invoice-17", Renewal { invoice: 17 }).await?, Started::New);
+    /// assert_eq!(runtime.start("invoice-17", Renewal { invoice: 17 }).await?, Started::Exists);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// An id has 1 to 255 bytes, has no control characters, and does not begin with `request:`. All
+    /// workflows share one space of ids, whatever their [name](Workflow::NAME). **An id stays taken
+    /// for a week after its workflow has ended.** If your job may repeat an id later, let the first
+    /// step check your own table.
+    ///
+    /// The write is not part of your transaction. Call this after your commit, or from a job that
+    /// lists the pending rows. Inside a write transaction on SQLite, it cannot get the lock. The
+    /// limit for each caller does not apply.
+    ///
+    /// # Errors
+    ///
+    /// A taken id is no error: see [`Started`].
+    ///
+    /// - [`Store`](ErrorKind::Store): the store cannot be used. The workflow may still have been
+    ///   started, so repeat the call with the same id.
+    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the id is malformed, or the input is too
+    ///   large or does not round-trip through JSON.
+    /// - [`Configuration`](ErrorKind::Configuration): `W` is not
+    ///   [registered](RuntimeBuilder::workflow).
+    pub async fn start<W: Workflow>(&self, id: &str, workflow: W) -> Result<Started, Error> {
+        let Runtime {
+            engine, workflows, ..
+        } = &*self.inner;
+        workflows.start_worker(engine);
+        workflows.start(engine, id, workflow).await
+    }
+
+    /// Makes the workflow with this [id](crate::Steps::id) check its [wait](crate::Steps::wait) now.
+    /// The worker of this replica does that at once, and this call does not wait for it.
+    ///
+    /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
+    /// malformed or finished id is no error, because a provider also reports payments that are not
+    /// yours. A wake-up ends neither a pause nor a backoff after crashes. Each one can cost a check,
+    /// so verify the signature of a webhook first, or limit its rate.
+    ///
+    /// ```
+    /// use axum::http::StatusCode;
+    /// use idempotent_runtime::IdempotencyRuntime;
+    ///
+    /// async fn on_event(runtime: &IdempotencyRuntime, workflow_id: &str) -> StatusCode {
+    ///     match runtime.wake(workflow_id).await {
+    ///         Ok(()) => StatusCode::OK,
+    ///         Err(_) => StatusCode::SERVICE_UNAVAILABLE,
+    ///     }
+    /// }
+    /// # drop(on_event);
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Store`] if the store cannot be used. Answer the webhook with a 503, so that the
+    /// provider repeats it.
+    pub async fn wake(&self, id: &str) -> Result<(), Error> {
+        let Runtime {
+            engine, workflows, ..
+        } = &*self.inner;
+        workflows.start_worker(engine);
+        Ok(workflows.wake(engine.store(), id).await?)
     }
 
     /// Runs async work once, even if several replicas start it, such as a nightly job. The others

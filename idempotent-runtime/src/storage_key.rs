@@ -86,6 +86,8 @@ pub(crate) enum Part {
     /// The name of some work: the first argument of
     /// [`IdempotencyRuntime::once`](crate::IdempotencyRuntime::once).
     Work = b'W',
+    /// The first argument of [`IdempotencyRuntime::start`](crate::IdempotencyRuntime::start).
+    WorkflowId = b'F',
     Subject = b'S',
     Bearer = b'A',
     Basic = b'B',

@@ -261,7 +261,7 @@ impl From<RecordedStep> for StepView {
             }
             StepOutcome::Skipped => view.skipped = true,
             StepOutcome::Result(json) => view.result = RawValue::from_string(json).ok(),
-            StepOutcome::ResultOmitted => {}
+            StepOutcome::ResultOmitted | StepOutcome::Waiting => {}
         }
         view
     }

@@ -318,7 +318,7 @@ fn decide(
         // For example a 403 because of too many requests, or a 413 because the server has no room
         // now.
         (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,
-        // The handler has given its own response, but its outcome is unknown.
+        // A workflow waits, or the outcome of the handler is unknown.
         _ if response.headers().contains_key(UNFINISHED_HEADER) => Decision::Blocked,
         _ => Decision::Final,
     }

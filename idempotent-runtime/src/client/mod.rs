@@ -80,7 +80,7 @@
 //! | a replay | returns it as final: the server has no other response for this key |
 //! | 500 `caller-unidentified`, `misconfigured` | returns it as not final: somebody must change the service |
 //! | 401, 407, and 301, 302, 307, 308 that the client does not follow | returns it as not final: the request needs other credentials or another URL |
-//! | another response with the header `X-Idempotent-Unfinished` | returns it as not final: the outcome of the handler is unknown |
+//! | another response with the header `X-Idempotent-Unfinished` | returns it as not final: a workflow waits, such as with a 202, or the outcome of the handler is unknown |
 //! | all others | returns it as final |
 //!
 //! If an attempt got no response, or a 408, 502, 504, 520 or 524, the server may still work on it.

@@ -1,7 +1,6 @@
 //! The future that an `#[idempotent(workflow)]` function returns.
 
 use std::{
-    any::type_name,
     fmt,
     marker::PhantomData,
     pin::Pin,
@@ -23,7 +22,7 @@ use super::{
 use crate::{
     engine::{Lease, Rejection, Request},
     openapi::RequiredKey,
-    protocol::UNFINISHED_HEADER,
+    protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::Runtime,
     workflow::{
         Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow,
@@ -154,12 +153,7 @@ impl Start {
     /// Fails if the runtime could not continue a `W`.
     fn require<W: Workflow>(self) -> Result<Self, Response> {
         let runtime = &self.keyed.runtime;
-        if !runtime.workflows.contains::<W>() {
-            let mistake = format!(
-                "its workflow is not registered: add `.workflow::<{}>(state)` to the builder of \
-                 the runtime",
-                type_name::<W>()
-            );
+        if let Err(mistake) = runtime.workflows.require::<W>() {
             return Err(misconfigured(
                 self.request.policy.handler,
                 Some(runtime),
@@ -186,13 +180,8 @@ async fn run<F: Future<Output: IntoWorkflow>>(
             keyed.metrics,
         )
     };
-    let unfinished = |problem: Problem<'_>| {
-        let mut response = problem.response_with(Some(&keyed.runtime), attempt.reference());
-        response
-            .headers_mut()
-            .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
-        response
-    };
+    let problem =
+        |problem: Problem<'_>| problem.response_with(Some(&keyed.runtime), attempt.reference());
     if attempt.is_continued() {
         // Its arguments may hold a connection of the pool, which a transaction step needs.
         drop(handler);
@@ -201,7 +190,7 @@ async fn run<F: Future<Output: IntoWorkflow>>(
         let opened = returned.and_then(|workflow| {
             attempt
                 .open(&request, &workflow)
-                .map_err(|error| reject_input(error, &request, &keyed.runtime))
+                .map_err(|error| reject_input(&error, &request, &keyed.runtime))
         });
         if let Err(response) = opened {
             let claim = lease.running_claim();
@@ -209,7 +198,7 @@ async fn run<F: Future<Output: IntoWorkflow>>(
                 Some(record) => replay(&record),
                 // The handler may have seen the effects of another attempt, such as an empty cart.
                 None if attempt.is_overtaken() || claim.is_some_and(|claim| claim.is_lost()) => {
-                    unfinished(Problem::Rejected(Rejection::InFlight))
+                    unfinished(problem(Problem::Rejected(Rejection::InFlight)))
                 }
                 None => without_release(response),
             };
@@ -218,29 +207,44 @@ async fn run<F: Future<Output: IntoWorkflow>>(
     match attempt.run(&request, lease).await {
         Ok(Finished::Response(response)) => response,
         Ok(Finished::Replay(record)) => replay(&record),
-        Err(failure) => unfinished(problem_of(failure.kind)),
+        Err(failure) => unfinished(match attempt.take_meanwhile() {
+            Some(response) => meanwhile(response, &request, &keyed.runtime),
+            None => problem(problem_of(failure.kind)),
+        }),
     }
 }
 
-fn reject_input(error: OpenError, request: &Request, runtime: &Runtime) -> Response {
+fn unfinished(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    headers.insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
+    response
+}
+
+/// Checks the response that the workflow has set for a wait.
+fn meanwhile(mut response: Response, request: &Request, runtime: &Runtime) -> Response {
+    if !response.status().is_success() {
+        let mistake = format!(
+            "the response of `meanwhile` has the status {}: use a 2xx, such as 202",
+            response.status()
+        );
+        return misconfigured(request.policy.handler, Some(runtime), &mistake);
+    }
+    remove_own_headers(response.headers_mut(), &runtime.settings);
+    response
+}
+
+fn reject_input(error: &OpenError, request: &Request, runtime: &Runtime) -> Response {
     let handler = request.policy.handler;
     match error {
         OpenError::TooLarge => {
             tracing::warn!(
                 key = %request.key,
                 handler,
-                "a request gets a 413, because the input of its workflow is larger than a quarter \
-                 of `max_journal_bytes`: make the input smaller, or raise the setting"
+                "a request gets a 413, because {error}"
             );
             Problem::InputTooLarge.response(Some(runtime))
         }
-        OpenError::Invalid(reason) => {
-            let mistake = format!(
-                "its input does not round-trip through JSON: {reason}. Change the type of the \
-                 workflow"
-            );
-            misconfigured(handler, Some(runtime), &mistake)
-        }
+        OpenError::Invalid(_) => misconfigured(handler, Some(runtime), &error.to_string()),
     }
 }
 
@@ -259,9 +263,10 @@ fn problem_of(failure: FailureKind) -> Problem<'static> {
         FailureKind::NotClosed(rejection) => return Problem::Rejected(rejection),
     };
     match step {
-        StepErrorKind::Failed | StepErrorKind::Timeout | StepErrorKind::ShuttingDown => {
-            Problem::WorkflowFailed
-        }
+        StepErrorKind::Waiting
+        | StepErrorKind::Failed
+        | StepErrorKind::Timeout
+        | StepErrorKind::ShuttingDown => Problem::WorkflowFailed,
         StepErrorKind::OutcomeUnknown => Problem::Rejected(Rejection::OutcomeUnknown),
         StepErrorKind::Diverged => Problem::StepsDiverged,
         StepErrorKind::LeaseLost => Problem::Rejected(Rejection::InFlight),

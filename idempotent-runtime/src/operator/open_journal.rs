@@ -104,6 +104,8 @@ pub enum StepOutcome {
     /// [list](super::OperatorHandle::journals) may omit the results of a journal whose input and
     /// results together have more than 4 KiB.
     ResultOmitted,
+    /// The step is a [wait](crate::Steps::wait) that has no result yet.
+    Waiting,
 }
 
 /// The version of a journal. It round-trips through `Display` and `FromStr`.
@@ -203,6 +205,7 @@ pub(super) fn recorded_steps(
                     retry_deadline: time(Some(step.retry_deadline())),
                     decidable_at: time(decidable_at),
                 },
+                StepState::Waiting => StepOutcome::Waiting,
                 StepState::Skipped => StepOutcome::Skipped,
                 StepState::Result(json) if json.is_empty() => StepOutcome::ResultOmitted,
                 StepState::Result(json) => StepOutcome::Result(json.clone()),

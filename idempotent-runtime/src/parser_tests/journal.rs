@@ -15,6 +15,7 @@ const KINDS: &[StepKind] = &[
     StepKind::Call,
     StepKind::Transaction,
     StepKind::Value,
+    StepKind::Wait,
     StepKind::Run,
 ];
 
@@ -36,6 +37,7 @@ prop_compose! {
         state in prop_oneof![
             Just(StepState::InDoubt),
             Just(StepState::Skipped),
+            Just(StepState::Waiting),
             TEXT.prop_map(StepState::Result),
         ],
     ) -> Step {
@@ -59,7 +61,7 @@ prop_compose! {
         (route, subject, reference) in (TEXT, option::of(TEXT), option::of(TEXT)),
         workflow in option::of((TEXT, TEXT, any::<bool>())),
         steps in vec(step(millis), 0..3),
-        times in vec(millis.clone(), 4),
+        times in vec(millis.clone(), 5),
     ) -> Journal {
         let mut journal = Journal::new(fingerprint);
         journal.opened_at = Some(times[0]);
@@ -68,11 +70,12 @@ prop_compose! {
         let content = &mut journal.content;
         content.owner = owner.map(|token| Owner::new(token, clock::from_millis(times[2])));
         content.salt = salt;
-        content.label = JournalLabel { route, subject, reference };
+        content.label = JournalLabel { route, subject, reference, id: None };
         content.workflow = workflow.map(|(name, input, is_paused)| StoredWorkflow {
             name,
             input,
             backoff_ms: times[3],
+            idle_ms: times[4],
             is_paused,
             ..StoredWorkflow::default()
         });
@@ -84,6 +87,7 @@ prop_compose! {
 /// Calls the methods that calculate with stored numbers.
 fn calculate(journal: &Journal) {
     let _times = (journal.age(), journal.lease_left(), journal.due_at());
+    let _idle = (journal.active_time(), journal.stuck_since());
     let _decisions = (journal.is_quiet(), journal.needs_decision());
 }
 

@@ -11,8 +11,9 @@ settings! {
     /// [`Settings::workflows`](super::Settings::workflows).
     WorkflowSettings {
         /// How long one try of [`Steps::call`](crate::Steps::call) may take. After this time the
-        /// call is cancelled, and its step is in doubt. An attempt that ends no step for this time
-        /// plus a minute is cancelled, and tried again later.
+        /// call is cancelled, and its step is in doubt. The check of a [wait](crate::Steps::wait)
+        /// has the same limit. An attempt that ends no step for this time plus a minute is
+        /// cancelled, and tried again later.
         call_timeout: Duration = 30 * SECOND, MILLISECOND..=HOUR;
 
         /// How long a call can still take effect at its provider after `call_timeout`. An operator
@@ -27,7 +28,7 @@ settings! {
         ///
         /// The limit is approximate. A replica counts the workflows that it runs, and asks the store
         /// only about a caller that has left a journal open there. So after a restart, or on another
-        /// replica, the caller can leave one more. Parked workflows count.
+        /// replica, the caller can leave one more. Waiting and parked workflows count.
         max_open_journals_per_caller: usize = 100, 1..=usize::MAX;
 
         /// How many steps a workflow may have. A workflow that needs more is parked before its next
@@ -52,7 +53,8 @@ settings! {
         worker_concurrency: usize = 64, 0..=10_000;
 
         /// How long the worker waits before it looks for due journals again. For each registered
-        /// workflow, this takes one query in a database, or 64 commands in Redis.
+        /// workflow, this takes one query in a database, or 64 commands in Redis. A value below 5
+        /// seconds is also the shortest time between two checks of a [wait](crate::Steps::wait).
         worker_interval: Duration = 5 * SECOND, MILLISECOND..=HOUR;
     }
 }

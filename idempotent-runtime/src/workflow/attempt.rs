@@ -6,6 +6,7 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use axum::response::Response;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -18,7 +19,7 @@ use super::{
     registry::Registry,
 };
 use crate::{
-    clock::FOREVER,
+    clock::{FOREVER, UnixMillis},
     engine::{ClaimResult, KeyHolder, Policy, Rejection, Request},
     error::StoreError,
     record::Record,
@@ -57,6 +58,10 @@ pub(super) struct State {
     /// The journal that the worker has read, for its first claim.
     pub(super) listed: Option<Entry>,
     pub(super) unconfirmed: Option<KnownOutcome>,
+    /// The response for the client, while the last step is a stored wait without a result.
+    pub(super) meanwhile: Option<Response>,
+    /// The end of the patience of that wait, unless its check was late already.
+    pub(super) late_at: Option<UnixMillis>,
     /// Counts a new workflow towards the limit of its caller.
     reservation: Option<Reservation>,
     reference: Option<String>,
@@ -108,6 +113,21 @@ impl Attempt {
     /// The reference in the label of the journal, as far as this attempt knows it.
     pub(crate) fn reference(&self) -> Option<String> {
         self.state.lock().reference.clone()
+    }
+
+    /// Returns the response for the client if this attempt has ended in a wait.
+    pub(crate) fn take_meanwhile(&self) -> Option<Response> {
+        self.state.lock().meanwhile.take()
+    }
+
+    /// True if an earlier attempt has failed or was lost.
+    pub(super) fn follows_failure(&self) -> bool {
+        let state = self.state.lock();
+        let workflow = state
+            .confirmed
+            .as_ref()
+            .and_then(|journal| journal.content.workflow.as_ref());
+        workflow.is_some_and(|workflow| workflow.last_error.is_some())
     }
 
     pub(super) fn set_reference(&self, reference: Option<String>) {
@@ -268,7 +288,7 @@ impl KeyHolder for Attempt {
                 put => return Ok(claim_rules::renew_outcome(put)),
             }
         }
-        // The store has a cancellation, or a write that is not confirmed yet.
+        // The store has a cancellation, a wake-up, or a write that is not confirmed yet.
         let Some(journal) = Journal::held_by(*token, stored.as_ref())? else {
             return Ok(RenewOutcome::Lost);
         };
@@ -315,7 +335,7 @@ impl KeyHolder for Attempt {
                 return Ok(CompleteOutcome::Stored);
             };
             // A workflow is cancelled only once, so this repeats the write at most once.
-            if !journal.adopt_cancellation(*token, stored.as_ref()) {
+            if !journal.adopt_flags(*token, stored.as_ref()) {
                 // This finds out whose entry it is. If the store has lost the journal, the record
                 // still keeps a retry from running.
                 return claim_rules::complete(store, key, *token, record, lifetime).await;
@@ -340,9 +360,13 @@ impl KeyHolder for Attempt {
                     _ => None,
                 });
             };
-            let (failure, unconfirmed) = {
+            let (failure, unconfirmed, late_at) = {
                 let state = self.state.lock();
-                (state.failure.clone(), state.unconfirmed.clone())
+                (
+                    state.failure.clone(),
+                    state.unconfirmed.clone(),
+                    state.late_at,
+                )
             };
             if let Some(KnownOutcome { position, step }) = unconfirmed
                 && journal
@@ -353,7 +377,12 @@ impl KeyHolder for Attempt {
             {
                 journal.set_last_step(position, step);
             }
-            journal.end_attempt(failure.as_ref(), engine.settings.workflows.max_backoff);
+            let (settings, is_woken) = (&engine.settings.workflows, journal.is_woken());
+            if failure.as_ref().is_some_and(Failure::is_waiting) {
+                journal.keep_waiting(late_at, settings.worker_interval);
+            } else {
+                journal.end_attempt(failure.as_ref(), settings.max_backoff);
+            }
             if journal.is_open() {
                 let label = &mut journal.content.label;
                 label.reference = self.reference().or_else(|| label.reference.take());
@@ -365,6 +394,9 @@ impl KeyHolder for Attempt {
             match journal.replace(request.store(), key, expected).await? {
                 Swap::Written { .. } => {
                     report_parked(request, &journal);
+                    if is_woken {
+                        self.registry.continue_if_due(*key, &journal);
+                    }
                     return Ok(None);
                 }
                 Swap::Rejected { stored: other } => stored = other,
@@ -405,7 +437,7 @@ pub(super) fn new_journal(request: &Request) -> Journal {
     journal.content.label = JournalLabel {
         route: format!("{} {route}", scope.method().unwrap_or_default()),
         subject: scope.subject().map(JournalLabel::text),
-        reference: None,
+        ..JournalLabel::default()
     };
     journal
 }

@@ -36,6 +36,12 @@ pub enum KeyLifetime {
     /// The provider has no idempotency keys. A call in doubt is never sent again, and parks the
     /// workflow at once.
     NoKeys,
+    /// The call is idempotent by itself, so it is sent again at any time. Examples are cancelling
+    /// one payment, and a write to your own database that is safe to repeat.
+    ///
+    /// A repeated call must return the same result: the state of the row, not whether this try has
+    /// changed it. **Never use this for a charge or a partial refund.**
+    NotNeeded,
 }
 
 impl Steps {
@@ -155,9 +161,10 @@ impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, true, MAY_SKIP> {
 
 impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, false> {
     /// Skips the call and returns `None` if its first try would begin later than `limit` after the
-    /// journal was opened, or if an operator has [cancelled](crate::operator::OperatorHandle::cancel) the
-    /// workflow. The workflow then refunds or releases what it has done so far. Every later attempt
-    /// gets `None` too.
+    /// first stored step, or if an operator has [cancelled](crate::operator::OperatorHandle::cancel)
+    /// the workflow. The workflow then refunds or releases what it has done so far. Every later
+    /// attempt gets `None` too. After a [wait](Steps::wait) whose check has returned `None` at least
+    /// once, `limit` counts from the end of that wait.
     ///
     /// **This is not a timeout, and a refund must not have it.** It never applies while a try is in
     /// doubt, because only the provider can end the doubt. It applies again after a try that had
@@ -243,7 +250,8 @@ fn may_send(
 ) -> Result<bool, StepError> {
     let journal = &step.steps.journal;
     if !was_in_doubt {
-        return Ok(skip_after.is_none_or(|limit| !journal.is_cancelled() && journal.age() <= limit));
+        return Ok(skip_after
+            .is_none_or(|limit| !journal.is_cancelled() && journal.active_time() <= limit));
     }
     let reason = if journal.needs_decision() {
         "its provider has no keys or may have forgotten the key"
@@ -266,6 +274,7 @@ async fn write_ahead(
     let key_lifetime = match keys {
         KeyLifetime::AtLeast(lifetime) => clock::to_millis(lifetime),
         KeyLifetime::NoKeys => 0,
+        KeyLifetime::NotNeeded => Step::KEY_NOT_NEEDED,
     };
     let margin = clock::to_millis(
         current

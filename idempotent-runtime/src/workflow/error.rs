@@ -21,9 +21,14 @@ pub struct StepError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StepErrorKind {
+    /// The check of a [wait](super::Steps::wait) has no result yet. This is no failure, and the
+    /// client gets the response of [`meanwhile`](super::Wait::meanwhile). So it does after a check
+    /// that has failed or timed out.
+    Waiting,
     /// Your function has returned an error, which is the [source](std::error::Error::source). 502.
     Failed,
-    /// The call took longer than the [`call_timeout`](crate::WorkflowSettings::call_timeout). 502.
+    /// The call or the check took longer than the
+    /// [`call_timeout`](crate::WorkflowSettings::call_timeout). 502.
     Timeout,
     /// An earlier try may have taken effect, and the call must not be sent again. The workflow is
     /// parked until an [operator](crate::operator) decides. 409.
@@ -90,5 +95,10 @@ impl Failure {
             kind,
             message: message.into(),
         }
+    }
+
+    /// True if a wait has no result yet, and nothing has failed.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.kind == FailureKind::Step(StepErrorKind::Waiting)
     }
 }

@@ -10,12 +10,17 @@
 //   run.rs        closes the journal with the response, or ends the ownership with the error
 //   worker.rs     starts the next attempt when the journal is due
 //
+// `start.rs` and `wake.rs` run no attempt. They make a journal due, and tell the worker.
+//
 // `journal/` has the stored format, and the rules that need no store: when a call may be repeated,
 // when a journal is due or parked, and what operators change.
 
+mod start;
+mod wake;
 mod worker;
 mod run;
 mod call;
+mod wait;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod transaction;
@@ -26,6 +31,7 @@ mod registry;
 mod limit;
 pub(crate) mod gauges;
 mod json;
+pub(crate) mod id;
 pub(crate) mod journal;
 mod error;
 
@@ -47,6 +53,8 @@ pub(crate) use self::{
 pub use self::{
     call::{Call, KeyLifetime},
     error::{StepError, StepErrorKind},
+    start::Started,
+    wait::Wait,
 };
 #[cfg(feature = "testing")]
 pub(crate) use self::{error::Failure, registry::Point, worker::continue_journal};
@@ -59,7 +67,8 @@ use crate::{engine::Request, store::EntryVersion};
 /// - After an `Err` or a crash, the library tries again, with or without the client.
 ///
 /// A handler with the option `workflow` reads and validates, and returns a value of this type. The
-/// value is the input of the workflow.
+/// value is the input of the workflow. A job passes the value to
+/// [`start`](crate::IdempotencyRuntime::start) instead.
 ///
 /// ```
 /// use std::time::Duration;
@@ -216,6 +225,7 @@ impl<W: Workflow, E: IntoResponse> IntoWorkflow for Result<W, E> {
 /// | [`call`](Self::call) | a call to another service |
 /// | `transaction` | writes to the database of the store |
 /// | [`value`](Self::value) | a value that can change between attempts, such as the time |
+/// | [`wait`](Self::wait) | something that happens later, such as a customer's payment |
 ///
 /// Steps run one after another. After a step has failed, only the same step may run again in this
 /// attempt, so return its error with `?`.
@@ -236,6 +246,18 @@ pub struct Steps {
 }
 
 impl Steps {
+    /// Returns the id of this workflow, which is the same in every attempt. Give it to a provider,
+    /// so that its webhook can [`wake`](crate::IdempotencyRuntime::wake) the workflow. Operators
+    /// find the workflow by it.
+    ///
+    /// It is the id of [`start`](crate::IdempotencyRuntime::start). For a request it is `request:`
+    /// and 64 hexadecimal digits. An id is no secret, and gives no right.
+    #[must_use]
+    pub fn id(&self) -> String {
+        let chosen = self.journal.content.label.id.clone();
+        chosen.unwrap_or_else(|| id::of_request(self.request.key))
+    }
+
     /// Sets a string by which operators find the journal, such as an order number. It is stored
     /// with the next write, and is cut off after 256 characters.
     ///

@@ -12,12 +12,23 @@ use axum::{
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::task::JoinHandle;
+use tokio::{
+    sync::{Mutex as AsyncMutex, mpsc},
+    task::JoinHandle,
+};
 use tokio_util::sync::CancellationToken;
 
-use super::{Steps, Workflow, journal::StoredWorkflow, json::read_input, limit::JournalLimit};
+use super::{
+    Steps, Workflow,
+    journal::{Journal, StoredWorkflow},
+    json::read_input,
+    limit::JournalLimit,
+};
+use crate::storage_key::StorageKey;
 
 const MAX_NAME_LENGTH: usize = 64;
+/// Further journals wait for the next pass of the worker.
+const MAX_DUE_KEYS: usize = 1024;
 
 #[derive(Default)]
 pub(crate) struct Registry {
@@ -38,6 +49,9 @@ pub(super) struct Registered {
     type_id: TypeId,
     type_name: &'static str,
     pub(super) runner: Box<dyn Runner>,
+    due_sender: mpsc::Sender<StorageKey>,
+    /// The journals that this process has made due. The running worker holds the lock.
+    pub(super) due_keys: AsyncMutex<mpsc::Receiver<StorageKey>>,
 }
 
 /// Gets the name of a step, and the point that it has reached.
@@ -46,7 +60,7 @@ type Observer = Box<dyn Fn(&str, Point<'_>) + Send + Sync>;
 /// A point at which a crash test interrupts a step.
 #[derive(Clone, Copy)]
 pub(crate) enum Point<'a> {
-    /// The first call is not stored yet.
+    /// The first call or wait is not stored yet.
     BeforeJournal,
     BeforeEffect,
     /// The step has this result, which is not stored yet.
@@ -94,11 +108,14 @@ impl<W: Workflow> Runner for WithState<W> {
 
 impl Registry {
     pub(crate) fn add<W: Workflow>(&mut self, state: Arc<W::State>) {
+        let (due_sender, due_keys) = mpsc::channel(MAX_DUE_KEYS);
         self.workflows.push(Registered {
             name: W::NAME,
             type_id: TypeId::of::<W>(),
             type_name: type_name::<W>(),
             runner: Box::new(WithState::<W>(state)),
+            due_sender,
+            due_keys: AsyncMutex::new(due_keys),
         });
     }
 
@@ -106,9 +123,26 @@ impl Registry {
         self.workflows.is_empty()
     }
 
-    pub(crate) fn contains<W: Workflow>(&self) -> bool {
-        self.find(W::NAME)
-            .is_some_and(|found| found.type_id == TypeId::of::<W>())
+    /// Fails with the reason and its cure if this runtime cannot run a `W`.
+    pub(crate) fn require<W: Workflow>(&self) -> Result<(), String> {
+        match self.find(W::NAME) {
+            Some(found) if found.type_id == TypeId::of::<W>() => Ok(()),
+            _ => Err(format!(
+                "the workflow is not registered: add `.workflow::<{}>(state)` to the builder of \
+                 the runtime",
+                type_name::<W>()
+            )),
+        }
+    }
+
+    /// Lets the worker of this process continue `journal` now, and not only with its next pass.
+    pub(super) fn continue_if_due(&self, key: StorageKey, journal: &Journal) {
+        let stored = journal.content.workflow.as_ref();
+        if let Some(workflow) = stored.and_then(|stored| self.find(&stored.name))
+            && journal.is_due()
+        {
+            let _ = workflow.due_sender.try_send(key);
+        }
     }
 
     pub(super) fn find(&self, name: &str) -> Option<&Registered> {

@@ -21,6 +21,7 @@ use crate::{
     metrics,
     protocol::remove_own_headers,
     record::Record,
+    settings::Settings,
     store::EntryVersion,
     verdict::Verdict,
 };
@@ -36,10 +37,37 @@ pub(crate) enum Finished {
 }
 
 /// Why an input cannot begin a workflow.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
+    #[error(
+        "the input of the workflow is larger than a quarter of `max_journal_bytes`: make the input \
+         smaller, or raise the setting"
+    )]
     TooLarge,
-    /// The input does not round-trip through JSON, for this reason.
+    #[error("its input does not round-trip through JSON: {0}. Change the type of the workflow")]
     Invalid(String),
+}
+
+/// Checks the input of a new workflow, and returns it as a journal keeps it.
+pub(super) fn stored_workflow<W: Workflow>(
+    workflow: &W,
+    settings: &Settings,
+    lease: Duration,
+) -> Result<StoredWorkflow, OpenError> {
+    let input = serde_json::to_string(workflow)
+        .map_err(|error| OpenError::Invalid(format!("it cannot be serialized: {error}")))?;
+    // The journal keeps the input as a string, which escapes it once more.
+    let stored_bytes = serde_json::to_string(&input).map_or(usize::MAX, |stored| stored.len());
+    if stored_bytes > settings.workflows.max_journal_bytes / 4 {
+        return Err(OpenError::TooLarge);
+    }
+    read_input::<W>(&input).map_err(OpenError::Invalid)?;
+    Ok(StoredWorkflow {
+        name: W::NAME.to_owned(),
+        input,
+        lease_ms: clock::to_millis(lease),
+        ..StoredWorkflow::default()
+    })
 }
 
 impl Attempt {
@@ -49,21 +77,9 @@ impl Attempt {
         request: &Request,
         workflow: &W,
     ) -> Result<(), OpenError> {
-        let input = serde_json::to_string(workflow)
-            .map_err(|error| OpenError::Invalid(format!("it cannot be serialized: {error}")))?;
-        // The journal keeps the input as a string, which escapes it once more.
-        let stored_bytes = serde_json::to_string(&input).map_or(usize::MAX, |stored| stored.len());
-        if stored_bytes > request.engine.settings.workflows.max_journal_bytes / 4 {
-            return Err(OpenError::TooLarge);
-        }
-        read_input::<W>(&input).map_err(OpenError::Invalid)?;
+        let workflow = stored_workflow(workflow, &request.engine.settings, request.policy.lease)?;
         let mut journal = new_journal(request);
-        journal.content.workflow = Some(StoredWorkflow {
-            name: W::NAME.to_owned(),
-            input,
-            lease_ms: clock::to_millis(request.policy.lease),
-            ..StoredWorkflow::default()
-        });
+        journal.content.workflow = Some(workflow);
         let mut state = self.state.lock();
         let mut stored = EntryVersion::Claim {
             token: request.token,
@@ -234,9 +250,10 @@ fn report_failure(
     failure: &Failure,
 ) {
     use FailureKind::{Panic, Step};
-    use StepErrorKind::{InvalidResult, Misuse, ShuttingDown};
+    use StepErrorKind::{InvalidResult, Misuse, ShuttingDown, Waiting};
 
     let outcome = match failure.kind {
+        Step(Waiting) => "waiting",
         Step(ShuttingDown) => "interrupted",
         Panic => "panicked",
         _ => "failed",
@@ -244,6 +261,7 @@ fn report_failure(
     metrics::workflow_attempts(workflow, outcome).increment(1);
     let (key, error) = (request.key, &failure.message);
     match failure.kind {
+        Step(Waiting) => tracing::debug!(%key, workflow, reference, "a workflow waits: {error}"),
         Step(ShuttingDown) => {
             tracing::info!(
                 %key,

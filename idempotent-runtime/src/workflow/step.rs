@@ -7,7 +7,7 @@ use super::{
     Steps,
     attempt::{KnownOutcome, Origin},
     error::{StepError, StepErrorKind},
-    journal::{Journal, Step, StepState},
+    journal::{Journal, Step, StepKind, StepState},
     json::{drops_field, write_result},
     registry::Point,
 };
@@ -40,13 +40,16 @@ impl<'a> CurrentStep<'a> {
             steps,
             step,
         };
-        if !unfinished.is_same(&current.step) {
-            let message = format!(
-                "did not run, because the step `{}` has failed or was dropped, and may have taken \
-                 effect: return its error, repeat it with the same input, or use `no_effect_if` \
-                 with `or_result`",
-                unfinished.name
-            );
+        let is_waiting = matches!(current.steps.failure, Some((StepErrorKind::Waiting, _)));
+        if is_waiting || !unfinished.is_same(&current.step) {
+            let reason = if is_waiting {
+                "has no result yet: return its error with `?`"
+            } else {
+                "has failed or was dropped, and may have taken effect: return its error, repeat it \
+                 with the same input, or use `no_effect_if` with `or_result`"
+            };
+            let name = &unfinished.name;
+            let message = format!("did not run, because the step `{name}` {reason}");
             // The first error decides whether the journal is parked, and tells operators the cause.
             let first = current.steps.failure.take();
             let error = current.error(StepErrorKind::Misuse, &message);
@@ -62,7 +65,7 @@ impl<'a> CurrentStep<'a> {
                 return Err(current.diverged(&recorded));
             }
             Some(recorded) => {
-                current.is_replay = !recorded.is_in_doubt();
+                current.is_replay = recorded.has_ended();
                 current.step = recorded;
             }
             None => current.check_limits()?,
@@ -180,9 +183,9 @@ impl<'a> CurrentStep<'a> {
                 .replace(request.store(), &request.key, *stored)
                 .await
             {
-                // A workflow is cancelled only once, so this repeats the write at most once.
+                // Each flag is set only once, so this repeats the write at most twice.
                 Ok(Swap::Rejected { stored: other })
-                    if confirmed.adopt_cancellation(request.token, other.as_ref()) =>
+                    if confirmed.adopt_flags(request.token, other.as_ref()) =>
                 {
                     *stored = confirmed.entry_version();
                 }
@@ -195,6 +198,8 @@ impl<'a> CurrentStep<'a> {
     /// knows. The end of the attempt stores that outcome.
     fn remember_outcome(&self, step: Option<&Step>) {
         let step = match step {
+            // A check has no effect, so the next attempt can repeat it.
+            _ if self.step.kind == StepKind::Wait => return,
             // An earlier try is in doubt, and stays so.
             Some(step) if step.is_in_doubt() && self.steps.journal.step_in_doubt().is_some() => {
                 return;
@@ -224,7 +229,7 @@ impl<'a> CurrentStep<'a> {
         self.steps.stored = journal.entry_version();
         self.steps.attempt.confirm_write(&journal);
         self.steps.journal = journal;
-        if !self.step.is_in_doubt() {
+        if self.step.has_ended() {
             self.notify(Point::ResultStored);
         }
         Ok(())
@@ -321,7 +326,10 @@ impl<'a> CurrentStep<'a> {
             message: message.to_owned(),
             source,
         };
-        self.span.record_failure(tracing::field::debug(kind));
+        match kind {
+            StepErrorKind::Waiting => self.span.record("waiting"),
+            _ => self.span.record_failure(tracing::field::debug(kind)),
+        }
         self.steps.failure = Some((kind, with_sources(&error)));
         error
     }

@@ -18,7 +18,7 @@ use super::{
     error::Failure,
     gauges::update_gauges,
     journal::Journal,
-    registry::Registry,
+    registry::{Registered, Registry},
 };
 use crate::{
     background::BackgroundTask,
@@ -74,7 +74,7 @@ impl Worker {
     async fn run(self: Arc<Self>) {
         let workflows = self.registry.workflows.iter().map(|workflow| {
             metrics::begin_workflow(workflow.name);
-            join(self.work_on(workflow.name), self.report_lag(workflow.name))
+            join(self.work_on(workflow), self.report_lag(workflow.name))
         });
         self.registry
             .shutdown
@@ -82,16 +82,26 @@ impl Worker {
             .await;
     }
 
-    async fn work_on(self: &Arc<Self>, workflow: &'static str) {
-        let settings = &self.engine.settings;
-        if !settings.workflows.has_worker() {
-            return;
+    async fn work_on(self: &Arc<Self>, workflow: &Registered) {
+        if self.engine.settings.workflows.has_worker() {
+            join(self.poll(workflow.name), self.receive(workflow)).await;
         }
+    }
+
+    /// Continues the journals that this process has started or woken.
+    async fn receive(self: &Arc<Self>, workflow: &Registered) {
+        let mut due_keys = workflow.due_keys.lock().await;
+        while let Some(key) = due_keys.recv().await {
+            self.spawn_attempt(workflow.name, key, Arc::default()).await;
+        }
+    }
+
+    async fn poll(self: &Arc<Self>, workflow: &'static str) {
         let task = BackgroundTask::new("worker");
         let consequence = format!("the worker cannot list the due journals of `{workflow}`");
         loop {
             task.attempt(&consequence, self.start_due(workflow)).await;
-            sleep(settings.workflows.worker_interval).await;
+            sleep(self.engine.settings.workflows.worker_interval).await;
         }
     }
 
@@ -109,22 +119,32 @@ impl Worker {
                 if began_at.get().is_some_and(|began_at| due.time > *began_at) {
                     return Ok(());
                 }
-                let slot = Arc::clone(&self.slots).acquire_owned().await;
-                let (worker, key, began_at) = (Arc::clone(self), due.key, Arc::clone(&began_at));
-                drop(self.engine.uncounted_runs.spawn(async move {
-                    let consequence = format!(
-                        "the worker cannot take over the due journal {key} of `{workflow}`"
-                    );
-                    let attempt = worker.attempt(workflow, key, &began_at);
-                    worker.takeovers.attempt(&consequence, attempt).await;
-                    drop(slot);
-                }));
+                self.spawn_attempt(workflow, due.key, Arc::clone(&began_at))
+                    .await;
             }
             match page.last() {
                 Some(last) if page.len() == PAGE_SIZE => after = *last,
                 _ => return Ok(()),
             }
         }
+    }
+
+    /// Waits for a free slot first.
+    async fn spawn_attempt(
+        self: &Arc<Self>,
+        workflow: &'static str,
+        key: StorageKey,
+        began_at: Arc<OnceLock<UnixMillis>>,
+    ) {
+        let slot = Arc::clone(&self.slots).acquire_owned().await;
+        let worker = Arc::clone(self);
+        drop(self.engine.uncounted_runs.spawn(async move {
+            let consequence =
+                format!("the worker cannot take over the due journal {key} of `{workflow}`");
+            let attempt = worker.attempt(workflow, key, &began_at);
+            worker.takeovers.attempt(&consequence, attempt).await;
+            drop(slot);
+        }));
     }
 
     /// Fails if the journal cannot be read or taken over. The attempt reports its own failures.
@@ -140,7 +160,7 @@ impl Worker {
         began_at.get_or_init(|| stored.read_at);
         let journal = Journal::read(&stored)?;
         // The list may be old.
-        let is_due = journal.due_at().is_some_and(|due| due <= journal.read_at);
+        let is_due = journal.is_due();
         let stored_workflow = journal.content.workflow.filter(|_| is_due);
         let Some(stored_workflow) =
             stored_workflow.filter(|_| !self.registry.shutdown.is_cancelled())
@@ -205,12 +225,17 @@ pub(crate) async fn continue_journal(
         return Ok(None);
     };
     let (workflow, reference) = (policy.handler, attempt.reference());
-    tracing::info!(%key, workflow, reference, "the worker continues a workflow");
+    if attempt.follows_failure() {
+        tracing::info!(%key, workflow, reference, "the worker continues a workflow");
+    } else {
+        tracing::debug!(%key, workflow, reference, "the worker continues a workflow");
+    }
     let span = OutcomeSpan::workflow(&key, workflow);
     let _attached = request.attach_span(span.handle());
     let result = attempt.run(&request, lease).instrument(span.handle()).await;
     match &result {
         Ok(_) => span.record("finished"),
+        Err(failure) if failure.is_waiting() => span.record("waiting"),
         Err(failure) => span.record_failure(tracing::field::debug(failure.kind)),
     }
     Ok(result.err())

@@ -101,12 +101,15 @@ impl Owner {
 #[non_exhaustive]
 pub struct JournalLabel {
     /// The method and the route, such as `POST /orders/{id}`. For a handler without a
-    /// route, the name of the handler follows the method.
+    /// route, the name of the handler follows the method. `start` for a workflow without a request.
     pub route: String,
     /// The name of the caller, if it has a [`Subject`](crate::Subject).
     pub subject: Option<String>,
     /// The value of [`Steps::reference`](crate::Steps::reference).
     pub reference: Option<String>,
+    /// The id of [`start`](crate::IdempotencyRuntime::start). `None` for a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
 }
 
 impl JournalLabel {
@@ -151,6 +154,26 @@ pub(crate) struct StoredWorkflow {
     pub(crate) is_paused: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_cancelled: bool,
+    /// True if a wake-up has found an owner, whose check may have begun too early to see the change.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) is_woken: bool,
+    /// How much of the time since the opening does not make the workflow late. In a wait, this
+    /// reaches until the next check.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) idle_ms: i64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) idle_until: Option<IdleUntil>,
+}
+
+/// The write up to which a workflow is idle. Then `skip_after` begins to count.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[cfg_attr(test, derive(Debug))]
+pub(crate) enum IdleUntil {
+    /// The workflow was started without a request.
+    FirstStep,
+    /// A check of the last step has said "not yet".
+    EndOfWait,
 }
 
 impl StoredWorkflow {
@@ -186,6 +209,8 @@ pub enum StepKind {
     Transaction,
     /// A value that was read: [`Steps::value`](crate::Steps::value).
     Value,
+    /// A wait: [`Steps::wait`](crate::Steps::wait).
+    Wait,
     /// A handler without a workflow, whose outcome is unknown. Operators see it as one step with
     /// the name `run`.
     Run,
@@ -221,12 +246,16 @@ pub(crate) struct Step {
 #[cfg_attr(test, derive(Debug))]
 pub(crate) enum StepState {
     InDoubt,
+    Waiting,
     Skipped,
     /// JSON in a string, so that no result can make the journal unreadable.
     Result(String),
 }
 
 impl Step {
+    /// The key lifetime of a call that is idempotent by itself.
+    pub(crate) const KEY_NOT_NEEDED: i64 = i64::MAX;
+
     pub(crate) fn new(kind: StepKind, name: &str) -> Self {
         Self {
             kind,
@@ -243,6 +272,10 @@ impl Step {
 
     pub(crate) fn is_in_doubt(&self) -> bool {
         self.state == StepState::InDoubt
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(self.state, StepState::Skipped | StepState::Result(_))
     }
 }
 
@@ -305,7 +338,12 @@ impl Journal {
         let lease = self.content.owner.map(|owner| owner.lease_ms);
         let steps = self.content.steps.iter();
         let tries = steps.flat_map(|step| [step.first_try, step.last_try]);
-        let times = tries.chain([self.opened_at, Some(self.written_at), lease]);
+        let idle = self
+            .content
+            .workflow
+            .as_ref()
+            .map(|workflow| workflow.idle_ms);
+        let times = tries.chain([self.opened_at, Some(self.written_at), lease, idle]);
         times.flatten().any(i64::is_negative)
     }
 
@@ -336,12 +374,27 @@ impl Journal {
 
     /// Fills in the times that the write at `now` has left out.
     pub(crate) fn stamp(&mut self, now: UnixMillis) {
-        self.opened_at.get_or_insert(now);
+        let opened_at = *self.opened_at.get_or_insert(now);
+        if self.ends_idle_time()
+            && let Some(workflow) = &mut self.content.workflow
+        {
+            workflow.idle_until = None;
+            workflow.idle_ms = now.saturating_sub(opened_at).max(0);
+        }
         self.written_at = now;
         self.read_at = now;
         for step in &mut self.content.steps {
             step.first_try.get_or_insert(now);
             step.last_try.get_or_insert(now);
+        }
+    }
+
+    fn ends_idle_time(&self) -> bool {
+        let workflow = self.content.workflow.as_ref();
+        match workflow.and_then(|workflow| workflow.idle_until) {
+            None => false,
+            Some(IdleUntil::FirstStep) => !self.content.steps.is_empty(),
+            Some(IdleUntil::EndOfWait) => self.waiting_step().is_none(),
         }
     }
 
@@ -484,6 +537,29 @@ impl Journal {
 
     pub(crate) fn age(&self) -> Duration {
         clock::from_millis(self.opened_at.map_or(0, |opened| self.read_at - opened))
+    }
+
+    /// The time from which `skip_after` counts. In a wait, the due time that its last "not yet" has
+    /// set. `None` means the time of the next write.
+    pub(crate) fn stuck_since(&self) -> Option<UnixMillis> {
+        let workflow = self.content.workflow.as_ref();
+        let idle_ms = workflow.map_or(0, |workflow| workflow.idle_ms);
+        let opened_at = self.opened_at.filter(|_| !self.ends_idle_time())?;
+        Some(opened_at.saturating_add(idle_ms))
+    }
+
+    /// The time that counts for `skip_after`.
+    pub(crate) fn active_time(&self) -> Duration {
+        let workflow = self.content.workflow.as_ref();
+        let is_idle = workflow.is_some_and(|workflow| workflow.idle_until.is_some());
+        let since = self.stuck_since().filter(|_| !is_idle);
+        clock::from_millis(since.map_or(0, |since| self.read_at - since))
+    }
+
+    /// Returns the last step if it is a wait without a result.
+    pub(crate) fn waiting_step(&self) -> Option<&Step> {
+        let last = self.content.steps.last();
+        last.filter(|step| step.state == StepState::Waiting)
     }
 
     pub(crate) fn step_in_doubt(&self) -> Option<&Step> {

@@ -5,7 +5,7 @@ use std::{mem, time::Duration};
 
 use sha2::{Digest, Sha256};
 
-use super::{Journal, ParkReason, Step, StepState, WEEK, shorten};
+use super::{IdleUntil, Journal, ParkReason, Step, StepState, WEEK, shorten};
 use crate::{
     clock::{self, FOREVER, UnixMillis},
     random,
@@ -21,6 +21,8 @@ const CRASH_THRESHOLD: u32 = 3;
 /// process does so at most 15 times on its first day.
 const MIN_CRASH_BACKOFF: Duration = Duration::from_secs(30);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_hours(1);
 const MAX_ERROR_CHARS: usize = 1000;
 
 impl Step {
@@ -39,8 +41,10 @@ impl Step {
     /// A first try in the future means that the clock was set back, so the age of the key is
     /// unknown.
     fn may_retry_at(&self, now: UnixMillis) -> bool {
-        self.first_try
-            .is_some_and(|first| (first..self.retry_deadline()).contains(&now))
+        self.key_lifetime_ms == Self::KEY_NOT_NEEDED
+            || self
+                .first_try
+                .is_some_and(|first| (first..self.retry_deadline()).contains(&now))
     }
 
     /// Returns the key of this call. It has the form of a UUID of version 4, because some providers
@@ -95,6 +99,10 @@ impl Journal {
         )
     }
 
+    pub(crate) fn is_due(&self) -> bool {
+        self.due_at().is_some_and(|due| due <= self.read_at)
+    }
+
     /// True if the next attempt, or the running one, follows a backoff after lost attempts.
     pub(super) fn keeps_crashing(&self) -> bool {
         self.content.workflow.as_ref().is_some_and(|workflow| {
@@ -108,7 +116,21 @@ impl Journal {
     }
 
     fn crash_backoff_left(&self) -> Option<Duration> {
-        self.content.owner.and(self.time_left(self.due_in()?))
+        let is_lost = self.content.owner.is_some() && self.lease_left().is_none();
+        self.time_left(self.due_in()?).filter(|_| is_lost)
+    }
+
+    /// Makes the journal due with the next write. A running attempt keeps the journal, and a backoff
+    /// after crashes continues.
+    fn end_backoff(&mut self) {
+        if self.lease_left().is_some() {
+            return;
+        }
+        let backoff = self.crash_backoff_left().unwrap_or_default();
+        self.end_lease();
+        if let Some(workflow) = &mut self.content.workflow {
+            workflow.backoff_ms = clock::to_millis(backoff);
+        }
     }
 
     /// Keeps the next write from renewing a lease that has ended. The owner stays, because it may be
@@ -130,6 +152,7 @@ impl Journal {
         let Some(workflow) = &mut self.content.workflow else {
             return;
         };
+        workflow.is_woken = false;
         if is_lost {
             let message = "an attempt was lost: its process has died, or could not reach the store";
             workflow.last_error = Some(message.to_owned());
@@ -147,16 +170,15 @@ impl Journal {
     }
 
     /// Call this after a write of the owner `token` was rejected. Returns true if only a
-    /// cancellation has come between. Then this journal is the `stored` one, and the write can be
-    /// repeated.
-    pub(crate) fn adopt_cancellation(&mut self, token: Token, stored: Option<&Entry>) -> bool {
+    /// cancellation or a wake-up has come between. Then this journal is the `stored` one, and the
+    /// write can be repeated.
+    pub(crate) fn adopt_flags(&mut self, token: Token, stored: Option<&Entry>) -> bool {
         let Ok(Some(mut stored)) = Self::held_by(token, stored) else {
             return false;
         };
-        if self.is_cancelled()
-            || !stored.is_cancelled()
-            || stored.content.steps != self.content.steps
-        {
+        let has_new_flag = (stored.is_cancelled() && !self.is_cancelled())
+            || (stored.is_woken() && !self.is_woken());
+        if !has_new_flag || stored.content.steps != self.content.steps {
             return false;
         }
         stored.content.label = mem::take(&mut self.content.label);
@@ -170,12 +192,13 @@ impl Journal {
             workflow.lost_attempts = 0;
             workflow.failures = 0;
             workflow.backoff_ms = 0;
+            workflow.is_woken = false;
         }
     }
 
     /// Replaces the step at `position` and all later ones.
     pub(crate) fn set_last_step(&mut self, position: usize, step: Option<Step>) {
-        if step.as_ref().is_some_and(|step| !step.is_in_doubt()) {
+        if step.as_ref().is_some_and(Step::has_ended) {
             self.count_result();
         }
         self.content.steps.truncate(position);
@@ -218,6 +241,9 @@ impl Journal {
                 _ => None,
             };
         }
+        if mem::take(&mut workflow.is_woken) {
+            workflow.backoff_ms = 0;
+        }
         self.park_if_undecided();
     }
 
@@ -228,6 +254,7 @@ impl Journal {
         if let Some(step) = self.content.steps.last_mut()
             && step.is_in_doubt()
             && step.first_try > now
+            && step.key_lifetime_ms != Step::KEY_NOT_NEEDED
         {
             step.key_lifetime_ms = 0;
             step.first_try = None;
@@ -243,6 +270,57 @@ impl Journal {
             workflow.parked = Some(ParkReason::NeedsDecision);
         }
     }
+}
+
+/// Waits.
+impl Journal {
+    pub(crate) fn is_woken(&self) -> bool {
+        let workflow = self.content.workflow.as_ref();
+        workflow.is_some_and(|workflow| workflow.is_woken)
+    }
+
+    /// Ends the ownership after a check has said "not yet". The next check is due at `late_at` at
+    /// the latest.
+    pub(crate) fn keep_waiting(&mut self, late_at: Option<UnixMillis>, worker_interval: Duration) {
+        let now = self.read_at;
+        let began_at = self.waiting_step().and_then(|step| step.first_try);
+        let waited = clock::from_millis(now - began_at.unwrap_or(now));
+        let interval = check_interval(waited).max(MIN_CHECK_INTERVAL.min(worker_interval));
+        let latest = if self.is_woken() { Some(now) } else { late_at };
+        let backoff_ms =
+            clock::to_millis(interval).min(latest.map_or(i64::MAX, |latest| (latest - now).max(0)));
+        let age = self.age();
+        self.make_due();
+        if let Some(workflow) = &mut self.content.workflow {
+            workflow.backoff_ms = backoff_ms;
+            workflow.last_error = None;
+            workflow.idle_ms = clock::to_millis(age).saturating_add(backoff_ms);
+            workflow.idle_until = Some(IdleUntil::EndOfWait);
+        }
+    }
+
+    /// Makes the wait in the last step check again. Returns false if it will do that anyway, or if
+    /// it waits for an operator.
+    pub(crate) fn wake(&mut self) -> bool {
+        // Even after its lease has ended, the owner may store an old "not yet".
+        let has_owner = self.content.owner.is_some();
+        let will_check = self.is_woken() || (self.is_due() && !has_owner);
+        match &mut self.content.workflow {
+            Some(workflow) if !will_check && !workflow.waits_for_operator() => {
+                workflow.is_woken = has_owner;
+            }
+            _ => return false,
+        }
+        self.end_backoff();
+        true
+    }
+}
+
+/// Half of the time `waited`, up to a limit. Jitter takes up to a tenth of it, so that workflows
+/// that were started together drift apart.
+fn check_interval(waited: Duration) -> Duration {
+    let interval = (waited / 2).min(MAX_CHECK_INTERVAL);
+    interval * 4 / 5 + clock::jittered(interval / 5)
 }
 
 /// Operators. `pause`, `resume` and `cancel` return false if they have changed nothing.
@@ -281,17 +359,10 @@ impl Journal {
     /// A running attempt keeps the journal, so that it can still store the result of its call. It
     /// finds the cancellation with its next write. A backoff ends, unless it follows crashes.
     pub(crate) fn cancel(&mut self) -> bool {
-        let is_running = self.lease_left().is_some();
-        let backoff = self.crash_backoff_left().unwrap_or_default();
-        if !is_running {
-            self.end_lease();
-        }
+        self.end_backoff();
         let Some(workflow) = &mut self.content.workflow else {
             return false;
         };
-        if !is_running {
-            workflow.backoff_ms = clock::to_millis(backoff);
-        }
         !mem::replace(&mut workflow.is_cancelled, true)
     }
 

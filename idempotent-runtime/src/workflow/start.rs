@@ -1,0 +1,128 @@
+//! Stores the journal of a workflow that has no request.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{
+    Workflow, id,
+    journal::{IdleUntil, Journal, MAX_CONFLICTS, too_many_conflicts},
+    registry::Registry,
+    run::{OpenError, stored_workflow},
+};
+use crate::{
+    clock,
+    engine::Engine,
+    error::{Error, ErrorKind},
+    fingerprint::{Comparison, Fingerprint, Payloads, json_digest},
+    settings::Settings,
+    storage_key::StorageKey,
+    store::{self, Entry, Put, Store, Swap},
+};
+
+/// The backoff while another `start` writes the same id.
+const MIN_BACKOFF: Duration = Duration::from_millis(20);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// What [`IdempotencyRuntime::start`](crate::IdempotencyRuntime::start) has found under its id.
+///
+/// The enum is exhaustive, because an id is either free or taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Started {
+    /// The id was free, and the workflow is stored now.
+    New,
+    /// This workflow was started before, and may have ended. Nothing was changed.
+    Exists,
+    /// A workflow with another name or another input has this id. Nothing was changed.
+    Different,
+}
+
+impl Registry {
+    /// See [`IdempotencyRuntime::start`](crate::IdempotencyRuntime::start).
+    pub(crate) async fn start<W: Workflow>(
+        &self,
+        engine: &Engine,
+        id: &str,
+        workflow: W,
+    ) -> Result<Started, Error> {
+        let not_started = |kind, reason: String| {
+            let message = format!(
+                "the workflow `{}` was not started, because {reason}",
+                W::NAME
+            );
+            Error::new(kind, message)
+        };
+        let invalid = |reason| not_started(ErrorKind::InvalidArgument, reason);
+        self.require::<W>()
+            .map_err(|reason| not_started(ErrorKind::Configuration, reason))?;
+        let key = id::key_of_started(id).map_err(invalid)?;
+        let mut journal = new_journal(id, &workflow, &engine.settings)
+            .map_err(|error| invalid(error.to_string()))?;
+        drop(workflow);
+
+        let started = write_if_free(engine.store(), &key, &mut journal).await?;
+        match started {
+            Started::New => self.continue_if_due(key, &journal),
+            Started::Exists => {}
+            Started::Different => tracing::warn!(
+                %key,
+                workflow = W::NAME,
+                id,
+                "a workflow was not started, because one with another name or input has its id"
+            ),
+        }
+        Ok(started)
+    }
+}
+
+fn new_journal<W: Workflow>(
+    id: &str,
+    workflow: &W,
+    settings: &Settings,
+) -> Result<Journal, OpenError> {
+    let mut stored = stored_workflow(workflow, settings, settings.lease)?;
+    stored.idle_until = Some(IdleUntil::FirstStep);
+    let input = json_digest(stored.input.as_bytes());
+    let fingerprint = Fingerprint::of(W::NAME.as_bytes(), None, &input, &[], Comparison::Literal);
+    let mut journal = Journal::new(fingerprint);
+    "start".clone_into(&mut journal.content.label.route);
+    journal.content.label.id = Some(id.to_owned());
+    journal.content.workflow = Some(stored);
+    Ok(journal)
+}
+
+async fn write_if_free(
+    store: &dyn Store,
+    key: &StorageKey,
+    journal: &mut Journal,
+) -> store::Result<Started> {
+    for conflicts in (1..).take(MAX_CONFLICTS) {
+        let stored = match store
+            .put(key, journal.to_entry(), journal.lifetime())
+            .await?
+        {
+            Put::Written { .. } => return Ok(Started::New),
+            Put::Rejected { stored } => stored,
+            Put::Locked => {
+                sleep(clock::backoff(MIN_BACKOFF, MAX_BACKOFF, conflicts)).await;
+                continue;
+            }
+        };
+        match &stored {
+            // The command was sent twice, because the first reply was lost.
+            _ if stored.token() == journal.version => return Ok(Started::New),
+            // An operator has forgotten a workflow, whose provider keys must not come back.
+            Entry::Journal(empty) if !empty.state.is_open() => {
+                journal.content.salt = Journal::read(empty)?.content.salt;
+                if let Swap::Written { .. } = journal.replace(store, key, stored.version()).await? {
+                    return Ok(Started::New);
+                }
+            }
+            _ if stored.fingerprint().compare(&journal.fingerprint) == Payloads::Different => {
+                return Ok(Started::Different);
+            }
+            _ => return Ok(Started::Exists),
+        }
+    }
+    Err(too_many_conflicts())
+}
