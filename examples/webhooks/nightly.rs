@@ -1,5 +1,8 @@
 //! A nightly job. Every replica calls this function, but only one does the work. The others get its
 //! result, if all replicas use the same store.
+//!
+//! After a crash, the work runs again from its beginning. So a job that charges customers starts a
+//! workflow for each invoice instead, with `IdempotencyRuntime::start`.
 
 use std::{
     io,

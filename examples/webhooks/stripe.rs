@@ -1,5 +1,8 @@
 //! Handles each event of a Stripe webhook endpoint once.
 //!
+//! This is for events such as disputes and subscriptions. If a workflow waits for the payment, the
+//! handler only calls `IdempotencyRuntime::wake`, and needs no `#[idempotent]`.
+//!
 //! Stripe retries an event for three days, and its record is kept for a week. **A manual resend
 //! after a week runs the handler again**, and Stripe allows one for 30 days. If that must not
 //! repeat the effect, also write the event id into a unique column of your own table.

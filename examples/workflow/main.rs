@@ -1,4 +1,6 @@
 //! A top-up that finishes without its client, and charges once: `cargo run -p workflow`.
+//!
+//! This provider answers within the call. The example `stripe` waits for payments that end later.
 
 #![expect(clippy::print_stdout, reason = "the example prints what happens")]
 
@@ -68,7 +70,8 @@ struct Services {
 }
 
 impl Services {
-    /// A declined card is `Ok(false)`. A timeout is an `Err`, because money may have moved.
+    /// A declined card is `Ok(false)`. A timeout or a 400 is an `Err`, because this try or an
+    /// earlier one may have moved money.
     async fn charge(&self, key: String, top_up: &TopUp) -> io::Result<bool> {
         if self.known_keys.lock().await.insert(key) {
             println!("provider: charges {}, but the reply is lost", top_up.cents);

@@ -58,10 +58,12 @@
 //!   handler does not run.
 //! - **Fingerprint**: a digest of the **payload**: path, query and body. The same key with a
 //!   different payload is rejected.
-//! - **Workflow**: work that a handler returns, and that the library finishes, with or without the
-//!   client. Each run of a workflow is an **attempt**.
+//! - **Workflow**: work that a handler returns or a job starts, and that the library finishes, with
+//!   or without the client. Each run of a workflow is an **attempt**.
 //! - **Step**: a part of a workflow, such as a call to a payment provider. Later attempts get its
 //!   stored result, and the step does not run again. A call without a result is **in doubt**.
+//! - **Wait**: a step that repeats a **check** until it has a result, such as a
+//!   [payment](guide::payments). A **wake-up** makes it check now.
 //! - **Journal**: the entry that records the input and the steps of a workflow. It is open until
 //!   the workflow has a final response, and does not expire before.
 //! - **Worker**: the task in each replica that continues open journals. It does not run a

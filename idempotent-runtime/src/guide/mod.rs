@@ -13,7 +13,8 @@
 //! | [`tenants`] | How do handlers change their schema, role or isolation level? How do I name the tables? |
 //! | [`sea_orm`] | How do I write with SeaORM in that transaction? Where does it go in a Loco application? |
 //! | [`recipes`] | How do I handle webhooks and nightly jobs once? How do I decide an unknown outcome? |
-//! | [`workflows`] | How does a payment finish after an error or a crash, even without the client? |
+//! | [`workflows`] | How does work finish after an error or a crash, even without the client? |
+//! | [`payments`] | How do I wait for a hosted checkout, 3-D Secure or a debit? How does a job charge? |
 //! | [`messages`] | How do I publish events, and handle messages once? |
 //! | [`admin`] | How does the on-call engineer see and decide stuck payments and events? |
 //! | [`diesel`] | How do Diesel queries join the transaction of a handler? |
@@ -44,6 +45,7 @@
 /// [messages]: messages
 /// [one_call]: recipes#an-effect-that-must-not-repeat
 /// [openapi]: openapi
+/// [payments]: payments
 /// [sea_orm]: self::sea_orm
 /// [stores]: stores
 /// [tls]: servers#tls
@@ -151,6 +153,7 @@ pub mod sea_orm {}
 /// [nightly]: #a-nightly-job-on-several-replicas
 /// [acp]: #a-checkout-of-the-agentic-commerce-protocol
 /// [messages]: messages
+/// [payments]: payments
 /// [workflows]: workflows
 #[doc = include_str!("recipes.md")]
 ///
@@ -189,11 +192,24 @@ pub mod recipes {}
 /// [callers]: settings#callers
 /// [errors]: errors
 /// [messages]: messages
-/// [recipes]: recipes#webhooks
+/// [payments]: payments
 /// [runbook]: runbook
 /// [stores]: stores
 #[cfg_attr(any(not(doctest), all(feature = "sqlite", feature = "testing")), doc = include_str!("workflows.md"))]
 pub mod workflows {}
+
+/// One answer for each way to pay: hosted checkouts, 3-D Secure, debits, and charges from a job.
+///
+/// [checkout]: workflows#a-checkout
+/// [meanwhile]: crate::Wait::meanwhile
+/// [recipes]: recipes#webhooks
+/// [start]: crate::IdempotencyRuntime::start
+/// [steps]: workflows#steps
+/// [wait]: crate::Steps::wait
+/// [wake]: crate::IdempotencyRuntime::wake
+/// [workflows]: workflows
+#[cfg_attr(any(not(doctest), all(feature = "sqlite", feature = "testing")), doc = include_str!("payments.md"))]
+pub mod payments {}
 
 /// Events that are published after their commit, and messages that take effect once.
 ///

@@ -1,0 +1,215 @@
+// Tests the hosted checkout of `payments.md`, which includes this file.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+};
+
+use axum::{
+    body::{Body, to_bytes},
+    http::{HeaderMap, Request},
+    routing::get,
+};
+use idempotent_runtime::{Settings, operator::JournalFilter};
+use serde_json::{Value, json};
+use tokio::sync::Barrier;
+use tower::ServiceExt;
+
+const SHORT: Duration = Duration::from_millis(20);
+const LONG: Duration = Duration::from_hours(1);
+
+#[derive(Default)]
+struct Fake {
+    /// The status of each session, by its id.
+    sessions: Vec<&'static str>,
+    reads: usize,
+    /// The answer to the next cancel, and the status after it. Later cancels succeed.
+    next_cancel: Option<(StatusCode, &'static str)>,
+    stored_answers: HashMap<String, StatusCode>,
+}
+
+struct Test {
+    shop: Shop,
+    runtime: IdempotencyRuntime,
+    fake: Arc<Mutex<Fake>>,
+}
+
+impl Test {
+    /// The provider creates sessions only when `concurrent` requests ask for one.
+    async fn new(hold_time: Duration, worker_interval: Duration, concurrent: usize) -> Self {
+        let fake = Arc::default();
+        let api = serve_provider(Arc::clone(&fake), concurrent).await;
+        let options = sqlx::sqlite::SqlitePoolOptions::new().max_connections(1);
+        let db = options.connect("sqlite::memory:").await.unwrap();
+        query(SCHEMA).execute(&db).await.unwrap();
+        let seat = query("INSERT INTO seats (id, cents) VALUES (1, 500)");
+        seat.execute(&db).await.unwrap();
+        let http = reqwest::Client::builder().no_proxy().build().unwrap();
+        let provider = Provider { http, api };
+        let shop = Shop {
+            db,
+            provider,
+            hold_time,
+        };
+        let settings = Settings::default().workflows(|it| it.worker_interval(worker_interval));
+        let builder = IdempotencyRuntime::builder(Caller::subject()).settings(settings);
+        let runtime = builder.workflow::<Checkout>(shop.clone()).build().unwrap();
+        Self {
+            shop,
+            runtime,
+            fake,
+        }
+    }
+
+    async fn post(&self, user: i64, path: &str, body: Value) -> (u16, String) {
+        let request = Request::post(path).header("content-type", "application/json");
+        let request = request.extension(User { id: user });
+        let request = request.body(Body::from(body.to_string())).unwrap();
+        let app = app(self.shop.clone(), self.runtime.clone());
+        let (parts, body) = app.oneshot(request).await.unwrap().into_parts();
+        let body = to_bytes(body, usize::MAX).await.unwrap();
+        (parts.status.as_u16(), String::from_utf8_lossy(&body).into())
+    }
+
+    async fn checkout(&self, user: i64) -> (u16, String) {
+        self.post(user, "/seats/1/checkout", Value::Null).await
+    }
+
+    async fn seat(&self) -> String {
+        let state = query_scalar("SELECT state FROM seats");
+        state.fetch_one(&self.shop.db).await.unwrap()
+    }
+
+    async fn until_open_workflows(&self, count: usize) {
+        let all = JournalFilter::new();
+        let open = async || self.runtime.operator().journals(&all).await.unwrap();
+        eventually(async || open().await.journals.len() == count).await;
+    }
+}
+
+/// A new session is `processing`, so that its workflow waits until the test changes this.
+async fn serve_provider(fake: Arc<Mutex<Fake>>, concurrent: usize) -> String {
+    type Shared = State<Arc<Mutex<Fake>>>;
+    let session = |id: usize, status: &str| {
+        Json(json!({ "id": id.to_string(), "url": format!("/pay/{id}"), "status": status }))
+    };
+    let barrier = Arc::new(Barrier::new(concurrent));
+    let create = async move |State(fake): Shared| {
+        barrier.wait().await;
+        let sessions = &mut fake.lock().unwrap().sessions;
+        sessions.push("processing");
+        session(sessions.len() - 1, "processing")
+    };
+    let read = async move |State(fake): Shared, Path(id): Path<usize>| {
+        let mut fake = fake.lock().unwrap();
+        fake.reads += 1;
+        session(id, fake.sessions[id])
+    };
+    let cancel = async |State(fake): Shared, Path(id): Path<usize>, headers: HeaderMap| {
+        let fake = &mut *fake.lock().unwrap();
+        let key = headers["idempotency-key"].to_str().unwrap().to_owned();
+        *fake.stored_answers.entry(key).or_insert_with(|| {
+            let next = fake.next_cancel.take();
+            let (answer, status) = next.unwrap_or((StatusCode::OK, "cancelled"));
+            fake.sessions[id] = status;
+            answer
+        })
+    };
+    let provider = Router::new()
+        .route("/sessions", post(create))
+        .route("/sessions/{id}", get(read))
+        .route("/sessions/{id}/cancel", post(cancel))
+        .with_state(fake);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let api = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, provider).into_future());
+    api
+}
+
+async fn eventually(mut is_true: impl AsyncFnMut() -> bool) {
+    let waiting = async {
+        while !is_true().await {
+            tokio::time::sleep(SHORT).await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_mins(1), waiting);
+    waited.await.unwrap();
+}
+
+#[tokio::test]
+async fn the_webhook_sells_the_seat_without_waiting_for_the_worker() {
+    let test = Test::new(LONG, LONG, 1).await;
+    for _ in 0..2 {
+        assert_eq!(test.checkout(1).await, (200, "/pay/0".into()));
+    }
+    assert_eq!(test.checkout(2).await.0, 409);
+    eventually(async || test.fake.lock().unwrap().reads > 0).await;
+
+    test.fake.lock().unwrap().sessions[0] = "paid";
+    for session in ["not ours", "0", "0"] {
+        let event = json!({ "session": session });
+        assert_eq!(test.post(0, "/webhook", event).await.0, 200);
+    }
+    test.until_open_workflows(0).await;
+    assert_eq!(test.seat().await, "sold");
+    assert_eq!(test.checkout(1).await.0, 409);
+    assert_eq!(test.fake.lock().unwrap().sessions, ["paid"]);
+}
+
+#[tokio::test]
+async fn without_a_webhook_the_seat_follows_what_the_cancel_has_really_done() {
+    for (answer, after_cancel, session, seat) in [
+        (StatusCode::OK, "cancelled", "cancelled", "free"),
+        (StatusCode::BAD_REQUEST, "paid", "paid", "sold"),
+        (StatusCode::INTERNAL_SERVER_ERROR, "paid", "paid", "sold"),
+        (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "expired",
+            "expired",
+            "free",
+        ),
+        (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "open",
+            "cancelled",
+            "free",
+        ),
+    ] {
+        let test = Test::new(SHORT, SHORT, 1).await;
+        assert_eq!(test.checkout(1).await.0, 200);
+        eventually(async || test.fake.lock().unwrap().reads > 3).await;
+        assert_eq!(test.seat().await, "held", "a debit outlasts the hold");
+
+        test.fake.lock().unwrap().next_cancel = Some((answer, after_cancel));
+        test.fake.lock().unwrap().sessions[0] = "open";
+        test.until_open_workflows(0).await;
+        assert_eq!(test.fake.lock().unwrap().sessions, [session]);
+        assert_eq!(test.seat().await, seat, "{answer}, {after_cancel}");
+    }
+}
+
+#[tokio::test]
+async fn concurrent_checkouts_get_one_url_and_the_spare_session_releases_nothing() {
+    let test = Test::new(SHORT, SHORT, 2).await;
+    let (first, second) = tokio::join!(test.checkout(1), test.checkout(1));
+    assert_eq!((first.0, &first), (200, &second));
+
+    let spare = usize::from(first.1 == "/pay/0");
+    test.fake.lock().unwrap().sessions[spare] = "open";
+    test.until_open_workflows(1).await;
+    assert_eq!(test.fake.lock().unwrap().sessions[spare], "cancelled");
+    assert_eq!(test.checkout(1).await, first);
+}
+
+#[tokio::test]
+async fn a_handler_that_stops_at_its_write_leaves_no_session_open() {
+    let test = Test::new(SHORT, SHORT, 1).await;
+    let sql = "CREATE TRIGGER stop BEFORE UPDATE ON seats BEGIN SELECT raise(ABORT, 'stop'); END";
+    query(sql).execute(&test.shop.db).await.unwrap();
+    assert_eq!(test.checkout(1).await.0, 503);
+
+    test.fake.lock().unwrap().sessions[0] = "open";
+    test.until_open_workflows(0).await;
+    assert_eq!(test.fake.lock().unwrap().sessions, ["cancelled"]);
+    assert_eq!(test.seat().await, "free");
+}
