@@ -15,7 +15,7 @@ mod leased;
 
 pub use self::{
     contract::contract,
-    crash::crash_test,
+    crash::{CrashTest, crash_test},
     duplicates::assert_idempotent,
     faulty::{Fault, FaultyStore, Operation},
     leased::LeasedStore,

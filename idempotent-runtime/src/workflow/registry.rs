@@ -60,9 +60,14 @@ type Observer = Box<dyn Fn(&str, Point<'_>) + Send + Sync>;
 /// A point at which a crash test interrupts a step.
 #[derive(Clone, Copy)]
 pub(crate) enum Point<'a> {
-    /// The first call or wait is not stored yet.
+    /// The first call is not stored yet.
     BeforeJournal,
+    /// A wait is not stored yet.
+    BeforeWait,
+    /// Also before each check of a wait.
     BeforeEffect,
+    /// A check has returned `None`. The end of the attempt stores this.
+    NotYet,
     /// The step has this result, which is not stored yet.
     AfterEffect(
         #[cfg_attr(

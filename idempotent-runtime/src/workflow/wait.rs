@@ -139,9 +139,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
         }
         // `wake` sees only a stored wait. So a wake-up before this write needs no flag.
         if step.steps.journal.waiting_step().is_none() {
-            if !step.is_journal_stored() {
-                step.notify(Point::BeforeJournal);
-            }
+            step.notify(Point::BeforeWait);
             step.write().await?;
         }
         let began_at = step.step.first_try.unwrap_or_default();
@@ -159,7 +157,10 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
         let check = async { (self.check)(is_late).await }.instrument(step.span.handle());
         match timeout(limit, check).await {
             Ok(Ok(Some(result))) => step.set_result(&result)?,
-            Ok(Ok(None)) => return Err(step.error(StepErrorKind::Waiting, "has no result yet")),
+            Ok(Ok(None)) => {
+                step.notify(Point::NotYet);
+                return Err(step.error(StepErrorKind::Waiting, "has no result yet"));
+            }
             Ok(Err(error)) => return Err(step.failed(error)),
             Err(_) => {
                 let message = "has a check that took longer than `call_timeout`";

@@ -3,7 +3,10 @@
 use std::{mem, panic::AssertUnwindSafe};
 
 use futures_util::FutureExt as _;
-use idempotent_runtime::{KeyLifetime, MemoryStore, testing::crash_test};
+use idempotent_runtime::{
+    KeyLifetime, MemoryStore, Workflow,
+    testing::{CrashTest, crash_test},
+};
 use sqlx::Sqlite;
 
 use crate::{
@@ -15,6 +18,11 @@ use crate::{
 };
 
 /// Returns the number of crash points, or the message of the failure.
+pub(crate) async fn outcome<W: Workflow>(test: CrashTest<'_, W>) -> Result<usize, String> {
+    let result = AssertUnwindSafe(test.into_future()).catch_unwind().await;
+    result.map_err(|panic| *panic.downcast().unwrap())
+}
+
 async fn run(script: impl Script) -> Result<usize, String> {
     run_release(&|shop| Release::new(shop, script.clone())).await
 }
@@ -34,8 +42,7 @@ async fn run_release(release: &dyn Fn(&Shop) -> Release) -> Result<usize, String
             None => assert_eq!(effects, "", "an effect without a journal"),
         }
     });
-    let result = AssertUnwindSafe(test).catch_unwind().await;
-    result.map_err(|panic| *panic.downcast().unwrap())
+    outcome(test).await
 }
 
 #[tokio::test]
@@ -143,7 +150,7 @@ async fn a_workflow_that_reaches_no_step_fails() {
         let release = Release::new(&Shop::on(MemoryStore::new()), async |_| Ok(404));
         (MemoryStore::new(), release, Payment { amount: 5 })
     };
-    let test = AssertUnwindSafe(crash_test(set_up, async |_, _| {}));
+    let test = AssertUnwindSafe(crash_test(set_up, async |_, _| {}).into_future());
     let message: Box<&str> = test.catch_unwind().await.unwrap_err().downcast().unwrap();
     assert!(message.contains("no step"), "{message}");
 }

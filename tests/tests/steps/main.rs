@@ -32,6 +32,7 @@ mod limits;
 mod client;
 mod transactions;
 mod crash_testing;
+mod crash_testing_waits;
 
 use idempotent_tests::{each_store, stores};
 
