@@ -205,6 +205,7 @@ pub mod workflows {}
 /// [recipes]: recipes#webhooks
 /// [start]: crate::IdempotencyRuntime::start
 /// [steps]: workflows#steps
+/// [testing]: testing#workflows
 /// [wait]: crate::Steps::wait
 /// [wake]: crate::IdempotencyRuntime::wake
 /// [workflows]: workflows

@@ -10,7 +10,7 @@ use axum::{
     http::{HeaderMap, Request},
     routing::get,
 };
-use idempotent_runtime::{Settings, operator::JournalFilter};
+use idempotent_runtime::{MemoryStore, Settings, operator::JournalFilter, testing::crash_test};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
 use tower::ServiceExt;
@@ -185,6 +185,31 @@ async fn without_a_webhook_the_seat_follows_what_the_cancel_has_really_done() {
         test.until_open_workflows(0).await;
         assert_eq!(test.fake.lock().unwrap().sessions, [session]);
         assert_eq!(test.seat().await, seat, "{answer}, {after_cancel}");
+    }
+}
+
+#[tokio::test]
+async fn an_expiry_survives_a_crash_at_any_point() {
+    for (answer, after_cancel, seat) in [
+        (StatusCode::OK, "cancelled", "free"),
+        (StatusCode::BAD_REQUEST, "paid", "sold"),
+    ] {
+        let test = Test::new(Duration::ZERO, LONG, 1).await;
+        let set_up = async || {
+            let hold = query("UPDATE seats SET state = 'held', session = '0'");
+            hold.execute(&test.shop.db).await.unwrap();
+            *test.fake.lock().unwrap() = Fake {
+                sessions: vec!["open"],
+                next_cancel: Some((answer, after_cancel)),
+                ..Fake::default()
+            };
+            let session = "0".into();
+            (MemoryStore::new(), test.shop.clone(), Checkout { session })
+        };
+        crash_test(set_up, async |_: &Shop, response| {
+            assert_eq!(test.seat().await, response.map_or("held", |_| seat));
+        })
+        .await;
     }
 }
 
