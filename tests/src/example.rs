@@ -39,6 +39,7 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["--bin", "hello", "--bin", "orders"])
         .args(["--bin", "transaction", "--bin", "redis-store"])
         .args(["--bin", "workflow", "--bin", "production"])
+        .args(["--bin", "stripe-shop"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())
         .output()

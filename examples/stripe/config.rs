@@ -1,0 +1,60 @@
+//! The environment variables. No secret has a default.
+
+use std::{env, time::Duration};
+
+use idempotent_runtime::{BoxError, Settings, messages::Outbox};
+use reqwest::{Client, redirect::Policy};
+use sqlx::PgPool;
+
+use crate::{shop::Shop, stripe::Stripe, warehouse::Warehouse};
+
+/// All replicas and all releases of the shop must use the same namespace.
+pub(crate) const NAMESPACE: &str = "shop";
+
+const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_PAYMENT_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// For a remote database, add `?sslmode=verify-full` to the URL.
+pub(crate) async fn database() -> Result<PgPool, BoxError> {
+    Ok(PgPool::connect(&required("DATABASE_URL")?).await?)
+}
+
+pub(crate) async fn shop() -> Result<Shop, BoxError> {
+    // Without redirects, a failed connection proves that nothing was sent.
+    let client = Client::builder().redirect(Policy::none());
+    let client = client.timeout(HTTP_TIMEOUT).build()?;
+    let stripe_url = optional("STRIPE_URL").unwrap_or_else(|| "https://api.stripe.com".to_owned());
+    let payment_timeout = match optional("PAYMENT_TIMEOUT_SECONDS") {
+        Some(seconds) => (seconds.parse().map(Duration::from_secs))
+            .map_err(|_| "set PAYMENT_TIMEOUT_SECONDS to a whole number")?,
+        None => DEFAULT_PAYMENT_TIMEOUT,
+    };
+    let publishable_key = required("STRIPE_PUBLISHABLE_KEY")?;
+    // Each customer gets this key, so a secret key in its place must not start the shop.
+    if !publishable_key.starts_with("pk_") {
+        return Err("set STRIPE_PUBLISHABLE_KEY to the key that begins with `pk_`".into());
+    }
+    let pool = database().await?;
+    Ok(Shop {
+        stripe: Stripe::new(client.clone(), stripe_url, required("STRIPE_SECRET_KEY")?),
+        warehouse: Warehouse::new(client, required("WAREHOUSE_URL")?),
+        outbox: Outbox::new(pool.clone(), NAMESPACE).await?,
+        pool,
+        publishable_key,
+        payment_timeout,
+    })
+}
+
+pub(crate) fn settings() -> Result<Settings, BoxError> {
+    let json = optional("IDEMPOTENCY_SETTINGS");
+    let settings = serde_json::from_str(json.as_deref().unwrap_or("{}"));
+    Ok(settings.map_err(|error| format!("IDEMPOTENCY_SETTINGS is invalid: {error}"))?)
+}
+
+pub(crate) fn required(name: &str) -> Result<String, String> {
+    optional(name).ok_or_else(|| format!("set the environment variable {name}"))
+}
+
+fn optional(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}

@@ -1,0 +1,102 @@
+//! The workflow of an order: reserve, take the payment, and ship. Without a payment it releases the
+//! stock, and without a shipment it also refunds.
+
+use axum::{Json, http::StatusCode};
+use idempotent_runtime::{BoxError, KeyLifetime, Steps, Tx, Workflow};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sqlx::Postgres;
+
+use crate::{
+    events::OrderShipped,
+    orders::{self, Order},
+    payment,
+    shop::Shop,
+    stripe::{PaymentMethod, StripeError},
+    warehouse::{Parcel, Shipment, WAREHOUSE_KEYS, is_unreachable},
+};
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Purchase {
+    pub(crate) customer: i64,
+    pub(crate) item: String,
+    pub(crate) payment_method: PaymentMethod,
+    /// Only a monthly charge has an invoice. Each invoice gets at most one order.
+    pub(crate) invoice: Option<String>,
+}
+
+type Response = (StatusCode, Json<Value>);
+
+impl Workflow for Purchase {
+    const NAME: &str = "purchase";
+    type State = Shop;
+    type Response = Response;
+
+    async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<Response, BoxError> {
+        let reserved = steps.transaction("reserve", async |tx| {
+            orders::reserve(tx, self.customer, &self.item, self.invoice.as_deref()).await
+        });
+        let Some(order) = reserved.await? else {
+            return Ok((StatusCode::GONE, Json(json!({ "state": "unavailable" }))));
+        };
+        steps.reference(format!("order {}", order.id));
+
+        let Some(intent) = payment::collect(shop, steps, order, &self.payment_method).await? else {
+            steps
+                .transaction("release", async |tx| order.release_unpaid(tx).await)
+                .await?;
+            return Ok(response(StatusCode::PAYMENT_REQUIRED, order, "unpaid"));
+        };
+        steps
+            .transaction("paid", async |tx| order.set_state(tx, "paid").await)
+            .await?;
+
+        let parcel = Parcel {
+            order: order.id,
+            customer: self.customer,
+            item: self.item,
+        };
+        let shipment = steps.call("ship", &parcel, WAREHOUSE_KEYS, |key| {
+            shop.warehouse.ship(key, &parcel)
+        });
+        match shipment.no_effect_if(is_unreachable).await? {
+            Shipment::Sent => announce(shop, steps, order).await,
+            Shipment::Refused => refund(shop, steps, order, &intent).await,
+        }
+    }
+}
+
+/// The state and the event are committed together.
+async fn announce(shop: &Shop, steps: &mut Steps, order: Order) -> Result<Response, BoxError> {
+    let event = OrderShipped { order: order.id };
+    steps
+        .transaction("shipped", async |tx: &mut Tx<Postgres>| {
+            order.set_state(tx, "shipped").await?;
+            shop.outbox.publish(tx, &event).await
+        })
+        .await?;
+    Ok(response(StatusCode::CREATED, order, "shipped"))
+}
+
+async fn refund(
+    shop: &Shop,
+    steps: &mut Steps,
+    order: Order,
+    intent: &str,
+) -> Result<Response, BoxError> {
+    // Stripe refuses a second full refund, so this call is safe to repeat at any time.
+    steps
+        .call("refund", intent, KeyLifetime::NotNeeded, |key| {
+            shop.stripe.refund_in_full(key, intent)
+        })
+        .no_effect_if(StripeError::had_no_effect)
+        .await?;
+    steps
+        .transaction("release", async |tx| order.release_refunded(tx).await)
+        .await?;
+    Ok(response(StatusCode::GONE, order, "refunded"))
+}
+
+fn response(status: StatusCode, order: Order, state: &str) -> Response {
+    (status, Json(json!({ "id": order.id, "state": state })))
+}

@@ -1,0 +1,48 @@
+CREATE TABLE IF NOT EXISTS accounts (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    -- In HTTP Basic authentication, a colon ends the name.
+    name TEXT NOT NULL UNIQUE CHECK (name ~ '^[^:]+$'),
+    role TEXT NOT NULL CHECK (role IN ('customer', 'support', 'operator')),
+    password_digest BYTEA NOT NULL
+);
+
+CREATE TABLE IF NOT EXISTS products (
+    item TEXT PRIMARY KEY,
+    -- Stripe charges at least 50 euro cents.
+    cents BIGINT NOT NULL CHECK (cents >= 50),
+    stock BIGINT NOT NULL CHECK (stock >= 0)
+);
+
+CREATE TABLE IF NOT EXISTS orders (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    customer BIGINT NOT NULL REFERENCES accounts,
+    item TEXT NOT NULL REFERENCES products,
+    cents BIGINT NOT NULL,
+    -- The last three states are final. In the others, the order has an open workflow.
+    state TEXT NOT NULL DEFAULT 'pending'
+        CHECK (state IN ('pending', 'authenticating', 'paid', 'shipped', 'unpaid', 'refunded')),
+    invoice TEXT UNIQUE,
+    payment_intent TEXT UNIQUE,
+    -- The partial refunds that have begun, and that Stripe has not accepted yet.
+    refunding_cents BIGINT NOT NULL DEFAULT 0,
+    refunded_cents BIGINT NOT NULL DEFAULT 0
+);
+
+CREATE INDEX IF NOT EXISTS orders_of_customer ON orders (customer, id);
+
+CREATE TABLE IF NOT EXISTS subscriptions (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    customer BIGINT NOT NULL REFERENCES accounts,
+    item TEXT NOT NULL REFERENCES products,
+    -- Such as 'cus_123', and a card that is saved for this customer, such as 'pm_123'.
+    stripe_customer TEXT NOT NULL,
+    stripe_card TEXT NOT NULL
+);
+
+-- The consumer of the event `order.shipped` writes here.
+CREATE TABLE IF NOT EXISTS notifications (
+    order_id BIGINT NOT NULL REFERENCES orders
+);
+
+-- Products for a first try.
+INSERT INTO products VALUES ('tea', 500, 1000), ('vase', 3000, 1000) ON CONFLICT DO NOTHING;

@@ -1,0 +1,87 @@
+//! One replica: its routes, its workflows, its job and its shutdown.
+
+use std::{net::SocketAddr, time::Duration};
+
+use axum::{
+    Extension, Router,
+    routing::{MethodRouter, get, post},
+};
+use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, PostgresStore, admin::Admin};
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+    sync::oneshot,
+    time::timeout,
+};
+
+use crate::{
+    checkout, config, events, login, page,
+    partial_refund::{self, PartialRefund},
+    purchase::Purchase,
+    shop::Shop,
+    status, subscriptions, webhook,
+};
+
+/// How long the shop waits for its clients, and then again for its own work. This is longer than
+/// the `call_timeout` of 30 s, so that a running call can store its result.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
+
+pub(crate) async fn serve() -> Result<(), BoxError> {
+    let shop = config::shop().await?;
+    let webhook = webhook::route(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
+    let listener = TcpListener::bind(config::required("LISTEN")?).await?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
+    // The worker starts here, and continues the orders that other processes have left.
+    let runtime = IdempotencyRuntime::builder(Caller::subject())
+        .settings(config::settings()?)
+        .store(PostgresStore::new(shop.pool.clone(), config::NAMESPACE).await?)
+        .workflow::<Purchase>(shop.clone())
+        .workflow::<PartialRefund>(shop.clone())
+        .build()?;
+    let (stop_relay, relay_stopped) = oneshot::channel::<()>();
+    let relay = tokio::spawn(events::relay(&shop).await?.run(relay_stopped));
+    let billing = tokio::spawn(subscriptions::run_job(shop.pool.clone(), runtime.clone()));
+
+    println!("Listening on http://{}", listener.local_addr()?);
+    let app = router(shop, runtime.clone(), webhook);
+    let app = app.into_make_service_with_connect_info::<SocketAddr>();
+    let (stop_server, server_stopped) = oneshot::channel::<()>();
+    let server =
+        axum::serve(listener, app).with_graceful_shutdown(async { _ = server_stopped.await });
+    let server = tokio::spawn(server.into_future());
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+
+    billing.abort();
+    drop(stop_server);
+    if timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
+        tracing::warn!("some clients are still connected");
+    }
+    // A waiting order does not delay this. Another replica makes its next check.
+    runtime.drain(SHUTDOWN_TIMEOUT).await?;
+    drop(stop_relay);
+    Ok(relay.await?)
+}
+
+fn router(shop: Shop, runtime: IdempotencyRuntime, webhook: MethodRouter<Shop>) -> Router {
+    let accounts = shop.pool.clone();
+    let admin = Admin::new(runtime.clone(), move |request| {
+        login::operator(accounts.clone(), request)
+    });
+    Router::new()
+        .route("/", get(page::html))
+        .route("/shop.js", get(page::script))
+        .route("/catalog", get(page::catalog))
+        .route("/orders", post(checkout::checkout).get(status::list))
+        .route("/orders/{id}", get(status::show))
+        .route("/orders/{id}/client-secret", get(status::client_secret))
+        .route("/orders/{id}/refunds", post(partial_refund::refund))
+        .route("/stripe/webhook", webhook)
+        .nest_service("/admin", admin.into_router())
+        .layer(Extension(runtime))
+        .with_state(shop)
+}

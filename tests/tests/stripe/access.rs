@@ -1,0 +1,162 @@
+//! Who may see and do what, and where secrets may be.
+
+use std::{process::Stdio, time::Duration};
+
+use serde_json::json;
+use sqlx::AssertSqlSafe;
+
+use crate::{
+    shop::{PATIENT, Shop, address, reply},
+    world::{Method, WEBHOOK_SECRET, signature},
+};
+
+#[tokio::test]
+async fn each_route_needs_its_role_and_a_customer_sees_only_their_own_orders() {
+    let shop = Shop::start(PATIENT).await;
+    shop.add_account("ben", "customer").await;
+    shop.buy("tea", Method::ThreeDSecure).await;
+    shop.buy("tea", Method::Card).await;
+    let accounts = ["ada", "ben", "sam", "otto", "nobody"];
+    for (path, expected) in [
+        ("/", [200, 200, 403, 403, 401]),
+        ("/orders/1", [200, 404, 403, 403, 401]),
+        ("/orders/1/client-secret", [200, 404, 403, 403, 401]),
+        ("/orders/2/client-secret", [404, 404, 403, 403, 401]),
+        ("/admin", [403, 403, 403, 200, 401]),
+    ] {
+        for (account, expected) in accounts.into_iter().zip(expected) {
+            let (status, _) = reply(shop.get(account, path)).await;
+            assert_eq!(status, expected, "{account} gets {path}");
+        }
+    }
+    assert_eq!(reply(shop.get("ben", "/orders")).await, (200, json!([])));
+    for (account, expected) in accounts.into_iter().zip([403, 403, 201, 403, 401]) {
+        let request = shop.post(account, "/orders/2/refunds", "k");
+        let (status, _) = reply(request.json(&json!({ "cents": 1 }))).await;
+        assert_eq!(status, expected, "{account} refunds");
+    }
+
+    let mut add = shop.command();
+    let output = add.args(["add-account", "cleo", "customer"]).output().await;
+    let password = String::from_utf8(output.unwrap().stdout).unwrap();
+    for (password, expected) in [(password.trim(), 200), ("wrong", 401)] {
+        let request = shop.client.get(shop.url("/orders"));
+        let (status, _) = reply(request.basic_auth("cleo", Some(password))).await;
+        assert_eq!(status, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_customer_chooses_neither_the_price_nor_other_parameters() {
+    let shop = Shop::start(PATIENT).await;
+    let form = shop.form("tea", Method::Card).await;
+    let injected = format!("{}&amount=1", form["payment_method"].as_str().unwrap());
+    for (key, field, value, expected) in [
+        ("price", "cents", json!(1), 201),
+        ("injection", "payment_method", json!(injected), 402),
+        ("saved", "payment_type", json!("saved_card"), 422),
+        ("nul", "item", json!("tea\0"), 422),
+        ("unknown", "item", json!("gold"), 410),
+    ] {
+        let mut form = form.clone();
+        form[field] = value;
+        let (status, _) = reply(shop.post("ada", "/orders", key).json(&form)).await;
+        assert_eq!(status, expected, "{key}");
+    }
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn the_database_never_has_a_client_secret() {
+    let shop = Shop::start(PATIENT).await;
+    let (_, order) = shop.buy("tea", Method::ThreeDSecure).await;
+    let intent = shop.intent(order).await;
+    let tables_with = async |text: &str| {
+        let sql = "SELECT tablename::text FROM pg_tables WHERE schemaname = 'public'";
+        let select = sqlx::query_scalar::<_, String>(sql);
+        let mut found = 0;
+        for table in select.fetch_all(&shop.pool).await.unwrap() {
+            let sql = format!(
+                "SELECT EXISTS (SELECT FROM {table} row WHERE strpos(row::text, $1) > 0
+                    OR strpos(row::text, encode(convert_to($1, 'UTF8'), 'hex')) > 0)"
+            );
+            let select = sqlx::query_scalar::<_, bool>(AssertSqlSafe(sql)).bind(text);
+            found += u32::from(select.fetch_one(&shop.pool).await.unwrap());
+        }
+        found
+    };
+    assert!(tables_with(&intent).await >= 2, "the search sees journals");
+    assert_eq!(tables_with("_secret_").await, 0);
+
+    let fetch = shop.get("ada", "/orders/1/client-secret").send();
+    assert_eq!(fetch.await.unwrap().headers()["cache-control"], "no-store");
+    shop.authenticate(order, true).await;
+    shop.assert_books_balance().await;
+    assert_eq!(tables_with("_secret_").await, 0);
+}
+
+#[tokio::test]
+async fn a_webhook_needs_a_fresh_signature_and_gets_a_200_for_an_unknown_payment() {
+    let shop = Shop::start(PATIENT).await;
+    let send = async |body: &str, signature: &str| {
+        let request = shop.client.post(shop.url("/stripe/webhook"));
+        let request = request.header("Stripe-Signature", signature);
+        reply(request.body(body.to_owned())).await.0
+    };
+    let event = |metadata| json!({ "data": { "object": { "metadata": metadata } } }).to_string();
+    let sign = |body: &str| signature(WEBHOOK_SECRET, body, Duration::ZERO);
+    for body in [
+        event(json!({})),
+        event(json!({ "workflow": "of-another-application" })),
+        event(json!({ "workflow": "request:no-digits" })),
+    ] {
+        assert_eq!(send(&body, &sign(&body)).await, 200, "{body}");
+    }
+
+    let body = event(json!({}));
+    let rotated = sign(&body).replace(",v1=", ",v1=00,v1=");
+    assert_eq!(send(&body, &rotated).await, 200);
+    for signature in [
+        String::new(),
+        sign("{}"),
+        signature("whsec_other", &body, Duration::ZERO),
+        signature(WEBHOOK_SECRET, &body, Duration::from_mins(6)),
+    ] {
+        assert_eq!(send(&body, &signature).await, 401, "{signature}");
+    }
+}
+
+#[tokio::test]
+async fn the_shop_does_not_start_with_a_missing_or_misplaced_secret() {
+    let shop = Shop::start(PATIENT).await;
+    for (name, value) in [
+        ("STRIPE_SECRET_KEY", ""),
+        ("STRIPE_WEBHOOK_SECRET", "whsec_"),
+        ("STRIPE_PUBLISHABLE_KEY", "sk_test_shop"),
+    ] {
+        let mut serve = shop.command();
+        let output = serve.arg("serve").env(name, value).output().await.unwrap();
+        let errors = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && errors.contains(name),
+            "{errors}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_shop_works_with_its_demo_warehouse() {
+    let shop = Shop::start(PATIENT).await;
+    shop.kill_replica(0).await;
+    let start = |args: &[&str], warehouse: &str| {
+        let mut command = shop.command();
+        let command = command.args(args).env("WAREHOUSE_URL", warehouse);
+        command.stdout(Stdio::piped()).spawn().unwrap()
+    };
+    let mut warehouse = start(&["demo-warehouse", "127.0.0.1:0"], "");
+    let mut replica = start(&["serve"], &address(&mut warehouse).await);
+    let url = address(&mut replica).await;
+    shop.world.replicas.send_replace(vec![url]);
+    assert_eq!(shop.buy("tea", Method::Card).await.0, 201);
+    assert_eq!(shop.buy("vase", Method::Card).await.0, 410);
+}

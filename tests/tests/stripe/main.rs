@@ -1,0 +1,20 @@
+//! The example `stripe`, as separate processes, against the emulator `localstripe`.
+
+#![expect(
+    clippy::indexing_slicing,
+    clippy::unwrap_used,
+    reason = "a test fails by panicking"
+)]
+
+mod ways_to_pay;
+mod stripe_faults;
+mod refunds;
+mod access;
+mod page;
+mod random_kills;
+mod books;
+mod shop;
+mod world;
+#[expect(dead_code, reason = "the tests of the admin pages use the rest")]
+#[path = "../admin/webdriver.rs"]
+mod webdriver;

@@ -1,0 +1,258 @@
+//! The replicas of the shop, their database, and the requests of customers and agents.
+
+use std::{
+    process::Stdio,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, PostgresStore, Settings,
+    operator::{JournalFilter, OpenJournal},
+};
+use idempotent_tests::{example::binary, postgres::PostgresDatabase, wait::eventually};
+use parking_lot::Mutex;
+use reqwest::{Client, RequestBuilder};
+use serde_json::{Value, json};
+use sqlx::PgPool;
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::{Child, Command},
+};
+
+use crate::world::{Method, WEBHOOK_SECRET, World};
+
+/// The password of each account that a test inserts.
+pub(crate) const PASSWORD: &str = "secret";
+
+#[derive(Clone, Copy)]
+pub(crate) struct Options {
+    pub(crate) payment_timeout_seconds: u32,
+    pub(crate) worker_interval: &'static str,
+}
+
+/// A customer has all the time that a slow machine needs.
+pub(crate) const PATIENT: Options = Options {
+    payment_timeout_seconds: 3600,
+    worker_interval: "200ms",
+};
+
+/// For customers who never pass 3-D Secure in time.
+pub(crate) const IMPATIENT: Options = Options {
+    payment_timeout_seconds: 1,
+    ..PATIENT
+};
+
+/// The worker does not look for due checks, so only a webhook continues a waiting order.
+pub(crate) const WEBHOOKS_ONLY: Options = Options {
+    worker_interval: "1h",
+    ..PATIENT
+};
+
+pub(crate) struct Shop {
+    processes: Mutex<Vec<(String, Child)>>,
+    pub(crate) world: Arc<World>,
+    pub(crate) pool: PgPool,
+    /// It has no workflows, and serves only to look at journals.
+    pub(crate) runtime: IdempotencyRuntime,
+    pub(crate) client: Client,
+    options: Options,
+    database: PostgresDatabase,
+}
+
+impl Shop {
+    /// Starts one replica, with the customer `ada`, the agent `sam` and the operator `otto`.
+    pub(crate) async fn start(options: Options) -> Self {
+        let database = PostgresDatabase::new().await;
+        let mut migrate = Command::new(binary("stripe-shop"));
+        let migrate = migrate.arg("migrate").env("DATABASE_URL", database.url());
+        let migrated = migrate.output().await.unwrap();
+        assert!(migrated.status.success(), "{migrated:?}");
+        let pool = database.pool(4);
+        let settings = Settings::default().store_timeout(Duration::from_secs(10));
+        let runtime = IdempotencyRuntime::builder(Caller::subject())
+            .settings(settings)
+            .store(PostgresStore::new(pool.clone(), "shop").await.unwrap());
+        let shop = Self {
+            processes: Mutex::default(),
+            world: World::start().await,
+            pool,
+            runtime: runtime.build().unwrap(),
+            client: Client::builder().no_proxy().build().unwrap(),
+            options,
+            database,
+        };
+        shop.add_account("ada", "customer").await;
+        shop.add_account("sam", "support").await;
+        shop.add_account("otto", "operator").await;
+        shop.start_replica().await;
+        shop
+    }
+
+    pub(crate) fn command(&self) -> Command {
+        let timeout = self.options.payment_timeout_seconds;
+        let mut command = Command::new(binary("stripe-shop"));
+        command
+            .env_clear()
+            .env("DATABASE_URL", self.database.url())
+            .env("LISTEN", "127.0.0.1:0")
+            .env("STRIPE_URL", &self.world.url)
+            .env("STRIPE_SECRET_KEY", "sk_test_shop")
+            .env("STRIPE_PUBLISHABLE_KEY", "pk_test_shop")
+            .env("STRIPE_WEBHOOK_SECRET", WEBHOOK_SECRET)
+            .env("WAREHOUSE_URL", &self.world.url)
+            .env("PAYMENT_TIMEOUT_SECONDS", timeout.to_string())
+            .env("IDEMPOTENCY_SETTINGS", settings(self.options).to_string())
+            .kill_on_drop(true);
+        command
+    }
+
+    #[expect(clippy::print_stderr, reason = "a failed test shows the log")]
+    pub(crate) async fn start_replica(&self) {
+        let mut command = self.command();
+        let command = command.arg("serve").stdout(Stdio::piped());
+        let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
+        let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
+        tokio::spawn(async move {
+            while let Ok(Some(line)) = log.next_line().await {
+                eprintln!("{line}");
+            }
+        });
+        let url = address(&mut process).await;
+        self.processes.lock().push((url.clone(), process));
+        self.world.replicas.send_modify(|urls| urls.push(url));
+    }
+
+    /// Kills a replica with SIGKILL. They are numbered from the oldest.
+    pub(crate) async fn kill_replica(&self, number: usize) {
+        self.take_replica(number).kill().await.unwrap();
+    }
+
+    pub(crate) fn take_replica(&self, number: usize) -> Child {
+        let (url, process) = self.processes.lock().remove(number);
+        let replicas = &self.world.replicas;
+        replicas.send_modify(|urls| urls.retain(|other| *other != url));
+        process
+    }
+
+    /// The replicas take turns.
+    pub(crate) fn url(&self, path: &str) -> String {
+        static TURN: AtomicU32 = AtomicU32::new(0);
+        let urls = self.world.replicas.borrow();
+        let turn = TURN.fetch_add(1, Ordering::Relaxed) as usize;
+        format!("{}{path}", urls[turn % urls.len()])
+    }
+
+    pub(crate) fn get(&self, account: &str, path: &str) -> RequestBuilder {
+        (self.client.get(self.url(path))).basic_auth(account, Some(PASSWORD))
+    }
+
+    pub(crate) fn post(&self, account: &str, path: &str, key: &str) -> RequestBuilder {
+        let request = self.client.post(self.url(path));
+        (request.basic_auth(account, Some(PASSWORD))).header("Idempotency-Key", key)
+    }
+
+    pub(crate) async fn add_account(&self, name: &str, role: &str) -> i64 {
+        let sql = "INSERT INTO accounts (name, role, password_digest) VALUES ($1, $2, sha256($3))
+            RETURNING id";
+        let insert = sqlx::query_scalar(sql).bind(name).bind(role);
+        let inserted = insert.bind(PASSWORD.as_bytes()).fetch_one(&self.pool);
+        inserted.await.unwrap()
+    }
+
+    /// Subscribes the customer to tea, with a new saved card.
+    pub(crate) async fn subscribe(&self, customer: i64, method: Method) {
+        let emulator = &self.world.emulator;
+        let stripe_customer = emulator.create("/v1/customers", "").await;
+        let card = emulator.payment_method(method).await;
+        let sql = "INSERT INTO subscriptions (customer, item, stripe_customer, stripe_card)
+            VALUES ($1, 'tea', $2, $3)";
+        let insert = sqlx::query(sql).bind(customer).bind(stripe_customer);
+        insert.bind(card).execute(&self.pool).await.unwrap();
+    }
+
+    /// The body of a checkout.
+    pub(crate) async fn form(&self, item: &str, method: Method) -> Value {
+        let id = self.world.emulator.payment_method(method).await;
+        json!({ "item": item, "payment_method": id, "payment_type": method.payment_type() })
+    }
+
+    /// Ada sends one checkout, and never retries. Returns the status and the new order.
+    pub(crate) async fn buy(&self, item: &str, method: Method) -> (u16, i64) {
+        let form = self.form(item, method).await;
+        let before = self.newest_order().await;
+        let request = self.post("ada", "/orders", &format!("after-{before}"));
+        let (status, body) = reply(request.json(&form)).await;
+        let order = self.newest_order().await;
+        assert!(order > before, "{status} {body}");
+        (status, order)
+    }
+
+    /// Returns the status of the answer to the agent.
+    pub(crate) async fn refund(&self, order: i64, cents: i64, key: &str) -> u16 {
+        let request = self.post("sam", &format!("/orders/{order}/refunds"), key);
+        reply(request.json(&json!({ "cents": cents }))).await.0
+    }
+
+    /// Ada passes or fails 3-D Secure, as her browser would.
+    pub(crate) async fn authenticate(&self, order: i64, success: bool) {
+        let path = format!("/orders/{order}/client-secret");
+        let (status, body) = reply(self.get("ada", &path)).await;
+        assert_eq!(status, 200);
+        let secret = body["client_secret"].as_str().unwrap();
+        assert!(self.world.authenticate(secret, success).await);
+    }
+
+    /// Ada's order, from the status route.
+    pub(crate) async fn order(&self, order: i64) -> Value {
+        reply(self.get("ada", &format!("/orders/{order}"))).await.1
+    }
+
+    pub(crate) async fn until(&self, order: i64, state: &str) {
+        let what = format!("order {order} is {state}");
+        eventually(&what, async || self.order(order).await["state"] == state).await;
+    }
+
+    pub(crate) async fn intent(&self, order: i64) -> String {
+        let select = sqlx::query_scalar("SELECT payment_intent FROM orders WHERE id = $1");
+        select.bind(order).fetch_one(&self.pool).await.unwrap()
+    }
+
+    pub(crate) async fn open_journals(&self) -> Vec<OpenJournal> {
+        let filter = JournalFilter::new().page_size(100);
+        let page = self.runtime.operator().journals(&filter).await;
+        page.unwrap().journals
+    }
+
+    async fn newest_order(&self) -> i64 {
+        let select = sqlx::query_scalar("SELECT coalesce(max(id), 0) FROM orders");
+        select.fetch_one(&self.pool).await.unwrap()
+    }
+}
+
+/// The timeouts are long, because the machine may be slow.
+fn settings(options: Options) -> Value {
+    let workflows = json!({
+        "worker_interval": options.worker_interval,
+        "max_backoff": "1s",
+        "call_timeout": "20s",
+    });
+    json!({ "lease": "5s", "wait": "20s", "store_timeout": "20s", "workflows": workflows })
+}
+
+/// Reads the first line of a server.
+pub(crate) async fn address(process: &mut Child) -> String {
+    let mut lines = BufReader::new(process.stdout.as_mut().unwrap()).lines();
+    let line = lines.next_line().await.unwrap().unwrap();
+    line.strip_prefix("Listening on ").unwrap().to_owned()
+}
+
+/// Returns the status, and the body if it is JSON.
+pub(crate) async fn reply(request: RequestBuilder) -> (u16, Value) {
+    let response = request.send().await.unwrap();
+    let status = response.status().as_u16();
+    (status, response.json().await.unwrap_or_default())
+}

@@ -1,0 +1,57 @@
+//! Everything outside the shop: Stripe and the warehouse.
+
+mod proxy;
+mod account;
+mod webhooks;
+mod warehouse;
+mod faults;
+mod emulator;
+
+use std::sync::Arc;
+
+use axum::{Router, routing::post};
+use parking_lot::Mutex;
+use tokio::{net::TcpListener, sync::watch};
+
+pub(crate) use self::{
+    emulator::Method,
+    faults::{Call, Fault},
+    webhooks::{Delivery, WEBHOOK_SECRET, signature},
+};
+
+pub(crate) struct World {
+    /// The address of Stripe's API and of the warehouse.
+    pub(crate) url: String,
+    pub(crate) emulator: emulator::Emulator,
+    pub(crate) faults: faults::Faults,
+    pub(crate) webhooks: webhooks::Webhooks,
+    pub(crate) warehouse: warehouse::Warehouse,
+    /// The replicas that are running, as a load balancer knows them.
+    pub(crate) replicas: watch::Sender<Vec<String>>,
+    keys: Mutex<proxy::Keys>,
+    /// The lock also makes each request atomic.
+    account: tokio::sync::Mutex<account::Account>,
+}
+
+impl World {
+    pub(crate) async fn start() -> Arc<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let replicas = watch::Sender::default();
+        let world = Arc::new(Self {
+            url: format!("http://{}", listener.local_addr().unwrap()),
+            emulator: emulator::Emulator::start().await,
+            faults: faults::Faults::default(),
+            webhooks: webhooks::Webhooks::new(replicas.subscribe()),
+            warehouse: warehouse::Warehouse::default(),
+            replicas,
+            keys: Mutex::default(),
+            account: tokio::sync::Mutex::default(),
+        });
+        let app = Router::new()
+            .route("/shipments", post(warehouse::ship))
+            .fallback(proxy::handle)
+            .with_state(Arc::clone(&world));
+        tokio::spawn(axum::serve(listener, app).into_future());
+        world
+    }
+}

@@ -1,0 +1,138 @@
+//! The emulator ignores `Idempotency-Key`. This proxy adds the rules that Stripe documents for it:
+//! the first answer is stored, also a 500, a key in flight gets a 409, and a key with other
+//! parameters gets a 400.
+
+use std::{collections::HashMap, sync::Arc};
+
+use axum::{
+    Json,
+    extract::State,
+    http::{self, HeaderMap, StatusCode, Uri, header},
+};
+use serde_json::Value;
+
+use super::{
+    World,
+    account::{Request, error},
+    emulator::Answer,
+    faults::{Call, Fault},
+};
+
+#[derive(Default)]
+pub(super) struct Keys {
+    /// A request in flight has no answer yet.
+    entries: HashMap<String, (Request, Option<Answer>)>,
+    conflicts: usize,
+    mismatches: Vec<Request>,
+    interrupted: usize,
+    doubtful_refunds: Vec<Request>,
+}
+
+impl World {
+    /// How many requests have found their key in flight.
+    pub(crate) fn conflicts(&self) -> usize {
+        self.keys.lock().conflicts
+    }
+
+    /// How many requests have lost their client before the answer.
+    pub(crate) fn interrupted(&self) -> usize {
+        self.keys.lock().interrupted
+    }
+
+    /// The intent and the amount of each partial refund that has got a 500 without an effect.
+    pub(crate) fn doubtful_refunds(&self) -> Vec<(String, i64)> {
+        let summary = |request: &Request| {
+            let amount = request.field("amount").unwrap().parse().unwrap();
+            (request.intent(), amount)
+        };
+        let keys = self.keys.lock();
+        keys.doubtful_refunds.iter().map(summary).collect()
+    }
+
+    pub(crate) fn assert_no_key_had_other_parameters(&self) {
+        assert_eq!(self.keys.lock().mismatches, []);
+    }
+}
+
+pub(super) async fn handle(
+    State(world): State<Arc<World>>,
+    method: http::Method,
+    uri: Uri,
+    headers: HeaderMap,
+    form: String,
+) -> (StatusCode, Json<Value>) {
+    let text = |name| Some(headers.get(name)?.to_str().unwrap().to_owned());
+    if text(header::AUTHORIZATION.as_str()).as_deref() != Some("Bearer sk_test_shop") {
+        return (StatusCode::UNAUTHORIZED, Json(Value::Null));
+    }
+    let request = Request::new(&method, uri.to_string(), form);
+    let key = text("idempotency-key");
+    // The task continues when the client is killed.
+    let (sender, answer) = tokio::sync::oneshot::channel();
+    tokio::spawn(async move {
+        let answer = answer_with_faults(&world, &request, key).await;
+        world.faults.latency().await;
+        world.keys.lock().interrupted += usize::from(sender.send(answer).is_err());
+    });
+    let (status, body) = answer.await.unwrap();
+    (status, Json(body))
+}
+
+async fn answer_with_faults(world: &World, request: &Request, key: Option<String>) -> Answer {
+    let is_known = |key| world.keys.lock().entries.contains_key(key);
+    let is_repeat = key.as_ref().is_some_and(is_known);
+    let fault = world.faults.next(request.call, is_repeat);
+    if let Some(Fault::Rejected(status)) = fault {
+        return error(status, "rejected");
+    }
+    let answer = match key {
+        Some(key) => run_once(world, request, key, fault).await,
+        None => run(world, request, fault).await,
+    };
+    match fault {
+        Some(Fault::LostAnswer) => (StatusCode::GATEWAY_TIMEOUT, Value::Null),
+        _ => answer,
+    }
+}
+
+async fn run_once(world: &World, request: &Request, key: String, fault: Option<Fault>) -> Answer {
+    {
+        let mut keys = world.keys.lock();
+        match keys.entries.get(&key) {
+            Some((first, _)) if first != request => {
+                keys.mismatches.push(request.clone());
+                return error(400, "idempotency_error");
+            }
+            Some((_, Some(answer))) => return answer.clone(),
+            Some((_, None)) => {
+                keys.conflicts += 1;
+                return error(409, "idempotency_key_in_use");
+            }
+            None => keys.entries.insert(key.clone(), (request.clone(), None)),
+        };
+    }
+    let answer = run(world, request, fault).await;
+    let entry = (request.clone(), Some(answer.clone()));
+    world.keys.lock().entries.insert(key, entry);
+    answer
+}
+
+async fn run(world: &World, request: &Request, fault: Option<Fault>) -> Answer {
+    world.faults.latency().await;
+    match fault {
+        Some(Fault::Stored500WithoutEffect) => {
+            if request.call == Call::PartialRefund {
+                world.keys.lock().doubtful_refunds.push(request.clone());
+            }
+            return error(500, "api_error");
+        }
+        Some(Fault::CustomerPaysFirst) => world.pay_during_cancel(&request.intent()).await,
+        Some(Fault::Held) => world.faults.until_released().await,
+        _ => {}
+    }
+    let answer = world.execute(request).await;
+    match fault {
+        Some(Fault::Stored500WithEffect) => error(500, "api_error"),
+        _ => answer,
+    }
+}
