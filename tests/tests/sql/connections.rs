@@ -278,6 +278,56 @@ async fn one_own_connection_is_enough_to_renew_claims_while_the_pool_is_full() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn batches_and_commands_take_turns_on_one_own_connection() {
+    let database = PostgresDatabase::new().await;
+    let store = limited(&database, 2).await;
+    let _only_connection = store.pool().acquire().await.unwrap();
+    let token = Token::unique();
+    let clients = (0..10).map(async |n| {
+        for _ in 0..5 {
+            store.renew(&key(n), claim(token)).await.unwrap();
+            store.get(&key(n)).await.unwrap();
+        }
+    });
+    join_all(clients).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_write_gets_an_own_connection_when_the_server_accepts_logins_again() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 1);
+    let store = stores::postgres(pool.clone()).await;
+    let _only_connection = pool.acquire().await.unwrap();
+    proxy.cut();
+    let repair = async {
+        sleep(Duration::from_secs(1)).await;
+        proxy.pass();
+    };
+    let (claimed, ()) = join(store.claim(&key(1), claim(Token::unique())), repair).await;
+    claimed.unwrap();
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_slow_connection_is_kept_if_the_server_rejects_logins() {
+    let database = PostgresDatabase::new().await;
+    let pool = PgPoolOptions::new().before_acquire(|_, _| {
+        Box::pin(async {
+            sleep(Duration::from_millis(500)).await;
+            Ok(true)
+        })
+    });
+    let pool = pool.connect_lazy(database.url()).unwrap();
+    let store = stores::postgres(pool.clone()).await;
+    let is_idle = async || pool.num_idle() == pool.size() as usize;
+    eventually("all connections are idle", is_idle).await;
+    pool.set_connect_options(pool.connect_options().as_ref().clone().database("gone"));
+    store.get(&key(1)).await.unwrap();
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn spare_connections_that_die_after_their_reply_are_replaced() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);

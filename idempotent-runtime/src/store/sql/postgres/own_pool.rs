@@ -4,13 +4,20 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use sqlx::{PgPool, Postgres, pool::PoolConnection, postgres::PgConnectOptions};
-use tokio::time::timeout;
+use tokio::{
+    sync::Mutex as AsyncMutex,
+    time::{sleep, timeout},
+};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::supervision::{CONNECT_TIMEOUT, is_full, supervise};
+use super::supervision::{CONNECT_TIMEOUT, IDLE_POLL_INTERVAL, is_full, supervise};
+use crate::clock::{self, Instant};
 
 /// `sqlx` looks for idle connections at this interval, so one may stay for twice this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+/// For this time after a failed login, callers share the connections that the pool has. During a
+/// login, `sqlx` would not notice that one of them has become idle.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A small pool with the options and hooks of the application's pool. Handlers can use the whole
 /// pool of the application for a long time, but claims must still be renewed. Otherwise a retry
@@ -23,6 +30,9 @@ pub(super) struct OwnPool {
     pub(super) max_connections: u32,
     /// `None` until a connection is needed.
     opened: Mutex<Option<Opened>>,
+    last_failed_login: Mutex<Option<Instant>>,
+    /// During `LOGIN_BACKOFF`, callers get a connection in the order of their arrival.
+    turn: AsyncMutex<()>,
 }
 
 struct Opened {
@@ -38,20 +48,32 @@ impl OwnPool {
             application,
             max_connections,
             opened: Mutex::default(),
+            last_failed_login: Mutex::default(),
+            turn: AsyncMutex::default(),
         }
     }
 
-    /// At most `max_connections` callers may use connections at the same time.
+    /// At most `max_connections` callers may use connections at the same time. A failed login is an
+    /// error only if the pool has no connection to wait for.
     pub(super) async fn acquire(&self) -> sqlx::Result<PoolConnection<Postgres>> {
         loop {
             let pool = self.current();
+            if self.is_in_login_backoff() {
+                let _turn = self.turn.lock().await;
+                while pool.num_idle() == 0 && has_connection(&pool) && self.is_in_login_backoff() {
+                    sleep(IDLE_POLL_INTERVAL).await;
+                }
+            }
             let acquired = supervise(&pool, || pool.acquire());
             if !is_full(&pool) {
-                match acquired.await {
-                    // The server accepts no further connection, but another one is free now.
-                    Err(_) if pool.num_idle() > 0 && !pool.is_closed() => continue,
-                    acquired => return acquired,
+                let acquired = acquired.await;
+                if acquired.is_err() {
+                    *self.last_failed_login.lock() = Some(clock::now());
+                    if has_connection(&pool) {
+                        continue;
+                    }
                 }
+                return acquired;
             }
             // A connection is on its way back. `sqlx` tests it without a timeout, so a connection
             // that dies at this moment keeps its place. Then a new pool replaces this one.
@@ -60,6 +82,11 @@ impl OwnPool {
                 Err(_) => *self.opened.lock() = None,
             }
         }
+    }
+
+    fn is_in_login_backoff(&self) -> bool {
+        let failed = *self.last_failed_login.lock();
+        failed.is_some_and(|failed| failed.elapsed() < LOGIN_BACKOFF)
     }
 
     fn current(&self) -> PgPool {
@@ -98,6 +125,12 @@ impl OwnPool {
             _close_with_application: AbortOnDropHandle::new(close),
         }
     }
+}
+
+/// Also true during the login of another caller. Two logins at the same time can both be rejected,
+/// although the server has room for one.
+fn has_connection(pool: &PgPool) -> bool {
+    pool.size() > 0 && !pool.is_closed()
 }
 
 /// Shows no options, because they contain the password.

@@ -4,7 +4,6 @@
 //! the pool of the application too. While it is full, a few of them at a time use the own pool.
 
 use std::{
-    pin::pin,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -12,7 +11,11 @@ use std::{
 use parking_lot::Mutex;
 use scopeguard::guard;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
-use tokio::{select, sync::Semaphore, time::timeout};
+use tokio::{
+    select,
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
 
 use super::{
     inspection,
@@ -35,6 +38,8 @@ use crate::{
 /// A command that has waited this long for a spare connection also waits for the application's pool.
 /// It does not ask both pools at once, because the slower one closes a connection that it is testing.
 const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
+/// If no spare connection can be opened, a command tries again after this time.
+const SPARE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A plan from a time when the table was small reads the whole table for each write, and would stay
 /// until the next `ANALYZE`. So each time the writes have waited this long in all, the connection of
 /// the last batch discards its plans. That is most likely a connection with a slow plan.
@@ -170,28 +175,34 @@ impl SqlPool<Postgres> for PostgresPool {
 
 impl PostgresPool {
     async fn acquire(&self) -> sqlx::Result<Acquired<Postgres>> {
-        let from_application = || async {
+        let from_application = async {
             let connection = supervise(&self.application, || self.application.acquire());
             Ok((connection.await?, None))
         };
-        if self.limits.spare > 0 && is_full(&self.application) {
-            let mut permit = pin!(Arc::clone(&self.spare_permits).acquire_owned());
-            // The server may accept no further connection.
-            let spare = |permit| async { Some((self.own.acquire().await.ok()?, permit)) };
-            let Ok(permit) = timeout(SPARE_TIMEOUT, &mut permit).await else {
-                // A permit alone must not end the other wait. That could close the only connection
-                // that the server allows.
-                return select! {
-                    biased;
-                    Some(acquired) = async { spare(permit.await.ok()).await } => Ok(acquired),
-                    acquired = from_application() => acquired,
-                };
-            };
-            if let Some(acquired) = spare(permit.ok()).await {
-                return Ok(acquired);
-            }
+        if self.limits.spare == 0 || !is_full(&self.application) {
+            return from_application.await;
         }
-        from_application().await
+        // `Box::pin`, because this future is large and rarely needed.
+        let mut spare = Box::pin(self.acquire_spare());
+        if let Ok(acquired) = timeout(SPARE_TIMEOUT, &mut spare).await {
+            return Ok(acquired);
+        }
+        select! {
+            biased;
+            acquired = spare => Ok(acquired),
+            acquired = from_application => acquired,
+        }
+    }
+
+    /// Never gives up, because the application's pool may stay full for longer than a lease.
+    async fn acquire_spare(&self) -> Acquired<Postgres> {
+        let permit = Arc::clone(&self.spare_permits).acquire_owned().await.ok();
+        loop {
+            if let Ok(connection) = self.own.acquire().await {
+                return (connection, permit);
+            }
+            sleep(SPARE_RETRY_INTERVAL).await;
+        }
     }
 
     /// Waits up to `limit` for a connection.

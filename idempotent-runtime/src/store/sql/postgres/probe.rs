@@ -1,6 +1,6 @@
 //! Finds out whether the server is down. Only then may requests fail open.
 
-use std::{io, pin::pin, time::Duration};
+use std::{io, pin::pin};
 
 use sqlx::{Connection as _, PgPool};
 use tokio::{
@@ -10,14 +10,11 @@ use tokio::{
     time::sleep,
 };
 
-use super::supervision::{PROBE_AFTER, log_in, return_if_alive, tcp_address};
+use super::supervision::{IDLE_POLL_INTERVAL, PROBE_AFTER, log_in, return_if_alive, tcp_address};
 use crate::store::{
     probe::mark_reachable,
     sql::{connection_guard::ConnectionGuard, timeout::within},
 };
-
-/// How often a probe whose login hangs looks for an idle connection in the pool.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Logs in to PostgreSQL. A login has several round trips, and can hang although the server
 /// works. So if it takes long, other replies of the server count too.

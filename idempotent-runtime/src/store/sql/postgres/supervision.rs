@@ -17,6 +17,8 @@ use crate::store::sql::{
 pub(super) const PROBE_AFTER: Duration = Duration::from_millis(250);
 /// A command fails if the server takes longer to accept a new connection.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a task that cannot log in looks for an idle connection in the pool.
+pub(super) const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a connection waits for the reply to a cancelled command. Then it is closed.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -49,12 +51,20 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
             return connection;
         }
         let options = pool.connect_options();
-        select! {
+        let login = select! {
             biased;
             connection = &mut acquired => return connection,
             // `Box::pin`, because this future is large and rarely needed.
-            login = within(CONNECT_TIMEOUT, Box::pin(log_in(&options))) => drop(login?),
+            login = within(CONNECT_TIMEOUT, Box::pin(log_in(&options))) => login.map(drop),
+        };
+        // If the server rejects logins, a connection that is only slow could not be replaced.
+        if is_testing
+            && matches!(login, Err(sqlx::Error::Database(_)))
+            && let Ok(connection) = timeout(CONNECT_TIMEOUT, &mut acquired).await
+        {
+            return connection;
         }
+        login?;
         if !is_testing {
             return within(TIMEOUT, acquired).await;
         }
