@@ -1,13 +1,19 @@
-//! How many round trips to PostgreSQL a request needs. The pings of the pool are not counted.
+//! How many round trips to PostgreSQL a request needs. The proxy does not count the pings of a pool.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
 
+use idempotent_runtime::store::Token;
 use idempotent_tests::{
     payments::{Payments, settings},
     postgres::{PostgresDatabase, proxied},
     service::Service,
+    store::{Commands as _, claim, key},
     wait::eventually,
 };
+use sqlx::postgres::PgPoolOptions;
 use tokio::time::sleep;
 
 use super::stores;
@@ -39,4 +45,28 @@ async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
 
     let _with_worker = Payments::with_worker(store);
     eventually("the worker asks", async || proxy.round_trips() > before + 3).await;
+}
+
+/// The pool pings a connection when it is taken, and again when it is given back.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_write_takes_only_one_connection() {
+    const WRITES: u64 = 500;
+    static TAKEN: AtomicU64 = AtomicU64::new(0);
+    let database = PostgresDatabase::new().await;
+    let pool = PgPoolOptions::new().before_acquire(|_, _| {
+        TAKEN.fetch_add(1, Relaxed);
+        Box::pin(async { Ok(true) })
+    });
+    let store = stores::postgres(pool.connect_lazy(database.url()).unwrap()).await;
+    TAKEN.store(0, Relaxed);
+    let client = tokio::spawn(async move {
+        for n in 0..WRITES {
+            store.claim(&key(n), claim(Token::unique())).await.unwrap();
+        }
+    });
+    client.await.unwrap();
+    // On a busy machine, a few writes wait so long that they are sent alone.
+    let taken = TAKEN.load(Relaxed);
+    assert!(taken <= WRITES + 5, "{taken}");
 }

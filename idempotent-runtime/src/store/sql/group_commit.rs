@@ -85,6 +85,14 @@ struct Write {
 
 type Reply = Result<EntryRow, Arc<sqlx::Error>>;
 
+/// What a task does after it has used a connection.
+enum Next {
+    /// It takes another connection if writes are waiting.
+    Acquire,
+    /// It ends, and already counts as idle.
+    End,
+}
+
 impl WriteQueue {
     pub(super) fn new(idle_tasks: u32) -> Self {
         Self {
@@ -143,6 +151,13 @@ impl State {
             .filter_map(|write| Some((write.turn.upgrade()?, write)))
             .take(MAX_BATCH_SIZE)
             .collect()
+    }
+
+    /// If no write is waiting, counts the calling task as idle and returns true.
+    fn end_task_if_empty(&mut self) -> bool {
+        let is_empty = self.urgent.is_empty() && self.new.is_empty();
+        self.idle_tasks += u32::from(is_empty);
+        is_empty
     }
 
     fn is_waiting(&self, turn: &Arc<Turn>) -> bool {
@@ -226,28 +241,27 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     async fn send_until_idle(&self) {
-        loop {
-            {
-                let mut state = self.queue.state.lock();
-                if state.urgent.is_empty() && state.new.is_empty() {
-                    return state.idle_tasks += 1;
-                }
-            }
-            let consequence = "the idempotency store is slower, because it has no connection for \
-                its batches";
+        let consequence =
+            "the idempotency store is slower, because it has no connection for its batches";
+        while !self.queue.state.lock().end_task_if_empty() {
             let sent = self.queue.task.attempt(consequence, self.send_batches());
-            // If no task sends the waiting writes, their callers get the error when they try alone.
-            if sent.await.is_none() {
-                self.start_idle_task();
-                sleep(CONNECT_BACKOFF).await;
-                return self.queue.state.lock().idle_tasks += 1;
+            match sent.await {
+                Some(Next::Acquire) => {}
+                Some(Next::End) => return,
+                // If no task sends the waiting writes, their callers get the error when they try
+                // alone.
+                None => {
+                    self.start_idle_task();
+                    sleep(CONNECT_BACKOFF).await;
+                    return self.queue.state.lock().idle_tasks += 1;
+                }
             }
         }
     }
 
     /// Sends batches on one connection while writes are waiting. The pool tests the connection
     /// first. After that, each reply shows that the connection still works.
-    async fn send_batches(&self) -> Result<(), StoreError> {
+    async fn send_batches(&self) -> Result<Next, StoreError> {
         let (mut connection, _permit) = self.pool.batch_writer().await?;
         let acquired_at = clock::now();
         loop {
@@ -258,19 +272,22 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             let sent_at = clock::now();
             match self.commit_batch(connection, batch).await {
                 Some(working) => connection = working,
-                None => return Ok(()),
+                None => return Ok(Next::Acquire),
             }
             let waited = sent_at.elapsed() * writes;
             let is_working = self.pool.after_batch(&mut connection, waited).await.is_ok();
             if !is_working {
-                return Ok(());
+                return Ok(Next::Acquire);
             }
             if acquired_at.elapsed() >= DB::Pool::MAX_CONNECTION_USE {
                 break;
             }
         }
+        // The release wakes another thread, and the next write often arrives meanwhile. If this task
+        // ended later, both tasks would take a connection for that write.
+        let has_ended = self.queue.state.lock().end_task_if_empty();
         connection.release();
-        Ok(())
+        Ok(if has_ended { Next::End } else { Next::Acquire })
     }
 
     /// Sends a batch and replies to its callers. Returns the connection unless the batch has failed.
