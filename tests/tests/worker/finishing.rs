@@ -360,13 +360,7 @@ async fn a_payment_finishes_for_its_customer_after_the_token_has_expired() {
     assert_eq!(pay("secret-0").await, "401");
     let _worker = shop.worker();
     assert_eq!(front.finished("a").await, SHIPPED);
-    let closed = front
-        .runtime
-        .operator()
-        .closed_journal(id)
-        .await
-        .unwrap()
-        .unwrap();
+    let closed = front.closed_journal(id).await.unwrap();
     assert_eq!(closed.label.subject.as_deref(), Some(CUSTOMER));
     assert_eq!(pay("secret-1").await, "201 replay");
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);

@@ -6,7 +6,9 @@ use axum::{Extension, Router, extract::Request, routing::post};
 use futures_util::future::BoxFuture;
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, Settings, Subject,
-    operator::{Decision, JournalFilter, KeyState, OpenJournal, ParkReason, WorkflowStatus},
+    operator::{
+        ClosedJournal, Decision, JournalFilter, KeyState, OpenJournal, ParkReason, WorkflowStatus,
+    },
     store::{StorageKey, Store},
     testing::{Fault, FaultyStore, LeasedStore, Operation},
 };
@@ -261,6 +263,10 @@ impl Replica {
             let journal = self.runtime.operator().journal(self.id(order).await).await;
             journal.unwrap().expect("an open journal")
         })
+    }
+
+    pub(crate) async fn closed_journal(&self, id: StorageKey) -> Option<ClosedJournal> {
+        self.runtime.operator().closed_journal(id).await.unwrap()
     }
 
     pub(crate) async fn status(&self, order: &str) -> WorkflowStatus {

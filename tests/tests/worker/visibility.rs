@@ -108,20 +108,11 @@ pub(crate) async fn a_finished_payment_keeps_its_label_and_its_steps(shop: Shop)
     let front = shop.front();
     let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
     let open = front.journal("a").await;
-    assert_eq!(
-        front.runtime.operator().closed_journal(id).await.unwrap(),
-        None
-    );
+    assert_eq!(front.closed_journal(id).await, None);
     front.runtime.operator().cancel(id).await.unwrap();
     assert_eq!(shop.worker().finished("a").await, REFUNDED);
 
-    let closed = front
-        .runtime
-        .operator()
-        .closed_journal(id)
-        .await
-        .unwrap()
-        .unwrap();
+    let closed = front.closed_journal(id).await.unwrap();
     let steps = describe(&closed.steps);
     assert_eq!(steps, "charge: 5, ship: skipped, refund: 5");
     assert_eq!(closed.steps[0], open.steps[0]);
@@ -140,13 +131,7 @@ pub(crate) async fn a_journal_that_an_operator_has_closed_still_shows_its_charge
     let close = Decision::close(StatusCode::GONE, json!("closed"));
     front.decide("a", close).await;
 
-    let closed = front
-        .runtime
-        .operator()
-        .closed_journal(id)
-        .await
-        .unwrap()
-        .unwrap();
+    let closed = front.closed_journal(id).await.unwrap();
     assert_eq!(closed.status, StatusCode::GONE);
     assert_eq!(closed.label.subject.as_deref(), Some(CUSTOMER));
     assert_eq!(closed.label.reference.as_deref(), Some("a"));
@@ -176,7 +161,7 @@ pub(crate) async fn a_closed_journal_is_kept_for_a_week(shop: Shop) {
     for (time, is_kept) in [(6 * DAY + 23 * HOUR, true), (HOUR, false)] {
         advance(time).await;
         for id in ids {
-            let closed = front.runtime.operator().closed_journal(id).await.unwrap();
+            let closed = front.closed_journal(id).await;
             assert_eq!(closed.is_some(), is_kept, "{closed:?}");
         }
     }
