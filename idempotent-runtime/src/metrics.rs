@@ -68,9 +68,19 @@ pub(crate) fn describe() {
         Unit::Seconds,
         "Age of the records that the memory store drops before the end of their retention"
     );
+    describe_workflows();
+    RouteMetrics::unknown().begin();
+    drop(counter!("idempotency.unreplayable", "reason" => "full", "route" => ""));
+}
+
+fn describe_workflows() {
     describe_gauge!(
         "idempotency.journals_open",
         "Open journals of all replicas, including those of running requests"
+    );
+    describe_gauge!(
+        "idempotency.journals_waiting",
+        "Workflows in a wait that has no result yet"
     );
     describe_gauge!(
         "idempotency.journals_in_doubt",
@@ -102,8 +112,11 @@ pub(crate) fn describe() {
         Unit::Seconds,
         "Age of the oldest open journal"
     );
-    RouteMetrics::unknown().begin();
-    drop(counter!("idempotency.unreplayable", "reason" => "full", "route" => ""));
+    describe_gauge!(
+        "idempotency.stuck_journal_age",
+        Unit::Seconds,
+        "The longest time for which a journal has been stuck. A wait whose checks succeed is not stuck"
+    );
 }
 
 /// Describes counters, and registers them with the value 0. An alert on an increase would not
@@ -238,24 +251,20 @@ pub(crate) fn stored_bytes(bytes: usize) {
     gauge!("idempotency.stored_bytes").set(bytes as f64);
 }
 
+/// Each name is one of the gauges of [`describe_workflows`].
 #[expect(
     clippy::cast_precision_loss,
     reason = "a gauge is an f64, which is exact up to 2^53"
 )]
-pub(crate) fn journals(
-    open: usize,
-    in_doubt: usize,
-    crashing: usize,
-    parked: usize,
-    paused: usize,
-    oldest_age: Duration,
-) {
-    gauge!("idempotency.journals_open").set(open as f64);
-    gauge!("idempotency.journals_in_doubt").set(in_doubt as f64);
-    gauge!("idempotency.journals_crashing").set(crashing as f64);
-    gauge!("idempotency.journals_parked").set(parked as f64);
-    gauge!("idempotency.journals_paused").set(paused as f64);
-    gauge!("idempotency.oldest_journal_age").set(oldest_age);
+pub(crate) fn journal_counts(counts: impl IntoIterator<Item = (&'static str, usize)>) {
+    for (name, count) in counts {
+        gauge!(name).set(count as f64);
+    }
+}
+
+pub(crate) fn journal_ages(oldest: Duration, stuck: Duration) {
+    gauge!("idempotency.oldest_journal_age").set(oldest);
+    gauge!("idempotency.stuck_journal_age").set(stuck);
 }
 
 /// Registers the counters of a workflow with the value 0, so that an alert also notices the first

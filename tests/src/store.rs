@@ -58,7 +58,7 @@ pub fn record(bytes: usize) -> Arc<Record> {
 #[expect(clippy::missing_panics_doc, reason = "the bytes are a journal")]
 pub fn journal(state: JournalState) -> Box<JournalEntry> {
     let (version, digest) = ("00".repeat(16), "07".repeat(32));
-    let bytes = format!("IDP1J {version} now 0 empty none 1 {digest} none\n");
+    let bytes = format!("IDP1J {version} now 0 now empty none 1 {digest} none\n");
     let Ok(Entry::Journal(mut journal)) = Entry::from_bytes(bytes, HOUR, 0) else {
         panic!("the bytes are not a journal");
     };

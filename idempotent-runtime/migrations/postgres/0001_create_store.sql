@@ -18,19 +18,23 @@ CREATE TABLE idempotency_records (
     journal bytea,
     journal_state text,
     caller bytea,
-    -- The three times are in milliseconds since 1970.
+    -- The four times are in milliseconds since 1970.
     opened_at bigint,
     written_at bigint,
     workflow text,
     -- When the worker continues the workflow. NULL while it is parked or paused.
     due_at bigint,
+    -- From when the alert for stuck journals counts. In a wait, this can be in the future.
+    stuck_since bigint,
     PRIMARY KEY (namespace, key)
 );
-CREATE INDEX idempotency_records_expires_at ON idempotency_records (expires_at);
+-- Each write of a row adds to all its indexes, so an index leaves out the rows that it does not need.
+CREATE INDEX idempotency_records_expires_at
+    ON idempotency_records (expires_at) WHERE journal_state IS NULL OR journal_state = 'empty';
 CREATE INDEX idempotency_records_journals
     ON idempotency_records (namespace, opened_at, key) WHERE journal_state <> 'empty';
 CREATE INDEX idempotency_records_callers
-    ON idempotency_records (namespace, caller) WHERE journal_state <> 'empty';
+    ON idempotency_records (namespace, caller) WHERE journal_state <> 'empty' AND caller IS NOT NULL;
 CREATE INDEX idempotency_records_due
     ON idempotency_records (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;
 

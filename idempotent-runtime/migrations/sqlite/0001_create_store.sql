@@ -18,12 +18,14 @@ CREATE TABLE idempotency_records (
     journal BLOB,
     journal_state TEXT,
     caller BLOB,
-    -- The three times are in milliseconds since 1970.
+    -- The four times are in milliseconds since 1970.
     opened_at INTEGER,
     written_at INTEGER,
     workflow TEXT,
     -- When the worker continues the workflow. NULL while it is parked or paused.
     due_at INTEGER,
+    -- From when the alert for stuck journals counts. In a wait, this can be in the future.
+    stuck_since INTEGER,
     PRIMARY KEY (namespace, key)
 );
 CREATE INDEX idempotency_records_expires_at ON idempotency_records (expires_at);

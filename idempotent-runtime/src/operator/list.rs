@@ -5,9 +5,9 @@ use std::{fmt, str::FromStr, time::Duration};
 use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
     error::{Error, ErrorKind},
-    store::{Journals, ListPosition, report_unlisted},
+    store::{JournalStats, Journals, ListPosition, report_unlisted},
     workflow::{
-        gauges::{JournalStats, count_journals},
+        gauges::count_journals,
         journal::{Journal, JournalLabel},
     },
 };

@@ -48,10 +48,8 @@ pub use self::{
 };
 pub use crate::{
     engine::{Health, StoreHealth},
-    workflow::{
-        gauges::JournalStats,
-        journal::{JournalLabel, ParkReason, StepKind},
-    },
+    store::journal_entry::JournalStats,
+    workflow::journal::{JournalLabel, ParkReason, StepKind},
 };
 use crate::{
     error::{Error, ErrorKind},

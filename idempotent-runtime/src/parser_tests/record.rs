@@ -53,11 +53,12 @@ prop_compose! {
     fn journal()(
         version in token(),
         fingerprint in fingerprint(),
-        state in select(&[JournalState::Empty, JournalState::Open, JournalState::InDoubt, JournalState::Crashing][..]),
+        state in select(&[JournalState::Empty, JournalState::Open, JournalState::Waiting, JournalState::InDoubt, JournalState::Crashing][..]),
         caller: Option<[u8; 16]>,
         schedule in option::of(("none|[!-~]{1,9}", any::<Option<u64>>())),
         content: Vec<u8>,
         opened_at in option::of(0..UnixMillis::MAX),
+        stuck_since in option::of(0..UnixMillis::MAX),
         written_at in 0..UnixMillis::MAX,
     ) -> Entry {
         Entry::Journal(Box::new(JournalEntry {
@@ -71,6 +72,7 @@ prop_compose! {
             }),
             content: content.into(),
             opened_at,
+            stuck_since,
             written_at,
             read_at: NOW,
         }))

@@ -17,8 +17,8 @@ use scopeguard::{ScopeGuard, guard};
 use tokio::{sync::watch, time::sleep_until};
 
 use super::{
-    Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store, Swap,
-    journals_of, namespace_of,
+    CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Put, Store,
+    Swap, journals_of, namespace_of,
 };
 use crate::{
     clock::{self, Instant},
@@ -442,9 +442,13 @@ impl Journals for CircuitBreaker {
             .await
     }
 
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
-        self.query_index(journals_of(&*self.store)?.count(set))
+    async fn count_open(&self, caller: CallerId) -> store::Result<usize> {
+        self.query_index(journals_of(&*self.store)?.count_open(caller))
             .await
+    }
+
+    async fn stats(&self) -> store::Result<JournalStats> {
+        self.query_index(journals_of(&*self.store)?.stats()).await
     }
 
     fn namespace(&self) -> &str {

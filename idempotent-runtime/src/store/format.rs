@@ -8,7 +8,7 @@
 //! {"status":201,"headers":[["location","/orders/7"]],"body":12}
 //! <the body, 12 bytes>
 //!
-//! IDP1J <version> <opened> <written> <state> <caller> <scheme> <digest> <schedule>
+//! IDP1J <version> <opened> <written> <stuck> <state> <caller> <scheme> <digest> <schedule>
 //! <the content>                                                     a journal
 //! ```
 //!
@@ -16,8 +16,9 @@
 //! record. Their first line always has 107 bytes, and all numbers in it are hexadecimal. `<scheme>`
 //! and `<digest>` are the fingerprint: the scheme says how the digest was computed.
 //!
-//! In a journal, the scheme and the times are decimal. `<opened>` is `now` until the store has set
-//! it. The schedule is `none`, `<workflow>:parked`, or `<workflow>:<milliseconds until it is due>`.
+//! In a journal, the scheme and the times are decimal. `<opened>` and `<stuck>` are `now` until the
+//! store has set them. The schedule is `none`, `<workflow>:parked`, or
+//! `<workflow>:<milliseconds until it is due>`.
 
 use std::{borrow::Cow, fmt, io::Write, sync::Arc, time::Duration};
 
@@ -226,9 +227,8 @@ fn parse_claim_or_record(value: &Bytes, lease_left: Duration) -> Option<Entry> {
 
 fn write_journal(journal: &JournalEntry) -> Bytes {
     let version = encode(journal.version.as_bytes());
-    let opened = journal
-        .opened_at
-        .map_or_else(|| "now".to_owned(), |opened| format!("{opened:015}"));
+    let [opened, stuck] = [journal.opened_at, journal.stuck_since]
+        .map(|time| time.map_or_else(|| "now".to_owned(), |time| format!("{time:015}")));
     let written = journal.written_at;
     let state = journal.state.name();
     let caller = journal.caller.map_or_else(|| "none".to_owned(), encode);
@@ -246,7 +246,8 @@ fn write_journal(journal: &JournalEntry) -> Bytes {
         }) => format!("{workflow}:{}", due_in.as_millis()),
     };
     let line = format!(
-        "{JOURNAL} {version} {opened} {written:015} {state} {caller} {scheme} {digest} {schedule}\n"
+        "{JOURNAL} {version} {opened} {written:015} {stuck} {state} {caller} {scheme} {digest} \
+         {schedule}\n"
     );
     [line.as_bytes(), &journal.content].concat().into()
 }
@@ -259,6 +260,7 @@ fn parse_journal(value: &Bytes, read_at: UnixMillis) -> Option<JournalEntry> {
         version,
         opened,
         written,
+        stuck,
         state,
         caller,
         scheme,
@@ -268,6 +270,10 @@ fn parse_journal(value: &Bytes, read_at: UnixMillis) -> Option<JournalEntry> {
     else {
         return None;
     };
+    let [opened_at, stuck_since] = [opened, stuck].map(|time| match time {
+        "now" => Ok(None),
+        time => time.parse().map(Some),
+    });
     Some(JournalEntry {
         version: Token::from_bytes(decode_to_array(version).ok()?),
         fingerprint: Fingerprint::from_parts(scheme.parse().ok()?, decode_to_array(digest).ok()?),
@@ -288,10 +294,8 @@ fn parse_journal(value: &Bytes, read_at: UnixMillis) -> Option<JournalEntry> {
             }),
         },
         content: value.slice(end + 1..),
-        opened_at: match opened {
-            "now" => None,
-            opened => Some(opened.parse().ok()?),
-        },
+        opened_at: opened_at.ok()?,
+        stuck_since: stuck_since.ok()?,
         written_at: written.parse().ok()?,
         read_at,
     })

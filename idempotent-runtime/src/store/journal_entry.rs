@@ -14,7 +14,7 @@ use crate::{
 
 /// The stored form of a journal, which records the steps of a [workflow](crate::Workflow).
 ///
-/// A store returns all fields as they were written, except the three times. It sets these from its
+/// A store returns all fields as they were written, except the four times. It sets these from its
 /// own clock. [`Entry::to_bytes`](super::Entry::to_bytes) encodes all fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -35,6 +35,9 @@ pub struct JournalEntry {
     pub content: Bytes,
     /// When the journal was opened. A store replaces `None` with the time of the write.
     pub opened_at: Option<UnixMillis>,
+    /// From when the journal counts as [stuck](JournalStats::stuck_age). In a wait, this can be in
+    /// the future. A store replaces `None` with the time of the write.
+    pub stuck_since: Option<UnixMillis>,
     /// When the store last wrote this entry. A store ignores the value that it is given.
     pub written_at: UnixMillis,
     /// When the store read this entry. A store ignores the value that it is given.
@@ -45,6 +48,7 @@ impl JournalEntry {
     /// Sets the times as a store must when it writes this entry at `now`.
     pub fn stamp(&mut self, now: UnixMillis) {
         self.opened_at.get_or_insert(now);
+        self.stuck_since.get_or_insert(now);
         self.written_at = now;
         self.read_at = now;
     }
@@ -70,6 +74,30 @@ impl JournalEntry {
         let time = self.written_at.saturating_add(clock::to_millis((*due_in)?));
         Some((workflow, ListPosition { time, key }))
     }
+
+    /// Counts this journal in `stats`, as a store must at the time `now`.
+    pub fn add_to(&self, stats: &mut JournalStats, now: UnixMillis) {
+        match self.state {
+            JournalState::Empty => return,
+            JournalState::Open => {}
+            JournalState::Waiting => stats.waiting += 1,
+            JournalState::InDoubt => stats.in_doubt += 1,
+            JournalState::Crashing => stats.crashing += 1,
+        }
+        match self.schedule {
+            None => stats.paused += 1,
+            Some(Schedule { due_in: None, .. }) => stats.parked += 1,
+            Some(_) => {}
+        }
+        stats.open += 1;
+        stats.oldest_age = stats.oldest_age.max(age(self.opened_at, now));
+        stats.stuck_age = stats.stuck_age.max(age(self.stuck_since, now));
+    }
+}
+
+/// Zero for a time that is missing, or is in the future.
+pub(crate) fn age(time: Option<UnixMillis>, now: UnixMillis) -> Duration {
+    clock::from_millis(time.map_or(0, |time| now.saturating_sub(time)))
 }
 
 /// When the worker continues a journal.
@@ -92,11 +120,14 @@ pub enum JournalState {
     /// The journal only keeps the salt of provider keys, after an operator has forgotten a
     /// workflow. It is not listed, and expires like a record.
     Empty,
-    /// The journal is open, and no step is in doubt.
+    /// The journal is open, and has none of the following states.
     Open,
+    /// The journal is open, and its last step is a [wait](crate::Steps::wait) without a result.
+    Waiting,
     /// The journal is open, and a step is in doubt.
     InDoubt,
-    /// The journal is open, and its attempts keep dying with their process. A step may be in doubt.
+    /// The journal is open, and its attempts keep dying with their process. A step may be in doubt,
+    /// or may wait.
     Crashing,
 }
 
@@ -107,12 +138,13 @@ impl JournalState {
         self != Self::Empty
     }
 
-    /// Returns the name under which stores keep this state: `empty`, `open`, `in_doubt` or
-    /// `crashing`.
+    /// Returns the name under which stores keep this state: `empty`, `open`, `waiting`, `in_doubt`
+    /// or `crashing`.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Empty => "empty",
             Self::Open => "open",
+            Self::Waiting => "waiting",
             Self::InDoubt => "in_doubt",
             Self::Crashing => "crashing",
         }
@@ -120,7 +152,13 @@ impl JournalState {
 
     /// Returns the state with this [`name`](Self::name).
     pub(crate) fn from_name(name: &str) -> Option<Self> {
-        let all = [Self::Empty, Self::Open, Self::InDoubt, Self::Crashing];
+        let all = [
+            Self::Empty,
+            Self::Open,
+            Self::Waiting,
+            Self::InDoubt,
+            Self::Crashing,
+        ];
         all.into_iter().find(|state| state.name() == name)
     }
 }
@@ -142,38 +180,28 @@ impl ListPosition {
     };
 }
 
-/// Selects the journals that [`Journals::count`](super::Journals::count) counts.
-///
-/// The enum is exhaustive, because a store must count every set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JournalSet {
-    /// All open journals, including those in doubt.
-    Open,
-    /// The journals in the state [`JournalState::InDoubt`].
-    InDoubt,
-    /// The journals in the state [`JournalState::Crashing`].
-    Crashing,
-    /// The journals whose [`Schedule`] has no due time.
-    Parked,
-    /// The paused workflows: the open journals without a [`Schedule`].
-    Paused,
-    /// All open journals of this caller.
-    OpenBy(CallerId),
-}
-
-impl JournalSet {
-    /// Returns `true` if `journal` belongs to this set.
-    #[must_use]
-    pub fn contains(self, journal: &JournalEntry) -> bool {
-        match self {
-            Self::Open => journal.state.is_open(),
-            Self::InDoubt => journal.state == JournalState::InDoubt,
-            Self::Crashing => journal.state == JournalState::Crashing,
-            Self::Parked => matches!(journal.schedule, Some(Schedule { due_in: None, .. })),
-            Self::Paused => journal.state.is_open() && journal.schedule.is_none(),
-            Self::OpenBy(caller) => journal.state.is_open() && journal.caller == Some(caller),
-        }
-    }
+/// How many journals are open, including those of running requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JournalStats {
+    /// All open journals.
+    pub open: usize,
+    /// The workflows in a [wait](crate::Steps::wait), except those that keep crashing.
+    pub waiting: usize,
+    /// The open journals with a step in doubt, except those that keep crashing.
+    pub in_doubt: usize,
+    /// The workflows that are tried again after three or more lost attempts in a row.
+    pub crashing: usize,
+    /// The workflows that are parked, and not paused.
+    pub parked: usize,
+    /// The workflows that an operator has paused.
+    pub paused: usize,
+    /// The age of the oldest open journal. Zero if there is none.
+    pub oldest_age: Duration,
+    /// The longest time for which a journal has been stuck. This counts from its first step, or from
+    /// the end of its last wait. During a wait, it counts from the time at which the next check
+    /// was due, so it stays near zero while the checks succeed.
+    pub stuck_age: Duration,
 }
 
 /// One unreadable journal must not hide all others, so a list reports it and goes on.

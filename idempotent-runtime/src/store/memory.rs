@@ -19,8 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task;
 
 use super::{
-    Claim, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Record,
-    StorageKey, Store, StoreError, Swap, Token,
+    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Put,
+    Record, StorageKey, Store, StoreError, Swap, Token,
 };
 use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
@@ -603,9 +603,27 @@ impl Journals for MemoryStore {
         Ok(due)
     }
 
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+    async fn count_open(&self, caller: CallerId) -> store::Result<usize> {
         let shards = self.shards.iter().map(Mutex::lock);
-        Ok(shards.map(|shard| shard.count_journals(set)).sum())
+        Ok(shards
+            .filter_map(|shard| shard.open_by_caller.get(&caller).copied())
+            .sum())
+    }
+
+    async fn stats(&self) -> store::Result<JournalStats> {
+        let now = self.time();
+        let mut stats = JournalStats::default();
+        for shard in &*self.shards {
+            let shard = shard.lock();
+            for position in &shard.open_journals {
+                if let Some(pinned) = shard.pinned.get(&position.key)
+                    && let Entry::Journal(journal) = &pinned.entry
+                {
+                    journal.add_to(&mut stats, now);
+                }
+            }
+        }
+        Ok(stats)
     }
 
     fn namespace(&self) -> &str {
@@ -628,6 +646,7 @@ struct Shard {
     /// Journals, and the records that have closed them. They are never evicted.
     pinned: HashMap<StorageKey, PinnedEntry>,
     open_journals: BTreeSet<ListPosition>,
+    open_by_caller: BTreeMap<CallerId, usize>,
     /// The due times of each workflow.
     due_times: BTreeMap<String, BTreeSet<ListPosition>>,
 }
@@ -661,7 +680,12 @@ impl StoredRecord {
 
 impl Shard {
     fn list(&mut self, key: StorageKey, journal: &JournalEntry) {
-        self.open_journals.extend(journal.position(key));
+        if let Some(position) = journal.position(key) {
+            self.open_journals.insert(position);
+            if let Some(caller) = journal.caller {
+                *self.open_by_caller.entry(caller).or_default() += 1;
+            }
+        }
         if let Some((workflow, due)) = journal.due_position(key) {
             self.due_times
                 .entry(workflow.to_owned())
@@ -673,21 +697,17 @@ impl Shard {
     fn unlist(&mut self, key: StorageKey, journal: &JournalEntry) {
         if let Some(position) = journal.position(key) {
             self.open_journals.remove(&position);
+            if let Some(caller) = journal.caller
+                && let Some(count @ 2..) = self.open_by_caller.remove(&caller)
+            {
+                self.open_by_caller.insert(caller, count - 1);
+            }
         }
         if let Some((workflow, due)) = journal.due_position(key)
             && let Some(due_times) = self.due_times.get_mut(workflow)
         {
             due_times.remove(&due);
         }
-    }
-
-    fn count_journals(&self, set: JournalSet) -> usize {
-        let open = self
-            .open_journals
-            .iter()
-            .filter_map(|position| self.pinned.get(&position.key));
-        open.filter(|open| matches!(&open.entry, Entry::Journal(journal) if set.contains(journal)))
-            .count()
     }
 }
 

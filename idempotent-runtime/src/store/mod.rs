@@ -119,7 +119,7 @@ pub(crate) mod format;
 #[doc(hidden)]
 pub mod unstable;
 pub(crate) mod claim_rules;
-mod journal_entry;
+pub(crate) mod journal_entry;
 pub(crate) mod probe;
 
 use std::{any::Any, future::pending, sync::Arc, time::Duration};
@@ -141,7 +141,7 @@ pub use self::{
 };
 pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
 pub(crate) use self::{
-    journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition, Schedule},
+    journal_entry::{JournalEntry, JournalState, JournalStats, ListPosition, Schedule},
     unstable::{EntryVersion, Journals, Swap},
 };
 pub(crate) use crate::{clock::UnixMillis, storage_key::CallerId};

@@ -7,7 +7,7 @@ use std::{any::Any, time::Duration};
 
 use async_trait::async_trait;
 
-pub use super::journal_entry::{JournalEntry, JournalSet, JournalState, ListPosition, Schedule};
+pub use super::journal_entry::{JournalEntry, JournalState, JournalStats, ListPosition, Schedule};
 use super::{Entry, Result, StorageKey, Token};
 pub use crate::{clock::UnixMillis, storage_key::CallerId};
 
@@ -59,8 +59,13 @@ pub trait Journals: Send + Sync {
         limit: usize,
     ) -> Result<Vec<ListPosition>>;
 
-    /// Counts journals.
-    async fn count(&self, set: JournalSet) -> Result<usize>;
+    /// Counts the open journals of a caller. The cost must not depend on the number of other
+    /// journals.
+    async fn count_open(&self, caller: CallerId) -> Result<usize>;
+
+    /// Counts all journals, as [`JournalEntry::add_to`] does. Every replica calls this every 30
+    /// seconds, so it must read each open journal at most once, and must not delay other commands.
+    async fn stats(&self) -> Result<JournalStats>;
 
     /// Returns the name of the service. Provider keys depend on it, so that two services with one
     /// account at a provider never send the same key.

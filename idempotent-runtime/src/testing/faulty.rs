@@ -17,8 +17,8 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
-        StoreError, Swap, journals_of,
+        self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
+        Put, Store, StoreError, Swap, journals_of,
     },
 };
 
@@ -347,10 +347,16 @@ impl<S: Store + ?Sized> Journals for FaultyStore<S> {
         self.send(Operation::Read, list).await
     }
 
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+    async fn count_open(&self, caller: CallerId) -> store::Result<usize> {
         let store = Arc::clone(&self.store);
-        let count = async move { journals_of(&*store)?.count(set).await };
+        let count = async move { journals_of(&*store)?.count_open(caller).await };
         self.send(Operation::Read, count).await
+    }
+
+    async fn stats(&self) -> store::Result<JournalStats> {
+        let store = Arc::clone(&self.store);
+        let stats = async move { journals_of(&*store)?.stats().await };
+        self.send(Operation::Read, stats).await
     }
 
     fn namespace(&self) -> &str {

@@ -11,8 +11,8 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Put, Store,
-        StoreError, Swap,
+        self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
+        Put, Store, StoreError, Swap,
     },
 };
 
@@ -191,12 +191,18 @@ impl Journals for LeasedStore {
         Ok(due)
     }
 
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
-        let journals = self.all_journals();
-        Ok(journals
-            .iter()
-            .filter(|(_, journal)| set.contains(journal))
-            .count())
+    async fn count_open(&self, caller: CallerId) -> store::Result<usize> {
+        let mut journals = self.all_journals();
+        journals.retain(|(_, journal)| journal.state.is_open() && journal.caller == Some(caller));
+        Ok(journals.len())
+    }
+
+    async fn stats(&self) -> store::Result<JournalStats> {
+        let mut stats = JournalStats::default();
+        for (_, journal) in self.all_journals() {
+            journal.add_to(&mut stats, journal.read_at);
+        }
+        Ok(stats)
     }
 
     fn namespace(&self) -> &'static str {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::{
     engine::Request,
-    store::{self, CallerId, JournalSet, journals_of},
+    store::{self, CallerId, journals_of},
 };
 
 /// Bounds the memory of the estimates to about a megabyte.
@@ -62,7 +62,7 @@ impl JournalLimit {
         let mut open = before.open;
         if before.is_stale || open + before.starting >= max {
             let journals = journals_of(request.store())?;
-            open = journals.count(JournalSet::OpenBy(caller)).await?;
+            open = journals.count_open(caller).await?;
             self.update(caller, |estimate| {
                 // The count may miss the journals that were opened meanwhile.
                 estimate.open = open + estimate.open.saturating_sub(before.open);

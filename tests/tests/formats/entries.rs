@@ -4,10 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     operator::KeyState,
-    store::{
-        Entry, Put, Store,
-        unstable::{JournalSet, ListPosition},
-    },
+    store::{Entry, Put, Store, unstable::ListPosition},
 };
 use idempotent_tests::by_key::ByKey as _;
 use sqlx::Sqlite;
@@ -107,16 +104,12 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     let Entry::Journal(payment) = Request::named("open_running").entry() else {
         panic!("not a journal");
     };
-    for (set, count) in [
-        (JournalSet::Open, 8),
-        (JournalSet::InDoubt, 6),
-        (JournalSet::Parked, 2),
-        (JournalSet::Crashing, 1),
-        (JournalSet::Paused, 1),
-        (JournalSet::OpenBy(payment.caller.unwrap()), 8),
-    ] {
-        assert_eq!(journals.count(set).await.unwrap(), count, "{set:?}");
-    }
+    let stats = journals.stats().await.unwrap();
+    assert_eq!([stats.open, stats.in_doubt, stats.crashing], [8, 6, 1]);
+    assert_eq!([stats.parked, stats.paused], [2, 1]);
+    assert_eq!(stats.stuck_age, stats.oldest_age);
+    let of_caller = journals.count_open(payment.caller.unwrap()).await;
+    assert_eq!(of_caller.unwrap(), 8);
     let open = journals.list(ListPosition::START, 20).await.unwrap();
     let due = journals.list_due("payment", ListPosition::START, 20).await;
     assert_eq!((open.len(), due.unwrap().len()), (8, 5));

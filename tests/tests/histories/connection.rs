@@ -6,7 +6,8 @@ use async_trait::async_trait;
 use idempotent_runtime::store::{
     Entry, Put, Result, StorageKey, Store, StoreError, Token,
     unstable::{
-        EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Swap,
+        CallerId, EntryVersion, JournalEntry, JournalState, JournalStats, Journals, ListPosition,
+        Swap,
     },
 };
 use parking_lot::Mutex;
@@ -132,6 +133,7 @@ fn describe(entry: Option<&Entry>) -> &'static str {
         Some(Entry::Journal(journal)) => match journal.state {
             JournalState::Empty => "an empty journal",
             JournalState::Open => "an open journal",
+            JournalState::Waiting => "a waiting journal",
             JournalState::InDoubt => "a journal in doubt",
             JournalState::Crashing => "a journal that keeps crashing",
         },
@@ -216,8 +218,12 @@ impl Journals for Connection {
         Ok(list)
     }
 
-    async fn count(&self, set: JournalSet) -> Result<usize> {
-        self.process.world.store.count(set).await
+    async fn count_open(&self, caller: CallerId) -> Result<usize> {
+        self.process.world.store.count_open(caller).await
+    }
+
+    async fn stats(&self) -> Result<JournalStats> {
+        self.process.world.store.stats().await
     }
 
     fn namespace(&self) -> &str {

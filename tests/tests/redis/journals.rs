@@ -8,7 +8,7 @@ use idempotent_runtime::{
     operator::{JournalFilter, StepOutcome},
     store::{
         StorageKey,
-        unstable::{JournalSet, Journals as _, ListPosition},
+        unstable::{Journals as _, ListPosition},
     },
 };
 use idempotent_tests::{
@@ -161,7 +161,7 @@ async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
     let payments = Payments::on(store.clone());
     let id = payments.leave_open("k").await;
     payments.runtime.operator().pause(id).await.unwrap();
-    assert_eq!(store.count(JournalSet::Paused).await.unwrap(), 1);
+    assert_eq!(store.stats().await.unwrap().paused, 1);
     server.cli(&["DEL", &stored(&id)]);
     assert_eq!(payments.listed().await, []);
     assert_eq!(keys(&server), []);
@@ -179,9 +179,8 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
     server.cli(&["DEL", &stored(&deleted)]);
 
     assert_eq!(payments.listed().await, [kept]);
-    for set in [JournalSet::Open, JournalSet::InDoubt] {
-        assert_eq!(store.count(set).await.unwrap(), 1, "{set:?}");
-    }
+    let stats = store.stats().await.unwrap();
+    assert_eq!((stats.open, stats.in_doubt), (1, 1));
     assert_eq!(payments.pay("kept").await.status, 200);
     assert_eq!(
         store

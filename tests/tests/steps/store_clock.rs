@@ -7,7 +7,9 @@ use idempotent_runtime::{
     operator::Decision,
     store::{
         Entry, Put, StorageKey, Store, StoreError, Token,
-        unstable::{EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, Swap},
+        unstable::{
+            CallerId, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Swap,
+        },
     },
     testing::LeasedStore,
 };
@@ -124,8 +126,12 @@ impl Journals for ManualClockStore {
         self.store.list_due(workflow, after, limit).await
     }
 
-    async fn count(&self, set: JournalSet) -> Result<usize, StoreError> {
-        self.store.count(set).await
+    async fn count_open(&self, caller: CallerId) -> Result<usize, StoreError> {
+        self.store.count_open(caller).await
+    }
+
+    async fn stats(&self) -> Result<JournalStats, StoreError> {
+        self.store.stats().await
     }
 
     fn namespace(&self) -> &'static str {

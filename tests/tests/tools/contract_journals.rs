@@ -8,8 +8,8 @@ use idempotent_runtime::{
     store::{
         Entry, Put, Result, StorageKey, Store, Token,
         unstable::{
-            EntryVersion, JournalEntry, JournalSet, JournalState, Journals, ListPosition, Schedule,
-            Swap,
+            CallerId, EntryVersion, JournalEntry, JournalState, JournalStats, Journals,
+            ListPosition, Schedule, Swap,
         },
     },
     testing::{self, LeasedStore},
@@ -43,6 +43,10 @@ enum Flaw {
     CountIgnoresCaller,
     CountIgnoresState,
     CountOmitsParked,
+    CountOmitsWaiting,
+    StuckAgeIsOldestAge,
+    StuckAgeIsZero,
+    StuckTimeIsReset,
     ScheduleIsLost,
     DueTimeIsRounded,
     DueIgnoresName,
@@ -61,7 +65,7 @@ enum Flaw {
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 37] = [
+const FOUND: [(Flaw, &str); 41] = [
     (
         Flaw::SwapIgnoresKind,
         "swap of the first request's claim for nothing while the first request's record",
@@ -111,6 +115,10 @@ const FOUND: [(Flaw, &str); 37] = [
     (Flaw::CountIgnoresCaller, "journals of the first caller"),
     (Flaw::CountIgnoresState, "count of journals in doubt"),
     (Flaw::CountOmitsParked, "count of parked journals"),
+    (Flaw::CountOmitsWaiting, "count of waiting journals"),
+    (Flaw::StuckAgeIsOldestAge, "`stuck_age` after a swap"),
+    (Flaw::StuckAgeIsZero, "`stuck_age` after a swap"),
+    (Flaw::StuckTimeIsReset, "from which it is stuck came back"),
     (
         Flaw::ScheduleIsLost,
         "a schedule without a due time came back",
@@ -314,6 +322,7 @@ impl Journals for Flawed {
                 self.stale.lock().insert(*key, *old);
             }
             (Flaw::OpeningTimeIsReset, _, Some(Entry::Journal(new))) => new.opened_at = None,
+            (Flaw::StuckTimeIsReset, _, Some(Entry::Journal(new))) => new.stuck_since = None,
             _ => {}
         }
         Ok(match self.store.swap(key, expected, new, lifetime).await? {
@@ -368,14 +377,24 @@ impl Journals for Flawed {
         Ok(page)
     }
 
-    async fn count(&self, set: JournalSet) -> Result<usize> {
-        let set = match (self.flaw, set) {
-            (Flaw::CountIgnoresCaller, JournalSet::OpenBy(_))
-            | (Flaw::CountIgnoresState, JournalSet::InDoubt) => JournalSet::Open,
-            (Flaw::CountOmitsParked, JournalSet::Parked) => return Ok(0),
-            _ => set,
-        };
-        self.store.count(set).await
+    async fn count_open(&self, caller: CallerId) -> Result<usize> {
+        match self.flaw {
+            Flaw::CountIgnoresCaller => Ok(self.store.stats().await?.open),
+            _ => self.store.count_open(caller).await,
+        }
+    }
+
+    async fn stats(&self) -> Result<JournalStats> {
+        let mut stats = self.store.stats().await?;
+        match self.flaw {
+            Flaw::CountIgnoresState => stats.in_doubt = stats.open,
+            Flaw::CountOmitsParked => stats.parked = 0,
+            Flaw::CountOmitsWaiting => stats.waiting = 0,
+            Flaw::StuckAgeIsOldestAge => stats.stuck_age = stats.oldest_age,
+            Flaw::StuckAgeIsZero => stats.stuck_age = Duration::ZERO,
+            _ => {}
+        }
+        Ok(stats)
     }
 
     fn namespace(&self) -> &'static str {

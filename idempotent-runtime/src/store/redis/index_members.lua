@@ -1,11 +1,17 @@
 -- Returns the members of the index that list `value`, an entry under KEYS[1].
 local function index_members(value)
-  local opened, written, state, caller, schedule =
-    string.match(value, '^IDP1J %x+ (%d+) (%d+) (%S+) (%S+) %S+ %S+ (%S+)')
+  local opened, written, stuck, state, caller, schedule =
+    string.match(value, '^IDP1J %x+ (%d+) (%d+) (%d+) (%S+) (%S+) %S+ %S+ (%S+)')
   if not opened or state == 'empty' then return {} end
   local id = string.sub(KEYS[1], -64)
-  local members = {'open ' .. opened .. ' ' .. id .. ' ' .. caller, 'caller ' .. caller .. ' ' .. id}
-  if state == 'in_doubt' or state == 'crashing' then table.insert(members, state .. ' ' .. id) end
+  local members = {
+    table.concat({'open', opened, id, caller, stuck}, ' '),
+    'stuck ' .. stuck .. ' ' .. id,
+    'caller ' .. caller .. ' ' .. id,
+  }
+  if state == 'waiting' or state == 'in_doubt' or state == 'crashing' then
+    table.insert(members, state .. ' ' .. id)
+  end
   local workflow, due_in = string.match(schedule, '^(.+):(%d+)$')
   if workflow then
     table.insert(members, string.format('due %s %015d %s', workflow, written + due_in, id))

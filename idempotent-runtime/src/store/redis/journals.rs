@@ -5,8 +5,10 @@
 //! are sorted as strings. An open journal has these members:
 //!
 //! ```text
-//! open <opened> <id> <caller>
+//! open <opened> <id> <caller> <stuck>
+//! stuck <stuck> <id>
 //! caller <caller> <id>
+//! waiting <id>                   only during a wait
 //! in_doubt <id>                  only while a step is in doubt
 //! crashing <id>                  instead, while its attempts keep crashing
 //! due <workflow> <time> <id>     only a workflow with a due time
@@ -26,9 +28,12 @@ use super::{
     RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, server::Server,
     write,
 };
-use crate::store::{
-    self, Entry, EntryVersion, JournalEntry, JournalSet, Journals, ListPosition, StorageKey,
-    StoreErrorKind, Swap, UnixMillis, format,
+use crate::{
+    clock,
+    store::{
+        self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
+        StorageKey, StoreErrorKind, Swap, UnixMillis, format,
+    },
 };
 
 static SWAP: Lazy<Script> = Lazy::new(|| {
@@ -51,6 +56,7 @@ static CHECK_MEMBER: Lazy<Script> = Lazy::new(|| {
         include_str!("check_member.lua")
     ))
 });
+static STATS: Lazy<Script> = Lazy::new(|| Script::new(include_str!("stats.lua")));
 static UNLIST: Lazy<Script> = Lazy::new(|| Script::new(include_str!("unlist.lua")));
 
 /// More tags would spread the keys more evenly over a cluster, but a list has to read all indexes.
@@ -325,15 +331,8 @@ impl Journals for RedisStore {
         self.page(List::Due { workflow }, after, limit, check).await
     }
 
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
-        let prefix = &match set {
-            JournalSet::Open => "open".to_owned(),
-            JournalSet::InDoubt => "in_doubt".to_owned(),
-            JournalSet::Crashing => "crashing".to_owned(),
-            JournalSet::Parked => "parked".to_owned(),
-            JournalSet::Paused => "paused".to_owned(),
-            JournalSet::OpenBy(caller) => format!("caller {}", encode(caller)),
-        };
+    async fn count_open(&self, caller: CallerId) -> store::Result<usize> {
+        let prefix = &format!("caller {}", encode(caller));
         let counts = (0..HASH_TAGS).map(|tag| async move {
             let index = self.index(tag);
             let mut count = cmd("ZLEXCOUNT");
@@ -345,6 +344,34 @@ impl Journals for RedisStore {
             count.map_err(|error| explain(&index, error))
         });
         Ok(try_join_all(counts).await?.into_iter().sum())
+    }
+
+    async fn stats(&self) -> store::Result<JournalStats> {
+        let mut stats = JournalStats::default();
+        if !self.may_have_journals().await {
+            return Ok(stats);
+        }
+        let parts = (0..HASH_TAGS).map(|tag| async move {
+            let index = self.index(tag);
+            let part = self
+                .connection
+                .run::<([usize; 6], [i64; 2])>(&STATS, &[&index], &[], None)
+                .await;
+            part.map_err(|error| explain(&index, error))
+        });
+        for (counts, ages) in try_join_all(parts).await? {
+            let [open, waiting, in_doubt, crashing, parked, paused] = counts;
+            stats.open += open;
+            stats.waiting += waiting;
+            stats.in_doubt += in_doubt;
+            stats.crashing += crashing;
+            stats.parked += parked;
+            stats.paused += paused;
+            let [oldest_age, stuck_age] = ages;
+            stats.oldest_age = stats.oldest_age.max(clock::from_millis(oldest_age));
+            stats.stuck_age = stats.stuck_age.max(clock::from_millis(stuck_age));
+        }
+        Ok(stats)
     }
 
     fn namespace(&self) -> &str {

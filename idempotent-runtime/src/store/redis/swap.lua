@@ -7,10 +7,12 @@ local expected, new, lifetime = ARGV[1], ARGV[2], ARGV[3]
 if stored == '' or string.sub(stored or '', 1, 38) ~= expected then return {false, found} end
 
 local time = now()
-local head, opened, rest = string.match(new, '^(IDP1J %x+) (%S+) %S+ ()')
+local head, opened, stuck, rest = string.match(new, '^(IDP1J %x+) (%S+) %S+ (%S+) ()')
 if head then
   local written = string.format('%015d', time)
-  new = table.concat({head, opened == 'now' and written or opened, written, string.sub(new, rest)}, ' ')
+  if opened == 'now' then opened = written end
+  if stuck == 'now' then stuck = written end
+  new = table.concat({head, opened, written, stuck, string.sub(new, rest)}, ' ')
 end
 
 -- A full server rejects a script only at its first write, and never rejects `ZREM`. So it accepts

@@ -60,6 +60,7 @@ struct JournalColumns<'a> {
     opened_at: Option<i64>,
     workflow: Option<&'a str>,
     due_in: Option<i64>,
+    stuck_since: Option<i64>,
 }
 
 /// Encodes one write of a batch as JSON. Returns `None` if the entry is too large for a batch.
@@ -101,6 +102,7 @@ pub(super) fn encode(
                 due_in: schedule
                     .and_then(|schedule| schedule.due_in)
                     .map(clock::to_millis),
+                stuck_since: journal.stuck_since,
             }
         }),
     };

@@ -19,8 +19,8 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        Claim, Entry, EntryVersion, JournalEntry, JournalSet, JournalState, ListPosition, Put,
-        Schedule, StoreError, Swap, format, report_unlisted,
+        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, JournalStats,
+        ListPosition, Put, Schedule, StoreError, Swap, format, report_unlisted,
     },
 };
 
@@ -59,6 +59,7 @@ const DELETE: Statement = statement!("delete.sql");
 const COMPLETE: Statement = statement!("complete.sql");
 const LIST: Statement = statement!("list.sql");
 const LIST_DUE: Statement = statement!("list_due.sql");
+const STATS: Statement = statement!("stats.sql");
 
 /// An entry, encoded for the columns of its row.
 pub(super) struct NewRow<'a> {
@@ -93,7 +94,7 @@ impl<'a> NewRow<'a> {
         namespace: &'a str,
         key: &'a StorageKey,
         lifetime: Duration,
-    ) -> [Value<'a>; 14] {
+    ) -> [Value<'a>; 15] {
         let caller = self.journal.and_then(|journal| journal.caller.as_ref());
         let schedule = self.journal.and_then(|journal| journal.schedule.as_ref());
         [
@@ -115,6 +116,7 @@ impl<'a> NewRow<'a> {
                     .and_then(|schedule| schedule.due_in)
                     .map(clock::to_millis),
             ),
+            Value::OptionalNumber(self.journal.and_then(|journal| journal.stuck_since)),
         ]
     }
 }
@@ -347,29 +349,26 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             .ok_or_else(|| format::unreadable(&self.table, &[]))
     }
 
-    pub(super) async fn count_journals(
+    pub(super) async fn count_by_caller(
         &self,
         connection: &mut DB::Connection,
-        set: JournalSet,
+        caller: CallerId,
     ) -> Result<usize, StoreError> {
-        let mut values = vec![Value::Text(self.namespace.as_str())];
-        let mut by_state = |state: JournalState| {
-            values.push(Value::Text(state.name()));
-            include_str!("common/count_by_state.sql")
-        };
-        let statement = match &set {
-            JournalSet::Open => include_str!("common/count_open.sql"),
-            JournalSet::InDoubt => by_state(JournalState::InDoubt),
-            JournalSet::Crashing => by_state(JournalState::Crashing),
-            JournalSet::Parked => include_str!("common/count_parked.sql"),
-            JournalSet::Paused => include_str!("common/count_paused.sql"),
-            JournalSet::OpenBy(caller) => {
-                values.push(Value::Bytes(caller));
-                include_str!("common/count_by_caller.sql")
-            }
-        };
-        let count = DB::number(connection, &self.table.statement(statement), &values).await?;
+        let statement = self
+            .table
+            .statement(include_str!("common/count_by_caller.sql"));
+        let values = [Value::Text(self.namespace.as_str()), Value::Bytes(&caller)];
+        let count = DB::number(connection, &statement, &values).await?;
         Ok(count.try_into().unwrap_or(usize::MAX))
+    }
+
+    pub(super) async fn read_stats(
+        &self,
+        connection: &mut DB::Connection,
+    ) -> Result<JournalStats, StoreError> {
+        let values = [Value::Text(self.namespace.as_str())];
+        let mut rows = DB::fetch(connection, &self.sql(STATS), &values).await?;
+        Ok(rows.pop().unwrap_or_default())
     }
 
     /// Returns `None` if another command has written to the same row at the same time.
@@ -459,6 +458,7 @@ fn read_claim_or_journal(row: FoundRow) -> Option<Entry> {
         }),
         content: content.into(),
         opened_at: Some(row.opened_at?),
+        stuck_since: Some(row.stuck_since?),
         written_at: row.written_at?,
         read_at: row.read_at,
     })))

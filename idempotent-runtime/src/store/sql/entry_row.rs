@@ -1,6 +1,7 @@
 //! The rows that the statements of the store return.
 
 use super::values::{Columns, FromColumns};
+use crate::store::{JournalStats, journal_entry::age};
 
 /// A row that a statement about entries returns.
 pub(super) enum EntryRow {
@@ -41,6 +42,7 @@ pub(super) struct FoundRow {
     pub(super) written_at: Option<i64>,
     pub(super) workflow: Option<String>,
     pub(super) due_in: Option<i64>,
+    pub(super) stuck_since: Option<i64>,
     pub(super) read_at: i64,
 }
 
@@ -66,6 +68,7 @@ impl FromColumns for EntryRow {
             written_at: row.column("written_at")?,
             workflow: row.column("workflow")?,
             due_in: row.column("due_in")?,
+            stuck_since: row.column("stuck_since")?,
             read_at: row.column("read_at")?,
         })))
     }
@@ -82,6 +85,27 @@ impl FromColumns for DueRow {
         Ok(Self {
             due_at: row.column("due_at")?,
             key: row.column("key")?,
+        })
+    }
+}
+
+/// The row of `stats.sql`.
+impl FromColumns for JournalStats {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        let count = |name| -> sqlx::Result<usize> {
+            let count: i64 = row.column(name)?;
+            Ok(count.try_into().unwrap_or(usize::MAX))
+        };
+        let now: i64 = row.column("read_at")?;
+        Ok(Self {
+            open: count("open")?,
+            waiting: count("waiting")?,
+            in_doubt: count("in_doubt")?,
+            crashing: count("crashing")?,
+            parked: count("parked")?,
+            paused: count("paused")?,
+            oldest_age: age(row.column("opened_at")?, now),
+            stuck_age: age(row.column("stuck_since")?, now),
         })
     }
 }

@@ -71,8 +71,8 @@ use crate::{
     record::Token,
     storage_key::{Namespace, StorageKey},
     store::{
-        self, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalSet, Journals,
-        ListPosition, Put, Store, Swap,
+        self, CallerId, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalStats,
+        Journals, ListPosition, Put, Store, Swap,
     },
 };
 
@@ -559,10 +559,16 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         connection.finish(page)
     }
 
-    async fn count(&self, set: JournalSet) -> store::Result<usize> {
+    async fn count_open(&self, caller: CallerId) -> store::Result<usize> {
         let mut connection = self.reader().await?;
-        let count = self.count_journals(&mut connection, set).await;
+        let count = self.count_by_caller(&mut connection, caller).await;
         connection.finish(count)
+    }
+
+    async fn stats(&self) -> store::Result<JournalStats> {
+        let mut connection = self.reader().await?;
+        let stats = self.read_stats(&mut connection).await;
+        connection.finish(stats)
     }
 
     fn namespace(&self) -> &str {

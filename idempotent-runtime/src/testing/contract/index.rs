@@ -8,7 +8,7 @@ use super::requests::{
     LONG, TestRequest, TestRequests, compare, is_unchanged, new_key, schedule, with_timeout,
 };
 use crate::store::{
-    Entry, JournalEntry, JournalSet, JournalState, ListPosition, StorageKey, UnixMillis,
+    Entry, JournalEntry, JournalState, JournalStats, ListPosition, StorageKey, Swap, UnixMillis,
 };
 
 /// A time in 2001, so these journals come before those of a service. Later times have one more
@@ -21,6 +21,10 @@ const PAGE_SIZES: [usize; 3] = [7, 25, 100];
 /// Other users of the store can change the total counts during a check, so the check is repeated.
 const COUNT_ATTEMPTS: usize = 20;
 const COUNT_BACKOFF: Duration = Duration::from_millis(100);
+/// A time in 2004, and one in 2109.
+const STUCK_SINCE: [UnixMillis; 2] = [1 << 40, 1 << 42];
+/// Ages grow during a check. A wrong age differs by years.
+const MAX_AGE_ERROR: Duration = Duration::from_hours(24);
 
 type Listed = (StorageKey, JournalEntry);
 
@@ -123,24 +127,15 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
             ..first.journal_entry(state)
         })))
     };
-    let mut counts = Vec::new();
-    for (name, set) in [
-        ("open journals", JournalSet::Open),
-        ("journals in doubt", JournalSet::InDoubt),
-        ("parked journals", JournalSet::Parked),
-        ("crashing journals", JournalSet::Crashing),
-        ("paused journals", JournalSet::Paused),
-        (
-            "journals of the first caller",
-            JournalSet::OpenBy(first.caller()),
-        ),
-    ] {
-        counts.push((
-            name,
-            set,
-            with_timeout(requests.journals()?.count(set)).await?,
-        ));
-    }
+    let waiting = |stuck_since| {
+        Some(Entry::Journal(Box::new(JournalEntry {
+            opened_at: Some(FIRST_OPENED),
+            stuck_since: Some(stuck_since),
+            ..first.journal_entry(JournalState::Waiting)
+        })))
+    };
+    let journals = requests.journals()?;
+    let before = with_timeout(journals.stats()).await?;
     let mut stored = first.claim(LONG);
     requests.send(&key, first, Some(stored.clone())).await?;
     for new in [
@@ -152,6 +147,8 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
         with_workflow(JournalState::InDoubt, None),
         with_workflow(JournalState::Open, Some(LONG)),
         with_workflow(JournalState::Crashing, Some(LONG)),
+        waiting(STUCK_SINCE[0]),
+        waiting(STUCK_SINCE[1]),
         with_workflow(JournalState::Open, None),
         Some(first.record()),
         with_workflow(JournalState::InDoubt, None),
@@ -162,28 +159,55 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
             requests.describe(Some(&stored)),
             requests.describe(new.as_ref())
         );
-        requests.swap(&key, stored.version(), new.clone()).await?;
-        let members = |set: JournalSet| {
-            usize::from(matches!(&new, Some(Entry::Journal(journal)) if set.contains(journal)))
+        let swap = requests.swap(&key, stored.version(), new.clone()).await?;
+        let open = match &new {
+            Some(Entry::Journal(journal)) if journal.state.is_open() => Some(journal),
+            _ => None,
         };
-        // The counts come first, because a store may repair its index while it lists.
-        for &(name, set, before) in &counts {
-            let count = with_timeout(requests.journals()?.count(set)).await?;
-            let wanted = before + members(set);
-            compare(
-                &format!("count of {name} {situation}"),
-                &count.to_string(),
-                &wanted.to_string(),
-            )?;
+        let mut wanted = before;
+        if let (Some(journal), Swap::Written { at }) = (open, swap) {
+            journal.add_to(&mut wanted, at);
         }
+        // The counts come first, because a store may repair its index while it lists.
+        compare_stats(&situation, with_timeout(journals.stats()).await?, wanted)?;
+        let count = with_timeout(journals.count_open(first.caller())).await?;
+        let is_own = open.is_some_and(|journal| journal.caller == Some(first.caller()));
+        compare(
+            &format!("count of journals of the first caller {situation}"),
+            &count.to_string(),
+            &usize::from(is_own).to_string(),
+        )?;
         let mut listed = list(requests, 100).await?;
         listed.retain(|(listed, _)| *listed == key);
         compare(
             &format!("journals in the list {situation}"),
             &listed.len().to_string(),
-            &members(JournalSet::Open).to_string(),
+            &usize::from(open.is_some()).to_string(),
         )?;
         stored = new.unwrap_or(stored);
+    }
+    Ok(())
+}
+
+fn compare_stats(situation: &str, found: JournalStats, wanted: JournalStats) -> Result<(), String> {
+    for (name, found, wanted) in [
+        ("open journals", found.open, wanted.open),
+        ("waiting journals", found.waiting, wanted.waiting),
+        ("journals in doubt", found.in_doubt, wanted.in_doubt),
+        ("parked journals", found.parked, wanted.parked),
+        ("crashing journals", found.crashing, wanted.crashing),
+        ("paused journals", found.paused, wanted.paused),
+    ] {
+        let what = format!("count of {name} {situation}");
+        compare(&what, &found.to_string(), &wanted.to_string())?;
+    }
+    for (name, found, wanted) in [
+        ("oldest_age", found.oldest_age, wanted.oldest_age),
+        ("stuck_age", found.stuck_age, wanted.stuck_age),
+    ] {
+        if found.abs_diff(wanted) > MAX_AGE_ERROR {
+            return Err(format!("`{name}` {situation} is {found:?}, not {wanted:?}"));
+        }
     }
     Ok(())
 }

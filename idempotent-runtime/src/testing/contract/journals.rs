@@ -19,10 +19,14 @@ const MAX_DRIFT: Duration = Duration::from_secs(1);
 type Change = fn(&mut JournalEntry);
 
 /// Unusual journals, which a store may change by mistake.
-const JOURNALS: [(&str, Change); 12] = [
+const JOURNALS: [(&str, Change); 14] = [
     ("no effect", |journal| journal.state = JournalState::Empty),
     ("a step in doubt", |journal| {
         journal.state = JournalState::InDoubt;
+    }),
+    ("a wait", |journal| journal.state = JournalState::Waiting),
+    ("a time from which it is stuck", |journal| {
+        journal.stuck_since = Some(1 << 42);
     }),
     ("no caller", |journal| journal.caller = None),
     ("an opening time", |journal| {
@@ -98,8 +102,9 @@ async fn check_times(requests: &TestRequests, key: &StorageKey) -> Result<(), St
     sleep(SETTLE_DELAY).await;
     let opened = read(requests, key).await?;
     require(
-        opened.opened_at == Some(opened.written_at),
-        "`put` must set `written_at` and a missing `opened_at` to the time of the write",
+        [opened.opened_at, opened.stuck_since] == [Some(opened.written_at); 2],
+        "`put` must set `written_at`, and a missing `opened_at` or `stuck_since`, to the time of \
+         the write",
     )?;
     let plausible_age =
         clock::to_millis(SETTLE_DELAY / 2)..clock::to_millis(start.elapsed() + MAX_DRIFT);
@@ -131,8 +136,8 @@ async fn check_times(requests: &TestRequests, key: &StorageKey) -> Result<(), St
     requests.swap(key, version, Some(journal)).await?;
     let reopened = read(requests, key).await?;
     require(
-        reopened.opened_at == Some(reopened.written_at),
-        "`swap` must set a missing `opened_at` to the time of the write",
+        [reopened.opened_at, reopened.stuck_since] == [Some(reopened.written_at); 2],
+        "`swap` must set a missing `opened_at` or `stuck_since` to the time of the write",
     )
 }
 

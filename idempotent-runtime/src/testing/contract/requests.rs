@@ -12,8 +12,8 @@ use crate::{
     record::{Record, Token},
     storage_key::StorageKey,
     store::{
-        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalSet, JournalState, Journals,
-        Put, Schedule, Store, StoreError, StoreErrorKind, Swap, journals_of,
+        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, Journals, Put, Schedule,
+        Store, StoreError, StoreErrorKind, Swap, journals_of,
     },
 };
 
@@ -86,6 +86,7 @@ impl TestRequest {
             schedule: None,
             content: format!("{:?}", self.token).into(),
             opened_at: None,
+            stuck_since: None,
             written_at: 0,
             read_at: 0,
         }
@@ -107,6 +108,7 @@ pub(super) fn schedule(workflow: &str, due_in: Option<Duration>) -> Schedule {
 pub(super) fn is_unchanged(written: &JournalEntry, stored: &JournalEntry) -> bool {
     let stamped = JournalEntry {
         opened_at: written.opened_at.or(stored.opened_at),
+        stuck_since: written.stuck_since.or(stored.stuck_since),
         written_at: stored.written_at,
         read_at: stored.read_at,
         ..written.clone()
@@ -213,7 +215,11 @@ impl TestRequests {
             Entry::Claim(claim) if claim.fingerprint != request.fingerprint => "claim with changes",
             Entry::Claim(claim) if claim.lease.is_zero() => "claim without a lease",
             Entry::Claim(_) => "claim",
-            Entry::Journal(journal) if JournalSet::Parked.contains(journal) => "parked journal",
+            Entry::Journal(journal)
+                if matches!(journal.schedule, Some(Schedule { due_in: None, .. })) =>
+            {
+                "parked journal"
+            }
             Entry::Journal(journal) if journal.schedule.is_some() => "journal with a due time",
             Entry::Journal(journal) => match journal.state {
                 state if !is_unchanged(&request.journal_entry(state), journal) => {
@@ -221,6 +227,7 @@ impl TestRequests {
                 }
                 JournalState::Empty => "empty journal",
                 JournalState::Open => "journal",
+                JournalState::Waiting => "waiting journal",
                 JournalState::InDoubt => "journal in doubt",
                 JournalState::Crashing => "crashing journal",
             },

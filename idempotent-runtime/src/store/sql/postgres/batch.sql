@@ -26,7 +26,8 @@ WITH writes AS MATERIALIZED (
     FROM json_to_recordset($2::json) AS new (
         key text, lock bigint, may_insert boolean, expected_kind text, expected_token text,
         token text, fingerprint text, lease bigint, lifetime bigint, record text, journal text,
-        journal_state text, caller text, opened_at bigint, workflow text, due_in bigint)
+        journal_state text, caller text, opened_at bigint, workflow text, due_in bigint,
+        stuck_since bigint)
     -- `OFFSET 0` prevents a hash join, which would read the whole table.
     LEFT JOIN LATERAL (
         SELECT key, token FROM idempotency_records
@@ -39,7 +40,7 @@ WITH writes AS MATERIALIZED (
 written AS (
     INSERT INTO idempotency_records AS stored
         (namespace, key, token, fingerprint, leased_until, expires_at, record, lease,
-            journal, journal_state, caller, opened_at, written_at, workflow, due_at)
+            journal, journal_state, caller, opened_at, written_at, workflow, due_at, stuck_since)
     SELECT
         $1, decode(key, 'hex'), decode(token, 'hex'), decode(fingerprint, 'hex'),
         statement_timestamp() + lease * interval '1 ms',
@@ -48,7 +49,8 @@ written AS (
         decode(journal, 'hex'), journal_state, decode(caller, 'hex'),
         CASE WHEN journal IS NOT NULL THEN coalesce(opened_at, now) END,
         CASE WHEN journal IS NOT NULL THEN now END,
-        workflow, now + due_in
+        workflow, now + due_in,
+        CASE WHEN journal IS NOT NULL THEN coalesce(stuck_since, now) END
     FROM writes, (SELECT FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) AS clock (now)
     WHERE action IS NOT NULL
     ON CONFLICT (namespace, key) DO UPDATE SET
@@ -65,6 +67,7 @@ written AS (
         written_at = excluded.written_at,
         workflow = excluded.workflow,
         due_at = excluded.due_at,
+        stuck_since = excluded.stuck_since,
         replaced_token = excluded.token
     -- An insert can meet a row that was committed a moment ago. That row stays.
     WHERE stored.key IN (SELECT decode(key, 'hex') FROM writes WHERE action = 'replace')
@@ -81,7 +84,7 @@ FROM writes, LATERAL (
         CEIL(EXTRACT(EPOCH FROM leased_until - statement_timestamp()) * 1000)::bigint AS lease_left,
         record,
         journal, journal_state, caller, opened_at, written_at,
-        workflow, due_at - written_at AS due_in,
+        workflow, due_at - written_at AS due_in, stuck_since,
         FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
     FROM idempotency_records
     WHERE namespace = $1 AND key = decode(writes.key, 'hex')
@@ -91,6 +94,6 @@ FROM writes, LATERAL (
 ) AS found
 WHERE action IS NULL
 UNION ALL
-SELECT true, replaced_token, key, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
+SELECT true, replaced_token, key, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL,
     FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint
 FROM written

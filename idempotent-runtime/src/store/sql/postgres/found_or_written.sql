@@ -16,5 +16,6 @@ SELECT
     NULL AS written_at,
     NULL AS workflow,
     NULL AS due_in,
+    NULL AS stuck_since,
     FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
 FROM written

@@ -10,7 +10,7 @@ SELECT
     substring(journal FOR COALESCE(NULLIF(position('\x0a'::bytea IN journal), 0) - 1, length(journal)))
         AS journal,
     journal_state, caller, opened_at, written_at,
-    workflow, due_at - written_at AS due_in,
+    workflow, due_at - written_at AS due_in, stuck_since,
     FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint AS read_at
 FROM idempotency_records
 WHERE namespace = $1 AND journal_state <> 'empty' AND (opened_at, key) > ($2, $3)

@@ -4,7 +4,8 @@
 WITH expired AS MATERIALIZED (
     SELECT namespace, key
     FROM idempotency_records
-    WHERE expires_at <= statement_timestamp()
+    -- An open journal never expires, and is not in the index.
+    WHERE expires_at <= statement_timestamp() AND (journal_state IS NULL OR journal_state = 'empty')
     ORDER BY expires_at
     LIMIT $1
     FOR UPDATE SKIP LOCKED

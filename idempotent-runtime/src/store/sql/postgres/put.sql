@@ -5,7 +5,7 @@
 -- a lock first, and does not wait for it. The transaction holds this lock until it ends.
 INSERT INTO idempotency_records AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
-        journal, journal_state, caller, opened_at, written_at, workflow, due_at)
+        journal, journal_state, caller, opened_at, written_at, workflow, due_at, stuck_since)
 SELECT
     $1, $2, $3, $4,
     statement_timestamp() + make_interval(secs => $5),
@@ -15,7 +15,9 @@ SELECT
         THEN coalesce($12, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END,
     CASE WHEN $9 IS NOT NULL
         THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint END,
-    $13, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint + $14
+    $13, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint + $14,
+    CASE WHEN $9 IS NOT NULL
+        THEN coalesce($15, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END
 WHERE CASE
     WHEN EXISTS (SELECT FROM found)
         THEN (SELECT record IS NULL AND journal IS NULL AND $9 IS NULL
@@ -36,6 +38,7 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     written_at = excluded.written_at,
     workflow = excluded.workflow,
     due_at = excluded.due_at,
+    stuck_since = excluded.stuck_since,
     replaced_token = CASE
         WHEN stored.expires_at > statement_timestamp() THEN stored.token
         ELSE excluded.token

@@ -1,4 +1,4 @@
--- Replaces the entry of the kind $15 with the token $16, and returns the time. The other values are
+-- Replaces the entry of the kind $16 with the token $17, and returns the time. The other values are
 -- those of `put.sql`. Takes the lock of `put.sql`, so that it never waits for an open transaction.
 --
 -- This is an upsert, because an `UPDATE` takes a predicate lock: see `claim.sql`. If the key has no
@@ -22,10 +22,12 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     written_at = CASE WHEN $9 IS NOT NULL
         THEN FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint END,
     workflow = $13,
-    due_at = FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint + $14
+    due_at = FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint + $14,
+    stuck_since = CASE WHEN $9 IS NOT NULL
+        THEN coalesce($15, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END
 WHERE stored.expires_at > statement_timestamp()
-    AND stored.token = $16
-    AND $15 = CASE
+    AND stored.token = $17
+    AND $16 = CASE
         WHEN stored.journal IS NOT NULL THEN 'journal'
         WHEN stored.record IS NOT NULL THEN 'record'
         ELSE 'claim'

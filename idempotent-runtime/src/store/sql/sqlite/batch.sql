@@ -2,7 +2,7 @@
 -- row, or replaces the entry that it expects. Returns a row for each write that it has done.
 INSERT INTO idempotency_records
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease,
-        journal, journal_state, caller, opened_at, written_at, workflow, due_at)
+        journal, journal_state, caller, opened_at, written_at, workflow, due_at, stuck_since)
 SELECT
     $1, unhex(value ->> 'key'), unhex(value ->> 'token'), unhex(value ->> 'fingerprint'),
     now + (value ->> 'lease'),
@@ -11,7 +11,8 @@ SELECT
     unhex(value ->> 'journal'), value ->> 'journal_state', unhex(value ->> 'caller'),
     CASE WHEN value ->> 'journal_state' IS NOT NULL THEN coalesce(value ->> 'opened_at', now) END,
     CASE WHEN value ->> 'journal_state' IS NOT NULL THEN now END,
-    value ->> 'workflow', now + (value ->> 'due_in')
+    value ->> 'workflow', now + (value ->> 'due_in'),
+    CASE WHEN value ->> 'journal_state' IS NOT NULL THEN coalesce(value ->> 'stuck_since', now) END
 FROM json_each($2), (SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) AS now)
 WHERE coalesce(
     (
@@ -41,6 +42,7 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     written_at = excluded.written_at,
     workflow = excluded.workflow,
     due_at = excluded.due_at,
+    stuck_since = excluded.stuck_since,
     replaced_token = excluded.token
 RETURNING true AS is_written, replaced_token AS token, key,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at

@@ -12,7 +12,7 @@ SELECT
         ELSE substr(journal, 1, instr(journal, x'0a') - 1)
     END AS journal,
     journal_state, caller, opened_at, written_at,
-    workflow, due_at - written_at AS due_in,
+    workflow, due_at - written_at AS due_in, stuck_since,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at
 FROM idempotency_records
 WHERE namespace = $1 AND journal_state <> 'empty' AND (opened_at, key) > ($2, $3)

@@ -2,7 +2,7 @@
 -- claim of another request if it has replaced one.
 INSERT INTO idempotency_records AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
-        journal, journal_state, caller, opened_at, written_at, workflow, due_at)
+        journal, journal_state, caller, opened_at, written_at, workflow, due_at, stuck_since)
 VALUES (
     $1, $2, $3, $4,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) + $5,
@@ -12,7 +12,9 @@ VALUES (
         THEN coalesce($12, CAST(unixepoch('subsec') * 1000 AS INTEGER)) END,
     CASE WHEN $9 IS NOT NULL
         THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END,
-    $13, CAST(unixepoch('subsec') * 1000 AS INTEGER) + $14
+    $13, CAST(unixepoch('subsec') * 1000 AS INTEGER) + $14,
+    CASE WHEN $9 IS NOT NULL
+        THEN coalesce($15, CAST(unixepoch('subsec') * 1000 AS INTEGER)) END
 )
 ON CONFLICT (namespace, key) DO UPDATE SET
     token = excluded.token,
@@ -28,6 +30,7 @@ ON CONFLICT (namespace, key) DO UPDATE SET
     written_at = excluded.written_at,
     workflow = excluded.workflow,
     due_at = excluded.due_at,
+    stuck_since = excluded.stuck_since,
     replaced_token = CASE
         WHEN stored.expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER) THEN stored.token
         ELSE excluded.token

@@ -1,4 +1,4 @@
--- Replaces the entry of the kind $15 with the token $16, and returns the time. The other values are
+-- Replaces the entry of the kind $16 with the token $17, and returns the time. The other values are
 -- those of `put.sql`.
 UPDATE idempotency_records SET
     token = $3,
@@ -16,10 +16,12 @@ UPDATE idempotency_records SET
     written_at = CASE WHEN $9 IS NOT NULL
         THEN CAST(unixepoch('subsec') * 1000 AS INTEGER) END,
     workflow = $13,
-    due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $14
+    due_at = CAST(unixepoch('subsec') * 1000 AS INTEGER) + $14,
+    stuck_since = CASE WHEN $9 IS NOT NULL
+        THEN coalesce($15, CAST(unixepoch('subsec') * 1000 AS INTEGER)) END
 WHERE namespace = $1 AND key = $2 AND expires_at > CAST(unixepoch('subsec') * 1000 AS INTEGER)
-    AND token = $16
-    AND $15 = CASE
+    AND token = $17
+    AND $16 = CASE
         WHEN journal IS NOT NULL THEN 'journal'
         WHEN record IS NOT NULL THEN 'record'
         ELSE 'claim'

@@ -1,5 +1,0 @@
--- Counts the parked workflows. The condition `<>` selects a partial index.
-SELECT count(*)
-FROM idempotency_records
-WHERE namespace = $1 AND journal_state <> 'empty'
-    AND workflow IS NOT NULL AND due_at IS NULL
