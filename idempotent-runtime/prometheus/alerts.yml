@@ -87,13 +87,22 @@ groups:
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyworkerlagging
 
       - alert: IdempotencyJournalStuck
-        expr: max by (job) (idempotency_oldest_journal_age) > 3600
+        expr: max by (job) (idempotency_stuck_journal_age) > 3600
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: A request has been unfinished for more than an hour.
+          summary: A workflow has been stuck for more than an hour. A wait whose checks succeed does not count.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyjournalstuck
+
+      - alert: IdempotencyJournalOld
+        expr: max by (job) (idempotency_oldest_journal_age) > 4 * 7 * 24 * 3600
+        for: 1h
+        labels:
+          severity: info
+        annotations:
+          summary: A workflow has been open for more than four weeks.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencyjournalold
 
       - alert: IdempotencyStoreFailing
         expr: sum by (job) (rate(idempotency_degraded[3m])) > 0

@@ -195,16 +195,20 @@ tests:
   - name: IdempotencyJournalStuck
     interval: 1m
     input_series:
-      - series: idempotency_oldest_journal_age{job="stuck", instance="a"}
+      - series: idempotency_stuck_journal_age{job="stuck", instance="a"}
         values: 0x9 3601+60x20 0x10
-      - series: idempotency_oldest_journal_age{job="stuck", instance="b"}
+      - series: idempotency_stuck_journal_age{job="stuck", instance="b"}
         values: 0x9 3601+60x20 0x10
-      - series: idempotency_oldest_journal_age{job="below-limit", instance="a"}
+      - series: idempotency_stuck_journal_age{job="below-limit", instance="a"}
         values: 3599x40
-      - series: idempotency_oldest_journal_age{job="below-limit", instance="b"}
+      - series: idempotency_stuck_journal_age{job="below-limit", instance="b"}
         values: 3599x40
-      - series: idempotency_oldest_journal_age{job="short-peak", instance="a"}
+      - series: idempotency_stuck_journal_age{job="short-peak", instance="a"}
         values: 0x13 3601x3 0x30
+      - series: idempotency_stuck_journal_age{job="healthy-wait", instance="a"}
+        values: 2x40
+      - series: idempotency_oldest_journal_age{job="healthy-wait", instance="a"}
+        values: 86400+60x40
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="IdempotencyJournalStuck", alertstate="firing"})
         eval_time: 14m
@@ -215,6 +219,29 @@ tests:
           - { labels: '{job="stuck"}', value: 1 }
       - expr: count by (job) (ALERTS{alertname="IdempotencyJournalStuck", alertstate="firing"})
         eval_time: 35m
+        exp_samples: []
+
+  - name: IdempotencyJournalOld
+    interval: 1m
+    input_series:
+      - series: idempotency_oldest_journal_age{job="four-weeks", instance="a"}
+        values: 2419201+60x80 0x10
+      - series: idempotency_oldest_journal_age{job="four-weeks", instance="b"}
+        values: 2419201+60x80 0x10
+      - series: idempotency_oldest_journal_age{job="three-weeks", instance="a"}
+        values: 1814400+60x90
+      - series: idempotency_oldest_journal_age{job="three-weeks", instance="b"}
+        values: 1814400+60x90
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyJournalOld", alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyJournalOld", alertstate="firing"})
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{job="four-weeks"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyJournalOld", alertstate="firing"})
+        eval_time: 85m
         exp_samples: []
 
   - name: IdempotencyStoreFailing

@@ -417,6 +417,7 @@ impl Journal {
                 }),
             content: self.to_lines().into(),
             opened_at: self.opened_at,
+            stuck_since: self.stuck_since(),
             written_at: self.written_at,
             read_at: self.read_at,
         })
@@ -512,6 +513,8 @@ impl Journal {
             JournalState::Crashing
         } else if self.step_in_doubt().is_some() {
             JournalState::InDoubt
+        } else if self.waiting_step().is_some() {
+            JournalState::Waiting
         } else if self.content.workflow.is_some() {
             JournalState::Open
         } else {
