@@ -1,4 +1,6 @@
-//! The list of open journals. It shows no total, because counting would read all journals.
+//! The list of open journals. It has a total only on request, because counting reads all journals.
+
+use std::time::Duration;
 
 use askama::Template;
 use axum::{
@@ -29,9 +31,12 @@ pub(super) struct ListQuery {
     last_step: String,
     parked: String,
     paused: String,
+    waiting: String,
     in_doubt: String,
     older_than: String,
+    stuck_for: String,
     after: String,
+    count: String,
 }
 
 impl ListQuery {
@@ -62,18 +67,28 @@ impl ListQuery {
         if let Some(paused) = flag("paused", &self.paused)? {
             filter = filter.paused(paused);
         }
+        if let Some(waiting) = flag("waiting", &self.waiting)? {
+            filter = filter.waiting(waiting);
+        }
         if let Some(in_doubt) = flag("in_doubt", &self.in_doubt)? {
             filter = filter.in_doubt(in_doubt);
         }
-        if let Some(age) = filled(&self.older_than) {
-            let invalid = |_| Problem::invalid("the age must be a duration such as 15m, 2h or 3d");
-            filter = filter.older_than(humantime::parse_duration(age).map_err(invalid)?);
+        if let Some(age) = age(&self.older_than)? {
+            filter = filter.older_than(age);
+        }
+        if let Some(age) = age(&self.stuck_for)? {
+            filter = filter.stuck_for(age);
         }
         if let Some(cursor) = filled(&self.after) {
             filter = filter.after(cursor.parse()?);
         }
         Ok(filter)
     }
+}
+
+fn age(field: &str) -> Result<Option<Duration>, Problem> {
+    let age = filled(field).map(humantime::parse_duration).transpose();
+    age.map_err(|_| Problem::invalid("the age must be a duration such as 15m, 2h or 3d"))
 }
 
 fn flag(name: &str, field: &str) -> Result<Option<bool>, Problem> {
@@ -85,6 +100,8 @@ fn flag(name: &str, field: &str) -> Result<Option<bool>, Problem> {
 pub(super) struct JournalList {
     journals: Vec<JournalView>,
     next: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    total: Option<usize>,
 }
 
 #[derive(Template)]
@@ -116,7 +133,12 @@ pub(super) async fn json(
 }
 
 async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> {
-    let page = admin.runtime.operator().journals(&query.parse()?).await?;
+    let (operator, filter) = (admin.runtime.operator(), query.parse()?);
+    let total = match flag("count", &query.count)? {
+        Some(true) => Some(operator.count(&filter).await?),
+        _ => None,
+    };
+    let page = operator.journals(&filter).await?;
     Ok(JournalList {
         journals: page
             .journals
@@ -124,5 +146,6 @@ async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> 
             .map(JournalView::for_list)
             .collect(),
         next: page.next.map(|cursor| cursor.to_string()),
+        total,
     })
 }

@@ -20,15 +20,24 @@ pub(super) struct JournalView {
     pub(super) version: Option<String>,
     pub(super) state: RequestState,
     #[serde(flatten)]
-    pub(super) label: JournalLabel,
+    pub(super) label: LabelView,
     pub(super) workflow: Option<WorkflowView>,
     pub(super) opened_at: Timestamp,
     pub(super) age_seconds: Seconds,
+    pub(super) stuck_seconds: Seconds,
     pub(super) steps: Vec<StepView>,
     /// The decisions that are allowed now.
     pub(super) decisions: &'static [DecisionKind],
     #[serde(skip)]
     pub(super) is_read_only: bool,
+}
+
+#[derive(Serialize)]
+pub(super) struct LabelView {
+    pub(super) route: String,
+    pub(super) subject: Option<String>,
+    pub(super) reference: Option<String>,
+    pub(super) start_id: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -48,7 +57,7 @@ pub(super) struct WorkflowView {
 #[derive(Serialize)]
 pub(super) struct ClosedJournalView {
     #[serde(flatten)]
-    pub(super) label: JournalLabel,
+    pub(super) label: LabelView,
     pub(super) workflow: String,
     pub(super) cancelled: bool,
     pub(super) opened_at: Timestamp,
@@ -66,6 +75,7 @@ pub(super) struct StepView {
     pub(super) decidable_at: Option<Timestamp>,
     /// JSON needs this field, because `null` is a result too.
     pub(super) in_doubt: bool,
+    pub(super) waiting: bool,
     pub(super) skipped: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) result: Option<Box<RawValue>>,
@@ -75,7 +85,10 @@ pub(super) struct StepView {
 #[serde(rename_all = "snake_case")]
 pub(super) enum RequestState {
     Running,
+    /// In a wait, until its next check.
     Waiting,
+    /// Outside a wait, until the next attempt.
+    Scheduled,
     Overdue,
     Paused,
     Parked,
@@ -124,8 +137,8 @@ impl RequestState {
     fn of(journal: &OpenJournal) -> Self {
         let store_time = journal.opened_at + journal.age;
         let needs_decision = journal.step_in_doubt().is_some_and(|step| {
-            matches!(step.outcome, StepOutcome::InDoubt { retry_deadline, .. }
-                if !(step.first_try..retry_deadline).contains(&store_time))
+            matches!(step.outcome, StepOutcome::InDoubt { retry_deadline: Some(deadline), .. }
+                if !(step.first_try..deadline).contains(&store_time))
         });
         let is_overdue = |due: SystemTime| due + OVERDUE_AFTER < store_time;
         match &journal.workflow {
@@ -135,7 +148,8 @@ impl RequestState {
             // The next attempt will park the workflow.
             Some(_) if needs_decision => Self::OutcomeUnknown,
             Some(workflow) if workflow.next_attempt.is_some_and(is_overdue) => Self::Overdue,
-            Some(_) => Self::Waiting,
+            Some(_) if journal.waiting_step().is_some() => Self::Waiting,
+            Some(_) => Self::Scheduled,
             None => Self::OutcomeUnknown,
         }
     }
@@ -151,6 +165,9 @@ impl From<OpenJournal> for JournalView {
             // Without a workflow, `StepResult` is the same as `Close` with a 200.
             Some(step) if step.kind == StepKind::Run => &[Close, NoEffect],
             Some(step) if step.is_in_doubt() => &[StepResult, NoEffect],
+            Some(step) if step.outcome == StepOutcome::Waiting && state != RequestState::Paused => {
+                &[Close]
+            }
             Some(step) if step.outcome != StepOutcome::Skipped => &[StepResult, Close],
             _ => &[Close],
         };
@@ -158,12 +175,13 @@ impl From<OpenJournal> for JournalView {
             id: journal.id.to_string(),
             version: journal.version.map(|version| version.to_string()),
             state,
-            label: journal.label,
+            label: journal.label.into(),
             workflow: journal
                 .workflow
                 .map(|workflow| WorkflowView::new(workflow, state)),
             opened_at: Timestamp(journal.opened_at),
             age_seconds: journal.age.into(),
+            stuck_seconds: journal.stuck_age.into(),
             steps: journal.steps.into_iter().map(StepView::from).collect(),
             decisions,
             is_read_only: journal.is_read_only,
@@ -185,22 +203,47 @@ impl JournalView {
     }
 
     pub(super) fn title(&self) -> &str {
-        title(&self.label, &self.id)
+        self.label.title(&self.id)
+    }
+
+    pub(super) fn waiting_step(&self) -> Option<&StepView> {
+        self.steps.last().filter(|step| step.waiting)
     }
 }
 
-/// The reference, or else the start of the id.
-pub(super) fn title<'a>(label: &'a JournalLabel, id: &'a str) -> &'a str {
-    let reference = label.reference.as_deref();
-    let reference = reference.filter(|reference| !reference.trim().is_empty());
-    reference.or_else(|| id.get(..12)).unwrap_or_default()
+impl From<JournalLabel> for LabelView {
+    fn from(label: JournalLabel) -> Self {
+        Self {
+            route: label.route,
+            subject: label.subject,
+            reference: label.reference,
+            start_id: label.id,
+        }
+    }
+}
+
+impl LabelView {
+    /// The reference, or else the id of `start`, or else the first digits of the request's `id`.
+    pub(super) fn title<'a>(&'a self, id: &'a str) -> &'a str {
+        let names = [&self.reference, &self.start_id];
+        let name = names
+            .into_iter()
+            .flatten()
+            .find(|name| !name.trim().is_empty());
+        name.map(String::as_str)
+            .or_else(|| id.get(..12))
+            .unwrap_or_default()
+    }
 }
 
 impl WorkflowView {
     fn new(workflow: WorkflowStatus, state: RequestState) -> Self {
-        let is_scheduled = matches!(state, RequestState::Waiting | RequestState::Overdue);
+        let is_scheduled = matches!(
+            state,
+            RequestState::Waiting | RequestState::Scheduled | RequestState::Overdue
+        );
         let can_resume = match state {
-            RequestState::Paused | RequestState::Waiting => true,
+            RequestState::Paused | RequestState::Waiting | RequestState::Scheduled => true,
             RequestState::Parked => workflow.parked != Some(ParkReason::NeedsDecision),
             _ => false,
         };
@@ -228,7 +271,7 @@ impl WorkflowView {
 impl From<ClosedJournal> for ClosedJournalView {
     fn from(journal: ClosedJournal) -> Self {
         Self {
-            label: journal.label,
+            label: journal.label.into(),
             workflow: journal.workflow,
             cancelled: journal.is_cancelled,
             opened_at: Timestamp(journal.opened_at),
@@ -241,6 +284,7 @@ impl From<RecordedStep> for StepView {
     fn from(step: RecordedStep) -> Self {
         let mut view = Self {
             in_doubt: step.is_in_doubt(),
+            waiting: false,
             skipped: false,
             name: step.name,
             kind: step.kind,
@@ -256,12 +300,13 @@ impl From<RecordedStep> for StepView {
                 retry_deadline,
                 decidable_at,
             } => {
-                view.retry_deadline = Some(Timestamp(retry_deadline));
+                view.retry_deadline = retry_deadline.map(Timestamp);
                 view.decidable_at = Some(Timestamp(decidable_at));
             }
             StepOutcome::Skipped => view.skipped = true,
             StepOutcome::Result(json) => view.result = RawValue::from_string(json).ok(),
-            StepOutcome::ResultOmitted | StepOutcome::Waiting => {}
+            StepOutcome::ResultOmitted => {}
+            StepOutcome::Waiting => view.waiting = true,
         }
         view
     }

@@ -27,13 +27,14 @@ pub(super) struct Lookup {
     route: String,
     key: String,
     once: String,
+    workflow_id: String,
 }
 
 impl Lookup {
     async fn find(&self, runtime: &IdempotencyRuntime) -> Result<StorageKey, Problem> {
-        match (filled(&self.id), filled(&self.key), filled(&self.once)) {
-            (Some(id), None, None) => Ok(id.trim().parse()?),
-            (None, Some(key), None) => {
+        match [&self.id, &self.key, &self.once, &self.workflow_id].map(|field| filled(field)) {
+            [Some(id), None, None, None] => Ok(id.trim().parse()?),
+            [None, Some(key), None, None] => {
                 let caller = filled(&self.caller).map(Subject::new);
                 let id = runtime
                     .operator()
@@ -43,9 +44,14 @@ impl Lookup {
                     exact, the key is unused, its request has failed, or its record has expired";
                 id.ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, detail))
             }
-            (None, None, Some(key)) => Ok(OperatorHandle::id_of_once(key)),
+            [None, None, Some(key), None] => Ok(OperatorHandle::id_of_once(key)),
+            [None, None, None, Some(id)] => OperatorHandle::id_of_workflow(id).ok_or_else(|| {
+                Problem::invalid(
+                    "no workflow can have this id: copy it from `start` or `steps.id()`",
+                )
+            }),
             _ => Err(Problem::invalid(
-                "a lookup needs exactly one of `id`, `key` and `once`",
+                "a lookup needs exactly one of `id`, `key`, `once` and `workflow_id`",
             )),
         }
     }

@@ -36,10 +36,12 @@ struct StoreSummary {
 #[derive(Serialize)]
 struct JournalSummary {
     open: usize,
+    waiting: usize,
     parked: usize,
     paused: usize,
     in_doubt: usize,
     oldest_age_seconds: Seconds,
+    stuck_age_seconds: Seconds,
     oldest: Vec<JournalView>,
 }
 
@@ -96,10 +98,12 @@ async fn read_journals(admin: &Admin) -> Result<JournalSummary, Error> {
     let oldest = admin.runtime.operator().journals(&filter).await?.journals;
     Ok(JournalSummary {
         open: stats.open,
+        waiting: stats.waiting,
         parked: stats.parked,
         paused: stats.paused,
         in_doubt: stats.in_doubt,
         oldest_age_seconds: stats.oldest_age.into(),
+        stuck_age_seconds: stats.stuck_age.into(),
         oldest: oldest.into_iter().map(JournalView::for_list).collect(),
     })
 }

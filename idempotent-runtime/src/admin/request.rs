@@ -13,15 +13,15 @@ use super::{
     Admin,
     decision::DecisionForm,
     journal_view::{
-        ClosedJournalView, DecisionKind, JournalView, RequestState, StepView, WorkflowAction,
-        WorkflowView, title,
+        ClosedJournalView, DecisionKind, JournalView, LabelView, RequestState, StepView,
+        WorkflowAction, WorkflowView,
     },
     page::{Layout, Timestamp},
     problem::Problem,
     steering::SteeringForm,
 };
 use crate::{
-    operator::{JournalLabel, KeyState, ParkReason, StepKind},
+    operator::{KeyState, ParkReason, StepKind},
     runtime::IdempotencyRuntime,
     storage_key::StorageKey,
 };
@@ -71,7 +71,7 @@ impl RequestView {
                 }
                 Some(KeyState::Running) => RequestState::Running,
                 // The journal was opened between the two reads.
-                Some(KeyState::Unfinished) => RequestState::Waiting,
+                Some(KeyState::Unfinished) => RequestState::Scheduled,
                 Some(KeyState::OutcomeUnknown) => RequestState::OutcomeUnknown,
                 None => RequestState::Free,
             },
@@ -117,14 +117,14 @@ impl RequestPage<'_> {
         self.journal()?.workflow.as_ref()
     }
 
-    fn label(&self) -> Option<&JournalLabel> {
+    fn label(&self) -> Option<&LabelView> {
         let open = self.journal().map(|journal| &journal.label);
         open.or_else(|| Some(&self.closed_journal()?.label))
     }
 
     fn title(&self) -> &str {
         self.label()
-            .map_or("Request", |label| title(label, &self.query.id))
+            .map_or("Request", |label| label.title(&self.query.id))
     }
 
     fn steps(&self) -> Option<&[StepView]> {
@@ -142,6 +142,10 @@ impl RequestPage<'_> {
 
     fn last_step(&self) -> Option<&StepView> {
         self.journal()?.steps.last()
+    }
+
+    fn waiting_step(&self) -> Option<&StepView> {
+        self.journal()?.waiting_step()
     }
 
     fn is_whole_run(&self) -> bool {

@@ -36,6 +36,11 @@ pub enum Decision {
     /// A field that the type of the result does not have stops the workflow, until another decision
     /// corrects it.
     ///
+    /// A [wait](crate::Steps::wait) accepts a result only while its workflow is
+    /// [paused](OperatorHandle::pause). Write the value inside the `Some` of its check. **The wait
+    /// then never checks again, but the customer may still pay.** End the payment at the provider
+    /// first.
+    ///
     /// For a request [without a workflow](super::StepKind::Run), this is the same as `Close` with
     /// a 200.
     #[non_exhaustive]
@@ -216,6 +221,15 @@ async fn decide_workflow(
             return close(store, id, entry, status, json, Some(journal.to_closed())).await;
         }
         Decision::StepResult { result } => {
+            if let Some(step) = journal.waiting_step()
+                && !journal.is_paused()
+            {
+                return invalid(format!(
+                    "the step `{}` of {id} is a wait, which its check should end: end the payment \
+                     at the provider, or pause the workflow before you enter a result",
+                    step.name
+                ));
+            }
             if !journal.decide_result(result) {
                 return invalid(format!(
                     "the journal {id} has no step, or its last step was skipped: cancel the \

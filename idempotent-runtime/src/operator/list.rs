@@ -1,6 +1,6 @@
 //! Lists open journals.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{fmt, ops::ControlFlow, str::FromStr, time::Duration};
 
 use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
@@ -22,6 +22,7 @@ const MAX_PAGE_SIZE: usize = 1000;
 #[must_use]
 pub struct JournalFilter {
     older_than: Duration,
+    stuck_for: Duration,
     route: Option<String>,
     subject: Option<String>,
     reference: Option<String>,
@@ -29,6 +30,7 @@ pub struct JournalFilter {
     parked: Option<bool>,
     paused: Option<bool>,
     last_step: Option<String>,
+    waiting: Option<bool>,
     in_doubt: Option<bool>,
     after: Option<JournalCursor>,
     page_size: Option<usize>,
@@ -43,6 +45,13 @@ impl JournalFilter {
     /// Selects only journals that were opened at least this long ago.
     pub fn older_than(mut self, age: Duration) -> Self {
         self.older_than = age;
+        self
+    }
+
+    /// Selects only journals that have been [stuck](JournalStats::stuck_age) for at least this
+    /// long. Unlike [`older_than`](Self::older_than), this leaves out a wait whose checks succeed.
+    pub fn stuck_for(mut self, age: Duration) -> Self {
+        self.stuck_for = age;
         self
     }
 
@@ -91,6 +100,13 @@ impl JournalFilter {
         self
     }
 
+    /// Selects only workflows in a [wait](crate::Steps::wait), or only the other journals. Add
+    /// [`last_step`](Self::last_step) to select what they wait for.
+    pub fn waiting(mut self, waiting: bool) -> Self {
+        self.waiting = Some(waiting);
+        self
+    }
+
     /// Selects only journals with a step in doubt, or only those without one. Unlike the gauge,
     /// this includes the journals that keep crashing.
     pub fn in_doubt(mut self, in_doubt: bool) -> Self {
@@ -120,48 +136,46 @@ impl JournalFilter {
             (&self.workflow, workflow.map(|workflow| &workflow.name)),
             (&self.last_step, content.steps.last().map(|step| &step.name)),
         ];
-        let is_paused = workflow.is_some_and(|workflow| workflow.is_paused);
+        let is_paused = journal.is_paused();
         let is_parked = workflow.is_some_and(|workflow| workflow.parked.is_some());
         let flags = [
+            (self.waiting, journal.waiting_step().is_some()),
             (self.in_doubt, journal.step_in_doubt().is_some()),
             (self.parked, is_parked && !is_paused),
             (self.paused, is_paused),
         ];
-        texts
-            .iter()
-            .all(|(wanted, text)| wanted.is_none() || wanted.as_ref() == *text)
+        journal.stuck_age() >= self.stuck_for
+            && texts
+                .iter()
+                .all(|(wanted, text)| wanted.is_none() || wanted.as_ref() == *text)
             && flags
                 .iter()
                 .all(|(wanted, flag)| wanted.is_none_or(|wanted| wanted == *flag))
     }
 
-    /// Returns the first `limit` matching journals.
+    /// Calls `visit` for each matching journal, oldest first, until it breaks.
     async fn search(
         &self,
         store: &dyn Journals,
-        limit: usize,
-    ) -> Result<Vec<(ListPosition, OpenJournal)>, Error> {
+        mut visit: impl FnMut(ListPosition, &Journal) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
-        let mut found = Vec::new();
         loop {
             let batch = store.list(after, BATCH_SIZE).await?;
             for (id, entry) in &batch {
                 after = entry.position(*id).unwrap_or(after);
                 match Journal::read(entry) {
                     // All later journals are younger.
-                    Ok(journal) if journal.age() < self.older_than => return Ok(found),
-                    Ok(journal) if self.matches(&journal) => {
-                        found.push((after, OpenJournal::new(store.namespace(), *id, &journal)));
+                    Ok(journal) if journal.age() < self.older_than => return Ok(()),
+                    Ok(journal) if self.matches(&journal) && visit(after, &journal).is_break() => {
+                        return Ok(());
                     }
                     Ok(_) => {}
                     Err(error) => report_unlisted(id, &error),
                 }
-                if found.len() == limit {
-                    return Ok(found);
-                }
             }
             if batch.len() < BATCH_SIZE {
-                return Ok(found);
+                return Ok(());
             }
         }
     }
@@ -215,6 +229,27 @@ impl OperatorHandle<'_> {
         Ok(count_journals(self.runtime.engine.store()).await?)
     }
 
+    /// Counts the open journals that match a filter, whatever its page size. For example, a
+    /// [workflow](JournalFilter::workflow) must stay registered until this is zero for its name.
+    ///
+    /// This reads all open journals, so do not call it regularly. A journal that this release
+    /// cannot read is logged, and is not counted.
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](ErrorKind::Store): a store cannot be used.
+    pub async fn count(self, filter: &JournalFilter) -> Result<usize, Error> {
+        let mut count = 0;
+        if let Some(store) = self.runtime.engine.store().journals() {
+            let add = |_, _: &Journal| {
+                count += 1;
+                ControlFlow::Continue(())
+            };
+            filter.search(store, add).await?;
+        }
+        Ok(count)
+    }
+
     /// Lists open journals, oldest first, including those of running requests. The list of a store
     /// without journals is empty.
     ///
@@ -231,11 +266,21 @@ impl OperatorHandle<'_> {
             let message = format!("`page_size` is {page_size}, not between 1 and {MAX_PAGE_SIZE}");
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
-        let found = match self.runtime.engine.store().journals() {
-            // One more journal shows whether there is another page.
-            Some(journals) => filter.search(journals, page_size + 1).await?,
-            None => Vec::new(),
-        };
+        let mut found = Vec::new();
+        if let Some(store) = self.runtime.engine.store().journals() {
+            let collect = |position: ListPosition, journal: &Journal| {
+                found.push((
+                    position,
+                    OpenJournal::new(store.namespace(), position.key, journal),
+                ));
+                // One more journal shows whether there is another page.
+                if found.len() > page_size {
+                    return ControlFlow::Break(());
+                }
+                ControlFlow::Continue(())
+            };
+            filter.search(store, collect).await?;
+        }
         let last = found.get(page_size - 1).filter(|_| found.len() > page_size);
         let next = last.map(|(position, _)| JournalCursor(*position));
         let journals = found.into_iter().map(|(_, journal)| journal);

@@ -17,7 +17,10 @@ use crate::{
     once,
     storage_key::{Part, Scope, StorageKey, without_names},
     store::{Entry, Swap, journals_of, namespace_of},
-    workflow::journal::{ClosedContent, Journal},
+    workflow::{
+        id::key_of,
+        journal::{ClosedContent, Journal},
+    },
 };
 
 /// What the store knows about a request.
@@ -83,7 +86,8 @@ impl OperatorHandle<'_> {
     }
 
     /// Removes the record of a finished request, so that the next request with this key runs again.
-    /// All its steps run again too, with new provider keys.
+    /// All its steps run again too, with new provider keys. The id of a workflow from
+    /// [`start`](crate::IdempotencyRuntime::start) becomes free in the same way.
     ///
     /// Returns the state that the key had before. Unless this is [`KeyState::Finished`], nothing
     /// changes.
@@ -168,6 +172,13 @@ impl OperatorHandle<'_> {
     #[must_use]
     pub fn id_of_once(key: &str) -> StorageKey {
         once::storage_key(key)
+    }
+
+    /// Returns the id of the workflow that has this [`Steps::id`](crate::Steps::id), whether it is
+    /// open, closed or unknown. Returns `None` if no workflow can have such an id.
+    #[must_use]
+    pub fn id_of_workflow(workflow_id: &str) -> Option<StorageKey> {
+        key_of(workflow_id)
     }
 
     /// All storage keys that this request may have. The right one depends on the options of the

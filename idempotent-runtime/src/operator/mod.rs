@@ -3,7 +3,8 @@
 //! [`IdempotencyRuntime::operator`] returns the [`OperatorHandle`], which has all methods.
 //!
 //! The id of a request is its [`StorageKey`]. Log lines show it in the field `key`, and
-//! [`id_of`](OperatorHandle::id_of) finds it for an idempotency key.
+//! [`id_of`](OperatorHandle::id_of) finds it for an idempotency key, and
+//! [`id_of_workflow`](OperatorHandle::id_of_workflow) for the id of `start` or `steps.id()`.
 //!
 //! Workflows end by themselves, so a service needs no job that calls these functions. This cancels
 //! the unfinished checkouts of a customer. Each of them skips its further calls with `skip_after`:

@@ -34,6 +34,8 @@ pub struct OpenJournal {
     pub opened_at: SystemTime,
     /// The time since `opened_at`.
     pub age: Duration,
+    /// For how long the journal has been [stuck](super::JournalStats::stuck_age).
+    pub stuck_age: Duration,
     /// True while a request holds the lease. After a crash, this lasts until the lease expires.
     pub is_running: bool,
     /// The steps in their order. A workflow has none if its first call had no effect.
@@ -61,8 +63,8 @@ pub struct WorkflowStatus {
     /// Why the last failed attempt has ended, in at most 1,000 characters. It contains the errors
     /// of the application and of its providers.
     pub last_error: Option<String>,
-    /// When a worker may continue. A time in the past means that none has done so yet. `None` while
-    /// the workflow is running, paused or parked.
+    /// When a worker may continue. In a wait, this is the next check. A time in the past means that
+    /// no worker has begun yet. `None` while the workflow is running, paused or parked.
     pub next_attempt: Option<SystemTime>,
 }
 
@@ -76,9 +78,9 @@ pub struct RecordedStep {
     pub kind: StepKind,
     /// The idempotency key that the provider got. Only a call that was not skipped has one.
     pub provider_key: Option<String>,
-    /// When the step was first stored. A call is stored before it begins.
+    /// When the step was first stored. A call or a wait is stored before it begins.
     pub first_try: SystemTime,
-    /// When the last try of a call began. For other steps, when the step was stored.
+    /// When the last try of a call began. For other steps, when the result was stored.
     pub last_try: SystemTime,
     /// How the step has ended.
     pub outcome: StepOutcome,
@@ -91,8 +93,9 @@ pub enum StepOutcome {
     /// The step may or may not have taken effect.
     #[non_exhaustive]
     InDoubt {
-        /// Until this time, the call is sent again. After it, only a decision helps.
-        retry_deadline: SystemTime,
+        /// Until this time, the call is sent again. After it, only a decision helps. `None` for a
+        /// call whose key is [not needed](crate::KeyLifetime::NotNeeded): it is sent until it ends.
+        retry_deadline: Option<SystemTime>,
         /// Until this time the last try can still reach the provider, so no decision is accepted.
         decidable_at: SystemTime,
     },
@@ -137,6 +140,15 @@ impl OpenJournal {
         self.steps.last().filter(|step| step.is_in_doubt())
     }
 
+    /// Returns the last step if it is a wait without a result. The wait has begun at its
+    /// [`first_try`](RecordedStep::first_try).
+    #[must_use]
+    pub fn waiting_step(&self) -> Option<&RecordedStep> {
+        self.steps
+            .last()
+            .filter(|step| step.outcome == StepOutcome::Waiting)
+    }
+
     pub(super) fn new(namespace: &str, id: StorageKey, journal: &Journal) -> Self {
         let content = &journal.content;
         let is_running = journal.lease_left().is_some();
@@ -162,6 +174,7 @@ impl OpenJournal {
             }),
             opened_at: time(journal.opened_at),
             age: journal.age(),
+            stuck_age: journal.stuck_age(),
             is_running,
             steps: recorded_steps(
                 namespace,
@@ -202,7 +215,8 @@ pub(super) fn recorded_steps(
             last_try: time(step.last_try),
             outcome: match &step.state {
                 StepState::InDoubt => StepOutcome::InDoubt {
-                    retry_deadline: time(Some(step.retry_deadline())),
+                    retry_deadline: (step.key_lifetime_ms != Step::KEY_NOT_NEEDED)
+                        .then(|| time(Some(step.retry_deadline()))),
                     decidable_at: time(decidable_at),
                 },
                 StepState::Waiting => StepOutcome::Waiting,

@@ -26,7 +26,7 @@ impl OperatorHandle<'_> {
     }
 
     /// Makes a workflow due now. This ends a pause, any backoff, and the parking of a full
-    /// journal. A call that needs a [decision](Self::decide) still needs it.
+    /// journal. A wait checks again. A call that needs a [decision](Self::decide) still needs it.
     ///
     /// # Errors
     ///
@@ -42,6 +42,9 @@ impl OperatorHandle<'_> {
     /// the workflow may still succeed. A call with `skip_after` that is in doubt is not sent again,
     /// and needs a [decision](Self::decide). A paused or parked workflow stays so, and a backoff
     /// after crashes continues.
+    ///
+    /// **This does not end a [wait](crate::Steps::wait)**, because the customer can still pay. End
+    /// the payment at the provider, so that the check ends the wait.
     ///
     /// # Errors
     ///

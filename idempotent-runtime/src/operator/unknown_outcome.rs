@@ -38,6 +38,7 @@ pub(super) fn unknown_outcome(
         workflow: None,
         opened_at: ended,
         age,
+        stuck_age: age,
         is_running: false,
         steps: vec![RecordedStep {
             name: "run".to_owned(),
@@ -46,7 +47,7 @@ pub(super) fn unknown_outcome(
             first_try: ended,
             last_try: ended,
             outcome: StepOutcome::InDoubt {
-                retry_deadline: ended,
+                retry_deadline: Some(ended),
                 decidable_at: ended + margin,
             },
         }],

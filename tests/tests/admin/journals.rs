@@ -27,7 +27,7 @@ pub(crate) async fn a_retry_continues_with_the_decided_result(site: Site) {
     assert_eq!(overview["store"]["up"], true);
     assert_eq!(overview["journals"]["in_doubt"], 1);
     let journal = &json_of(&site.get("api/journals").await)["journals"][0];
-    assert_eq!(journal["state"], "waiting");
+    assert_eq!(journal["state"], "scheduled");
     let listed = overview["journals"]["oldest"][0]["steps"]
         .as_array()
         .unwrap();

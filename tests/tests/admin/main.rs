@@ -11,6 +11,7 @@ mod webdriver;
 mod access;
 mod journals;
 mod workflows;
+mod waits;
 mod outbox;
 mod shop;
 mod site;
@@ -26,5 +27,7 @@ stores! {
         workflows::a_decision_during_a_pause_takes_effect_after_the_resume,
         workflows::the_page_after_close_has_all_that_a_refund_needs,
         workflows::a_cancelled_payment_keeps_its_steps_after_its_end,
+        waits::an_operator_ends_a_wait_only_after_a_pause,
+        waits::a_started_workflow_is_found_by_its_id_before_and_after_its_end,
     }
 }

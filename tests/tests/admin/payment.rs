@@ -17,6 +17,11 @@ pub(crate) const UNRESERVED: &str = "unreserved";
 /// The workflow fills its journal before the charge.
 pub(crate) const ENDLESS: &str = "endless";
 
+/// The workflow waits for an approval instead of the charge, and its check never has a result.
+pub(crate) const UNAPPROVED: &str = "unapproved";
+/// The charge is idempotent by itself.
+pub(crate) const REPEATABLE: &str = "repeatable";
+
 /// Only the input has this value.
 pub(crate) const CARD: &str = "tok_visa";
 
@@ -30,9 +35,15 @@ pub(crate) struct Payment {
 
 #[idempotent(workflow)]
 pub(crate) async fn pay(customer: String) -> Payment {
-    Payment {
-        customer,
-        card: CARD.to_owned(),
+    Payment::of(customer)
+}
+
+impl Payment {
+    pub(crate) fn of(customer: impl Into<String>) -> Self {
+        Self {
+            customer: customer.into(),
+            card: CARD.to_owned(),
+        }
     }
 }
 
@@ -56,7 +67,13 @@ impl Workflow for Payment {
                 .await?;
         }
 
+        if customer == UNAPPROVED {
+            let check = async |_| Ok::<Option<String>, String>(None);
+            return Ok(steps.wait("approval", DAY, check).await?);
+        }
+
         let keys = match customer {
+            REPEATABLE => KeyLifetime::NotNeeded,
             KEYLESS => KeyLifetime::NoKeys,
             _ => KeyLifetime::AtLeast(DAY),
         };

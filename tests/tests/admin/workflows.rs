@@ -129,7 +129,7 @@ async fn without_a_worker_the_state_follows_the_time() {
 
     let page = format!("request?id={}", site.id(SLOW).await);
     for (minutes, state, text, has_next_attempt) in [
-        (0, "waiting", "waits for its next attempt", true),
+        (0, "scheduled", "runs the next attempt", true),
         (2, "overdue", "runs its worker", true),
         (24 * 60, "outcome_unknown", "cannot be repeated", false),
     ] {
@@ -189,7 +189,7 @@ async fn a_result_of_the_wrong_type_fails_visibly_and_can_be_corrected() {
     assert_shows(&site.pay("ada").await, 500, &["misconfigured"]);
 
     let found = site.look_up("ada").await;
-    assert_eq!(found["state"], "waiting");
+    assert_eq!(found["state"], "scheduled");
     let error = found["journal"]["workflow"]["last_error"].as_str().unwrap();
     assert!(
         error.contains("charge") && !error.contains("no answer"),
@@ -228,7 +228,7 @@ async fn a_workflow_without_steps_is_shown_and_can_be_closed() {
     site.post("api/request", stuck.json(&json!("no_effect")))
         .await;
     let found = site.look_up(UNRESERVED).await;
-    assert_eq!(found["state"], "waiting");
+    assert_eq!(found["state"], "scheduled");
     assert_eq!(found["journal"]["decisions"], json!(["close"]));
     assert_shows(&site.get(&stuck.page()).await, 200, &["No steps"]);
     assert_shows(&site.get("journals").await, 200, &[&stuck.id]);

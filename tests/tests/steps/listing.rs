@@ -184,7 +184,11 @@ pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop
         (journal.opened_at, StepOutcome::Result("5".into()))
     );
     assert_eq!(shipment.provider_key, shop.provider.keys("ship").pop());
-    let StepOutcome::InDoubt { retry_deadline, .. } = shipment.outcome else {
+    let StepOutcome::InDoubt {
+        retry_deadline: Some(retry_deadline),
+        ..
+    } = shipment.outcome
+    else {
         panic!("{:?}", shipment.outcome);
     };
     assert_eq!(

@@ -185,3 +185,36 @@ async fn each_attempt_of_the_worker_is_a_trace_with_the_id_of_the_request() {
     }
     let [] = first.spans(WORKFLOW).await;
 }
+
+/// Its check never has a result.
+#[derive(Default, Serialize, Deserialize)]
+struct Patient;
+
+impl Workflow for Patient {
+    const NAME: &str = "patient";
+    type State = Runs;
+    type Response = ();
+
+    async fn run(self, _: &Runs, steps: &mut Steps) -> Result<(), BoxError> {
+        let check = async |_| Ok::<_, BoxError>(None);
+        Ok(steps
+            .wait("payment", Duration::from_hours(1), check)
+            .await?)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_without_a_result_has_the_outcome_waiting_and_no_error() {
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(LeasedStore::new());
+    let (app, _runtime) = app::<Patient>(builder);
+    let [first_check] = trace_request(&app).await.spans(STEP).await;
+    let trace = Trace::with(WORKFLOW, WORKFLOW, Patient::NAME).await;
+    let [attempt] = trace.spans(WORKFLOW).await;
+    let [second_check] = trace.spans(STEP).await;
+    for span in [first_check, attempt, second_check] {
+        assert_eq!(
+            (outcome(&span).as_str(), span.status),
+            ("waiting", Status::Unset)
+        );
+    }
+}

@@ -23,6 +23,7 @@ pub(crate) const CHARGED_AND_REFUNDED: &str = "charge 5, refund 5";
 
 pub(crate) const CHARGE_WITHIN: Duration = Duration::from_mins(10);
 pub(crate) const SHIP_WITHIN: Duration = Duration::from_hours(2);
+pub(crate) const PATIENCE: Duration = Duration::from_hours(6);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Order {
@@ -77,6 +78,20 @@ pub(crate) fn ship_or_refund(mut attempt: Attempt<'_>) -> BoxFuture<'_, Outcome>
         }
         attempt.call("refund").await?;
         Ok(REFUNDED)
+    })
+}
+
+/// Waits for [`PATIENCE`], and then ships. Each check passes the point `check`.
+pub(crate) fn wait_and_ship(mut attempt: Attempt<'_>) -> BoxFuture<'_, Outcome> {
+    Box::pin(async move {
+        let (provider, order) = (attempt.provider, attempt.order);
+        let check = move |is_late: bool| async move {
+            provider.pass("check", order).await?;
+            Ok::<_, io::Error>(is_late.then_some(()))
+        };
+        attempt.steps.wait("payment", PATIENCE, check).await?;
+        attempt.call("ship").await?;
+        Ok(SHIPPED)
     })
 }
 

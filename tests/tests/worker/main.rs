@@ -34,6 +34,7 @@ stores! {
         finishing::a_failed_payment_finishes_without_its_client,
         finishing::only_the_winner_of_a_takeover_runs,
         pause::a_pause_stops_the_worker_and_retries_until_the_resume,
+        visibility::waiting_journals_are_shown_found_and_counted,
     }
 
     [memory, leased, redis, postgres, sqlite] => {
@@ -51,6 +52,8 @@ stores! {
         visibility::journals_are_found_by_subject_reference_workflow_and_parking,
         visibility::a_finished_payment_keeps_its_label_and_its_steps,
         visibility::a_journal_that_an_operator_has_closed_still_shows_its_charge,
+        visibility::a_wait_accepts_a_result_only_during_a_pause,
+        visibility::a_started_workflow_is_found_closed_and_forgotten_by_its_id,
     }
 
     // The memory store is left out where a replica must die.

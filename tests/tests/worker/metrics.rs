@@ -7,7 +7,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use tokio::time::sleep;
 
 use crate::{
-    checkout::SHIPPED,
+    checkout::{PATIENCE, SHIPPED, wait_and_ship},
     lifecycle::begin_drain,
     provider::Plan,
     shop::{Release, Shop},
@@ -124,4 +124,86 @@ async fn a_replica_without_requests_also_updates_the_gauges() {
     wait_for_gauges().await;
     assert_eq!(metrics.value("journals_paused"), Some(1));
     assert_eq!(metrics.value("journals_open"), Some(1));
+}
+
+const HOUR: Duration = Duration::from_hours(1);
+
+/// A shop with the default intervals, in which each checkout waits for `PATIENCE`.
+fn waiting_shop() -> Shop {
+    let shop = Shop::leased().with_program(wait_and_ship);
+    shop.with_settings(|settings| {
+        settings.workflows(|workflows| {
+            workflows
+                .worker_interval(Duration::from_secs(5))
+                .max_backoff(Duration::from_mins(1))
+        })
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_healthy_wait_raises_nothing_that_an_alert_watches() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let replica = waiting_shop().worker();
+    assert_eq!(replica.pay("a").await, "202");
+    for _ in 0..600 {
+        wait_for_gauges().await;
+        assert_eq!(metrics.value("journals_waiting"), Some(1));
+        assert!(metrics.value("stuck_journal_age").unwrap() <= 5);
+        assert!(metrics.value(r#"worker_lag{workflow="checkout"}"#).unwrap() <= 5);
+    }
+    assert!(metrics.value("oldest_journal_age").unwrap() > 5 * 3600);
+    let checks = r#"workflow_attempts{workflow="checkout",outcome="waiting"}"#;
+    assert!((15..40).contains(&metrics.value(checks).unwrap()));
+    for series in [
+        "journals_in_doubt",
+        "journals_crashing",
+        "journals_parked",
+        r#"workflow_attempts{workflow="checkout",outcome="failed"}"#,
+        r#"outcome_unknown{route="/checkout"}"#,
+        r#"lease_lost{route="/checkout"}"#,
+        r#"background_errors{task="worker"}"#,
+    ] {
+        assert_eq!(metrics.value(series), Some(0), "{series}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_is_stuck_while_its_checks_fail() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = waiting_shop();
+    let replica = shop.worker();
+    assert_eq!(replica.pay("a").await, "202");
+    shop.provider.always("check", Plan::ServerError);
+    sleep(2 * HOUR).await;
+    assert!(metrics.value("stuck_journal_age").unwrap() > 7100);
+
+    shop.provider.always("check", Plan::Succeed);
+    sleep(Duration::from_mins(2)).await;
+    assert_eq!(metrics.value("stuck_journal_age"), Some(0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_is_stuck_if_no_replica_knows_its_workflow() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = waiting_shop();
+    assert_eq!(shop.front().pay("a").await, "202");
+    let _replica = shop.with_release(Release::NoWorkflows).worker();
+    sleep(2 * HOUR).await;
+    assert!(metrics.value("stuck_journal_age").unwrap() > 7100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_step_after_a_wait_is_stuck_only_since_the_end_of_the_wait() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = waiting_shop();
+    shop.provider.always("ship", Plan::ServerError);
+    let replica = shop.worker();
+    assert_eq!(replica.pay("a").await, "202");
+    sleep(PATIENCE + Duration::from_mins(10)).await;
+    assert_eq!(metrics.value("journals_waiting"), Some(0));
+    assert!((550..=600).contains(&metrics.value("stuck_journal_age").unwrap()));
 }

@@ -290,12 +290,15 @@ impl Replica {
 
     /// Waits until the order has a final response, and returns its status. Sends no request.
     pub(crate) async fn finished(&self, order: &str) -> u16 {
-        let id = self.id(order).await;
+        self.finished_id(self.id(order).await).await
+    }
+
+    pub(crate) async fn finished_id(&self, id: StorageKey) -> u16 {
         let status = async || match self.runtime.operator().find(id).await.unwrap() {
             Some(KeyState::Finished { status, .. }) => Some(status.as_u16()),
             _ => None,
         };
-        let what = format!("the order {order} has finished");
+        let what = format!("the order {id} has finished");
         eventually(&what, async || status().await.is_some()).await;
         status().await.unwrap()
     }

@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use idempotent_runtime::operator::{Decision, JournalFilter, RecordedStep, StepOutcome};
+use idempotent_runtime::{
+    ErrorKind, Started,
+    operator::{Decision, JournalFilter, KeyState, OperatorHandle, RecordedStep, StepOutcome},
+};
 use idempotent_tests::log::Log;
 use serde_json::json;
 use tokio::time::advance;
 
 use crate::{
-    checkout::{CHARGED, REFUNDED, SHIPPED},
+    checkout::{CHARGED, Checkout, REFUNDED, SHIPPED, wait_and_ship},
     provider::{DAY, Plan},
     shop::{CUSTOMER, Release, Shop, let_workers_run},
 };
@@ -203,4 +206,121 @@ async fn each_action_of_an_operator_is_logged_with_the_id_and_the_reference() {
     for (line, action) in lines.iter().zip(actions) {
         assert!(line.contains(action) && line.contains("order-7"), "{line}");
     }
+}
+
+pub(crate) async fn waiting_journals_are_shown_found_and_counted(shop: Shop) {
+    shop.front()
+        .fail_at("ship", "failed", Plan::ServerError)
+        .await;
+    let waiting = shop.with_program(wait_and_ship);
+    let front = waiting.front();
+    assert_eq!(front.pay("a").await, "202");
+    let top_ups = waiting.with_release(Release::OnlyTopUps).front();
+    assert_eq!(top_ups.pay("b").await, "202");
+    let operator = front.runtime.operator();
+
+    let journal = front.journal("a").await;
+    let wait = journal.waiting_step().unwrap();
+    assert_eq!(
+        (wait.name.as_str(), wait.first_try),
+        ("payment", journal.opened_at)
+    );
+    let status = front.status("a").await;
+    assert!(status.next_attempt.unwrap() > wait.first_try);
+    assert_eq!(status.last_error, None);
+    assert_eq!(front.journal("failed").await.waiting_step(), None);
+    let stats = operator.journal_stats().await.unwrap();
+    assert_eq!([stats.open, stats.waiting, stats.in_doubt], [3, 2, 1]);
+
+    operator.pause(front.id("b").await).await.unwrap();
+    let all = || JournalFilter::new().page_size(1);
+    for (filter, references, count) in [
+        (all().waiting(true).last_step("payment"), "a b", 2),
+        (all().waiting(true).last_step("ship"), "", 0),
+        (all().waiting(false), "failed", 1),
+        (all().workflow("checkout"), "a failed", 2),
+        (all().workflow("top-up"), "b", 1),
+    ] {
+        let case = format!("{filter:?}");
+        assert_eq!(operator.count(&filter).await.unwrap(), count, "{case}");
+        assert_eq!(
+            front.references(filter.page_size(9)).await,
+            references,
+            "{case}"
+        );
+    }
+}
+
+pub(crate) async fn a_wait_accepts_a_result_only_during_a_pause(shop: Shop) {
+    let front = shop.with_program(wait_and_ship).front();
+    assert_eq!(front.pay("a").await, "202");
+    let (operator, paid) = (front.runtime.operator(), Decision::step_result(()));
+    let journal = front.decidable("a").await;
+    for decision in [paid.clone(), Decision::NoEffect] {
+        let rejected = operator.decide(journal.id, journal.version.unwrap(), decision);
+        assert_eq!(
+            rejected.await.unwrap_err().kind(),
+            ErrorKind::InvalidArgument
+        );
+    }
+    operator.cancel(journal.id).await.unwrap();
+    assert_eq!(front.pay("a").await, "202");
+
+    operator.pause(journal.id).await.unwrap();
+    front.decide("a", paid).await;
+    assert_eq!(operator.journal_stats().await.unwrap().waiting, 0);
+    operator.resume(journal.id).await.unwrap();
+    assert_eq!(front.pay("a").await, SHIPPED.to_string());
+}
+
+pub(crate) async fn a_started_workflow_is_found_closed_and_forgotten_by_its_id(shop: Shop) {
+    let front = shop.front();
+    let operator = front.runtime.operator();
+    let start = async || {
+        let order = shop.order("a".to_owned());
+        front
+            .runtime
+            .start("invoice-7", Checkout { order })
+            .await
+            .unwrap()
+    };
+    let id = OperatorHandle::id_of_workflow("invoice-7").unwrap();
+    assert_eq!(operator.find(id).await.unwrap(), None);
+    assert_eq!(start().await, Started::New);
+    let journal = operator.journal(id).await.unwrap().unwrap();
+    assert_eq!(journal.label.id.unwrap(), "invoice-7");
+    assert_eq!(
+        operator.forget(id).await.unwrap(),
+        Some(KeyState::Unfinished)
+    );
+
+    let close = Decision::close(StatusCode::GONE, "written off");
+    operator
+        .decide(id, journal.version.unwrap(), close)
+        .await
+        .unwrap();
+    let closed = operator.closed_journal(id).await.unwrap().unwrap();
+    assert_eq!(closed.label.id.unwrap(), "invoice-7");
+    assert_eq!(start().await, Started::Exists);
+
+    operator.forget(id).await.unwrap();
+    assert_eq!(start().await, Started::New);
+    assert_eq!(shop.worker().finished_id(id).await, SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_workflow_of_a_request_is_found_by_the_id_that_its_steps_have() {
+    let shop = Shop::leased().with_program(|mut attempt| {
+        Box::pin(async move {
+            let id = attempt.steps.id();
+            attempt.steps.reference(id);
+            attempt.call("ship").await?;
+            Ok(SHIPPED)
+        })
+    });
+    let front = shop.front();
+    let id = front.fail_at("ship", "a", Plan::ServerError).await;
+    let workflow_id = front.journal("a").await.label.reference.unwrap();
+    assert_eq!(OperatorHandle::id_of_workflow(&workflow_id), Some(id));
+    assert_eq!(OperatorHandle::id_of_workflow("request:7"), None);
 }

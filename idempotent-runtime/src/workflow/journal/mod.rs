@@ -551,6 +551,10 @@ impl Journal {
         Some(opened_at.saturating_add(idle_ms))
     }
 
+    pub(crate) fn stuck_age(&self) -> Duration {
+        clock::from_millis(self.stuck_since().map_or(0, |since| self.read_at - since))
+    }
+
     /// The time that counts for `skip_after`.
     pub(crate) fn active_time(&self) -> Duration {
         let workflow = self.content.workflow.as_ref();

@@ -85,6 +85,11 @@ impl Journal {
         self.content.workflow.as_ref()?.parked
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        let workflow = self.content.workflow.as_ref();
+        workflow.is_some_and(|workflow| workflow.is_paused)
+    }
+
     pub(crate) fn is_cancelled(&self) -> bool {
         self.content
             .workflow
