@@ -54,7 +54,12 @@ pub(crate) fn extend(
         utoipa: quote!(#root #(#modules)::*),
         document: quote!(#runtime::__private::document),
     };
-    let mut items = addition.type_with_responses();
+    let responses = if options.is_workflow {
+        quote!(workflow_responses)
+    } else {
+        quote!(responses)
+    };
+    let mut items = addition.type_with_responses(&responses);
     // utoipa keeps the last response for each status, so the user's responses win. It collects
     // components only from tuples, so a tuple names the schema.
     path.prepend("responses", &quote!((status = 400, body = #name), #name));
@@ -86,7 +91,8 @@ struct Addition<'a> {
 }
 
 impl Addition<'_> {
-    fn type_with_responses(&self) -> TokenStream {
+    /// `responses` is the function of `document` that describes them.
+    fn type_with_responses(&self, responses: &TokenStream) -> TokenStream {
         let Self {
             name,
             utoipa,
@@ -112,7 +118,7 @@ impl Addition<'_> {
                     ::std::string::String,
                     #utoipa::openapi::RefOr<#utoipa::openapi::Response>,
                 > {
-                    #document::responses()
+                    #document::#responses()
                 }
             }
         }

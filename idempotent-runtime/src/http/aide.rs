@@ -13,7 +13,7 @@ use aide::{
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 use super::{HandlerResponse, IdempotencyContext, Idempotent};
-use crate::openapi::{ArgumentKey, OptionalKey, RequiredKey, Undocumented, document};
+use crate::openapi::{ArgumentKey, OptionalKey, RequiredKey, Undocumented, WithWorkflow, document};
 
 type Responses = Vec<(Option<u16>, Response)>;
 
@@ -22,6 +22,7 @@ trait Marker {
     const HAS_PROBLEMS: bool = true;
     const HAS_HEADER: bool = true;
     const REQUIRES_HEADER: bool = false;
+    const CAN_WAIT: bool = false;
 }
 
 impl Marker for OptionalKey {}
@@ -39,6 +40,13 @@ impl Marker for Undocumented {
     const HAS_HEADER: bool = false;
 }
 
+impl<D: Marker> Marker for WithWorkflow<D> {
+    const HAS_PROBLEMS: bool = D::HAS_PROBLEMS;
+    const HAS_HEADER: bool = D::HAS_HEADER;
+    const REQUIRES_HEADER: bool = D::REQUIRES_HEADER;
+    const CAN_WAIT: bool = true;
+}
+
 impl<T: OperationOutput, D: Marker> OperationOutput for HandlerResponse<T, D> {
     type Inner = T::Inner;
 
@@ -54,6 +62,9 @@ impl<T: OperationOutput, D: Marker> OperationOutput for HandlerResponse<T, D> {
             operation.parameters.push(ReferenceOr::Item(header));
         }
         if D::HAS_PROBLEMS {
+            if D::CAN_WAIT {
+                add_if_missing(&mut responses, document::PENDING.0, document::pending());
+            }
             let schema = ctx.schema.subschema_for::<ProblemSchema>().to_value();
             for (status, description) in document::RESPONSES {
                 add_if_missing(
@@ -72,14 +83,14 @@ impl<L: OperationInput, const K: bool> OperationInput for Idempotent<L, K> {
         L::operation_input(ctx, operation);
     }
 
-    // This is the last argument. It moves the problems behind the early responses of all
+    // This is the last argument. It moves our responses behind the early responses of all
     // extractors, so that aide keeps what an extractor says of a status.
     fn inferred_early_responses(ctx: &mut GenContext, operation: &mut Operation) -> Responses {
         let mut early = L::inferred_early_responses(ctx, operation);
         let Some(described) = &mut operation.responses else {
             return early;
         };
-        for (status, description) in document::RESPONSES {
+        for (status, description) in document::RESPONSES.into_iter().chain([document::PENDING]) {
             let code = StatusCode::Code(status);
             if let Some(ReferenceOr::Item(response)) = described.responses.get(&code)
                 && response.description == description

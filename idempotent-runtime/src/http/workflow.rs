@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     engine::{Lease, Rejection, Request},
-    openapi::RequiredKey,
+    openapi::{RequiredKey, WithWorkflow},
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::Runtime,
     workflow::{
@@ -83,7 +83,7 @@ impl<F, D> Future for WorkflowFuture<F, D>
 where
     F: Future<Output: IntoWorkflow> + Send + 'static,
 {
-    type Output = HandlerResponse<<F::Output as IntoWorkflow>::Response, D>;
+    type Output = HandlerResponse<<F::Output as IntoWorkflow>::Response, WithWorkflow<D>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(ready) = self.ready.take() {

@@ -5,7 +5,7 @@
 //! may fail to read them.
 
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 /// The default name of the key header.
 pub const HEADER: &str = "Idempotency-Key";
@@ -38,6 +38,13 @@ pub(crate) const RESPONSES: [(u16, &str); 4] = [
          key.",
     ),
 ];
+
+/// The status and the description of the response of a workflow that waits.
+pub(crate) const PENDING: (u16, &str) = (
+    202,
+    "The request has begun, and waits for an event such as a payment. It continues by itself. A \
+     retry with the same key gets this response again, or the final one.",
+);
 
 /// The Parameter Object of the key header, which is not required.
 #[must_use]
@@ -88,6 +95,38 @@ pub fn responses<T: DeserializeOwned>() -> T {
     let schema = json!({ "$ref": format!("#/components/schemas/{PROBLEM}") });
     let entry = |(status, text): (u16, _)| (status.to_string(), response::<Value>(text, &schema));
     convert(RESPONSES.into_iter().map(entry).collect())
+}
+
+/// Like [`responses`], for a handler with the option `workflow`.
+#[must_use]
+pub fn workflow_responses<T: DeserializeOwned>() -> T {
+    let mut responses: Map<String, Value> = responses();
+    responses.insert(PENDING.0.to_string(), pending());
+    convert(responses.into())
+}
+
+/// The Response Object of the default of [`Wait::meanwhile`](crate::Wait::meanwhile).
+pub(crate) fn pending<T: DeserializeOwned>() -> T {
+    convert(json!({
+        "description": PENDING.1,
+        "headers": {
+            "X-Idempotent-Unfinished": {
+                "description": "Marks a response that is not final. Keep the idempotency key.",
+                "schema": { "type": "string", "enum": ["true"] },
+            },
+        },
+        "content": { "application/json": { "schema": {
+            "type": "object",
+            "required": ["status", "reference"],
+            "properties": {
+                "status": { "type": "string", "enum": ["pending"] },
+                "reference": {
+                    "type": ["string", "null"],
+                    "description": "What the service calls this request, such as an order number.",
+                },
+            },
+        } } },
+    }))
 }
 
 pub(crate) fn response<T: DeserializeOwned>(description: &str, schema: &Value) -> T {

@@ -8,6 +8,8 @@
 #[doc(hidden)]
 pub mod document;
 
+use std::marker::PhantomData;
+
 /// The key is in a header, which is optional. This is the default.
 #[derive(Debug)]
 pub enum OptionalKey {}
@@ -23,3 +25,7 @@ pub enum ArgumentKey {}
 /// The handler has the option `openapi = false`, whatever its other options are.
 #[derive(Debug)]
 pub enum Undocumented {}
+
+/// Wraps the marker `D` in the response of a handler with the option `workflow`.
+#[derive(Debug)]
+pub struct WithWorkflow<D>(PhantomData<D>);

@@ -1,9 +1,11 @@
 //! The promises for every library. The parent module has the handlers.
 
-use axum::{Json, Router, routing::post};
-use idempotent_runtime::{BoxError, Steps, Workflow};
+use std::time::Duration;
+
+use axum::{Extension, Json, Router, routing::post};
+use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, Steps, Workflow};
 use idempotent_tests::http::{InMemory, keyed, send};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Order, document};
 use crate::document::{OWN, PROBLEMS, key_header, problems, validate};
@@ -13,7 +15,11 @@ impl Workflow for Order {
     type State = ();
     type Response = Json<Self>;
 
-    async fn run(self, (): &(), _: &mut Steps) -> Result<Json<Self>, BoxError> {
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<Json<Self>, BoxError> {
+        let check = async |is_late: bool| Ok::<_, BoxError>(is_late.then_some(()));
+        steps
+            .wait("payment", Duration::from_hours(1), check)
+            .await?;
         Ok(Json(self))
     }
 }
@@ -61,6 +67,55 @@ fn a_key_from_the_arguments_has_no_header() {
         assert_eq!(key_header(&operation), None);
         assert_eq!(problems(&operation), PROBLEMS);
     }
+}
+
+#[test]
+fn only_a_workflow_gets_the_response_of_a_wait() {
+    for operation in [
+        "/workflow",
+        "/workflow-without-arguments",
+        "/workflow-webhook",
+    ]
+    .map(operation)
+    {
+        let header = &operation["responses"]["202"]["headers"]["X-Idempotent-Unfinished"];
+        assert_eq!(header["schema"]["type"], "string");
+    }
+    for operation in ["/plain", "/required", "/webhook", "/workflow-off"].map(operation) {
+        assert_eq!(operation["responses"].get("202"), None);
+    }
+}
+
+#[test]
+fn the_users_202_wins() {
+    let operation = operation("/workflow-own");
+    assert_eq!(operation["responses"]["202"]["description"], OWN);
+    assert_eq!(problems(&operation), PROBLEMS);
+}
+
+#[tokio::test]
+async fn the_202_describes_a_real_wait() {
+    let runtime = IdempotencyRuntime::builder(Caller::shared()).workflow::<Order>(());
+    let app = Router::new()
+        .route("/", post(super::workflow_own))
+        .layer(Extension(runtime.build().unwrap()));
+    let reply = send(&app, keyed("/", "key", "")).await;
+    let body: Value = serde_json::from_slice(&reply.body).unwrap();
+
+    let described = &operation("/workflow")["responses"][reply.status.as_str()];
+    for (name, header) in described["headers"].as_object().unwrap() {
+        assert_eq!(
+            header["schema"]["enum"][0],
+            reply.headers[name].to_str().unwrap()
+        );
+    }
+    let media_type = reply.headers["content-type"].to_str().unwrap();
+    let properties = &described["content"][media_type]["schema"]["properties"];
+    assert_eq!(
+        body,
+        json!({ "status": properties["status"]["enum"][0], "reference": null })
+    );
+    assert_eq!(properties["reference"]["type"], json!(["string", "null"]));
 }
 
 #[test]

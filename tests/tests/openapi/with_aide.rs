@@ -148,6 +148,24 @@ async fn workflow_webhook(Json(order): Json<Order>) -> Order {
     order
 }
 
+/// An extractor that describes the status 202.
+#[derive(FromRequestParts)]
+struct Queued;
+
+impl OperationInput for Queued {
+    fn inferred_early_responses(
+        _: &mut GenContext,
+        _: &mut Operation,
+    ) -> Vec<(Option<u16>, Response)> {
+        own_response(202)
+    }
+}
+
+#[idempotent(workflow)]
+async fn workflow_own(_: Queued) -> Order {
+    Order { id: 1 }
+}
+
 #[idempotent(workflow, openapi = false)]
 async fn workflow_off() -> Browse {
     Browse
@@ -182,6 +200,7 @@ fn inferred() -> ApiRouter {
         .api_route("/workflow-without-arguments", post(without_arguments))
         .api_route("/workflow-fallible", post(fallible))
         .api_route("/workflow-webhook", post(workflow_webhook))
+        .api_route("/workflow-own", post(workflow_own))
         .api_route("/workflow-off", post(workflow_off))
         .api_route("/webhook", post(webhook))
         .api_route("/own-types", post(own_types))

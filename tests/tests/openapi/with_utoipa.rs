@@ -81,6 +81,12 @@ async fn workflow_webhook(order: Json<Order>) -> Order {
     order.0
 }
 
+#[idempotent(workflow)]
+#[utoipa::path(post, path = "/workflow-own", responses((status = ACCEPTED, description = OWN)))]
+async fn workflow_own() -> Order {
+    Order { id: 1 }
+}
+
 #[idempotent(workflow, openapi = false)]
 #[utoipa::path(post, path = "/workflow-off", responses((status = 200, description = OWN)))]
 async fn workflow_off() -> Order {
@@ -146,6 +152,7 @@ fn document() -> Value {
         workflow,
         without_arguments,
         workflow_webhook,
+        workflow_own,
         workflow_off,
         webhook,
         own,
