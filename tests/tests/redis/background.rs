@@ -29,7 +29,7 @@ async fn an_idle_service_sends_no_command() {
         }
         skip_a_minute().await;
         let stats = || server.cli(&["INFO", "commandstats"]);
-        until(|| stats().contains("zrange:calls=128,")).await;
+        until(|| stats().contains("exists:calls=2,")).await;
         until(|| reports.value("journals_open") == Some(0)).await;
         sleep(Duration::from_millis(100)).await;
 
