@@ -58,8 +58,8 @@ impl Request {
     #[track_caller]
     pub(crate) fn assert_like(&self, entry: &Entry) {
         assert_eq!(
-            masked(&encoded(entry)),
-            masked(&self.bytes()),
+            masked(&encoded(entry), 10),
+            masked(&self.bytes(), 10),
             "{}",
             self.name
         );
@@ -70,12 +70,12 @@ pub(crate) fn encoded(entry: &Entry) -> String {
     String::from_utf8(entry.to_bytes().into()).unwrap()
 }
 
-/// Replaces the token in the first line, and all numbers of ten digits or more.
-fn masked(entry: &str) -> String {
+/// Replaces the token in the first line, and all numbers of at least `digits` digits.
+pub(crate) fn masked(entry: &str, digits: usize) -> String {
     let text = format!("{}{}", &entry[..5], &entry[38..]);
     let is_same_kind = |a: &u8, b: &u8| a.is_ascii_digit() == b.is_ascii_digit();
     let parts = text.as_bytes().chunk_by(is_same_kind).map(|part| {
-        let is_long_number = part[0].is_ascii_digit() && part.len() >= 10;
+        let is_long_number = part[0].is_ascii_digit() && part.len() >= digits;
         if is_long_number {
             "#"
         } else {

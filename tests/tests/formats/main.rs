@@ -13,6 +13,7 @@
 mod keys;
 mod entries;
 mod payments;
+mod waits;
 mod newer_release;
 mod messages;
 mod intent;

@@ -1,0 +1,82 @@
+//! A workflow that an earlier release has started, and has left in a wait.
+
+use std::{sync::Arc, time::Duration};
+
+use idempotent_runtime::{
+    BoxError, Caller, IdempotencyRuntime, Started, Steps, Workflow,
+    operator::KeyState,
+    store::{Entry, StorageKey, Store},
+};
+use idempotent_tests::wait::eventually;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    fixture::{self, encoded, masked},
+    store::{RawStore, on_stores},
+};
+
+on_stores! { [redis, postgres, sqlite]
+    the_worker_ends_a_stored_wait
+    a_new_wait_writes_what_the_fixture_has
+}
+
+const ID: &str = "invoice-7";
+/// With another storage key, `start` would run a workflow again, and `wake` would not find it.
+const KEY: &str = "7bff3bb9d12afe00a8855c222fe3ec5d256f8a18890432b25f2e705a81a8e0d2";
+const FIXTURE: &str = "entries/started_and_waiting.txt";
+
+#[derive(Serialize, Deserialize)]
+struct Renewal {
+    invoice: u32,
+}
+
+impl Workflow for Renewal {
+    const NAME: &str = "renewal";
+    type State = ();
+    type Response = ();
+
+    async fn run(self, (): &(), steps: &mut Steps) -> Result<(), BoxError> {
+        let check = async |is_late: bool| Ok::<_, BoxError>(is_late.then_some(()));
+        Ok(steps
+            .wait("payment", Duration::from_hours(1), check)
+            .await?)
+    }
+}
+
+fn runtime(store: &Arc<dyn Store>) -> IdempotencyRuntime {
+    let builder = IdempotencyRuntime::builder(Caller::shared()).store(Arc::clone(store));
+    builder.workflow::<Renewal>(()).build().unwrap()
+}
+
+fn key() -> StorageKey {
+    KEY.parse().unwrap()
+}
+
+async fn the_worker_ends_a_stored_wait(raw: impl RawStore) {
+    let store = raw.open().await;
+    let entry = Entry::from_bytes(fixture::text(FIXTURE), Duration::ZERO, 0).unwrap();
+    store.put(&key(), entry, Duration::MAX).await.unwrap();
+    let runtime = runtime(&store);
+    let started = runtime.start(ID, Renewal { invoice: 7 }).await;
+    assert_eq!(started.unwrap(), Started::Exists);
+    runtime.wake(ID).await.unwrap();
+    eventually("the check is late, and ends the wait", async || {
+        let state = runtime.operator().find(key()).await;
+        matches!(state, Ok(Some(KeyState::Finished { .. })))
+    })
+    .await;
+}
+
+async fn a_new_wait_writes_what_the_fixture_has(raw: impl RawStore) {
+    let store = raw.open().await;
+    let runtime = runtime(&store);
+    runtime.start(ID, Renewal { invoice: 7 }).await.unwrap();
+    let mut stored = String::new();
+    eventually("the check has said \"not yet\"", async || {
+        stored = encoded(&store.get(&key()).await.unwrap().unwrap());
+        stored.contains("end_of_wait") && !stored.contains("owner")
+    })
+    .await;
+    // The milliseconds until the next check depend on the speed of the store.
+    assert_eq!(masked(&stored, 4), masked(&fixture::text(FIXTURE), 4));
+}
