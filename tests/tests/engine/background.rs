@@ -127,7 +127,7 @@ async fn a_journal_of_another_process_is_reported_after_a_start_or_a_request() {
             // The gauges follow the journal without a further request.
             let reads = replica.link.seen(Operation::Read);
             wait_minutes(1).await;
-            assert_eq!(replica.link.seen(Operation::Read), reads + 12);
+            assert_eq!(replica.link.seen(Operation::Read), reads + 2);
         })
         .await;
     }
