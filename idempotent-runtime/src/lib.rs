@@ -43,8 +43,9 @@
 //! production, [choose a store](guide::stores). Errors are logged with `tracing`, so install a
 //! subscriber.
 //!
-//! The [guide] has a page for each topic. Start with [the checklist for a service that already
-//! runs](guide::existing_service), and read the [guarantees](guide::guarantees).
+//! The [guide] begins with the four pages that everybody needs. It goes on to
+//! [transactions](guide::transactions), [workflows](guide::workflows) and
+//! [payments](guide::payments).
 //!
 //! The crate `idempotent` on crates.io is another, unrelated project.
 //!

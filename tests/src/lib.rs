@@ -48,17 +48,27 @@ struct Readme;
 #[doc = include_str!("../../idempotent-runtime/src/guide/sea_orm.md")]
 struct SeaOrm;
 
-/// Runs the examples of the guide's page about existing services.
-#[cfg(all(doctest, feature = "servers"))]
-#[doc = include_str!("../../idempotent-runtime/src/guide/existing_service.md")]
-struct ExistingService;
+/// Runs the checkout of the guide, with the tests that `build.rs` has added.
+#[cfg(doctest)]
+#[doc = include_str!(concat!(env!("OUT_DIR"), "/workflows.md"))]
+struct Workflows;
+
+/// Runs the payments of the guide, with the tests that `build.rs` has added.
+#[cfg(doctest)]
+#[doc = include_str!(concat!(env!("OUT_DIR"), "/payments.md"))]
+struct Payments;
+
+/// Compiles the recipes of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../idempotent-runtime/src/guide/recipes.md")]
+struct Recipes;
 
 /// Runs the examples of the guide's page about OpenAPI.
 #[cfg(all(doctest, feature = "servers"))]
 #[doc = include_str!("../../idempotent-runtime/src/guide/openapi.md")]
 struct OpenApi;
 
-/// Runs the example of the guide's page about layers.
+/// Compiles the example of the guide's page about layers.
 #[cfg(doctest)]
 #[doc = include_str!("../../idempotent-runtime/src/guide/layers.md")]
 struct Layers;

@@ -235,8 +235,8 @@ impl<DB: SqlDatabase> Outbox<DB> {
     }
 
     /// Returns the statement that stores this message, for a transaction of another database
-    /// driver. [The guide](crate::guide::existing_service#the-outbox-with-any-driver) has an
-    /// example with `tokio-postgres`.
+    /// driver. [The guide](crate::guide::messages#the-outbox-with-any-driver) shows the call for
+    /// `tokio-postgres`.
     ///
     /// Execute it **in the transaction of your other writes**, in the database of this outbox, and
     /// with a role that may insert into its table. Unlike [`send`](Self::send), this method cannot

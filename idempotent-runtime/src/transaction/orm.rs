@@ -40,7 +40,7 @@ impl<DB: Database> Tx<DB> {
     /// `sea-orm-sqlite`). This sends nothing to the database, and you can call it any number of
     /// times.
     ///
-    /// The [guide](crate::guide::sea_orm) has examples.
+    /// The [guide](crate::guide::sea_orm) has an example.
     pub fn sea_orm(&mut self) -> SeaOrmTx<'_, DB> {
         let state = State {
             tx: self,

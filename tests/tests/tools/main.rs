@@ -1,4 +1,4 @@
-//! The tools that tests use, and the structure of the source code.
+//! The tools that tests use, the structure of the source code, and the links of the documents.
 
 #![expect(
     clippy::expect_used,
@@ -10,6 +10,7 @@
 mod contract;
 mod contract_journals;
 mod faulty;
+mod markdown;
 mod proxy;
 mod source;
 // Cargo downloads the dependencies of all features for it.

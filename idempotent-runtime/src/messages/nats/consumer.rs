@@ -69,8 +69,8 @@ const MALFORMED_HEADER_ADVICE: &str =
 /// in all names.
 ///
 /// Missing streams are created on disk, with one replica and no limits. Existing streams and
-/// durable consumers are not changed, but [checked](crate::guide::servers#nats).
-/// [The guide](crate::guide::messages#nats) says what to set in production.
+/// durable consumers are not changed, but checked.
+/// [The guide](crate::guide::servers#nats) says what to set in production.
 ///
 /// The headers of a dead letter say why it failed (`x-idempotent-reason`), how many failures were
 /// counted (`x-idempotent-attempts`), and which message it was (`x-idempotent-id`,

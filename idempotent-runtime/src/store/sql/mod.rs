@@ -138,7 +138,7 @@ const SPARE_CONNECTIONS: u32 = 3;
 /// # PostgreSQL
 ///
 /// The clock of the server measures the leases. [Server settings](crate::guide::servers) lists the
-/// supported versions, and the privileges and settings that are checked at start-up.
+/// supported versions, and the settings that need your attention.
 ///
 /// The store opens up to five [connections of its own](crate::guide::capacity#connections), with
 /// the options and hooks of the pool.

@@ -1,4 +1,4 @@
-// Tests the hosted checkout of `payments.md`, which includes this file.
+// Tests the hosted checkout of `payments.md`.
 
 use std::{
     collections::HashMap,

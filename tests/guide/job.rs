@@ -1,4 +1,4 @@
-// Tests the job of `payments.md`, which includes this file.
+// Tests the job of `payments.md`.
 
 use std::{collections::HashMap, io, sync::Mutex, time::Duration};
 

@@ -1,4 +1,4 @@
-// Tests how the checkout of `workflows.md`, which includes this file, handles a rejected charge.
+// Tests how the checkout of `workflows.md` handles a rejected charge.
 
 #[tokio::test]
 async fn a_400_releases_the_order_only_if_no_earlier_try_can_have_charged() {

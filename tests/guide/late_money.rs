@@ -1,4 +1,4 @@
-// Tests the refund of late money in `payments.md`, which includes this file.
+// Tests the refund of late money in `payments.md`.
 
 use std::{
     io,
