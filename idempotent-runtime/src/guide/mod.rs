@@ -138,7 +138,7 @@ pub mod traces {}
 pub mod runbook {}
 
 #[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(any(not(doctest), feature = "admin"), doc = include_str!("admin.md"))]
+#[doc = include_str!("admin.md")]
 pub mod admin {}
 
 #[doc = include_str!("rustdoc_links.txt")]
