@@ -1,9 +1,10 @@
 //! Deadlines and weeks come from the clock of the store.
 
-use std::{any::Any, sync::Arc, time::Duration};
+use std::{any::Any, convert::Infallible, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::{
+    KeyLifetime,
     operator::Decision,
     store::{
         Entry, Put, StorageKey, Store, StoreError, Token,
@@ -236,4 +237,36 @@ async fn a_step_expires_if_the_clock_is_set_back_during_its_call() {
     assert_eq!(payment.await.unwrap(), "502 workflow-failed");
     *store.now.lock() = START + 25 * HOUR_MS;
     assert_eq!(shop.replica().pay().await, "409 outcome-unknown");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_needs_no_key_runs_again_after_the_clock_was_set_back() {
+    let store = ManualClockStore::at(START + 2 * HOUR_MS);
+    let shop = Shop::on(Arc::clone(&store));
+    let replica = shop.replica_with(async |mut attempt| {
+        attempt.call_with("cancel", KeyLifetime::NotNeeded).await?;
+        Ok(201)
+    });
+    replica.fail_at("cancel", Plan::LoseReply).await;
+    *store.now.lock() = START;
+    assert_eq!(replica.pay().await, "201");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_clock_of_the_store_decides_whether_a_check_is_late() {
+    let store = ManualClockStore::at(START);
+    let replica = Shop::on(Arc::clone(&store)).replica_with(async |attempt| {
+        let check = async |is_late: bool| Ok::<_, Infallible>(is_late.then_some(201));
+        let patience = Duration::from_hours(1);
+        Ok(attempt.steps.wait("timer", patience, check).await?)
+    });
+    for (millis, expected) in [
+        (0, "202 unfinished"),
+        (-HOUR_MS, "202 unfinished"),
+        (HOUR_MS - 1, "202 unfinished"),
+        (HOUR_MS, "201"),
+    ] {
+        *store.now.lock() = START + millis;
+        assert_eq!(replica.pay().await, expected, "after {millis} ms");
+    }
 }
