@@ -73,6 +73,9 @@ impl Steps {
     /// day of waiting costs about 40 checks. For tests, a
     /// [`worker_interval`](crate::WorkflowSettings::worker_interval) below 5 seconds replaces them.
     ///
+    /// `patience` is not stored, so pass the same value in every attempt. If you compute it from the
+    /// current time, do that in a [`value`](Self::value) step. Otherwise the check is late too early.
+    ///
     /// A wait is one step of the journal, however often it checks. Two waits may have the same
     /// name.
     ///
