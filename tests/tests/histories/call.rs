@@ -9,6 +9,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    customer,
     ledger::Action,
     process::{Actor, Process},
     provider::{Answer, Call},
@@ -51,10 +52,11 @@ impl<'a> Try<'a> {
 
     pub(crate) fn check_skip(&self) {
         let Self { process, .. } = self;
-        let input = process.world.inputs().find(self.input_id).unwrap();
-        let reason = if Some(input.stored_at.elapsed()) >= self.skip_after {
+        let inputs = process.world.inputs().find(self.input_id);
+        let is_late = |since: Instant| Some(since.elapsed()) >= self.skip_after;
+        let reason = if is_late(inputs[0].waits.counts_from_earliest) {
             "it is too late"
-        } else if input.may_be_cancelled {
+        } else if inputs.iter().any(|input| input.may_be_cancelled) {
             "the workflow is cancelled"
         } else {
             return process
@@ -66,19 +68,27 @@ impl<'a> Try<'a> {
     }
 
     fn check_send(&self) -> Result<(), &'static str> {
-        let input = self.process.world.inputs().find(self.input_id);
+        let input = self.process.world.inputs().find(self.input_id).pop();
         let input = input.ok_or("a call is sent before the input is stored")?;
         let came_first = |event: Option<Instant>| event.is_some_and(|time| time < self.began);
-        let is_late = |limit| self.began > input.stored_at + limit;
+        let is_late = |since: Instant| {
+            !self.was_in_doubt
+                && self
+                    .skip_after
+                    .is_some_and(|limit| self.began > since + limit)
+        };
         if came_first(input.paused_at) {
             Err("a paused workflow sends a call")
         } else if came_first(input.cancelled_at) && self.skip_after.is_some() {
             Err("a cancelled workflow sends a call that has `skip_after`")
-        } else if !self.was_in_doubt && self.skip_after.is_some_and(is_late) {
+        } else if is_late(input.waits.counts_from_latest) {
             Err("the first try of a call comes after `skip_after`")
         } else if self.was_draining && Process::actor() == Actor::Worker {
             Err("the worker begins a call during a drain")
         } else {
+            if is_late(input.waits.first_step_at) {
+                self.process.log("is not late, because it has waited");
+            }
             Ok(())
         }
     }
@@ -96,6 +106,9 @@ impl<'a> Try<'a> {
         // A drain at a random moment would seldom meet an attempt of the worker.
         if Process::actor() == Actor::Worker && world.fault(3) {
             process.shutdown.notify_one();
+        }
+        if action == Action::Cancel && world.fault(30) {
+            customer::act(world, "while the cancel is on its way");
         }
         let mut call = Call {
             purchase: world.providers().ledger.current_purchase(),

@@ -16,7 +16,11 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{process::Process, provider::DAY};
+use crate::{
+    process::{Actor, Process},
+    provider::DAY,
+    wait::check_wake,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
@@ -62,12 +66,17 @@ impl Connection {
     ) -> Result<T> {
         let Self { process, .. } = self;
         let world = &process.world;
-        world.id.get_or_init(|| id);
+        if *world.id.get_or_init(|| id) != id {
+            world.log.report("a command changes another key");
+        }
         process.run(self.latency()).await;
         process.interruption_point("before a command").await;
 
+        let is_wake = Process::actor() == Actor::Webhook;
+        // A history has few of these commands, so they get more faults.
+        let is_rare = is_wake || name == "swap to a record";
         let fault = world
-            .fault(self.fault_percent)
+            .fault(self.fault_percent * if is_rare { 3 } else { 1 })
             .then(|| world.choose(self.faults));
         if fault == Some(Fault::LostCommand) {
             process.log(format_args!("{name}: the command is lost"));
@@ -79,11 +88,20 @@ impl Connection {
         }
         let sender = Arc::clone(process);
         let execute = async move {
-            sender.world.watch_entry(&id).await;
+            let before = sender.world.watch_entry().await;
+            let due_before = sender.world.wake_ups().due_at;
             let reply = command.await.unwrap();
             let late = if is_late { "late " } else { "" };
             sender.log(format_args!("{late}{name}: {}", describe_reply(&reply)));
-            sender.world.watch_entry(&id).await;
+            let after = sender.world.watch_entry().await;
+            if let (true, Some(before), Some(after)) = (is_wake, before, after)
+                && before.version != after.version
+            {
+                match check_wake(&before, due_before, &after) {
+                    Ok(effect) => sender.log(format_args!("{late}wake-up {effect}")),
+                    Err(violation) => sender.world.log.report(violation),
+                }
+            }
             reply
         };
         if is_late {

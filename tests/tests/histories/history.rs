@@ -15,7 +15,8 @@ use tokio::{
 
 use crate::{
     call::CALL_GRACE_PERIOD,
-    ledger::WEEK,
+    customer,
+    ledger::{PaymentStatus, WEEK},
     operator::Operator,
     provider::DAY,
     replica::{Replica, Service},
@@ -53,7 +54,7 @@ struct History {
     replicas: Vec<Replica>,
     operator: Operator,
     customer_retries: bool,
-    /// Requests and drains.
+    /// Requests, jobs, webhooks and drains.
     tasks: JoinSet<()>,
 }
 
@@ -76,11 +77,15 @@ impl History {
     }
 
     async fn run(mut self) -> Result<(), &'static str> {
-        self.request().await;
+        self.buy().await;
         for _ in 0..EVENTS {
             self.check().await?;
+            if self.service.has_waits() && self.world.percent(30) {
+                self.payment_event().await;
+                continue;
+            }
             match self.world.below(100) {
-                0..26 if self.customer_retries => self.request().await,
+                0..26 if self.customer_retries => self.buy().await,
                 0..26 => drop(self.choose_replica()),
                 26..56 => self.pass_time().await,
                 56..70 => self.operator.work().await,
@@ -96,6 +101,20 @@ impl History {
         }
         self.check().await?;
         self.finish_without_customer().await
+    }
+
+    async fn payment_event(&mut self) {
+        let replica = self.choose_replica();
+        match self.world.below(100) {
+            0..20 => customer::act(&self.world, "between checks"),
+            // The webhook is early, late or repeated, or it is forged with the right id.
+            20..65 => drop(self.tasks.spawn(replica.webhook())),
+            65..70 => drop(self.tasks.spawn(replica.forged_webhook())),
+            _ if !self.world.is_waiting() => {}
+            70..88 => self.wake_frozen_check().await,
+            _ => self.crash_repeatedly_in_checks().await,
+        }
+        self.let_replicas_work().await;
     }
 
     async fn check(&mut self) -> Result<(), &'static str> {
@@ -127,13 +146,21 @@ impl History {
         let replica = Replica::start(&self.world, self.service, self.replicas.len() + 1);
         self.replicas.push(replica.clone());
         self.tasks.spawn(replica.clone().drain_at_shutdown());
+        self.tasks.spawn(replica.clone().receive_webhooks());
         replica
     }
 
-    async fn request(&mut self) {
+    async fn buy(&mut self) {
         let replica = self.choose_replica();
         let quantity = if self.world.percent(15) { 3 } else { 1 };
-        self.tasks.spawn(replica.request(quantity));
+        self.tasks.spawn(replica.buy(quantity));
+        if self.world.percent(5) {
+            self.world
+                .log
+                .write("two replicas get the purchase at once");
+            let other = self.choose_replica();
+            self.tasks.spawn(other.buy(self.world.choose(&[1, 3])));
+        }
         self.let_replicas_work().await;
     }
 
@@ -141,13 +168,55 @@ impl History {
     async fn crash_repeatedly(&mut self) {
         for _ in 0..3 {
             let replica = self.choose_replica();
-            self.tasks.spawn(replica.request(1));
+            self.tasks.spawn(replica.buy(1));
             sleep(Duration::from_millis(self.world.choose(&[3, 4, 5]))).await;
             for replica in self.serving_replicas() {
                 replica.process.crash("with all others");
             }
             advance(CALL_GRACE_PERIOD).await;
         }
+    }
+
+    /// Each webhook comes after the lease of the last attempt, and the last ones during the backoff.
+    async fn crash_repeatedly_in_checks(&mut self) {
+        for _ in 0..5 {
+            if self.provoke_check().await {
+                for replica in self.serving_replicas() {
+                    replica.process.crash("with all others");
+                }
+                self.outlast_lease().await;
+            }
+        }
+    }
+
+    /// An owner whose lease has ended can still store its old "not yet".
+    async fn wake_frozen_check(&mut self) {
+        if self.provoke_check().await {
+            for replica in self.serving_replicas() {
+                replica.process.freeze("with all others");
+            }
+            self.outlast_lease().await;
+            self.operator.resend_webhook().await;
+            self.thaw().await;
+        }
+    }
+
+    /// Sends a webhook. Returns true as soon as a check is running, or false if none follows.
+    async fn provoke_check(&mut self) -> bool {
+        let checks = self.world.wake_ups().checks;
+        let replica = self.choose_replica();
+        self.tasks.spawn(replica.webhook());
+        for _ in 0..10 {
+            sleep(Duration::from_millis(1)).await;
+            if self.world.wake_ups().checks > checks {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn outlast_lease(&self) {
+        advance(self.service.lease + Duration::from_secs(1)).await;
     }
 
     async fn drain(&mut self) {
@@ -194,8 +263,8 @@ impl History {
         sleep(Duration::from_millis(millis)).await;
     }
 
-    /// Once the faults have ended, the worker brings the journal to a response. No request helps,
-    /// and the operator only resumes, and decides calls that are parked.
+    /// Once the faults have ended, the worker brings the journal to a response. No request and no
+    /// webhook helps, and the operator only resumes, and decides calls that are parked.
     async fn finish_without_customer(&mut self) -> Result<(), &'static str> {
         self.world.end_faults();
         if self.world.percent(50) {
@@ -208,6 +277,9 @@ impl History {
             self.start_replica();
         }
         for turn in 1..=MAX_FINAL_TURNS {
+            if self.world.providers().ledger.payment() == Some(PaymentStatus::Processing) {
+                customer::act(&self.world, "at the end");
+            }
             // A provider that repeats a 500 must forget its key.
             advance(if turn % 4 == 0 {
                 DAY

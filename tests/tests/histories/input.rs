@@ -2,29 +2,44 @@
 
 use std::collections::HashMap;
 
-use idempotent_runtime::store::unstable::JournalEntry;
+use idempotent_runtime::{Started, store::unstable::JournalEntry};
 use tokio::time::Instant;
+
+use crate::wait::Waits;
 
 /// The id of each input begins with this, so it can be found in the content of a journal.
 const ID_PREFIX: &str = "input-";
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct StoredInput {
-    pub(crate) stored_at: Instant,
+    id: String,
+    pub(crate) waits: Waits,
     /// When the library confirmed a pause. `None` again before the operator tries to resume.
     pub(crate) paused_at: Option<Instant>,
     /// When the library confirmed the first cancellation.
     pub(crate) cancelled_at: Option<Instant>,
     /// Also true if the operator got an error.
     pub(crate) may_be_cancelled: bool,
+    /// True after a `start` has returned `New` for this journal.
+    is_reported_as_new: bool,
+}
+
+/// What the store had when a `start` began.
+#[derive(Clone, Copy)]
+pub(crate) struct BeforeStart {
+    journals: usize,
+    is_taken: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Inputs {
     created: usize,
-    stored: HashMap<String, StoredInput>,
-    /// The id of the input in the open journal.
-    open: Option<String>,
+    /// The ids of the job, by purchase and quantity.
+    job_ids: HashMap<(usize, i64), String>,
+    /// One for each journal, oldest first.
+    stored: Vec<StoredInput>,
+    /// True if the last journal is open.
+    is_open: bool,
 }
 
 impl Inputs {
@@ -33,17 +48,26 @@ impl Inputs {
         format!("{ID_PREFIX}{:03}", self.created)
     }
 
-    pub(crate) fn find(&self, id: &str) -> Option<StoredInput> {
-        self.stored.get(id).copied()
+    /// The job repeats its input until the next purchase.
+    pub(crate) fn job_id(&mut self, purchase: usize, quantity: i64) -> String {
+        let new = self.new_id();
+        let id = self.job_ids.entry((purchase, quantity)).or_insert(new);
+        id.clone()
+    }
+
+    /// Returns the journals with this input, oldest first. Only a late `start` opens a second one.
+    pub(crate) fn find(&self, id: &str) -> Vec<StoredInput> {
+        let found = self.stored.iter().filter(|input| input.id == id);
+        found.cloned().collect()
     }
 
     pub(crate) fn open(&mut self) -> Option<&mut StoredInput> {
-        self.stored.get_mut(self.open.as_ref()?)
+        self.stored.last_mut().filter(|_| self.is_open)
     }
 
     /// Call this when the store has a record.
     pub(crate) fn close(&mut self) {
-        self.open = None;
+        self.is_open = false;
     }
 
     /// Call this when the store has no record. `journal` is the open journal, if there is one.
@@ -52,22 +76,54 @@ impl Inputs {
     /// customer has asked for that purchase.
     pub(crate) fn watch(&mut self, journal: Option<&JournalEntry>) -> Result<(), &'static str> {
         let id = journal.and_then(input_id);
-        if id == self.open.as_deref() {
+        if id == self.open().map(|open| open.id.as_str()) {
             return Ok(());
         }
-        let (Some(id), None) = (id, &self.open) else {
+        let (Some(id), false) = (id, self.is_open) else {
             return Err("a stored input is gone, although it has no response");
         };
-        self.open = Some(id.to_owned());
-        let input = StoredInput {
-            stored_at: Instant::now(),
+        let is_from_job = self.job_ids.values().any(|job_id| job_id == id);
+        if !is_from_job && !self.find(id).is_empty() {
+            return Err("a purchase begins without a request");
+        }
+        self.is_open = true;
+        self.stored.push(StoredInput {
+            id: id.to_owned(),
+            waits: Waits::new(),
             paused_at: None,
             cancelled_at: None,
             may_be_cancelled: false,
-        };
-        match self.stored.insert(id.to_owned(), input) {
-            Some(_) => Err("a purchase begins without a request"),
-            None => Ok(()),
+            is_reported_as_new: false,
+        });
+        Ok(())
+    }
+
+    pub(crate) fn before_start(&self, has_record: bool) -> BeforeStart {
+        BeforeStart {
+            journals: self.stored.len(),
+            is_taken: self.is_open || has_record,
+        }
+    }
+
+    /// The result of a `start` must be true of a workflow that the store had during that call.
+    pub(crate) fn check_start(
+        &mut self,
+        before: BeforeStart,
+        id: &str,
+        result: Started,
+    ) -> Result<(), &'static str> {
+        let met = &self.stored[before.journals - usize::from(before.is_taken)..];
+        match result {
+            Started::New => {
+                let mut opened = self.stored[before.journals..].iter_mut();
+                let new = opened.find(|input| input.id == id && !input.is_reported_as_new);
+                let new = new.ok_or("`start` returns `New`, but has opened no journal")?;
+                new.is_reported_as_new = true;
+                Ok(())
+            }
+            Started::Exists if met.iter().any(|input| input.id == id) => Ok(()),
+            Started::Different if met.iter().any(|input| input.id != id) => Ok(()),
+            _ => Err("`start` reports a workflow that the store does not have"),
         }
     }
 }

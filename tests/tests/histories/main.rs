@@ -1,11 +1,15 @@
 //! Random histories of one idempotency key whose workflow pays in steps.
 //!
 //! Replicas crash, freeze and drain, the store and the providers fail, and weeks pass. A customer
-//! changes the request, or never retries. An operator decides, pauses, resumes and cancels.
+//! changes the request, or never retries. An operator decides, pauses, resumes and cancels. Some
+//! workflows wait for a customer who pays at any moment, while webhooks are early, late, doubled,
+//! forged or lost. Some are started by a job, which repeats itself and changes its input.
 //!
 //! The promises: a purchase has at most one charge, nothing is shipped unpaid, and every charge is
-//! finished or listed. Only a request begins a purchase. Once the faults have ended, the worker
-//! finishes every stored input, and the books balance.
+//! finished or listed. Only a request or the job begins a purchase, and `start` tells the truth.
+//! Nothing is released while the customer can pay. A check follows each wake-up, no wake-up
+//! shortens the backoff after crashes, and waiting causes no skip. Once the faults have ended, the
+//! worker finishes every stored input, and the books balance.
 //!
 //! `HISTORY_SEED=n` runs and prints one history. `HISTORIES=1000000` runs more of them.
 
@@ -19,12 +23,15 @@
 mod history;
 mod operator;
 mod replica;
+mod webhook;
 mod workflow;
 mod call;
+mod customer;
 mod connection;
 mod process;
 mod world;
 mod input;
+mod wait;
 mod provider;
 mod ledger;
 mod log;
@@ -102,6 +109,48 @@ const SITUATIONS: &[&str] = &[
     "operator refunds",
     "the record is forgotten",
     "the record has expired",
+    // Waits
+    "request checks: None",
+    "worker checks: None",
+    "checks: Some(Paid)",
+    "checks: Some(Abandoned)",
+    "checks: Some(Cancelled)",
+    "crashes during a check",
+    "freezes during a check",
+    "gets an error from its check",
+    "gets no answer to its check",
+    "the wait returns Waiting",
+    "the wait returns LeaseLost",
+    "tries to release during its wait",
+    "responds 202",
+    "the customer pays between checks",
+    "the customer pays during a check",
+    "the customer pays while the cancel is on its way",
+    "the customer begins a debit while the cancel is on its way",
+    "the debit succeeds",
+    "the debit fails",
+    "books Release",
+    "step Cancel fails",
+    "is not late, because it has waited",
+    // Wake-ups
+    "the webhook is lost",
+    "the webhook is doubled",
+    "gets a forged webhook",
+    "gets a webhook outside a wait",
+    "gets a webhook without a journal",
+    "has woken: Err(Store)",
+    "wake-up ends the interval",
+    "wake-up marks a journal that has an owner",
+    "wake-up marks a journal whose lease has ended",
+    "wake-up comes during the backoff after crashes",
+    "late wake-up",
+    // Starts
+    "has started: Ok(New) in purchase 1",
+    "has started: Ok(New) in purchase 2",
+    "has started: Ok(Exists)",
+    "has started: Ok(Different)",
+    "has started: Err(Store)",
+    "two replicas get the purchase at once",
 ];
 
 fn number(name: &str) -> Option<u64> {

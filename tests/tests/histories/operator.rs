@@ -17,9 +17,10 @@ use tokio::time::Instant;
 
 use crate::{
     connection::{Connection, Fault},
-    ledger::Action,
+    ledger::{Action, PaymentStatus},
     process::Process,
     provider::{DAY, Keys},
+    webhook::wake,
     world::World,
 };
 
@@ -102,8 +103,8 @@ impl Operator {
         let may_be_sent = self.process.world.providers().keys(action) != Keys::Ignored
             && key_age.unwrap() + Duration::from_mins(2) < DAY
             && !(status.is_cancelled && action.may_be_skipped());
-        if may_be_sent {
-            return Err("a call needs a decision, although the provider remembers its key");
+        if may_be_sent || action.is_safe_to_repeat() {
+            return Err("a call needs a decision, although it can be sent again");
         }
         Ok(())
     }
@@ -112,7 +113,7 @@ impl Operator {
         let journal = self.listed_journal().await?;
         let version = journal.version?;
         let world = &self.process.world;
-        let providers = world.providers();
+        let mut providers = world.providers();
         // Sometimes the operator overlooks a call in doubt. The library must reject that decision.
         let step = journal.step_in_doubt().filter(|_| !world.fault(10));
         let decision = match step.map(|step| &step.provider_key) {
@@ -121,6 +122,17 @@ impl Operator {
             None if world.fault(50) => Decision::close(StatusCode::GONE, Value::Null),
             None => return None,
         };
+        // Nobody watches the payment of a closed journal, so the operator cancels it first.
+        if matches!(decision, Decision::Close { .. }) {
+            match providers.ledger.payment() {
+                Some(PaymentStatus::Open) => {
+                    self.process.log("cancels the payment");
+                    providers.ledger.set_payment(PaymentStatus::Cancelled);
+                }
+                Some(PaymentStatus::Processing) => return None,
+                _ => {}
+            }
+        }
         self.process
             .log(format_args!("reads the journal and plans {decision:?}"));
         Some(Finding {
@@ -175,10 +187,13 @@ impl Operator {
             ),
             Err(_) => false,
         };
+        let ledger = &mut self.process.world.providers().ledger;
         if is_closed && balance > 0 {
             self.process.log(format_args!("refunds {balance}"));
-            let ledger = &mut self.process.world.providers().ledger;
             ledger.book(purchase, Action::Refund, balance, Instant::now());
+        }
+        if is_closed && ledger.has_reserved_stock(purchase) {
+            ledger.book(purchase, Action::Release, 0, Instant::now());
         }
     }
 
@@ -215,6 +230,11 @@ impl Operator {
         {
             input.cancelled_at.get_or_insert_with(Instant::now);
         }
+    }
+
+    /// This process has no worker, so no takeover follows at once.
+    pub(crate) async fn resend_webhook(&self) {
+        wake(&self.process, &self.runtime).await;
     }
 
     /// Returns true for `Ok`.

@@ -20,11 +20,12 @@ tokio::task_local! {
     static ACTOR: Actor;
 }
 
-/// Who runs an attempt of a workflow.
+/// Who runs an attempt of a workflow, or sends a command to the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Actor {
     Request,
     Worker,
+    Webhook,
 }
 
 impl Display for Actor {
@@ -32,6 +33,7 @@ impl Display for Actor {
         f.write_str(match self {
             Self::Request => "request",
             Self::Worker => "worker",
+            Self::Webhook => "webhook",
         })
     }
 }
@@ -87,9 +89,9 @@ impl Process {
         .await
     }
 
-    /// Like [`run`](Self::run), for a request.
-    pub(crate) async fn serve<F: Future>(&self, request: F) -> F::Output {
-        self.run(ACTOR.scope(Actor::Request, request)).await
+    /// Like [`run`](Self::run), for an actor other than the worker.
+    pub(crate) async fn serve<F: Future>(&self, actor: Actor, request: F) -> F::Output {
+        self.run(ACTOR.scope(actor, request)).await
     }
 
     pub(crate) fn actor() -> Actor {
@@ -102,8 +104,7 @@ impl Process {
             if self.world.percent(40) {
                 self.crash(place);
             } else {
-                self.log(format_args!("freezes {place}"));
-                *self.state.lock() = State::Frozen(Vec::new());
+                self.freeze(place);
             }
         }
         self.run(async {}).await;
@@ -112,6 +113,13 @@ impl Process {
     pub(crate) fn crash(&self, place: &str) {
         self.log(format_args!("crashes {place}"));
         *self.state.lock() = State::Dead;
+    }
+
+    pub(crate) fn freeze(&self, place: &str) {
+        if self.is_running() {
+            self.log(format_args!("freezes {place}"));
+            *self.state.lock() = State::Frozen(Vec::new());
+        }
     }
 
     pub(crate) fn thaw(&self) {

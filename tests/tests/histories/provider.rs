@@ -85,6 +85,7 @@ impl Providers {
 
     pub(crate) fn keys(&self, action: Action) -> Keys {
         match action {
+            _ if action.is_safe_to_repeat() => Keys::Ignored,
             Action::Order | Action::Ship => self.warehouse,
             _ => self.payments,
         }

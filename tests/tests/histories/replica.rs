@@ -12,8 +12,9 @@ use idempotent_tests::http::{keyed, send};
 use crate::{
     call::CALL_GRACE_PERIOD,
     connection::{Connection, Fault},
-    process::Process,
+    process::{Actor, Process},
     provider::DAY,
+    webhook::wake,
     workflow::{Payment, Program},
     world::World,
 };
@@ -25,12 +26,17 @@ const FAULTS: &[Fault] = &[
     Fault::LateReply,
 ];
 
+/// The id with which the job starts the workflow.
+const JOB_ID: &str = "invoice-1";
+
 /// What all replicas of a history have in common.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Service {
     program: Program,
+    /// True if a job starts the workflow. Then there are no requests.
+    is_job: bool,
     skip_after: Option<Duration>,
-    lease: Duration,
+    pub(crate) lease: Duration,
     wait: Duration,
     worker_interval: Duration,
 }
@@ -39,11 +45,30 @@ impl Service {
     pub(crate) fn random(world: &World) -> Self {
         let limits = [Duration::from_secs(20), Duration::from_mins(10), 2 * DAY];
         Self {
-            program: world.choose(&Program::ALL),
+            program: if world.percent(30) {
+                Program::Checkout(Duration::from_secs(world.choose(&[20, 600, 7200])))
+            } else {
+                world.choose(&Program::WITHOUT_WAITS)
+            },
+            is_job: world.percent(20),
             skip_after: world.percent(75).then(|| world.choose(&limits)),
             lease: Duration::from_secs(world.choose(&[5, 30])),
             wait: Duration::from_secs(world.choose(&[0, 0, 5])),
             worker_interval: Duration::from_millis(world.choose(&[100, 5000, 60_000])),
+        }
+    }
+
+    pub(crate) fn has_waits(self) -> bool {
+        matches!(self.program, Program::Checkout(_))
+    }
+
+    fn payment(self, id: String, quantity: i64, price: i64) -> Payment {
+        Payment {
+            id,
+            program: self.program,
+            quantity,
+            price,
+            skip_after: self.skip_after,
         }
     }
 }
@@ -52,6 +77,7 @@ impl Service {
 pub(crate) struct Replica {
     pub(crate) process: Arc<Process>,
     pub(crate) has_worker: bool,
+    service: Service,
     runtime: IdempotencyRuntime,
     app: Router,
 }
@@ -85,22 +111,71 @@ impl Replica {
         Self {
             process,
             has_worker,
+            service,
             runtime,
             app,
         }
     }
 
-    pub(crate) async fn request(self, quantity: i64) {
+    /// Sends a request, or runs the job.
+    pub(crate) async fn buy(self, quantity: i64) {
+        if self.service.is_job {
+            self.run_job(quantity).await;
+        } else {
+            self.request(quantity).await;
+        }
+    }
+
+    async fn request(&self, quantity: i64) {
         let Self { process, app, .. } = self;
         process.log(format_args!("gets a request with quantity {quantity}"));
         let request = keyed("/pay", "k", quantity.to_string());
-        let reply = process.serve(send(&app, request)).await;
+        let reply = process.serve(Actor::Request, send(app, request)).await;
         let verb = if reply.is_replay() {
             "replays"
         } else {
             "responds"
         };
         process.log(format_args!("{verb} {} {}", reply.status, reply.problem()));
+    }
+
+    async fn run_job(&self, quantity: i64) {
+        let Self { process, .. } = self;
+        let world = &process.world;
+        let before = world.before_start().await;
+        let purchase = world.providers().ledger.current_purchase();
+        let id = world.inputs().job_id(purchase, quantity);
+        process.log(format_args!("calls `start` with {id}"));
+        let payment = self.service.payment(id.clone(), quantity, 5);
+        let result = process.run(self.runtime.start(JOB_ID, payment)).await;
+        let result = result.map_err(|error| error.kind());
+        process.log(format_args!(
+            "has started: {result:?} in purchase {purchase}"
+        ));
+        if let Ok(started) = result
+            && let Err(violation) = world.inputs().check_start(before, &id, started)
+        {
+            world.log.report(violation);
+        }
+    }
+
+    pub(crate) async fn receive_webhooks(self) {
+        loop {
+            self.process.world.webhooks.notified().await;
+            wake(&self.process, &self.runtime).await;
+        }
+    }
+
+    pub(crate) async fn webhook(self) {
+        wake(&self.process, &self.runtime).await;
+    }
+
+    /// The connection reports a write to any other key.
+    pub(crate) async fn forged_webhook(self) {
+        let Self { process, .. } = &self;
+        let id = process.world.choose(&["invoice-2", "request:00", ""]);
+        process.log(format_args!("gets a forged webhook for {id:?}"));
+        drop(process.serve(Actor::Webhook, self.runtime.wake(id)).await);
     }
 
     /// Waits for the signal, and then shuts down as in a deploy.
@@ -129,11 +204,6 @@ async fn pay(
     if world.fault(3) {
         return Err(StatusCode::FORBIDDEN);
     }
-    Ok(Payment {
-        id: world.inputs().new_id(),
-        program: service.program,
-        quantity: body.parse().unwrap(),
-        price: world.cart.load(Relaxed),
-        skip_after: service.skip_after,
-    })
+    let id = world.inputs().new_id();
+    Ok(service.payment(id, body.parse().unwrap(), world.cart.load(Relaxed)))
 }

@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::{
     call::Try,
+    customer::{Ending, read_payment},
     ledger::Action,
     process::Process,
     provider::{DAY, Keys},
@@ -34,10 +35,12 @@ pub(crate) enum Program {
     Loop,
     /// Reads the cart outside a step.
     Careless,
+    /// Waits for the customer with this patience. Then it ships, or cancels and releases.
+    Checkout(Duration),
 }
 
 impl Program {
-    pub(crate) const ALL: [Self; 5] = [
+    pub(crate) const WITHOUT_WAITS: [Self; 5] = [
         Self::Order,
         Self::Fallback,
         Self::Impatient,
@@ -48,7 +51,7 @@ impl Program {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Payment {
-    /// Differs for each run of the handler.
+    /// Differs for each run of the handler. The job repeats it.
     pub(crate) id: String,
     pub(crate) program: Program,
     pub(crate) quantity: i64,
@@ -93,6 +96,10 @@ impl Attempt<'_> {
         let world = &process.world;
         let actor = Process::actor();
         process.log(format_args!("{actor} runs {}", self.payment.id));
+        let id = self.steps.id();
+        if *world.workflow_id.get_or_init(|| id.clone()) != id {
+            world.log.report("the id of the workflow has changed");
+        }
         let total = self.payment.price * self.payment.quantity;
         let result = match self.payment.program {
             Program::Order => self.order().await,
@@ -100,6 +107,7 @@ impl Attempt<'_> {
             Program::Impatient => self.impatient(total).await,
             Program::Loop => self.instalments().await,
             Program::Careless => self.charge_and_ship(world.cart.load(Relaxed)).await,
+            Program::Checkout(patience) => self.checkout(total, patience).await,
         };
         match result {
             Err(error) if error.is::<StepError>() && world.fault(30) => {
@@ -163,6 +171,47 @@ impl Attempt<'_> {
         self.ship(2).await
     }
 
+    async fn checkout(
+        &mut self,
+        total: i64,
+        mut patience: Duration,
+    ) -> Result<StatusCode, BoxError> {
+        self.call(Action::Checkout, total).await?;
+        let status = loop {
+            match self.wait(patience).await? {
+                Ending::Paid => break self.ship(total).await?,
+                Ending::Cancelled => break StatusCode::PAYMENT_REQUIRED,
+                Ending::Abandoned => self.call(Action::Cancel, total).await?,
+            };
+            patience *= 2;
+        };
+        if status != StatusCode::CREATED {
+            self.call(Action::Release, total).await?;
+        }
+        Ok(status)
+    }
+
+    /// Sometimes repeats the wait in the same attempt, or releases although it has not ended.
+    async fn wait(&mut self, patience: Duration) -> Result<Ending, BoxError> {
+        let Self { process, .. } = *self;
+        self.maybe_fail_between_steps()?;
+        loop {
+            let check = |is_late| read_payment(process, is_late);
+            let error = match self.steps.wait("payment", patience, check).await {
+                Ok(ending) => return Ok(ending),
+                Err(error) => error,
+            };
+            process.log(format_args!("the wait returns {:?}", error.kind()));
+            if process.world.fault(5) {
+                process.log("tries to release during its wait");
+                self.call(Action::Release, 0).await?;
+            }
+            if !process.world.fault(10) {
+                return Err(error.into());
+            }
+        }
+    }
+
     async fn ship(&mut self, total: i64) -> Result<StatusCode, BoxError> {
         if self.call(Action::Ship, total).await? {
             return Ok(StatusCode::CREATED);
@@ -218,6 +267,7 @@ impl Attempt<'_> {
     ) -> Result<bool, StepError> {
         let Self { process, .. } = *self;
         let key_lifetime = match process.world.providers().keys(action) {
+            _ if action.is_safe_to_repeat() => KeyLifetime::NotNeeded,
             Keys::Ignored => KeyLifetime::NoKeys,
             _ => KeyLifetime::AtLeast(DAY),
         };

@@ -9,20 +9,36 @@ use std::{
 };
 
 use idempotent_runtime::{
-    store::{Entry, StorageKey, Store as _, unstable::ListPosition},
+    store::{
+        Entry, StorageKey, Store as _,
+        unstable::{JournalEntry, ListPosition},
+    },
     testing::LeasedStore,
 };
 use idempotent_tests::random::Random;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::time::{Instant, advance};
+use tokio::{
+    sync::Notify,
+    time::{Instant, advance},
+};
 
-use crate::{input::Inputs, ledger::WEEK, log::Log, provider::Providers};
+use crate::{
+    input::{BeforeStart, Inputs},
+    ledger::WEEK,
+    log::Log,
+    provider::Providers,
+    wait::WakeUps,
+};
 
 pub(crate) struct World {
     pub(crate) log: Arc<Log>,
     pub(crate) store: LeasedStore,
     /// Known after the first command to the store.
     pub(crate) id: OnceLock<StorageKey>,
+    /// What `steps.id()` returns. Known after the first attempt has begun.
+    pub(crate) workflow_id: OnceLock<String>,
+    /// Each notification sends a webhook to the next replica, which may be dead.
+    pub(crate) webhooks: Notify,
     /// The price of the cart, which the client changes between its requests.
     pub(crate) cart: AtomicI64,
     /// True while the operator removes the record.
@@ -34,6 +50,7 @@ pub(crate) struct World {
     has_faults: AtomicBool,
     has_record: AtomicBool,
     inputs: Mutex<Inputs>,
+    wake_ups: Mutex<WakeUps>,
     providers: Mutex<Providers>,
     random: Mutex<Random>,
 }
@@ -49,6 +66,8 @@ impl World {
             log,
             store,
             id: OnceLock::new(),
+            workflow_id: OnceLock::new(),
+            webhooks: Notify::new(),
             cart: AtomicI64::new(5),
             is_forgetting: AtomicBool::new(false),
             old_list: Mutex::default(),
@@ -56,6 +75,7 @@ impl World {
             has_faults: AtomicBool::new(true),
             has_record: AtomicBool::new(false),
             inputs: Mutex::default(),
+            wake_ups: Mutex::default(),
             random: Mutex::new(random),
         })
     }
@@ -70,6 +90,20 @@ impl World {
         self.inputs.lock()
     }
 
+    pub(crate) fn wake_ups(&self) -> MutexGuard<'_, WakeUps> {
+        self.wake_ups.lock()
+    }
+
+    pub(crate) fn is_waiting(&self) -> bool {
+        let mut inputs = self.inputs();
+        inputs.open().is_some_and(|input| input.waits.is_waiting())
+    }
+
+    pub(crate) async fn before_start(&self) -> BeforeStart {
+        self.watch_entry().await;
+        self.inputs().before_start(self.has_record.load(Relaxed))
+    }
+
     pub(crate) async fn is_in_doubt(&self) -> bool {
         let entry = self.store.get(self.id.get().unwrap()).await.unwrap();
         // The state of a journal that keeps crashing does not say this.
@@ -77,19 +111,33 @@ impl World {
         matches!(entry, Some(Entry::Journal(journal)) if journal.content.ends_with(end))
     }
 
-    /// Call this before and after each write.
-    pub(crate) async fn watch_entry(&self, id: &StorageKey) {
-        let entry = self.store.get(id).await.unwrap();
+    /// Call this before and after each write. Returns the open journal.
+    pub(crate) async fn watch_entry(&self) -> Option<Box<JournalEntry>> {
+        let entry = self.store.get(self.id.get()?).await.unwrap();
         let has_record = matches!(entry, Some(Entry::Record { .. }));
         self.watch_record(has_record);
-        let journal = match &entry {
-            Some(Entry::Record { .. }) => return self.inputs().close(),
-            Some(Entry::Journal(journal)) if journal.state.is_open() => Some(&**journal),
+        let journal = match entry {
+            Some(Entry::Record { .. }) => {
+                self.inputs().close();
+                return None;
+            }
+            Some(Entry::Journal(journal)) if journal.state.is_open() => Some(journal),
             _ => None,
         };
-        if let Err(violation) = self.inputs().watch(journal) {
+        if let Err(violation) = self.watch_journal(journal.as_deref()) {
             self.log.report(violation);
         }
+        journal
+    }
+
+    fn watch_journal(&self, journal: Option<&JournalEntry>) -> Result<(), &'static str> {
+        let mut inputs = self.inputs();
+        inputs.watch(journal)?;
+        let (Some(journal), Some(input)) = (journal, inputs.open()) else {
+            return Ok(());
+        };
+        input.waits.watch(journal);
+        self.wake_ups().watch(journal)
     }
 
     /// Begins the next purchase if the record is gone.
