@@ -1,16 +1,12 @@
 //! The time in which the worker finishes abandoned payments, against retries of their clients.
 
-use std::{
-    sync::atomic::Ordering,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use idempotent_runtime::Settings;
 use tokio::time::sleep;
 
 use super::{
     backend::{Backend, STORES},
-    service::Service,
+    service::{CLIENTS, Payment, Service},
 };
 
 const PAYMENTS: usize = 10_000;
@@ -36,31 +32,12 @@ async fn measure(store: &str, has_worker: bool) -> f64 {
     sleep(FIRST_BACKOFF).await;
 
     let start = Instant::now();
-    let service = Service::with(
-        backend.store(),
-        Settings::default()
-            .workflows(|workflows| workflows.worker_concurrency(if has_worker { 8 } else { 0 })),
-    );
+    let service = Service::of::<Payment>(backend.store(), if has_worker { CLIENTS } else { 0 });
     if !has_worker {
         service.pay(PAYMENTS, 200).await;
     }
-    // A count of the journals would slow down the store, so it is only the last check.
-    let calls = || service.provider.answered_calls.load(Ordering::Relaxed);
-    while calls() < 2 * PAYMENTS
-        || service
-            .runtime
-            .operator()
-            .journal_stats()
-            .await
-            .expect("counts")
-            .open
-            > 0
-    {
-        sleep(Duration::from_millis(1)).await;
-    }
+    service.wait_until_finished(2 * PAYMENTS).await;
     let seconds = start.elapsed().as_secs_f64();
-    assert_eq!(calls(), 2 * PAYMENTS);
-    let drained = service.runtime.drain(Duration::from_secs(5)).await;
-    drained.expect("no attempt is running");
+    service.stop().await;
     seconds
 }

@@ -1,6 +1,6 @@
 //! The four stores. Each value has a server or a file of its own.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use idempotent_runtime::{
     MemoryStore, PostgresStore, RedisStore, SqliteStore,
@@ -28,12 +28,12 @@ pub(crate) enum Location {
     Memory,
     Sqlite {
         pool: SqlitePool,
-        _directory: TempDir,
+        directory: TempDir,
     },
     Redis(redis_server::Server),
     Postgres {
         pool: PgPool,
-        _server: postgres_server::Server,
+        server: postgres_server::Server,
     },
 }
 
@@ -49,7 +49,14 @@ impl Backend {
                 ),
                 Location::Memory,
             ),
-            "sqlite" => return Self::on_sqlite(SqlitePoolOptions::new()).await,
+            "sqlite" => {
+                let directory = tempfile::tempdir().expect("a directory");
+                let pool = sqlite_pool(SqlitePoolOptions::new(), directory.path()).await;
+                (
+                    sqlite_store(pool.clone()).await,
+                    Location::Sqlite { pool, directory },
+                )
+            }
             "redis" => {
                 let server = redis_server::Server::start();
                 (redis_store(&server.url()).await, Location::Redis(server))
@@ -58,35 +65,12 @@ impl Backend {
                 let server = postgres_server::Server::start();
                 let pool = PgPool::connect(&server.url()).await.expect("a database");
                 let store = postgres_store(pool.clone()).await;
-                let location = Location::Postgres {
-                    pool,
-                    _server: server,
-                };
+                let location = Location::Postgres { pool, server };
                 (store, location)
             }
             _ => unreachable!("there is no store `{name}`"),
         };
         Self { store, location }
-    }
-
-    /// Writes do not wait for the disk.
-    pub(crate) async fn on_sqlite(pool: SqlitePoolOptions) -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
-        let options = SqliteConnectOptions::new()
-            .filename(directory.path().join("bench.db"))
-            .create_if_missing(true)
-            .journal_mode(SqliteJournalMode::Wal)
-            .synchronous(SqliteSynchronous::Off);
-        let pool = pool.connect_with(options).await.expect("a database");
-        SqliteStore::migrate(&pool).await.expect("a table");
-        let store = SqliteStore::new(pool.clone(), NAMESPACE).await;
-        Self {
-            store: Arc::new(store.expect("a store")),
-            location: Location::Sqlite {
-                pool,
-                _directory: directory,
-            },
-        }
     }
 
     pub(crate) fn store(&self) -> Arc<dyn Store> {
@@ -100,6 +84,21 @@ impl Backend {
             vacuum.execute(pool).await.expect("statistics");
         }
     }
+}
+
+/// Writes do not wait for the disk.
+pub(crate) async fn sqlite_pool(pool: SqlitePoolOptions, directory: &Path) -> SqlitePool {
+    let options = SqliteConnectOptions::new()
+        .filename(directory.join("bench.db"))
+        .create_if_missing(true)
+        .journal_mode(SqliteJournalMode::Wal)
+        .synchronous(SqliteSynchronous::Off);
+    pool.connect_with(options).await.expect("a database")
+}
+
+pub(crate) async fn sqlite_store(pool: SqlitePool) -> Arc<dyn Store> {
+    SqliteStore::migrate(&pool).await.expect("a table");
+    Arc::new(SqliteStore::new(pool, NAMESPACE).await.expect("a store"))
 }
 
 pub(crate) async fn redis_store(url: &str) -> Arc<dyn Store> {
@@ -116,15 +115,15 @@ pub(crate) fn storage_key(number: usize) -> StorageKey {
 }
 
 /// Returns a proxy, and a store that reaches the server through it.
-pub(crate) async fn proxied_redis(server: &redis_server::Server) -> (Proxy, Arc<dyn Store>) {
-    let proxy = Proxy::start(server.port()).await;
+pub(crate) async fn proxied_redis(port: u16) -> (Proxy, Arc<dyn Store>) {
+    let proxy = Proxy::start(port).await;
     let store = redis_store(&format!("redis://127.0.0.1:{}", proxy.port)).await;
     (proxy, store)
 }
 
 /// Returns a proxy, and a store that reaches the server through it.
-pub(crate) async fn proxied_postgres(server: &postgres_server::Server) -> (Proxy, Arc<dyn Store>) {
-    let options: PgConnectOptions = server.url().parse().expect("a valid URL");
+pub(crate) async fn proxied_postgres(url: &str) -> (Proxy, Arc<dyn Store>) {
+    let options: PgConnectOptions = url.parse().expect("a valid URL");
     let proxy = Proxy::start(options.get_port()).await;
     let pool = PgPool::connect_with(options.port(proxy.port)).await;
     (proxy, postgres_store(pool.expect("a database")).await)

@@ -1,6 +1,12 @@
-//! What a service without requests and without due journals sends to its store in a minute.
+//! What a replica without requests and without due journals costs in a minute, beside no waiting
+//! journal, beside one and beside many.
+//!
+//! Each replica is a process of its own, so that its memory can be measured.
 
 use std::{
+    env, fs,
+    path::Path,
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -8,70 +14,135 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::Settings;
+use futures_util::{StreamExt as _, stream};
+use idempotent_runtime::store::{
+    Entry, Put, Store,
+    unstable::{JournalEntry, ListPosition},
+};
 use sqlx::sqlite::SqlitePoolOptions;
 use tokio::time::sleep;
 
 use super::{
-    backend::{Backend, proxied_postgres, proxied_redis},
-    postgres_server, redis_server,
-    service::Service,
+    backend::{
+        Backend, Location, proxied_postgres, proxied_redis, sqlite_pool, sqlite_store, storage_key,
+    },
+    service::{CLIENTS, Checkout, Service},
 };
 
+/// The environment variable that makes this program a replica: `<variant> <store> <address>`.
+pub(crate) const REPLICA: &str = "IDLE_REPLICA";
 /// The first commands open connections and prepare statements.
-const WARM_UP: Duration = Duration::from_secs(7);
+const WARM_UP: Duration = Duration::from_secs(37);
+/// The names of the variants, and their waiting journals.
+const VARIANTS: [(&str, usize); 4] = [
+    ("no_worker", 0),
+    ("worker", 0),
+    ("1_waiting", 1),
+    ("100k_waiting", 100_000),
+];
 
 pub(crate) async fn report() {
-    measure(
-        "no_worker",
-        &Settings::default().workflows(|workflows| workflows.worker_concurrency(0)),
-    )
-    .await;
-    measure("worker", &Settings::default()).await;
+    let journal = waiting_journal().await;
+    let mut backends = Vec::new();
+    for store in ["sqlite", "redis", "postgres"] {
+        for (variant, journals) in VARIANTS {
+            let backend = Backend::start(store).await;
+            fill(&backend, &journal, journals).await;
+            backends.push((format!("{variant} {store} {}", address(&backend)), backend));
+        }
+    }
+    let replicas = backends.iter().map(|(replica, _)| {
+        let mut command = Command::new(env::current_exe().expect("a path"));
+        command.env(REPLICA, replica).spawn().expect("a process")
+    });
+    for mut replica in replicas.collect::<Vec<_>>() {
+        assert!(replica.wait().expect("an exit status").success());
+    }
 }
 
-async fn measure(variant: &str, settings: &Settings) {
-    let redis = redis_server::Server::start();
-    let (to_redis, redis_store) = proxied_redis(&redis).await;
-    let client = redis::Client::open(redis.url()).expect("a valid URL");
-    let mut counters = client.get_connection().expect("a connection");
-    let postgres = postgres_server::Server::start();
-    let (to_postgres, postgres_store) = proxied_postgres(&postgres).await;
-    let sqlite_commands = Arc::default();
-    let sqlite = Backend::on_sqlite(counting_pool(Arc::clone(&sqlite_commands))).await;
-    let stores = [redis_store, postgres_store, sqlite.store()];
-    let services = stores.map(|store| Service::with(store, settings.clone()));
+/// Returns the journal that the first check of a wait has left, with its next check in an hour.
+async fn waiting_journal() -> JournalEntry {
+    let store = Backend::start("memory").await.store();
+    let service = Service::of::<Checkout>(Arc::clone(&store), CLIENTS);
+    service.start("order", Checkout { order: 0 }).await;
+    service.wait_for_checks(1).await;
+    service.stop().await;
+    let journals = store.journals().expect("a store with journals");
+    let listed = journals.list(ListPosition::START, 1).await;
+    let (_, mut journal) = listed.expect("a list").remove(0);
+    journal.opened_at = None;
+    journal.schedule.as_mut().expect("a schedule").due_in = Some(Duration::from_hours(1));
+    journal
+}
 
-    sleep(WARM_UP).await;
-    let redis_commands = commands_of(&mut counters);
-    to_redis.take_counts();
-    to_postgres.take_counts();
-    sqlite_commands.store(0, Ordering::Relaxed);
-    sleep(Duration::from_mins(1)).await;
+async fn fill(backend: &Backend, journal: &JournalEntry, copies: usize) {
+    let store = backend.store();
+    stream::iter(0..copies)
+        .for_each_concurrent(64, async |number| {
+            let copy = Entry::Journal(Box::new(journal.clone()));
+            let written = store.put(&storage_key(number), copy, Duration::MAX).await;
+            assert!(matches!(written, Ok(Put::Written { .. })), "{written:?}");
+        })
+        .await;
+    backend.vacuum().await;
+}
 
-    let print = |unit: &str, store: &str, count: u32| {
-        println!("{unit} {store}_idle/{variant} {count}");
-    };
-    print(
-        "COMMANDS",
-        "sqlite",
-        sqlite_commands.load(Ordering::Relaxed),
-    );
-    // One of the commands has read the counter.
-    print(
-        "COMMANDS",
-        "redis",
-        commands_of(&mut counters) - redis_commands - 1,
-    );
-    print("BYTES", "redis", to_redis.take_counts().bytes);
-    let counts = to_postgres.take_counts();
-    print("COMMANDS", "postgres", counts.round_trips);
-    print("PINGS", "postgres", counts.pings);
-    print("BYTES", "postgres", counts.bytes);
-    for service in services {
-        let drained = service.runtime.drain(Duration::from_secs(5)).await;
-        drained.expect("no attempt is running");
+fn address(backend: &Backend) -> String {
+    match &backend.location {
+        Location::Memory => unreachable!("another process cannot reach the memory store"),
+        Location::Sqlite { directory, .. } => directory.path().display().to_string(),
+        Location::Redis(server) => server.port().to_string(),
+        Location::Postgres { server, .. } => server.url(),
     }
+}
+
+/// `replica` is the value of [`REPLICA`].
+pub(crate) async fn run_replica(replica: &str) {
+    let [variant, store, address] = replica.splitn(3, ' ').collect::<Vec<_>>()[..] else {
+        unreachable!("`{replica}` has fewer than three fields");
+    };
+    let print = |unit: &str, count: u32| println!("{unit} {store}_idle/{variant} {count}");
+    match store {
+        "sqlite" => {
+            let commands = Arc::default();
+            let pool = sqlite_pool(counting_pool(Arc::clone(&commands)), Path::new(address)).await;
+            let take_counts = || commands.swap(0, Ordering::Relaxed);
+            print(
+                "COMMANDS",
+                idle(sqlite_store(pool).await, variant, take_counts).await,
+            );
+        }
+        "redis" => {
+            let (proxy, store) = proxied_redis(address.parse().expect("a port")).await;
+            let client = redis::Client::open(format!("redis://127.0.0.1:{address}"));
+            let counters = client.expect("a valid URL").get_connection();
+            let mut counters = counters.expect("a connection");
+            let take_counts = || (take_commands(&mut counters), proxy.take_counts());
+            let ((sent, executed), counts) = idle(store, variant, take_counts).await;
+            print("COMMANDS", sent);
+            print("EXECUTED", executed);
+            print("BYTES", counts.bytes);
+        }
+        _ => {
+            let (proxy, store) = proxied_postgres(address).await;
+            let counts = idle(store, variant, || proxy.take_counts()).await;
+            print("COMMANDS", counts.round_trips);
+            print("PINGS", counts.pings);
+            print("BYTES", counts.bytes);
+        }
+    }
+    print("MEMORY_KIB", anonymous_memory_kib());
+}
+
+/// Runs a service, and returns the counts of one minute.
+async fn idle<T>(store: Arc<dyn Store>, variant: &str, mut take_counts: impl FnMut() -> T) -> T {
+    let concurrency = if variant == "no_worker" { 0 } else { CLIENTS };
+    let service = Service::of::<Checkout>(store, concurrency);
+    sleep(WARM_UP).await;
+    take_counts();
+    sleep(Duration::from_mins(1)).await;
+    assert_eq!(service.provider.checks.load(Ordering::SeqCst), 0);
+    take_counts()
 }
 
 /// Each command of the store takes a connection from the pool, and gives it back.
@@ -82,11 +153,41 @@ fn counting_pool(commands: Arc<AtomicU32>) -> SqlitePoolOptions {
     })
 }
 
-/// Includes the commands that scripts run.
-fn commands_of(redis: &mut redis::Connection) -> u32 {
+/// Returns how many commands the replica has sent since the last call, and how many the server has
+/// executed, which includes those inside scripts.
+fn take_commands(redis: &mut redis::Connection) -> (u32, u32) {
     let info = redis::cmd("INFO")
-        .arg("stats")
-        .query::<redis::InfoDict>(redis);
-    let commands = info.expect("counters").get("total_commands_processed");
-    commands.expect("a number")
+        .arg("commandstats")
+        .query::<String>(redis);
+    let reset = redis::cmd("CONFIG").arg("RESETSTAT").exec(redis);
+    reset.expect("the counters are reset");
+    let (mut sent, mut executed) = (0, 0);
+    for line in info.expect("counters").lines() {
+        let Some((command, values)) = line.split_once(":calls=") else {
+            continue;
+        };
+        let calls = values
+            .split(',')
+            .next()
+            .and_then(|calls| calls.parse::<u32>().ok());
+        let calls = calls.expect("a number");
+        match command.trim_start_matches("cmdstat_") {
+            "config|resetstat" => continue,
+            // An idle replica sends these commands only inside scripts.
+            "time" | "zrange" | "zlexcount" => {}
+            _ => sent += calls,
+        }
+        executed += calls;
+    }
+    (sent, executed)
+}
+
+/// The resident heap and stacks of this process.
+fn anonymous_memory_kib() -> u32 {
+    let status = fs::read_to_string("/proc/self/status").expect("Linux");
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"));
+    let kib = line.and_then(|line| line.trim_end_matches("kB").trim().parse().ok());
+    kib.expect("a number")
 }

@@ -1,4 +1,4 @@
-//! Workflows: their round trips, the worker, and the lists of journals.
+//! Workflows: their round trips, their WAL, waits, the worker, and the lists of journals.
 //!
 //! `benches/README.md` describes the method and the output.
 #![expect(
@@ -9,12 +9,19 @@
 )]
 
 mod trips;
+mod wal;
+mod wake;
+mod start;
 mod due;
 mod abandoned;
 mod idle;
 mod list;
 mod admin;
+mod wait_cycle;
 mod service;
+#[path = "../sockets/handler.rs"]
+#[expect(dead_code, reason = "this benchmark needs only the payment")]
+mod handler;
 #[path = "../common/proxy.rs"]
 mod proxy;
 mod backend;
@@ -36,8 +43,20 @@ async fn main() {
     if std::env::args().any(|arg| arg == "--test" || arg == "--list") {
         return;
     }
+    if let Ok(replica) = std::env::var(idle::REPLICA) {
+        return idle::run_replica(&replica).await;
+    }
     if is_selected("trips") {
         trips::report().await;
+    }
+    if is_selected("wal") {
+        wal::report().await;
+    }
+    if is_selected("wake") {
+        wake::report().await;
+    }
+    if is_selected("start") {
+        start::report().await;
     }
     if is_selected("due") {
         due::report().await;

@@ -1,11 +1,12 @@
 //! Handlers with and without a workflow.
 
 use std::{
+    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use axum::{
@@ -17,14 +18,17 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, Steps, Subject, Workflow,
+    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, Started, Steps, Subject, Workflow,
     idempotent, store::Store,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use tokio::{sync::Notify, time::sleep};
 use tower::ServiceExt as _;
 
 /// As many as the attempts that the worker runs at once by default.
 pub(crate) const CLIENTS: usize = 8;
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
 
 #[idempotent(required)]
@@ -37,14 +41,24 @@ async fn pay(Path(calls): Path<u32>) -> Payment {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Payment {
-    calls: u32,
+    pub(crate) calls: u32,
+}
+
+/// Waits for a payment, and then makes one call.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Checkout {
+    pub(crate) order: usize,
 }
 
 /// Answers at once, so that only the library and the store are measured.
 #[derive(Default)]
 pub(crate) struct Provider {
     is_down: AtomicBool,
+    pub(crate) is_paid: AtomicBool,
     pub(crate) answered_calls: AtomicUsize,
+    pub(crate) checks: AtomicUsize,
+    shipped_at: Mutex<Option<Instant>>,
+    shipped: Notify,
 }
 
 impl Provider {
@@ -54,6 +68,23 @@ impl Provider {
         }
         self.answered_calls.fetch_add(1, Ordering::Relaxed);
         Ok(key)
+    }
+
+    fn check(&self) -> Option<bool> {
+        let is_paid = self.is_paid.load(Ordering::SeqCst);
+        self.checks.fetch_add(1, Ordering::SeqCst);
+        is_paid.then_some(true)
+    }
+
+    fn ship(&self) {
+        *self.shipped_at.lock() = Some(Instant::now());
+        self.shipped.notify_one();
+    }
+
+    /// Waits for the call of a [`Checkout`], and returns when it began.
+    pub(crate) async fn next_shipment(&self) -> Instant {
+        self.shipped.notified().await;
+        self.shipped_at.lock().take().expect("a shipment")
     }
 }
 
@@ -71,6 +102,25 @@ impl Workflow for Payment {
     }
 }
 
+impl Workflow for Checkout {
+    const NAME: &str = "checkout";
+    type State = Arc<Provider>;
+    type Response = ();
+
+    async fn run(self, provider: &Arc<Provider>, steps: &mut Steps) -> Result<(), BoxError> {
+        let check = async |_| Ok::<_, Infallible>(provider.check());
+        steps
+            .wait("payment", Duration::from_hours(24), check)
+            .await?;
+        let ship = async |_| {
+            provider.ship();
+            Ok::<_, Infallible>(())
+        };
+        steps.call("ship", &self.order, KEYS, ship).await?;
+        Ok(())
+    }
+}
+
 pub(crate) struct Service {
     app: Router,
     pub(crate) runtime: IdempotencyRuntime,
@@ -80,19 +130,23 @@ pub(crate) struct Service {
 impl Service {
     /// A service without a worker. Its open journals stay open, and only requests use the store.
     pub(crate) fn new(store: impl Store) -> Self {
-        Self::with(
-            store,
-            Settings::default().workflows(|workflows| workflows.worker_concurrency(0)),
-        )
+        Self::of::<Payment>(store, 0)
     }
 
-    pub(crate) fn with(store: impl Store, settings: Settings) -> Self {
+    /// A service whose only workflow is `W`.
+    pub(crate) fn of<W>(store: impl Store, worker_concurrency: usize) -> Self
+    where
+        W: Workflow<State = Arc<Provider>>,
+    {
         let provider = Arc::default();
-        let runtime = IdempotencyRuntime::builder(Caller::subject())
+        let settings = Settings::default()
             // A short stall of the machine must not cause probes and repeated commands.
-            .settings(settings.store_timeout(Duration::from_secs(10)))
+            .store_timeout(Duration::from_secs(10))
+            .workflows(|workflows| workflows.worker_concurrency(worker_concurrency));
+        let runtime = IdempotencyRuntime::builder(Caller::subject())
+            .settings(settings)
             .store(store)
-            .workflow::<Payment>(Arc::clone(&provider))
+            .workflow::<W>(Arc::clone(&provider))
             .build()
             .expect("the settings are valid");
         let app = Router::new()
@@ -131,5 +185,33 @@ impl Service {
         self.provider.is_down.store(true, Ordering::Relaxed);
         self.pay(customers, 502).await;
         self.provider.is_down.store(false, Ordering::Relaxed);
+    }
+
+    pub(crate) async fn start(&self, id: &str, workflow: impl Workflow) {
+        let started = self.runtime.start(id, workflow).await;
+        assert_eq!(started.expect("a stored journal"), Started::New);
+    }
+
+    pub(crate) async fn wait_for_checks(&self, checks: usize) {
+        while self.provider.checks.load(Ordering::SeqCst) < checks {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the provider has answered this many calls in all, and no journal is open.
+    pub(crate) async fn wait_until_finished(&self, calls: usize) {
+        // A count of the journals would slow down the store, so it is only the last check.
+        let answered = || self.provider.answered_calls.load(Ordering::Relaxed);
+        let operator = self.runtime.operator();
+        while answered() < calls || operator.journal_stats().await.expect("counts").open > 0 {
+            sleep(POLL_INTERVAL).await;
+        }
+        assert_eq!(answered(), calls);
+    }
+
+    /// Stops the worker, and waits for the last write of its attempts.
+    pub(crate) async fn stop(self) {
+        let drained = self.runtime.drain(Duration::from_secs(5)).await;
+        drained.expect("no attempt is running");
     }
 }

@@ -1,28 +1,34 @@
 //! Round trips, counted by a proxy between the service and its store.
 
+use std::sync::Arc;
+
+use idempotent_runtime::store::Store;
+
 use super::{
     backend::{proxied_postgres, proxied_redis},
     postgres_server,
-    proxy::Proxy,
+    proxy::{Counts, Proxy},
     redis_server,
     service::Service,
+    wait_cycle::{self, CHECKOUTS},
 };
 
 const REQUESTS: u16 = 500;
 
 pub(crate) async fn report() {
     let redis = redis_server::Server::start();
-    let (proxy, store) = proxied_redis(&redis).await;
-    measure("redis", Service::new(store), &proxy).await;
+    let (proxy, store) = proxied_redis(redis.port()).await;
+    measure("redis", Service::new(Arc::clone(&store)), &proxy).await;
+    measure_waits("redis", &store, &proxy).await;
 
     let postgres = postgres_server::Server::start();
-    let (proxy, store) = proxied_postgres(&postgres).await;
-    measure("postgres", Service::new(store), &proxy).await;
+    let (proxy, store) = proxied_postgres(&postgres.url()).await;
+    measure("postgres", Service::new(Arc::clone(&store)), &proxy).await;
+    measure_waits("postgres", &store, &proxy).await;
 }
 
 async fn measure(store: &str, service: Service, proxy: &Proxy) {
     let requests = usize::from(REQUESTS);
-    let per_request = |count| f64::from(count) / f64::from(REQUESTS);
     for (name, path) in [
         ("no_steps", "/no-steps"),
         ("one_call", "/calls/1"),
@@ -42,17 +48,25 @@ async fn measure(store: &str, service: Service, proxy: &Proxy) {
                     is_replay
                 );
             }
-            let counts = proxy.take_counts();
-            println!(
-                "RTT {store}_{name}{suffix} {:.2}",
-                per_request(counts.round_trips)
+            print(
+                &format!("{store}_{name}{suffix}"),
+                &proxy.take_counts(),
+                REQUESTS,
             );
-            if counts.pings > 0 {
-                println!(
-                    "PINGS {store}_{name}{suffix} {:.2}",
-                    per_request(counts.pings)
-                );
-            }
         }
+    }
+}
+
+async fn measure_waits(name: &str, store: &Arc<dyn Store>, proxy: &Proxy) {
+    for (phase, counts) in wait_cycle::measure(store, async || proxy.take_counts()).await {
+        print(&format!("{name}_{phase}"), &counts, CHECKOUTS);
+    }
+}
+
+fn print(name: &str, counts: &Counts, operations: u16) {
+    let average = |count| f64::from(count) / f64::from(operations);
+    println!("RTT {name} {:.2}", average(counts.round_trips));
+    if counts.pings > 0 {
+        println!("PINGS {name} {:.2}", average(counts.pings));
     }
 }
