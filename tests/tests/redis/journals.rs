@@ -226,6 +226,20 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals() {
 }
 
 #[tokio::test]
+async fn one_script_finds_out_that_no_journal_is_due() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let id = StorageKey::from_bytes([7; 32]);
+    let in_2200 = format!("due {WORKFLOW} 007258118400000 {id}");
+    server.cli(&["ZADD", &index(id), "0", &in_2200]);
+
+    let due = store.list_due(WORKFLOW, ListPosition::START, 10).await;
+    assert_eq!(due.unwrap(), []);
+    let commands = server.cli(&["INFO", "commandstats"]);
+    assert!(commands.contains("cmdstat_evalsha:calls=1,"), "{commands}");
+}
+
+#[tokio::test]
 async fn a_damaged_member_of_an_index_hides_no_journal() {
     let server = RedisServer::start();
     let store = store(&server).await;

@@ -50,6 +50,7 @@ static GET_LISTED: Lazy<Script> = Lazy::new(|| {
     ))
 });
 static LIST_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("list_due.lua")));
+static COUNT_NOT_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("count_not_due.lua")));
 static CHECK_MEMBER: Lazy<Script> = Lazy::new(|| {
     Script::new(concat!(
         include_str!("index_members.lua"),
@@ -85,15 +86,38 @@ impl RedisStore {
         format!("{}:{{{tag}}}:journals", self.namespace.as_str())
     }
 
-    /// False if no journal is open. Redis removes an empty index, so one command shows this.
-    async fn may_have_journals(&self) -> bool {
+    fn indexes(&self) -> Vec<String> {
+        (0..HASH_TAGS).map(|tag| self.index(tag)).collect()
+    }
+
+    /// Counts the indexes that list a journal, with one command. Redis removes an empty index.
+    /// `None` if the number is unknown.
+    async fn count_indexes(&self) -> Option<usize> {
         // A proxy may close the connection after a command with several keys.
         if let Server::Given(_) = self.connection.server {
-            return true;
+            return None;
         }
-        let indexes: Vec<_> = (0..HASH_TAGS).map(|tag| self.index(tag)).collect();
-        let found = self.connection.send::<usize>(&Cmd::exists(indexes)).await;
-        !matches!(found, Ok(0))
+        self.connection
+            .send(&Cmd::exists(self.indexes()))
+            .await
+            .ok()
+    }
+
+    /// False if no journal of this workflow is due. On one server, this needs two commands instead
+    /// of one for each index.
+    async fn may_have_due(&self, workflow: &str) -> bool {
+        match (self.count_indexes().await, &self.connection.server) {
+            (Some(0), _) => false,
+            (None, _) | (_, Server::Cluster(_)) => true,
+            // Behind a proxy that spreads the keys, the script fails or sees too few indexes.
+            (Some(count), _) => {
+                let indexes = self.indexes();
+                let keys: Vec<_> = indexes.iter().map(String::as_str).collect();
+                let values = [workflow.as_bytes()];
+                let not_due = self.connection.run(&COUNT_NOT_DUE, &keys, &values, None);
+                not_due.await.ok() != Some(count)
+            }
+        }
     }
 
     /// Like [`Journals::swap`]. If `expected` is `None`, the key must be free.
@@ -324,7 +348,7 @@ impl Journals for RedisStore {
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
-        if !self.may_have_journals().await {
+        if !self.may_have_due(workflow).await {
             return Ok(Vec::new());
         }
         let check = |position, member| self.check_member(position, member);
@@ -348,7 +372,7 @@ impl Journals for RedisStore {
 
     async fn stats(&self) -> store::Result<JournalStats> {
         let mut stats = JournalStats::default();
-        if !self.may_have_journals().await {
+        if self.count_indexes().await == Some(0) {
             return Ok(stats);
         }
         let parts = (0..HASH_TAGS).map(|tag| async move {
