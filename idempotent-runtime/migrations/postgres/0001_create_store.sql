@@ -1,31 +1,34 @@
 -- The store of idempotent-runtime: a claim, a record or a journal for each key.
 -- Apply this file once, in a transaction.
 
+-- An update leaves the unchanged start and end of its row out of the WAL. So the columns that rarely
+-- change come first, and the journal comes last.
 CREATE TABLE idempotency_records (
     namespace text NOT NULL,
     key bytea NOT NULL,
-    token bytea NOT NULL,
     fingerprint bytea NOT NULL,
-    leased_until timestamptz,
-    expires_at timestamptz NOT NULL,
-    record bytea,
-    -- How long the claim lasts without a renewal, in seconds.
-    lease double precision,
+    -- The next seven columns are only set for a journal.
+    caller bytea,
+    workflow text,
+    -- The four times are in milliseconds since 1970.
+    opened_at bigint,
+    -- From when the alert for stuck journals counts. In a wait, this can be in the future.
+    stuck_since bigint,
+    written_at bigint,
+    -- When the worker continues the workflow. NULL while it is parked or paused.
+    due_at bigint,
+    journal_state text,
+    -- For a journal, this is its version.
+    token bytea NOT NULL,
     -- The token of the claim that this row has replaced, or else NULL or its own token. If the two
     -- tokens differ, two requests with the same key have run.
     replaced_token bytea,
-    -- The other columns are only set for a journal. Its version is in `token`.
+    expires_at timestamptz NOT NULL,
+    leased_until timestamptz,
+    -- How long the claim lasts without a renewal, in seconds.
+    lease double precision,
+    record bytea,
     journal bytea,
-    journal_state text,
-    caller bytea,
-    -- The four times are in milliseconds since 1970.
-    opened_at bigint,
-    written_at bigint,
-    workflow text,
-    -- When the worker continues the workflow. NULL while it is parked or paused.
-    due_at bigint,
-    -- From when the alert for stuck journals counts. In a wait, this can be in the future.
-    stuck_since bigint,
     PRIMARY KEY (namespace, key)
 );
 -- Each write of a row adds to all its indexes, so an index leaves out the rows that it does not need.

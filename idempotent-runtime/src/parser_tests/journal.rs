@@ -34,6 +34,7 @@ prop_compose! {
         name in TEXT,
         salt: Option<u128>,
         times in vec(millis.clone(), 4),
+        was_tried_once: bool,
         state in prop_oneof![
             Just(StepState::InDoubt),
             Just(StepState::Skipped),
@@ -44,7 +45,7 @@ prop_compose! {
         Step {
             salt,
             first_try: Some(times[0]),
-            last_try: Some(times[1]),
+            last_try: Some(if was_tried_once { times[0] } else { times[1] }),
             key_lifetime_ms: times[2],
             margin_ms: times[3],
             state,

@@ -14,7 +14,7 @@ mod rules;
 
 use std::{mem, time::Duration};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
     clock::{self, UnixMillis},
@@ -53,11 +53,14 @@ pub(crate) struct Journal {
     pub(crate) content: Content,
 }
 
+/// The steps come first, because PostgreSQL leaves the unchanged end of a row out of its WAL.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, derive(Debug))]
 pub(crate) struct Content {
     format: u32,
+    #[serde(serialize_with = "write_steps", deserialize_with = "read_steps")]
+    pub(crate) steps: Vec<Step>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<Owner>,
     /// Replaces the number of the week in new provider keys, after an operator has given up the old
@@ -68,7 +71,6 @@ pub(crate) struct Content {
     /// `None` in an empty journal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) workflow: Option<StoredWorkflow>,
-    pub(crate) steps: Vec<Step>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -104,8 +106,10 @@ pub struct JournalLabel {
     /// route, the name of the handler follows the method. `start` for a workflow without a request.
     pub route: String,
     /// The name of the caller, if it has a [`Subject`](crate::Subject).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
     /// The value of [`Steps::reference`](crate::Steps::reference).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
     /// The id of [`start`](crate::IdempotencyRuntime::start). `None` for a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -232,7 +236,7 @@ pub(crate) struct Step {
     pub(crate) first_try: Option<UnixMillis>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) last_try: Option<UnixMillis>,
-    /// How long the provider remembers the key.
+    /// How long the provider remembers the key. 0 once the step has ended, like the margin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) key_lifetime_ms: i64,
     /// How long a try can still take effect after it began.
@@ -279,7 +283,28 @@ impl Step {
     }
 }
 
-/// What the record that closes a journal keeps of it. The input and the last error are not kept.
+/// Leaves out a `last_try` that equals its `first_try`. The last step keeps it, because there a
+/// missing time means "now".
+fn write_steps<S: Serializer>(steps: &[Step], serializer: S) -> Result<S::Ok, S::Error> {
+    let mut steps = steps.to_vec();
+    for step in steps.iter_mut().rev().skip(1) {
+        if step.last_try == step.first_try {
+            step.last_try = None;
+        }
+    }
+    steps.serialize(serializer)
+}
+
+fn read_steps<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Step>, D::Error> {
+    let mut steps = Vec::<Step>::deserialize(deserializer)?;
+    for step in steps.iter_mut().rev().skip(1) {
+        step.last_try = step.last_try.or(step.first_try);
+    }
+    Ok(steps)
+}
+
+/// What the record that closes a journal keeps of it. The input, the digests of the calls and the
+/// last error are not kept.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClosedContent {
     pub(crate) label: JournalLabel,
@@ -287,6 +312,7 @@ pub(crate) struct ClosedContent {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_cancelled: bool,
     pub(crate) opened_at: UnixMillis,
+    #[serde(serialize_with = "write_steps", deserialize_with = "read_steps")]
     pub(crate) steps: Vec<Step>,
 }
 
@@ -456,7 +482,7 @@ impl Journal {
     /// Returns the JSON of [`ClosedContent`].
     pub(crate) fn to_closed(&self) -> String {
         let workflow = self.content.workflow.as_ref();
-        let closed = ClosedContent {
+        let mut closed = ClosedContent {
             label: self.content.label.clone(),
             workflow: workflow
                 .map(|workflow| workflow.name.clone())
@@ -465,6 +491,9 @@ impl Journal {
             opened_at: self.opened_at.unwrap_or_else(clock::unix_millis),
             steps: self.content.steps.clone(),
         };
+        for step in &mut closed.steps {
+            step.input_digest.clear();
+        }
         serde_json::to_string(&closed).unwrap_or_default()
     }
 

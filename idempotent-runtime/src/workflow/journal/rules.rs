@@ -202,8 +202,11 @@ impl Journal {
     }
 
     /// Replaces the step at `position` and all later ones.
-    pub(crate) fn set_last_step(&mut self, position: usize, step: Option<Step>) {
-        if step.as_ref().is_some_and(Step::has_ended) {
+    pub(crate) fn set_last_step(&mut self, position: usize, mut step: Option<Step>) {
+        if let Some(ended) = step.as_mut().filter(|step| step.has_ended()) {
+            // Only a call in doubt needs these values.
+            ended.key_lifetime_ms = 0;
+            ended.margin_ms = 0;
             self.count_result();
         }
         self.content.steps.truncate(position);
