@@ -1,13 +1,17 @@
 //! Takes many workflows through the phases of a wait, so that each phase can be measured alone.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
 
 use idempotent_runtime::store::Store;
 
 use super::service::{Checkout, Service};
 
-/// So few that all are woken before their next check is due. Otherwise `wake` would write nothing.
-pub(crate) const CHECKOUTS: u16 = 90;
+pub(crate) const CHECKOUTS: u16 = 40;
+/// After this time the second check is due, and `wake` would write nothing.
+const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the name of each phase, and what `take_counts` has returned at its end.
 pub(crate) async fn measure<T>(
@@ -47,9 +51,14 @@ async fn run_cycle<T>(
         caller.start(id, Checkout { order }).await;
     }
     phases.push(("start", take_counts().await));
+    let first_check = Instant::now();
     check_all().await;
     phases.push(("first_check", take_counts().await));
     wake_all().await;
+    assert!(
+        first_check.elapsed() < FIRST_INTERVAL,
+        "the machine is too busy"
+    );
     phases.push(("wake", take_counts().await));
     check_all().await;
     phases.push(("check", take_counts().await));
