@@ -47,9 +47,9 @@ impl Waits {
     pub(crate) fn watch(&mut self, journal: &JournalEntry) {
         if !self.has_had_step {
             *self = Self::new();
-            self.has_had_step = !journal.content.ends_with(br#""steps":[]}"#);
+            self.has_had_step = !contains(journal, r#""steps":[]"#);
         }
-        if journal.content.ends_with(br#""state":"waiting"}]}"#) {
+        if contains(journal, r#""state":"waiting"}]"#) {
             self.current.get_or_insert_default().was_idle |= is_idle(journal);
         } else if let Some(ended) = self.current.take() {
             if ended.was_idle {
@@ -127,7 +127,7 @@ fn has_owner(journal: &JournalEntry) -> bool {
     contains(journal, r#""owner":"#)
 }
 
-fn contains(journal: &JournalEntry, json: &str) -> bool {
+pub(crate) fn contains(journal: &JournalEntry, json: &str) -> bool {
     str::from_utf8(&journal.content).unwrap().contains(json)
 }
 

@@ -27,7 +27,7 @@ use crate::{
     ledger::WEEK,
     log::Log,
     provider::Providers,
-    wait::WakeUps,
+    wait::{WakeUps, contains},
 };
 
 pub(crate) struct World {
@@ -107,8 +107,8 @@ impl World {
     pub(crate) async fn is_in_doubt(&self) -> bool {
         let entry = self.store.get(self.id.get().unwrap()).await.unwrap();
         // The state of a journal that keeps crashing does not say this.
-        let end = br#""state":"in_doubt"}]}"#;
-        matches!(entry, Some(Entry::Journal(journal)) if journal.content.ends_with(end))
+        let end = r#""state":"in_doubt"}]"#;
+        matches!(entry, Some(Entry::Journal(journal)) if contains(&journal, end))
     }
 
     /// Call this before and after each write. Returns the open journal.
