@@ -101,7 +101,8 @@ pub(crate) async fn run_replica(replica: &str) {
     let [variant, store, address] = replica.splitn(3, ' ').collect::<Vec<_>>()[..] else {
         unreachable!("`{replica}` has fewer than three fields");
     };
-    let print = |unit: &str, count: u32| println!("{unit} {store}_idle/{variant} {count}");
+    let name = &format!("{store}_idle/{variant}");
+    let print = |unit: &str, count: u32| println!("{unit} {name} {count}");
     match store {
         "sqlite" => {
             let commands = Arc::default();
@@ -109,7 +110,7 @@ pub(crate) async fn run_replica(replica: &str) {
             let take_counts = || commands.swap(0, Ordering::Relaxed);
             print(
                 "COMMANDS",
-                idle(sqlite_store(pool).await, variant, take_counts).await,
+                idle(sqlite_store(pool).await, name, take_counts).await,
             );
         }
         "redis" => {
@@ -118,30 +119,34 @@ pub(crate) async fn run_replica(replica: &str) {
             let counters = client.expect("a valid URL").get_connection();
             let mut counters = counters.expect("a connection");
             let take_counts = || (take_commands(&mut counters), proxy.take_counts());
-            let ((sent, executed), counts) = idle(store, variant, take_counts).await;
+            let ((sent, executed), counts) = idle(store, name, take_counts).await;
             print("COMMANDS", sent);
             print("EXECUTED", executed);
             print("BYTES", counts.bytes);
         }
         _ => {
             let (proxy, store) = proxied_postgres(address).await;
-            let counts = idle(store, variant, || proxy.take_counts()).await;
+            let counts = idle(store, name, || proxy.take_counts()).await;
             print("COMMANDS", counts.round_trips);
             print("PINGS", counts.pings);
             print("BYTES", counts.bytes);
         }
     }
-    print("MEMORY_KIB", anonymous_memory_kib());
 }
 
-/// Runs a service, and returns the counts of one minute.
-async fn idle<T>(store: Arc<dyn Store>, variant: &str, mut take_counts: impl FnMut() -> T) -> T {
-    let concurrency = if variant == "no_worker" { 0 } else { CLIENTS };
+/// Runs a service, prints its memory, and returns the counts of one minute.
+async fn idle<T>(store: Arc<dyn Store>, name: &str, mut take_counts: impl FnMut() -> T) -> T {
+    let concurrency = if name.ends_with("no_worker") {
+        0
+    } else {
+        CLIENTS
+    };
     let service = Service::of::<Checkout>(store, concurrency);
     sleep(WARM_UP).await;
     take_counts();
     sleep(Duration::from_mins(1)).await;
     assert_eq!(service.provider.checks.load(Ordering::SeqCst), 0);
+    println!("MEMORY_KIB {name} {}", anonymous_memory_kib());
     take_counts()
 }
 
