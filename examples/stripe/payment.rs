@@ -53,7 +53,8 @@ pub(crate) async fn collect(
     Ok((status == Status::Succeeded).then_some(intent))
 }
 
-/// An intent succeeds at most once, and is cancelled at most once. So its calls need no key.
+/// An intent succeeds at most once, and is cancelled at most once. So these calls are safe to repeat
+/// even after Stripe has forgotten their keys.
 ///
 /// Stripe repeats a 500 for as long as it knows the key. Each turn of a loop below is a new step,
 /// and so it has a new key.

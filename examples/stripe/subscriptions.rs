@@ -20,9 +20,9 @@ pub(crate) async fn run_job(pool: PgPool, runtime: IdempotencyRuntime) {
     }
 }
 
-/// The library remembers an id for a week after the end of its workflow. After that, the unique
-/// column `orders.invoice` prevents a second charge. An invoice whose item was sold out has no
-/// order, so it is tried again after that week.
+/// The library remembers an id for a week after the end of its workflow. After that, only the
+/// unique column `orders.invoice` prevents a second charge. An invoice whose item was sold out has
+/// no order, so it is tried again after that week.
 async fn start_due_invoices(pool: &PgPool, runtime: &IdempotencyRuntime) -> Result<(), BoxError> {
     let due: Vec<(String, i64, String, String, String)> = sqlx::query_as(
         "SELECT due.invoice, customer, item, stripe_customer, stripe_card

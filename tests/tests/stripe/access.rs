@@ -1,12 +1,12 @@
 //! Who may see and do what, and where secrets may be.
 
-use std::{process::Stdio, time::Duration};
+use std::time::Duration;
 
 use serde_json::json;
 use sqlx::AssertSqlSafe;
 
 use crate::{
-    shop::{PATIENT, Shop, address, reply},
+    shop::{PATIENT, Shop, reply},
     world::{Method, WEBHOOK_SECRET, signature},
 };
 
@@ -124,39 +124,4 @@ async fn a_webhook_needs_a_fresh_signature_and_gets_a_200_for_an_unknown_payment
     ] {
         assert_eq!(send(&body, &signature).await, 401, "{signature}");
     }
-}
-
-#[tokio::test]
-async fn the_shop_does_not_start_with_a_missing_or_misplaced_secret() {
-    let shop = Shop::start(PATIENT).await;
-    for (name, value) in [
-        ("STRIPE_SECRET_KEY", ""),
-        ("STRIPE_WEBHOOK_SECRET", "whsec_"),
-        ("STRIPE_PUBLISHABLE_KEY", "sk_test_shop"),
-    ] {
-        let mut serve = shop.command();
-        let output = serve.arg("serve").env(name, value).output().await.unwrap();
-        let errors = String::from_utf8(output.stderr).unwrap();
-        assert!(
-            !output.status.success() && errors.contains(name),
-            "{errors}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn the_shop_works_with_its_demo_warehouse() {
-    let shop = Shop::start(PATIENT).await;
-    shop.kill_replica(0).await;
-    let start = |args: &[&str], warehouse: &str| {
-        let mut command = shop.command();
-        let command = command.args(args).env("WAREHOUSE_URL", warehouse);
-        command.stdout(Stdio::piped()).spawn().unwrap()
-    };
-    let mut warehouse = start(&["demo-warehouse", "127.0.0.1:0"], "");
-    let mut replica = start(&["serve"], &address(&mut warehouse).await);
-    let url = address(&mut replica).await;
-    shop.world.replicas.send_replace(vec![url]);
-    assert_eq!(shop.buy("tea", Method::Card).await.0, 201);
-    assert_eq!(shop.buy("vase", Method::Card).await.0, 410);
 }

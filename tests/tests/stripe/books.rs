@@ -15,7 +15,7 @@ use crate::shop::Shop;
 
 /// The stock of each product in `schema.sql`.
 const STOCK: i64 = 1000;
-/// How long the number of open journals may stay the same.
+/// How long the list of open journals may stay the same.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Deserialize)]
@@ -49,7 +49,8 @@ impl Shop {
 
         let mut states = BTreeMap::new();
         for order in &orders {
-            let is_own = |intent: &mut Value| intent["metadata"]["order"] == *order.id.to_string();
+            let id = order.id.to_string();
+            let is_own = |intent: &mut Value| intent["metadata"]["order"] == id;
             let payments: Vec<_> = paid.extract_if(.., is_own).collect();
             self.assert_order_balances(order, &payments, &refunds);
             if let ("unpaid", Some(intent)) = (order.state.as_str(), &order.payment_intent) {

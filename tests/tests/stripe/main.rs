@@ -10,6 +10,7 @@ mod ways_to_pay;
 mod stripe_faults;
 mod refunds;
 mod access;
+mod configuration;
 mod page;
 mod random_kills;
 mod books;

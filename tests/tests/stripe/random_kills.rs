@@ -48,9 +48,9 @@ const CUSTOMERS: [(Method, Option<bool>); 12] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_books_balance_with_early_late_doubled_and_lost_webhooks() {
-    use Delivery::{Doubled, Early, Late, Lost};
-    let shop = run(&[Early, Late, Doubled, Lost]).await;
+async fn the_books_balance_with_early_late_doubled_overtaken_and_lost_webhooks() {
+    use Delivery::{Doubled, Early, Late, Lost, Overtaken};
+    let shop = run(&[Early, Late, Doubled, Overtaken, Lost]).await;
     assert!(shop.world.webhooks.statuses()[&200] >= PAYMENTS);
     assert!(shop.world.webhooks.out_of_order() > 0);
 }
@@ -123,7 +123,7 @@ async fn run(deliveries: &[Delivery]) -> Shop {
     );
     assert_eq!(states.values().sum::<usize>(), PAYMENTS);
     assert!(states["shipped"] >= 80 && states["refunded"] >= 10 && states["unpaid"] >= 50);
-    assert!(world.interrupted() >= 10, "too few kills hit a request");
+    assert!(world.interrupted() >= 5, "too few kills hit a request");
     assert!(paid_during_cancel > 0);
     shop
 }

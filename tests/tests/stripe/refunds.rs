@@ -1,6 +1,11 @@
 //! Full refunds after a refusal of the warehouse, and partial refunds by customer service.
 
+use std::time::Duration;
+
+use idempotent_runtime::operator::Decision;
 use idempotent_tests::wait::eventually;
+use serde_json::Value;
+use tokio::time::sleep;
 
 use crate::{
     shop::{PATIENT, Shop, WEBHOOKS_ONLY},
@@ -105,5 +110,40 @@ async fn a_partial_refund_that_cannot_be_found_after_a_500_stays_in_doubt() {
     }
     assert_eq!(shop.refund(order, 301, "too-much").await, 422);
     assert_eq!(shop.order(order).await["refunded_cents"], 100);
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn an_operator_ends_a_partial_refund_in_doubt_as_the_readme_says() {
+    let shop = Shop::start(PATIENT).await;
+    let operator = shop.runtime.operator();
+    let (_, order) = shop.buy("tea", Method::Card).await;
+    let mut journals = Vec::new();
+    for (cents, key) in [(100, "lost"), (20, "booked")] {
+        (shop.world.faults).plan(&[(PartialRefund, Stored500WithoutEffect)]);
+        assert_eq!(shop.refund(order, cents, key).await, 502);
+        let mut open = shop.open_journals().await.into_iter().map(|open| open.id);
+        let id = open.find(|id| !journals.contains(id)).unwrap();
+        operator.pause(id).await.unwrap();
+        journals.push(id);
+    }
+    let form = format!("payment_intent={}&amount=20", shop.intent(order).await);
+    shop.world.emulator.create("/v1/refunds", &form).await;
+
+    let decisions = [Decision::NoEffect, Decision::step_result(Value::Null)];
+    for (id, decision) in journals.into_iter().zip(decisions) {
+        // A journal has a version once its last call can no longer take effect.
+        let version = async || operator.journal(id).await.unwrap().unwrap().version;
+        let is_quiet = async || {
+            sleep(Duration::from_millis(200)).await;
+            version().await.is_some()
+        };
+        eventually("the call can be decided", is_quiet).await;
+        let version = version().await.unwrap();
+        operator.decide(id, version, decision).await.unwrap();
+        operator.resume(id).await.unwrap();
+    }
+    let has_ended = async || shop.order(order).await["refunded_cents"] == 120;
+    eventually("both refunds end", has_ended).await;
     shop.assert_books_balance().await;
 }

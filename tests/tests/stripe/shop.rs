@@ -4,7 +4,7 @@ use std::{
     process::Stdio,
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -72,7 +72,8 @@ impl Shop {
         let migrated = migrate.output().await.unwrap();
         assert!(migrated.status.success(), "{migrated:?}");
         let pool = database.pool(4);
-        let settings = Settings::default().store_timeout(Duration::from_secs(10));
+        let settings: Settings = serde_json::from_value(settings(options)).unwrap();
+        let settings = settings.lease(Duration::from_mins(1));
         let runtime = IdempotencyRuntime::builder(Caller::subject())
             .settings(settings)
             .store(PostgresStore::new(pool.clone(), "shop").await.unwrap());
@@ -110,9 +111,14 @@ impl Shop {
         command
     }
 
-    #[expect(clippy::print_stderr, reason = "a failed test shows the log")]
     pub(crate) async fn start_replica(&self) {
+        self.start_replica_with(&[]).await;
+    }
+
+    #[expect(clippy::print_stderr, reason = "a failed test shows the log")]
+    pub(crate) async fn start_replica_with(&self, variables: &[(&str, &str)]) {
         let mut command = self.command();
+        command.envs(variables.iter().copied());
         let command = command.arg("serve").stdout(Stdio::piped());
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
@@ -140,9 +146,9 @@ impl Shop {
 
     /// The replicas take turns.
     pub(crate) fn url(&self, path: &str) -> String {
-        static TURN: AtomicU32 = AtomicU32::new(0);
+        static TURN: AtomicUsize = AtomicUsize::new(0);
         let urls = self.world.replicas.borrow();
-        let turn = TURN.fetch_add(1, Ordering::Relaxed) as usize;
+        let turn = TURN.fetch_add(1, Ordering::Relaxed);
         format!("{}{path}", urls[turn % urls.len()])
     }
 
@@ -238,7 +244,8 @@ fn settings(options: Options) -> Value {
     let workflows = json!({
         "worker_interval": options.worker_interval,
         "max_backoff": "1s",
-        "call_timeout": "20s",
+        "call_timeout": "15s",
+        "call_grace_period": "1ms",
     });
     json!({ "lease": "5s", "wait": "20s", "store_timeout": "20s", "workflows": workflows })
 }

@@ -95,3 +95,16 @@ async fn a_confirmation_that_outlives_its_replica_charges_once() {
     shop.until(1, "shipped").await;
     shop.assert_books_balance().await;
 }
+
+#[tokio::test]
+async fn an_operator_can_cancel_an_order_whose_confirmation_stripe_keeps_rejecting() {
+    let shop = Shop::start(PATIENT).await;
+    shop.world.faults.plan(&[(Confirm, Rejected(429)); 1000]);
+    let (status, order) = shop.buy("tea", Method::Card).await;
+    assert_eq!(status, 502);
+    let journal = shop.open_journals().await.remove(0);
+    shop.runtime.operator().cancel(journal.id).await.unwrap();
+    shop.until(order, "unpaid").await;
+    shop.world.faults.clear_plan();
+    shop.assert_books_balance().await;
+}

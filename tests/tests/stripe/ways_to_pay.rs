@@ -150,6 +150,9 @@ async fn the_jobs_of_all_replicas_charge_a_subscription_once_a_month() {
     eventually("two orders", async || has_orders(2).await).await;
     shop.assert_books_balance().await;
 
+    // After a week, the library has forgotten the ids.
+    let forget = sqlx::query("DELETE FROM idempotency_records");
+    forget.execute(&shop.pool).await.unwrap();
     // The third subscription shows that the job of another replica has run.
     shop.subscribe(1, Method::Card).await;
     shop.start_replica().await;

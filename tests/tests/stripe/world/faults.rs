@@ -56,6 +56,10 @@ impl Faults {
         self.state.lock().planned.clone()
     }
 
+    pub(crate) fn clear_plan(&self) {
+        self.state.lock().planned.clear();
+    }
+
     /// From now on, requests also have random faults and a random latency.
     pub(crate) fn randomize(&self, random: Random) {
         self.state.lock().random = Some(random);

@@ -20,8 +20,10 @@ pub(crate) const WEBHOOK_SECRET: &str = "whsec_test";
 pub(crate) enum Delivery {
     /// Before the answer to the request that has caused the event.
     Early,
-    /// Up to three seconds later, so also out of order.
+    /// Up to three seconds later.
     Late,
+    /// After the next event of its intent, or never.
+    Overtaken,
     /// Early and late.
     Doubled,
     Lost,
@@ -40,6 +42,7 @@ struct State {
     events: u64,
     /// The newest delivered event of each intent.
     newest: HashMap<String, u64>,
+    overtaken: HashMap<String, (u64, Value)>,
     out_of_order: usize,
     statuses: BTreeMap<u16, usize>,
 }
@@ -61,6 +64,7 @@ impl Webhooks {
             random: Random::new(0),
             events: 0,
             newest: HashMap::new(),
+            overtaken: HashMap::new(),
             out_of_order: 0,
             statuses: BTreeMap::new(),
         };
@@ -102,6 +106,15 @@ impl Webhooks {
         }
         if matches!(delivery, Delivery::Early | Delivery::Doubled) {
             self.post(number, intent).await;
+        }
+        let id = intent["id"].to_string();
+        let older = self.state.lock().overtaken.remove(&id);
+        if delivery == Delivery::Overtaken {
+            let event = (number, intent.clone());
+            self.state.lock().overtaken.insert(id, event);
+        }
+        if let Some((number, intent)) = older {
+            self.post(number, &intent).await;
         }
     }
 
