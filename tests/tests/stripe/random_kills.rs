@@ -24,7 +24,7 @@ const PAYMENTS: usize = 300;
 /// one. One customer of each group is a subscriber, whom the job of the next replica charges.
 const GROUP: usize = 10;
 const KILLS: usize = PAYMENTS / GROUP;
-/// The next group waits for this, so that a slow machine builds no backlog.
+/// The next group waits until fewer orders are open, so that a slow machine builds no backlog.
 const MAX_OPEN_ORDERS: i64 = 40;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -149,8 +149,9 @@ impl Run<'_> {
     async fn kill_replicas(&self, mut random: Random) {
         let faults = &self.shop.world.faults;
         for group in 0..KILLS {
-            let has_room = async || self.open_orders().await <= MAX_OPEN_ORDERS;
-            eventually("the shop ends some orders", has_room).await;
+            while let open @ MAX_OPEN_ORDERS.. = self.open_orders().await {
+                eventually("an order ends", async || self.open_orders().await < open).await;
+            }
             let name = format!("subscriber-{group}");
             let subscriber = self.shop.add_account(&name, "customer").await;
             let method = [Method::Card, Method::Card, Method::DeclinedCard][group % 3];
@@ -181,9 +182,7 @@ impl Run<'_> {
         self.send_until_begun(customer, checkout, |_| true).await;
 
         if let Some(success) = passes {
-            let (order, ..) = self
-                .until(customer, async |order| order.1 != "pending")
-                .await;
+            let (order, ..) = self.until(customer, |order| order.1 != "pending").await;
             sleep(Duration::from_millis(random.between(0, 3000))).await;
             let fetch = shop.get(&name, &format!("/orders/{order}/client-secret"));
             if let Ok(response) = fetch.send().await
@@ -193,13 +192,12 @@ impl Run<'_> {
                 shop.world.authenticate(secret, success).await;
             }
         } else if method.payment_type() == "sepa_debit" {
-            let is_processing = async |(_, _, intent, _): &Order| match intent {
-                Some(intent) => shop.world.is_processing(intent).await,
-                None => false,
+            let is_processing = |(_, _, intent, _): &Order| {
+                (intent.as_ref()).is_some_and(|intent| shop.world.is_processing(intent))
             };
-            let can_go_on = async |order: &Order| order.1 == "unpaid" || is_processing(order).await;
+            let can_go_on = |order: &Order| order.1 == "unpaid" || is_processing(order);
             let order = self.until(customer, can_go_on).await;
-            if is_processing(&order).await {
+            if is_processing(&order) {
                 sleep(Duration::from_millis(random.between(0, 6000))).await;
                 shop.world.settle(&order.2.unwrap()).await;
             }
@@ -208,8 +206,7 @@ impl Run<'_> {
         if !random.percent(30) {
             return None;
         }
-        let has_ended =
-            async |order: &Order| ["shipped", "unpaid", "refunded"].contains(&&*order.1);
+        let has_ended = |order: &Order| ["shipped", "unpaid", "refunded"].contains(&&*order.1);
         let (order, state, ..) = self.until(customer, has_ended).await;
         if state != "shipped" {
             return None;
@@ -246,11 +243,11 @@ impl Run<'_> {
         }
     }
 
-    async fn until(&self, customer: i64, is_reached: impl AsyncFn(&Order) -> bool) -> Order {
+    async fn until(&self, customer: i64, is_reached: impl Fn(&Order) -> bool) -> Order {
         let mut polls = 0;
         loop {
             let order = self.order(customer).await.unwrap();
-            if is_reached(&order).await {
+            if is_reached(&order) {
                 return order;
             }
             polls += 1;

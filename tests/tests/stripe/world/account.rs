@@ -2,7 +2,7 @@
 //! mandate, and is `processing` until the test settles it. Refunds cannot exceed the payment. Each
 //! change of an intent sends an event.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use axum::http::{self, StatusCode};
 use idempotent_tests::wait::eventually;
@@ -49,8 +49,6 @@ pub(super) struct Account {
     debits: HashSet<String>,
     /// The emulator gets the confirmation of these debits when the test settles them.
     processing: HashSet<String>,
-    /// The last status of each intent that an event has reported.
-    reported: HashMap<String, Value>,
     paid_during_cancel: usize,
 }
 
@@ -61,11 +59,14 @@ pub(super) fn error(status: u16, code: &str) -> Answer {
 
 impl World {
     pub(super) async fn execute(&self, request: &Request) -> Answer {
+        match request.call {
+            Call::ListRefunds => return self.emulator.get(&request.path).await,
+            Call::Read => return (StatusCode::OK, self.intent(&request.intent())),
+            _ => {}
+        }
         let mut account = self.account.lock().await;
         let (answer, intent) = match request.call {
-            Call::ListRefunds => return self.emulator.get(&request.path).await,
-            Call::Read => return self.read(&account, &request.intent()).await,
-            Call::FullRefund | Call::PartialRefund => return self.refund(&account, request).await,
+            Call::FullRefund | Call::PartialRefund => return self.refund(request).await,
             Call::Create => {
                 let answer = self.emulator.post(&request.path, &request.form).await;
                 let Some(intent) = answer.1["id"].as_str().map(str::to_owned) else {
@@ -78,7 +79,7 @@ impl World {
             }
             _ => (self.change(&mut account, request).await, request.intent()),
         };
-        self.report(account, &intent).await;
+        self.refresh(account, &intent).await;
         answer
     }
 
@@ -89,12 +90,12 @@ impl World {
         let path = format!("/v1/payment_intents/{intent}/_authenticate");
         let form = format!("client_secret={client_secret}&success={success}");
         let (status, _) = self.emulator.post(&path, &form).await;
-        self.report(account, intent).await;
+        self.refresh(account, intent).await;
         status.is_success()
     }
 
     pub(super) async fn pay_during_cancel(&self, intent: &str) {
-        let (_, intent) = self.emulator.get(&intent_path(intent)).await;
+        let intent = self.intent(intent);
         let secret = intent["client_secret"].as_str().unwrap();
         if self.authenticate(secret, true).await {
             self.account.lock().await.paid_during_cancel += 1;
@@ -105,8 +106,8 @@ impl World {
         self.account.lock().await.paid_during_cancel
     }
 
-    pub(crate) async fn is_processing(&self, intent: &str) -> bool {
-        self.account.lock().await.processing.contains(intent)
+    pub(crate) fn is_processing(&self, intent: &str) -> bool {
+        self.intent(intent)["status"] == "processing"
     }
 
     /// The bank pays or returns a debit that is processing.
@@ -117,7 +118,7 @@ impl World {
         eventually("the emulator ends the debit", has_ended).await;
         let mut account = self.account.lock().await;
         assert!(account.processing.remove(intent));
-        self.report(account, intent).await;
+        self.refresh(account, intent).await;
     }
 
     /// Confirms or cancels. The emulator accepts no parameter of these requests.
@@ -127,7 +128,7 @@ impl World {
             return error(400, "payment_intent_unexpected_state");
         }
         let is_debit = request.call == Call::Confirm && account.debits.contains(&intent);
-        if !is_debit || self.read(account, &intent).await.1["status"] != "requires_confirmation" {
+        if !is_debit || self.intent(&intent)["status"] != "requires_confirmation" {
             return self.emulator.post(&request.path, "").await;
         }
         let mandate = ["[type]", "[online][ip_address]", "[online][user_agent]"];
@@ -135,13 +136,15 @@ impl World {
         if mandate.into_iter().map(has).any(|value| value.is_none()) {
             return error(400, "parameter_missing");
         }
-        account.processing.insert(intent.clone());
-        self.read(account, &intent).await
+        let mut object = self.intent(&intent);
+        object["status"] = "processing".into();
+        account.processing.insert(intent);
+        (StatusCode::OK, object)
     }
 
-    async fn refund(&self, account: &Account, request: &Request) -> Answer {
+    async fn refund(&self, request: &Request) -> Answer {
         let id = request.intent();
-        let (_, intent) = self.read(account, &id).await;
+        let intent = self.intent(&id);
         if intent["status"] != "succeeded" {
             return error(400, "payment_intent_unexpected_state");
         }
@@ -162,22 +165,21 @@ impl World {
         self.emulator.post(&request.path, &form).await
     }
 
-    async fn read(&self, account: &Account, intent: &str) -> Answer {
-        let (status, mut object) = self.emulator.get(&intent_path(intent)).await;
-        if account.processing.contains(intent) {
-            object["status"] = "processing".into();
-        }
-        (status, object)
+    fn intent(&self, id: &str) -> Value {
+        self.intents.lock()[id].clone()
     }
 
-    /// Sends an event if the status has changed. The shop may call back before it answers, so this
-    /// releases the lock first.
-    async fn report(&self, mut account: tokio::sync::MutexGuard<'_, Account>, intent: &str) {
-        let (_, object) = self.read(&account, intent).await;
-        let before = (account.reported).insert(intent.to_owned(), object["status"].clone());
+    /// Call this after each change. It sends an event for a new status. The shop may call back
+    /// before it answers the event, so this releases the lock first.
+    async fn refresh(&self, account: tokio::sync::MutexGuard<'_, Account>, id: &str) {
+        let (_, mut intent) = self.emulator.get(&intent_path(id)).await;
+        if account.processing.contains(id) {
+            intent["status"] = "processing".into();
+        }
+        let before = self.intents.lock().insert(id.to_owned(), intent.clone());
         drop(account);
-        if before.as_ref() != Some(&object["status"]) {
-            self.webhooks.send(&object).await;
+        if before.is_none_or(|before| before["status"] != intent["status"]) {
+            self.webhooks.send(&intent).await;
         }
     }
 }

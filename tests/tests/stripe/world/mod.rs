@@ -7,10 +7,11 @@ mod warehouse;
 mod faults;
 mod emulator;
 
-use std::sync::Arc;
+use std::{collections::HashMap, sync::Arc};
 
 use axum::{Router, routing::post};
 use parking_lot::Mutex;
+use serde_json::Value;
 use tokio::{net::TcpListener, sync::watch};
 
 pub(crate) use self::{
@@ -29,7 +30,10 @@ pub(crate) struct World {
     /// The replicas that are running, as a load balancer knows them.
     pub(crate) replicas: watch::Sender<Vec<String>>,
     keys: Mutex<proxy::Keys>,
-    /// The lock also makes each request atomic.
+    /// Each intent as the emulator had it after its last change. The emulator serves one request at
+    /// a time, so on a slow machine reads would wait there until they time out.
+    intents: Mutex<HashMap<String, Value>>,
+    /// The lock also makes each change atomic.
     account: tokio::sync::Mutex<account::Account>,
 }
 
@@ -45,6 +49,7 @@ impl World {
             warehouse: warehouse::Warehouse::default(),
             replicas,
             keys: Mutex::default(),
+            intents: Mutex::default(),
             account: tokio::sync::Mutex::default(),
         });
         let app = Router::new()
