@@ -124,4 +124,10 @@ async fn a_webhook_needs_a_fresh_signature_and_gets_a_200_for_an_unknown_payment
     ] {
         assert_eq!(send(&body, &signature).await, 401, "{signature}");
     }
+
+    // If the store fails, Stripe must send the event again.
+    let rename = sqlx::query("ALTER TABLE idempotency_records RENAME TO missing");
+    rename.execute(&shop.pool).await.unwrap();
+    let body = event(json!({ "workflow": "invoice-1" }));
+    assert_eq!(send(&body, &sign(&body)).await, 503);
 }
