@@ -1,7 +1,7 @@
 //! The same tests on PostgreSQL and on SQLite.
 
-/// Makes a test of each function for each database. The test binary needs a type `shop::Shop` with
-/// the functions `postgres` and `sqlite`, and each function gets such a value.
+/// Makes a test of each function for each database. The test binary needs a type `Fixture` at its
+/// root, with the functions `postgres` and `sqlite`. Each test gets such a value.
 #[macro_export]
 #[expect(
     clippy::crate_in_macro_def,
@@ -14,7 +14,7 @@ macro_rules! on_both {
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
                 async fn $test() {
-                    super::$test(crate::shop::Shop::postgres().await).await;
+                    super::$test(crate::Fixture::postgres().await).await;
                 }
             )*
         }
@@ -22,7 +22,7 @@ macro_rules! on_both {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $test() {
-                    super::$test(crate::shop::Shop::sqlite().await).await;
+                    super::$test(crate::Fixture::sqlite().await).await;
                 }
             )*
         }

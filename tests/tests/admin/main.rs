@@ -13,11 +13,13 @@ mod journals;
 mod workflows;
 mod waits;
 mod outbox;
-mod shop;
+mod scripted_relay;
 mod site;
 mod payment;
 
 use idempotent_tests::{each_store, stores};
+
+use self::scripted_relay::ScriptedRelay as Fixture;
 
 stores! {
     [memory, redis, postgres, sqlite] => {

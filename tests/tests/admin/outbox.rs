@@ -10,7 +10,7 @@ use idempotent_tests::{log::Log, on_both, wait::eventually};
 use serde_json::json;
 
 use crate::{
-    shop::Shop,
+    scripted_relay::ScriptedRelay,
     site::{FORM, JSON, SCRIPT, assert_escaped, assert_shows, json_of, next_page},
 };
 
@@ -36,86 +36,91 @@ fn permanent() -> Outcome {
 async fn failed_events_are_listed_with_their_escaped_error_and_without_their_payload<
     DB: SqlDatabase,
 >(
-    mut shop: Shop<DB>,
+    mut relay: ScriptedRelay<DB>,
 ) {
-    shop.enqueue(&["dead", "stuck", "waiting"]).await;
-    shop.answer("dead", permanent()).await;
-    shop.answer("stuck", temporary()).await;
-    shop.failed(2).await;
+    relay.enqueue(&["dead", "stuck", "waiting"]).await;
+    relay.answer("dead", permanent()).await;
+    relay.answer("stuck", temporary()).await;
+    relay.failed(2).await;
 
-    let counts = &json_of(&shop.site.get("api/overview").await)["outbox"];
+    let counts = &json_of(&relay.site.get("api/overview").await)["outbox"];
     assert_eq!(
         [&counts["backlog"], &counts["stuck"], &counts["dead"]],
         [2, 1, 1]
     );
     let tile = ["Dead letters <strong>1</strong><small>Only in the outbox"];
-    assert_shows(&shop.site.get("overview").await, 200, &tile);
-    assert!((1..600_000).contains(&shop.outbox.stats().await.unwrap().lag.as_millis()));
+    assert_shows(&relay.site.get("overview").await, 200, &tile);
+    assert!((1..600_000).contains(&relay.outbox.stats().await.unwrap().lag.as_millis()));
     for state in ["dead", "stuck"] {
-        let events = &json_of(&shop.site.get(&format!("api/outbox?state={state}")).await)["events"];
+        let events =
+            &json_of(&relay.site.get(&format!("api/outbox?state={state}")).await)["events"];
         assert_eq!([&events[0]["message_id"], &events[0]["state"]], [state; 2]);
         assert!(events[1].is_null() && !events.to_string().contains("secret"));
     }
-    assert_escaped(&shop.site.get("outbox").await);
+    assert_escaped(&relay.site.get("outbox").await);
 }
 
 async fn retried_dead_letters_keep_their_order_among_themselves<DB: SqlDatabase>(
-    mut shop: Shop<DB>,
+    mut relay: ScriptedRelay<DB>,
 ) {
-    shop.enqueue(&["first", "second", "third"]).await;
-    shop.answer("first", permanent()).await;
-    shop.answer("second", permanent()).await;
-    shop.answer("third", Ok(())).await;
-    let ids = shop.failed(2).await;
+    relay.enqueue(&["first", "second", "third"]).await;
+    relay.answer("first", permanent()).await;
+    relay.answer("second", permanent()).await;
+    relay.answer("third", Ok(())).await;
+    let ids = relay.failed(2).await;
     let form = format!(
         "id={}&id={}&id=99&action=retry&reason=fixed&confirmed=true",
         ids[1], ids[0]
     );
-    let redirect = shop.site.submit("outbox", &form).await;
-    let page = shop
+    let redirect = relay.site.submit("outbox", &form).await;
+    let page = relay
         .site
         .get(redirect.headers["location"].to_str().unwrap())
         .await;
     assert_shows(&page, 200, &["retry 2 events", "Skipped 1 event."]);
-    shop.answer("first", Ok(())).await;
-    shop.answer("second", Ok(())).await;
+    relay.answer("first", Ok(())).await;
+    relay.answer("second", Ok(())).await;
 }
 
-async fn only_a_dead_letter_gets_its_retries_again<DB: SqlDatabase>(mut shop: Shop<DB>) {
-    shop.enqueue(&["first"]).await;
+async fn only_a_dead_letter_gets_its_retries_again<DB: SqlDatabase>(mut relay: ScriptedRelay<DB>) {
+    relay.enqueue(&["first"]).await;
     for (attempts, dead) in [(1, 0), (2, 1), (3, 0)] {
-        shop.answer("first", temporary()).await;
-        let ids = shop.failed(attempts).await;
-        assert_eq!(shop.outbox.stats().await.unwrap().dead, dead);
-        assert_eq!(shop.outbox.retry(&ids).await.unwrap(), ids);
+        relay.answer("first", temporary()).await;
+        let ids = relay.failed(attempts).await;
+        assert_eq!(relay.outbox.stats().await.unwrap().dead, dead);
+        assert_eq!(relay.outbox.retry(&ids).await.unwrap(), ids);
     }
 }
 
-async fn discarding_a_stuck_event_releases_its_ordering_key<DB: SqlDatabase>(mut shop: Shop<DB>) {
+async fn discarding_a_stuck_event_releases_its_ordering_key<DB: SqlDatabase>(
+    mut relay: ScriptedRelay<DB>,
+) {
     let (log, _guard) = Log::begin();
-    shop.enqueue(&["first", "second"]).await;
-    shop.answer("first", temporary()).await;
-    let ids = shop.failed(1).await;
+    relay.enqueue(&["first", "second"]).await;
+    relay.answer("first", temporary()).await;
+    let ids = relay.failed(1).await;
     let change = json!({ "action": "discard", "ids": ids, "reason": "obsolete" });
-    let report = json_of(&shop.site.post("api/outbox", change).await);
+    let report = json_of(&relay.site.post("api/outbox", change).await);
     assert_eq!(report, json!({ "changed": ids, "skipped": [] }));
-    shop.answer("second", Ok(())).await;
+    relay.answer("second", Ok(())).await;
     let audit = r#"was made operator="olga" action="discard the events [1]" reason="obsolete""#;
     assert_eq!(log.with(audit).len(), 1);
     assert_eq!(log.with(r#"id=1 message_id="first""#).len(), 1);
 }
 
-async fn leased_healthy_and_foreign_events_are_skipped<DB: SqlDatabase>(mut shop: Shop<DB>) {
-    shop.enqueue(&["first", "second"]).await;
-    shop.answer("first", temporary()).await;
-    let failed = shop.failed(1).await;
+async fn leased_healthy_and_foreign_events_are_skipped<DB: SqlDatabase>(
+    mut relay: ScriptedRelay<DB>,
+) {
+    relay.enqueue(&["first", "second"]).await;
+    relay.answer("first", temporary()).await;
+    let failed = relay.failed(1).await;
     let both = [failed[0], "2".parse().unwrap()];
     let assert_skipped = async |outbox: &Outbox<DB>| {
         assert_eq!(outbox.retry(&both).await.unwrap(), []);
         assert_eq!(outbox.discard(&both).await.unwrap(), []);
     };
 
-    let foreign = Outbox::new(shop.pool.clone(), "other").await.unwrap();
+    let foreign = Outbox::new(relay.pool.clone(), "other").await.unwrap();
     assert_eq!(foreign.stats().await.unwrap(), OutboxStats::default());
     assert_eq!(
         foreign
@@ -127,22 +132,25 @@ async fn leased_healthy_and_foreign_events_are_skipped<DB: SqlDatabase>(mut shop
     );
     assert_skipped(&foreign).await;
 
-    shop.outbox.retry(&failed).await.unwrap();
-    let answer = shop.attempt("first").await;
-    assert_skipped(&shop.outbox).await;
+    relay.outbox.retry(&failed).await.unwrap();
+    let answer = relay.attempt("first").await;
+    assert_skipped(&relay.outbox).await;
     answer.send(Ok(())).unwrap();
-    shop.answer("second", Ok(())).await;
+    relay.answer("second", Ok(())).await;
 }
 
-async fn a_rejected_change_keeps_the_events_and_the_input<DB: SqlDatabase>(mut shop: Shop<DB>) {
-    shop.enqueue(&["first"]).await;
-    shop.answer("first", permanent()).await;
-    shop.failed(1).await;
+async fn a_rejected_change_keeps_the_events_and_the_input<DB: SqlDatabase>(
+    mut relay: ScriptedRelay<DB>,
+) {
+    relay.enqueue(&["first"]).await;
+    relay.answer("first", permanent()).await;
+    relay.failed(1).await;
     let form = "id=1&action=discard&reason=obsolete&confirmed=true";
     let json = r#"{"ids":[1],"action":"discard","reason":"obsolete"}"#;
     for (path, content_type, body) in [("outbox", FORM, form), ("api/outbox", JSON, json)] {
         assert_eq!(
-            shop.site
+            relay
+                .site
                 .post_as("reader", path, content_type, body)
                 .await
                 .status,
@@ -151,41 +159,45 @@ async fn a_rejected_change_keeps_the_events_and_the_input<DB: SqlDatabase>(mut s
     }
     let input = [r#""1" checked"#, r#""discard" checked"#, "obsolete"];
     let unconfirmed = form.replace("&confirmed=true", "");
-    assert_shows(&shop.site.submit("outbox", &unconfirmed).await, 422, &input);
-    assert_eq!(shop.outbox.stats().await.unwrap().dead, 1);
-
-    shop.pool.close().await;
-    assert_shows(&shop.site.submit("outbox", form).await, 503, &input);
     assert_shows(
-        &shop.site.get("overview").await,
+        &relay.site.submit("outbox", &unconfirmed).await,
+        422,
+        &input,
+    );
+    assert_eq!(relay.outbox.stats().await.unwrap().dead, 1);
+
+    relay.pool.close().await;
+    assert_shows(&relay.site.submit("outbox", form).await, 503, &input);
+    assert_shows(
+        &relay.site.get("overview").await,
         200,
         &["outbox cannot be used", "Open journals"],
     );
 }
 
-async fn the_next_page_has_the_remaining_events<DB: SqlDatabase>(mut shop: Shop<DB>) {
-    shop.enqueue(&["event"; 102]).await;
+async fn the_next_page_has_the_remaining_events<DB: SqlDatabase>(mut relay: ScriptedRelay<DB>) {
+    relay.enqueue(&["event"; 102]).await;
     for _ in 0..102 {
-        shop.answer("event", permanent()).await;
+        relay.answer("event", permanent()).await;
     }
     eventually("all are dead", async || {
-        shop.outbox.stats().await.unwrap().dead == 102
+        relay.outbox.stats().await.unwrap().dead == 102
     })
     .await;
-    let first = shop.site.get("outbox?state=dead").await;
+    let first = relay.site.get("outbox?state=dead").await;
     assert_shows(&first, 200, &[">100 on this page"]);
-    let second = shop.site.get(&next_page(&first).unwrap()).await;
+    let second = relay.site.get(&next_page(&first).unwrap()).await;
     assert_shows(&second, 200, &[">2 on this page"]);
     assert_eq!(next_page(&second), None);
 }
 
 async fn a_dead_letter_that_inboxes_may_have_forgotten_is_not_retried<DB: SqlDatabase>(
-    mut shop: Shop<DB>,
+    mut relay: ScriptedRelay<DB>,
 ) {
-    shop.enqueue(&["first"]).await;
-    shop.answer("first", permanent()).await;
-    let ids = shop.failed(1).await;
-    let strict = shop.outbox.clone().max_retry_age(Duration::ZERO);
+    relay.enqueue(&["first"]).await;
+    relay.answer("first", permanent()).await;
+    let ids = relay.failed(1).await;
+    let strict = relay.outbox.clone().max_retry_age(Duration::ZERO);
     assert_eq!(strict.retry(&ids).await.unwrap(), []);
-    assert_eq!(shop.outbox.retry(&ids).await.unwrap(), ids);
+    assert_eq!(relay.outbox.retry(&ids).await.unwrap(), ids);
 }

@@ -11,7 +11,7 @@ use sqlx::Sqlite;
 
 use crate::{
     fixture::{Request, encoded},
-    shop::{DECADES, Shop},
+    recorded_service::{DECADES, RecordedService},
     store::{Database, RawStore, on_stores},
 };
 
@@ -66,12 +66,12 @@ async fn entries_are_stored_as_in_the_fixtures(raw: impl RawStore) {
 }
 
 async fn retries_get_the_stored_outcome(raw: impl RawStore) {
-    let shop = Shop::on(raw.open_loaded().await);
-    let reply = shop.send("/orders", "record").await;
+    let service = RecordedService::on(raw.open_loaded().await);
+    let reply = service.send("/orders", "record").await;
     reply.assert_replayed(201);
     assert_eq!(reply.text(), "order 7");
 
-    let reply = shop.send("/orders", "record_with_headers").await;
+    let reply = service.send("/orders", "record_with_headers").await;
     reply.assert_replayed(201);
     assert_eq!(reply.text(), "{\"id\":7}\n");
     assert_eq!(reply.headers["etag"], &b"\"\xe9\xff\t\""[..]);
@@ -84,18 +84,21 @@ async fn retries_get_the_stored_outcome(raw: impl RawStore) {
         ("record_without_body", "response-unavailable"),
         ("record_of_unknown_outcome", "outcome-unknown"),
     ] {
-        let reply = shop.send("/orders", name).await;
+        let reply = service.send("/orders", name).await;
         assert_eq!(reply.status, 409, "{name}");
         assert!(reply.problem().ends_with(problem), "{}", reply.problem());
     }
 
-    let once = shop
+    let once = service
         .runtime
         .once("record_of_once", async { Ok::<_, Infallible>(vec![0]) });
     assert_eq!(once.await, Ok(vec![1, 2]));
-    let state = shop.runtime.find_key(None, "POST /orders", "claim").await;
+    let state = service
+        .runtime
+        .find_key(None, "POST /orders", "claim")
+        .await;
     assert_eq!(state.unwrap(), Some(KeyState::Running));
-    assert_eq!(shop.take_effects(), [""; 0]);
+    assert_eq!(service.take_effects(), [""; 0]);
 }
 
 async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
@@ -118,16 +121,16 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
 #[tokio::test]
 async fn new_requests_write_what_the_fixtures_have() {
     let database = Database::<Sqlite>::new().await;
-    let shop = Shop::on(database.open().await);
-    shop.send("/orders", "record").await.assert_fresh(201);
-    Request::named("claim").assert_like(&shop.seen("record"));
+    let service = RecordedService::on(database.open().await);
+    service.send("/orders", "record").await.assert_fresh(201);
+    Request::named("claim").assert_like(&service.seen("record"));
 
-    let once = shop
+    let once = service
         .runtime
         .once("record_of_once", async { Ok::<_, Infallible>(vec![1, 2]) });
     once.await.unwrap();
-    shop.runtime.drain(Duration::from_mins(1)).await.unwrap();
+    service.runtime.drain(Duration::from_mins(1)).await.unwrap();
     for request in ["record", "record_of_once"].map(Request::named) {
-        request.assert_like(&shop.entry(&request).await);
+        request.assert_like(&service.entry(&request).await);
     }
 }

@@ -17,6 +17,6 @@ mod waits;
 mod newer_release;
 mod messages;
 mod intent;
-mod shop;
+mod recorded_service;
 mod store;
 mod fixture;

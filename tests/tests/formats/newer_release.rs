@@ -8,7 +8,7 @@ use redis::Commands as _;
 
 use crate::{
     fixture::{Request, encoded},
-    shop::Shop,
+    recorded_service::RecordedService,
     store::{RawStore, Redis, on_stores},
 };
 
@@ -18,7 +18,7 @@ on_stores! { [redis, postgres, sqlite]
 
 async fn a_journal_with_an_unknown_field_or_variant_is_neither_run_nor_changed(raw: impl RawStore) {
     let store = raw.open_loaded().await;
-    let shop = Shop::on(Arc::clone(&store));
+    let service = RecordedService::on(Arc::clone(&store));
     let request = Request::named("open_running");
     let (key, fixture) = (request.key(), request.bytes());
     // The first field of each kind of object.
@@ -38,17 +38,20 @@ async fn a_journal_with_an_unknown_field_or_variant_is_neither_run_nor_changed(r
             .swap(&key, newer.version(), Some(newer), Duration::MAX)
             .await
             .unwrap();
-        let before = encoded(&shop.entry(&request).await);
+        let before = encoded(&service.entry(&request).await);
 
         assert_eq!(
-            shop.send("/payments", &request.name).await.status,
+            service.send("/payments", &request.name).await.status,
             503,
             "{new}"
         );
-        assert!(shop.runtime.operator().pause(key).await.is_err(), "{new}");
-        assert_eq!(encoded(&shop.entry(&request).await), before);
+        assert!(
+            service.runtime.operator().pause(key).await.is_err(),
+            "{new}"
+        );
+        assert_eq!(encoded(&service.entry(&request).await), before);
     }
-    assert_eq!(shop.take_effects(), [""; 0]);
+    assert_eq!(service.take_effects(), [""; 0]);
 }
 
 #[tokio::test]

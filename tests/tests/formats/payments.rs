@@ -9,7 +9,7 @@ use sqlx::Sqlite;
 
 use crate::{
     fixture::Request,
-    shop::{RECEIPT, Shop},
+    recorded_service::{RECEIPT, RecordedService},
     store::{Database, RawStore, on_stores},
 };
 
@@ -29,46 +29,62 @@ const DUE: [&str; 5] = [
 const WAITING: [&str; 2] = ["open_paused", "open_journal_full"];
 
 async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl RawStore) {
-    let shop = Shop::on(raw.open_loaded().await);
+    let service = RecordedService::on(raw.open_loaded().await);
     for request in WAITING.map(Request::named) {
-        let reply = shop.send("/payments", &request.name).await;
+        let reply = service.send("/payments", &request.name).await;
         assert!(!reply.status.is_success(), "{}", request.name);
-        shop.runtime.operator().resume(request.key()).await.unwrap();
+        service
+            .runtime
+            .operator()
+            .resume(request.key())
+            .await
+            .unwrap();
     }
     for name in DUE.into_iter().chain(WAITING).chain(["record_of_payment"]) {
-        assert_eq!(shop.send("/payments", name).await.text(), RECEIPT, "{name}");
-        assert_eq!(shop.take_effects(), Request::named(name).calls, "{name}");
+        assert_eq!(
+            service.send("/payments", name).await.text(),
+            RECEIPT,
+            "{name}"
+        );
+        assert_eq!(service.take_effects(), Request::named(name).calls, "{name}");
     }
     let closed = Request::named("record_of_payment");
-    closed.assert_like(&shop.entry(&Request::named("open_running")).await);
-    let journal = shop.runtime.operator().closed_journal(closed.key()).await;
+    closed.assert_like(&service.entry(&Request::named("open_running")).await);
+    let journal = service
+        .runtime
+        .operator()
+        .closed_journal(closed.key())
+        .await;
     assert_eq!(journal.unwrap().unwrap().steps.len(), 5);
 }
 
 async fn the_worker_finishes_stored_payments_with_the_same_provider_keys(raw: impl RawStore) {
-    let shop = Shop::with_worker(raw.open_loaded().await);
+    let service = RecordedService::with_worker(raw.open_loaded().await);
     let mut calls = Vec::new();
     for request in DUE.map(Request::named) {
         eventually("the worker finishes the payment", async || {
-            let state = shop.runtime.operator().find(request.key()).await;
+            let state = service.runtime.operator().find(request.key()).await;
             matches!(state, Ok(Some(KeyState::Finished { .. })))
         })
         .await;
-        assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
+        assert_eq!(
+            service.send("/payments", &request.name).await.text(),
+            RECEIPT
+        );
         calls.extend(request.calls);
     }
-    let mut effects = shop.take_effects();
+    let mut effects = service.take_effects();
     effects.sort();
     calls.sort();
     assert_eq!(effects, calls);
 }
 
 async fn stored_unknown_outcomes_wait_for_a_decision(raw: impl RawStore) {
-    let shop = Shop::on(raw.open_loaded().await);
+    let service = RecordedService::on(raw.open_loaded().await);
     let parked = Request::named("open_needs_decision");
-    assert_eq!(shop.send("/payments", &parked.name).await.status, 409);
+    assert_eq!(service.send("/payments", &parked.name).await.status, 409);
 
-    let journal = shop
+    let journal = service
         .runtime
         .operator()
         .journal(parked.key())
@@ -76,13 +92,17 @@ async fn stored_unknown_outcomes_wait_for_a_decision(raw: impl RawStore) {
         .unwrap()
         .unwrap();
     let (version, result) = (journal.version.unwrap(), Decision::step_result("ship-1"));
-    shop.runtime
+    service
+        .runtime
         .operator()
         .decide(parked.key(), version, result)
         .await
         .unwrap();
-    assert_eq!(shop.send("/payments", &parked.name).await.text(), RECEIPT);
-    assert_eq!(shop.take_effects(), [""; 0]);
+    assert_eq!(
+        service.send("/payments", &parked.name).await.text(),
+        RECEIPT
+    );
+    assert_eq!(service.take_effects(), [""; 0]);
 }
 
 #[tokio::test]
@@ -92,7 +112,7 @@ async fn a_rewritten_journal_keeps_every_field() {
         other => panic!("{other:?}"),
     };
     let database = Database::<Sqlite>::new().await;
-    let shop = Shop::on(database.open_loaded().await);
+    let service = RecordedService::on(database.open_loaded().await);
     // A pause would also remove the owners of the first two.
     for name in DUE
         .into_iter()
@@ -101,10 +121,15 @@ async fn a_rewritten_journal_keeps_every_field() {
         .chain(["open_needs_decision"])
     {
         let request = Request::named(name);
-        shop.runtime.operator().pause(request.key()).await.unwrap();
+        service
+            .runtime
+            .operator()
+            .pause(request.key())
+            .await
+            .unwrap();
         let without_pause = |entry| content(entry).replace(r#","is_paused":true"#, "");
         assert_eq!(
-            without_pause(shop.entry(&request).await),
+            without_pause(service.entry(&request).await),
             without_pause(request.entry())
         );
     }
@@ -113,20 +138,31 @@ async fn a_rewritten_journal_keeps_every_field() {
 #[tokio::test]
 async fn a_new_payment_writes_what_the_fixtures_have() {
     let database = Database::<Sqlite>::new().await;
-    let shop = Shop::on(database.open().await);
+    let service = RecordedService::on(database.open().await);
     let request = Request::named("open_running");
-    assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
-    request.assert_like(&shop.seen(&request.name));
-    Request::named("record_of_payment").assert_like(&shop.entry(&request).await);
-    shop.runtime.operator().forget(request.key()).await.unwrap();
-    Request::named("empty_journal").assert_like(&shop.entry(&request).await);
+    assert_eq!(
+        service.send("/payments", &request.name).await.text(),
+        RECEIPT
+    );
+    request.assert_like(&service.seen(&request.name));
+    Request::named("record_of_payment").assert_like(&service.entry(&request).await);
+    service
+        .runtime
+        .operator()
+        .forget(request.key())
+        .await
+        .unwrap();
+    Request::named("empty_journal").assert_like(&service.entry(&request).await);
 }
 
 #[tokio::test]
 async fn a_forgotten_payment_runs_again_with_the_stored_salt() {
     let database = Database::<Sqlite>::new().await;
-    let shop = Shop::on(database.open_loaded().await);
+    let service = RecordedService::on(database.open_loaded().await);
     let request = Request::named("empty_journal");
-    assert_eq!(shop.send("/payments", &request.name).await.text(), RECEIPT);
-    assert_eq!(shop.take_effects(), request.calls);
+    assert_eq!(
+        service.send("/payments", &request.name).await.text(),
+        RECEIPT
+    );
+    assert_eq!(service.take_effects(), request.calls);
 }

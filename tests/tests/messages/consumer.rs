@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::{
+    message_service::{MessageService, OrderPlaced, TestDatabase, order},
     on_both,
-    shop::{OrderPlaced, Shop, TestDatabase, order},
 };
 
 on_both! {
@@ -41,8 +41,8 @@ impl Event for Shipped {
     }
 }
 
-async fn billing<DB: TestDatabase>(shop: &Shop<DB>) -> Consumer<DB> {
-    let consumer = Consumer::new(shop.inbox().await, MessageBusSettings::default());
+async fn billing<DB: TestDatabase>(service: &MessageService<DB>) -> Consumer<DB> {
+    let consumer = Consumer::new(service.inbox().await, MessageBusSettings::default());
     consumer
         .unwrap()
         .on(async |placed: Delivery<OrderPlaced>, mut tx| {
@@ -60,8 +60,8 @@ async fn billing<DB: TestDatabase>(shop: &Shop<DB>) -> Consumer<DB> {
         })
 }
 
-async fn each_event_goes_to_its_handler_once<DB: TestDatabase>(shop: Shop<DB>) {
-    let billing = billing(&shop).await;
+async fn each_event_goes_to_its_handler_once<DB: TestDatabase>(service: MessageService<DB>) {
+    let billing = billing(&service).await;
     // JSON from .NET begins with a byte order mark.
     let placed = Message::new("1", OrderPlaced::TYPE, "\u{feff}{\"item\": \"tea\"}");
     for _ in 0..2 {
@@ -71,13 +71,13 @@ async fn each_event_goes_to_its_handler_once<DB: TestDatabase>(shop: Shop<DB>) {
         assert_eq!(billing.deliver(&shipped).await, Ok(()));
     }
     assert_eq!(
-        (shop.effects("tea").await, shop.effects("milk").await),
+        (service.effects("tea").await, service.effects("milk").await),
         (1, 1)
     );
 }
 
-async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB>) {
-    let billing = billing(&shop).await;
+async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(service: MessageService<DB>) {
+    let billing = billing(&service).await;
     let garbled = Message::new("1", OrderPlaced::TYPE, "{\"item\": 4111}");
     let unhandled = Message::new("2", "order.lost", "{}");
     let placed = |item| Message::from_event(&order(item)).unwrap();
@@ -112,7 +112,7 @@ async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(shop: Shop<DB
         assert!(failure.to_string().contains(reason), "{failure}");
     }
     let effects = "SELECT count(*) FROM effects WHERE $1 <> ''";
-    assert_eq!(shop.messages(effects).await, 0);
+    assert_eq!(service.messages(effects).await, 0);
 }
 
 /// A consumer that writes the item, notifies `written`, and then works for this number of
@@ -133,43 +133,43 @@ async fn slow<DB: TestDatabase>(pool: &Pool<DB>, takes: u64, written: Arc<Notify
         })
 }
 
-async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_handler_that_takes_too_long_has_failed<DB: TestDatabase>(service: MessageService<DB>) {
     let message = Message::from_event(&order("tea")).unwrap();
-    let late = slow(&shop.pool, 60_000, Arc::default()).await;
+    let late = slow(&service.pool, 60_000, Arc::default()).await;
     match late.deliver(&message).await {
         Err(Failure::Temporary { reason: why, .. }) => {
             assert!(why.contains("`handler_timeout`"), "{why}");
         }
         other => panic!("{other:?}"),
     }
-    assert_eq!(shop.effects("tea").await, 0);
+    assert_eq!(service.effects("tea").await, 0);
 
     // The time limit does not include the wait for another delivery of the same message.
-    let inbox = shop.inbox().await;
+    let inbox = service.inbox().await;
     let begun = Notify::new();
     let first = inbox.process(&message, async |_| {
         begun.notify_one();
         sleep(Duration::from_millis(1200)).await;
         Err::<(), _>("no tea")
     });
-    let soon = slow(&shop.pool, 200, Arc::default()).await;
+    let soon = slow(&service.pool, 200, Arc::default()).await;
     let second = async {
         begun.notified().await;
         soon.deliver(&message).await
     };
     let (_, second) = tokio::join!(first, second);
     assert_eq!(second, Ok(()));
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
-async fn a_consumer_forgets_old_messages<DB: TestDatabase>(shop: Shop<DB>) {
-    billing(&shop)
+async fn a_consumer_forgets_old_messages<DB: TestDatabase>(service: MessageService<DB>) {
+    billing(&service)
         .await
         .deliver(&Message::from_event(&order("old")).unwrap())
         .await
         .unwrap();
     sleep(Duration::from_millis(3100)).await;
-    let inbox = shop
+    let inbox = service
         .inbox()
         .await
         .retention(Duration::from_secs(3))
@@ -180,23 +180,23 @@ async fn a_consumer_forgets_old_messages<DB: TestDatabase>(shop: Shop<DB>) {
         .await
         .unwrap();
     let known = "SELECT count(*) FROM inbox_messages WHERE event_type = $1";
-    assert_eq!(shop.messages(known).await, 1);
+    assert_eq!(service.messages(known).await, 1);
 }
 
 /// The server still executes the statement, which has locked the message.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_statement_that_was_given_up_does_not_block_its_message() {
-    let shop = Shop::postgres().await;
+    let service = MessageService::postgres().await;
     let settings = MessageBusSettings::default().handler_timeout(Duration::from_secs(1));
-    let consumer = Consumer::new(shop.inbox().await, settings).unwrap();
+    let consumer = Consumer::new(service.inbox().await, settings).unwrap();
     let stuck = consumer.on(async |_: Delivery<OrderPlaced>, mut tx: Tx<Postgres>| {
         sqlx::query("SELECT pg_sleep(60)").execute(&mut *tx).await?;
         Ok(())
     });
     let message = Message::from_event(&order("tea")).unwrap();
     stuck.deliver(&message).await.unwrap_err();
-    let next = slow(&shop.pool, 0, Arc::default()).await;
+    let next = slow(&service.pool, 0, Arc::default()).await;
     let next = timeout(Duration::from_secs(30), next.deliver(&message)).await;
     assert_eq!(next, Ok(Ok(())));
 }
@@ -205,29 +205,29 @@ async fn a_statement_that_was_given_up_does_not_block_its_message() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_consumer_that_is_cut_off_does_not_block_its_message() {
-    let shop = Shop::postgres().await;
-    let (proxy, cut_off) = proxied(&shop.url, 10);
+    let service = MessageService::postgres().await;
+    let (proxy, cut_off) = proxied(&service.url, 10);
     let written = Arc::new(Notify::new());
     let consumer = slow(&cut_off, 60_000, Arc::clone(&written)).await;
     let message = Message::from_event(&order("tea")).unwrap();
     let elsewhere = async {
         written.notified().await;
         proxy.strand();
-        let next = slow(&shop.pool, 0, Arc::default()).await;
+        let next = slow(&service.pool, 0, Arc::default()).await;
         timeout(Duration::from_secs(30), next.deliver(&message)).await
     };
     let (lost, elsewhere) = tokio::join!(consumer.deliver(&message), elsewhere);
     lost.unwrap_err();
     assert_eq!(elsewhere, Ok(Ok(())));
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
 /// PostgreSQL reports this mistake like a failure of the connection.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_statement_with_too_few_values_is_no_outage() {
-    let shop = Shop::postgres().await;
-    let consumer = Consumer::new(shop.inbox().await, MessageBusSettings::default()).unwrap();
+    let service = MessageService::postgres().await;
+    let consumer = Consumer::new(service.inbox().await, MessageBusSettings::default()).unwrap();
     let consumer = consumer.on(async |_: Delivery<OrderPlaced>, mut tx: Tx<Postgres>| {
         let insert = sqlx::query("INSERT INTO effects (item) VALUES ($1)");
         insert.execute(&mut *tx).await?;
@@ -245,9 +245,9 @@ async fn a_statement_with_too_few_values_is_no_outage() {
 /// The other connection waits for the transaction of the handler.
 #[tokio::test]
 async fn a_write_through_another_connection_to_the_file_is_an_error_that_names_tx() {
-    let shop = Shop::sqlite().await;
-    let other = SqlitePool::connect(&shop.url).await.unwrap();
-    let consumer = Consumer::new(shop.inbox().await, MessageBusSettings::default()).unwrap();
+    let service = MessageService::sqlite().await;
+    let other = SqlitePool::connect(&service.url).await.unwrap();
+    let consumer = Consumer::new(service.inbox().await, MessageBusSettings::default()).unwrap();
     let consumer = consumer.on(move |placed: Delivery<OrderPlaced>, _| {
         let other = other.clone();
         async move {
@@ -271,8 +271,8 @@ async fn a_write_through_another_connection_to_the_file_is_an_error_that_names_t
 
 #[tokio::test]
 async fn pauses_grow_until_the_message_is_a_dead_letter() {
-    let shop = Shop::sqlite().await;
-    let billing = billing(&shop).await;
+    let service = MessageService::sqlite().await;
+    let billing = billing(&service).await;
     let mut message = Message::from_event(&order("tea")).unwrap();
     let (failed, outage) = (
         Failure::temporary(String::new()),
@@ -314,8 +314,8 @@ async fn pauses_grow_until_the_message_is_a_dead_letter() {
 
 #[tokio::test]
 async fn two_handlers_for_one_type_of_event_are_an_error() {
-    let shop = Shop::sqlite().await;
-    let billing = billing(&shop)
+    let service = MessageService::sqlite().await;
+    let billing = billing(&service)
         .await
         .on(async |_: Delivery<Shipped>, _| Ok(()));
     match billing
@@ -337,8 +337,8 @@ fn the_outcomes_of_messages_are_counted() {
     metrics::with_local_recorder(&recorder, || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(async {
-            let shop = Shop::sqlite().await;
-            let billing = billing(&shop).await;
+            let service = MessageService::sqlite().await;
+            let billing = billing(&service).await;
             for (item, times) in [("tea", 3), ("sold out", 2)] {
                 let message = Message::from_event(&order(item)).unwrap();
                 for _ in 0..times {

@@ -31,8 +31,8 @@ use tokio::time::sleep;
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, OrderPlaced, TestDatabase, message, order, start},
     on_both,
-    shop::{OrderPlaced, Shop, TestDatabase, message, order, start},
 };
 
 on_both! {
@@ -88,28 +88,31 @@ async fn handle_until_an_event_aborts_the_process() {
     }
 }
 
-async fn an_event_that_kills_its_process_becomes_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
+async fn an_event_that_kills_its_process_becomes_a_dead_letter<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let event = |item| Message::from_event(&order(item)).unwrap();
-    shop.enqueue([
-        event("tea"),
-        event("deadly").ordered_by("ada"),
-        event("milk").ordered_by("bob"),
-        event("sugar"),
-        event("later").ordered_by("ada"),
-    ])
-    .await;
+    service
+        .enqueue([
+            event("tea"),
+            event("deadly").ordered_by("ada"),
+            event("milk").ordered_by("bob"),
+            event("sugar"),
+            event("later").ordered_by("ada"),
+        ])
+        .await;
     let file = tempfile::NamedTempFile::new().unwrap();
     let arguments = Arguments {
-        database: shop.url.clone(),
+        database: service.url.clone(),
         runs: file.path().to_owned(),
     };
     let mut crashes = 0;
-    while shop.left().await > 1 {
+    while service.left().await > 1 {
         assert!(crashes <= 4, "the process crashes again and again");
         let test = "deadly_event::handle_until_an_event_aborts_the_process";
         let mut process = Process::start(test, &arguments).await;
         eventually("the process crashes or finishes its work", async || {
-            process.has_ended() || shop.left().await == 1
+            process.has_ended() || service.left().await == 1
         })
         .await;
         crashes += usize::from(process.has_ended());
@@ -125,71 +128,76 @@ async fn an_event_that_kills_its_process_becomes_a_dead_letter<DB: TestDatabase>
     let after_deadly = runs.rsplit("deadly").next().unwrap();
     assert!(count("later") == 1 && after_deadly.contains("later"));
 
-    let failed = shop.outbox.failed_events(&FailedEventFilter::new()).await;
+    let failed = service
+        .outbox
+        .failed_events(&FailedEventFilter::new())
+        .await;
     let [dead] = &failed.unwrap().events[..] else {
         panic!("one event has failed")
     };
     assert_eq!((dead.state, dead.attempts), (FailedState::Dead, 4));
     assert!(dead.last_error.contains("crash"), "{dead:?}");
-    assert_eq!(shop.outbox.discard(&[dead.id]).await.unwrap(), [dead.id]);
+    assert_eq!(service.outbox.discard(&[dead.id]).await.unwrap(), [dead.id]);
 }
 
 /// Ends two relays without a shutdown, while they publish the events in the outbox.
-async fn kill_two_relays<DB: TestDatabase>(shop: &Shop<DB>) {
+async fn kill_two_relays<DB: TestDatabase>(service: &MessageService<DB>) {
     for _ in 0..2 {
         let hangs = Broker::new().slow(Duration::from_mins(10));
-        let relay = start(quick_relay(Relay::new(&shop.outbox, hangs.clone())));
+        let relay = start(quick_relay(Relay::new(&service.outbox, hangs.clone())));
         until(|| !hangs.sent().is_empty()).await;
         relay.abort().await;
     }
 }
 
-async fn two_kills_are_no_failure_of_an_event<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.enqueue([Message::from_event(&order("tea")).unwrap()])
+async fn two_kills_are_no_failure_of_an_event<DB: TestDatabase>(service: MessageService<DB>) {
+    service
+        .enqueue([Message::from_event(&order("tea")).unwrap()])
         .await;
-    kill_two_relays(&shop).await;
+    kill_two_relays(&service).await;
     let settings = MessageBusSettings::default().retry_limit(0);
-    let consumer = Consumer::new(shop.inbox().await, settings).unwrap();
+    let consumer = Consumer::new(service.inbox().await, settings).unwrap();
     let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
         Ok(DB::write(&mut tx, &placed.item).await?)
     });
     let bus = InProcessBus::new().subscribe(consumer).unwrap();
-    let relay = start(Relay::new(&shop.outbox, bus));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, bus));
+    service.until_left(0).await;
     relay.stop().await;
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
 /// The handler is still running when the time for the shutdown is over.
-async fn a_shutdown_is_no_failure_of_an_event<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.enqueue([Message::from_event(&order("tea")).unwrap()])
+async fn a_shutdown_is_no_failure_of_an_event<DB: TestDatabase>(service: MessageService<DB>) {
+    service
+        .enqueue([Message::from_event(&order("tea")).unwrap()])
         .await;
     let runs = Arc::new(AtomicU32::new(0));
     let counted = Arc::clone(&runs);
     let settings = MessageBusSettings::default().retry_limit(0);
-    let consumer = Consumer::new(shop.inbox().await, settings).unwrap();
+    let consumer = Consumer::new(service.inbox().await, settings).unwrap();
     let consumer = consumer.on(move |_: Delivery<OrderPlaced>, _| {
         counted.fetch_add(1, Ordering::Relaxed);
         pending()
     });
     let relay = Relay::new(
-        &shop.outbox,
+        &service.outbox,
         InProcessBus::new().subscribe(consumer).unwrap(),
     );
     let relay = start(relay.lease(Duration::from_secs(6)).unwrap());
     until(|| runs.load(Ordering::Relaxed) == 1).await;
     relay.stop().await;
     let released = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND leased_by IS NULL AND failures = 0 AND dead_at IS NULL";
-    assert_eq!(shop.messages(released).await, 1);
+    assert_eq!(service.messages(released).await, 1);
 }
 
-async fn a_slow_suspect_does_not_stop_new_events<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.enqueue([message("slow")]).await;
-    kill_two_relays(&shop).await;
+async fn a_slow_suspect_does_not_stop_new_events<DB: TestDatabase>(service: MessageService<DB>) {
+    service.enqueue([message("slow")]).await;
+    kill_two_relays(&service).await;
     let broker = Broker::new().slow(Duration::from_mins(10)).only_for("slow");
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
     until(|| !broker.sent().is_empty()).await;
-    shop.enqueue([message("quick")]).await;
-    shop.until_left(1).await;
+    service.enqueue([message("quick")]).await;
+    service.until_left(1).await;
     relay.abort().await;
 }

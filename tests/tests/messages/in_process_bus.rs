@@ -19,8 +19,8 @@ use sqlx::{Postgres, postgres::PgPoolOptions};
 use tokio::time::sleep;
 
 use crate::{
+    message_service::{MessageService, OrderPlaced, TestDatabase, order, start},
     on_both,
-    shop::{OrderPlaced, Shop, TestDatabase, order, start},
 };
 
 on_both! {
@@ -43,12 +43,12 @@ fn settings() -> MessageBusSettings {
 
 /// A consumer that writes its own name and the item. The first runs fail.
 async fn consumer<DB: TestDatabase>(
-    shop: &Shop<DB>,
+    service: &MessageService<DB>,
     name: &'static str,
     fails: u32,
 ) -> Consumer<DB> {
     let settings = settings();
-    let pool = shop.pool.clone();
+    let pool = service.pool.clone();
     let inbox = Inbox::from_settings(pool, name, &settings, Transport::InProcess);
     let failures = Arc::new(AtomicU32::new(0));
     let consumer = Consumer::new(inbox.await.unwrap(), settings).unwrap();
@@ -64,67 +64,72 @@ async fn consumer<DB: TestDatabase>(
     })
 }
 
-async fn place<DB: TestDatabase>(shop: &Shop<DB>, item: &str) {
-    shop.enqueue([Message::from_event(&order(item)).unwrap()])
+async fn place<DB: TestDatabase>(service: &MessageService<DB>, item: &str) {
+    service
+        .enqueue([Message::from_event(&order(item)).unwrap()])
         .await;
 }
 
-async fn each_consumer_gets_each_event<DB: TestDatabase>(shop: Shop<DB>) {
+async fn each_consumer_gets_each_event<DB: TestDatabase>(service: MessageService<DB>) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "billing", 0).await)
+        .subscribe(consumer(&service, "billing", 0).await)
         .unwrap()
-        .subscribe(consumer(&shop, "mail", 0).await)
+        .subscribe(consumer(&service, "mail", 0).await)
         .unwrap();
-    let relay = start(Relay::new(&shop.outbox, bus));
+    let relay = start(Relay::new(&service.outbox, bus));
     for item in ["tea", "milk"] {
-        place(&shop, item).await;
+        place(&service, item).await;
     }
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
     for effect in ["billing tea", "billing milk", "mail tea", "mail milk"] {
-        assert_eq!(shop.effects(effect).await, 1, "{effect}");
+        assert_eq!(service.effects(effect).await, 1, "{effect}");
     }
 }
 
-async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>(shop: Shop<DB>) {
+async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "billing", 0).await)
+        .subscribe(consumer(&service, "billing", 0).await)
         .unwrap()
-        .subscribe(consumer(&shop, "mail", 2).await)
+        .subscribe(consumer(&service, "mail", 2).await)
         .unwrap();
     let relay = start(
-        Relay::new(&shop.outbox, bus)
+        Relay::new(&service.outbox, bus)
             .poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
-    place(&shop, "tea").await;
-    shop.until_left(0).await;
+    place(&service, "tea").await;
+    service.until_left(0).await;
     relay.stop().await;
     for effect in ["billing tea", "mail tea"] {
-        assert_eq!(shop.effects(effect).await, 1, "{effect}");
+        assert_eq!(service.effects(effect).await, 1, "{effect}");
     }
 }
 
 const DEAD: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND failures = 3 AND last_error = 'the consumer `mail`: not yet'";
 
-async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
+async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "mail", 3).await)
+        .subscribe(consumer(&service, "mail", 3).await)
         .unwrap();
     let relay = start(
-        Relay::new(&shop.outbox, bus)
+        Relay::new(&service.outbox, bus)
             .poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
-    place(&shop, "tea").await;
-    shop.until(DEAD, 1).await;
-    place(&shop, "milk").await;
-    shop.until_left(1).await;
+    place(&service, "tea").await;
+    service.until(DEAD, 1).await;
+    place(&service, "milk").await;
+    service.until_left(1).await;
     relay.stop().await;
     assert_eq!(
         (
-            shop.effects("mail tea").await,
-            shop.effects("mail milk").await
+            service.effects("mail tea").await,
+            service.effects("mail milk").await
         ),
         (0, 1)
     );
@@ -138,64 +143,71 @@ impl Event for Shipped {
 }
 
 /// A consumer without a handler for placed orders.
-async fn outdated_consumer<DB: TestDatabase>(shop: &Shop<DB>, timeout: Duration) -> Consumer<DB> {
+async fn outdated_consumer<DB: TestDatabase>(
+    service: &MessageService<DB>,
+    timeout: Duration,
+) -> Consumer<DB> {
     let settings = settings().unhandled_timeout(timeout);
-    let consumer = Consumer::new(shop.inbox().await, settings).unwrap();
+    let consumer = Consumer::new(service.inbox().await, settings).unwrap();
     consumer.on(async |_: Delivery<Shipped>, _| Ok(()))
 }
 
-async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(shop: Shop<DB>) {
-    place(&shop, "tea").await;
-    let relay = start(Relay::new(&shop.outbox, InProcessBus::new()));
+async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    place(&service, "tea").await;
+    let relay = start(Relay::new(&service.outbox, InProcessBus::new()));
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND last_error LIKE 'no consumer%'";
-    shop.until(waits, 1).await;
+    service.until(waits, 1).await;
     relay.stop().await;
 
     let hour = Duration::from_hours(1);
     let bus = InProcessBus::new()
-        .subscribe(outdated_consumer(&shop, hour).await)
+        .subscribe(outdated_consumer(&service, hour).await)
         .unwrap();
     let relay = start(
-        Relay::new(&shop.outbox, bus)
+        Relay::new(&service.outbox, bus)
             .poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND attempts > 3 AND failures = 0";
-    shop.until(waits, 1).await;
+    service.until(waits, 1).await;
     relay.stop().await;
 
     // Earlier attempts without a handler do not count as failures.
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "mail", 2).await)
+        .subscribe(consumer(&service, "mail", 2).await)
         .unwrap();
-    let relay = start(Relay::new(&shop.outbox, bus));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, bus));
+    service.until_left(0).await;
     relay.stop().await;
-    assert_eq!(shop.effects("mail tea").await, 1);
+    assert_eq!(service.effects("mail tea").await, 1);
 }
 
 const UNHANDLED: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND last_error LIKE '%no handler for `order.placed`%'";
 
-async fn an_event_that_no_replica_handles_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
-    place(&shop, "tea").await;
+async fn an_event_that_no_replica_handles_is_a_dead_letter<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    place(&service, "tea").await;
     let mut relays = 0;
-    while shop.messages(UNHANDLED).await == 0 {
+    while service.messages(UNHANDLED).await == 0 {
         assert!(relays < 10, "it waits for ever");
         relays += 1;
         // Each relay tries the event once, so the outbox must keep how long the event has waited.
         let timeout = Duration::from_millis(300);
         let bus = InProcessBus::new()
-            .subscribe(outdated_consumer(&shop, timeout).await)
+            .subscribe(outdated_consumer(&service, timeout).await)
             .unwrap();
-        let relay = start(Relay::new(&shop.outbox, bus));
+        let relay = start(Relay::new(&service.outbox, bus));
         let tried = "SELECT attempts FROM outbox_messages WHERE event_type = $1";
-        shop.until(tried, relays).await;
+        service.until(tried, relays).await;
         relay.stop().await;
     }
 }
 
 async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDatabase>(
-    shop: Shop<DB>,
+    service: MessageService<DB>,
 ) {
     let nowhere = PgPoolOptions::new()
         .connect_lazy("postgres://postgres@127.0.0.1:1/none")
@@ -204,39 +216,41 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
     let archive = Consumer::new(inbox, settings().retry_limit(0)).unwrap();
     let archive = archive.on(async |_: Delivery<Shipped>, _| Ok(()));
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "mail", 0).await)
+        .subscribe(consumer(&service, "mail", 0).await)
         .unwrap()
         .subscribe(archive)
         .unwrap();
     let shipped = |id: usize| Message::new(id.to_string(), Shipped::TYPE, "null");
-    shop.enqueue((0..100).map(shipped)).await;
-    let relay = start(Relay::new(&shop.outbox, bus).batch_size(10).unwrap());
+    service.enqueue((0..100).map(shipped)).await;
+    let relay = start(Relay::new(&service.outbox, bus).batch_size(10).unwrap());
     sleep(Duration::from_secs(2)).await;
-    place(&shop, "tea").await;
-    shop.until_left(0).await;
+    place(&service, "tea").await;
+    service.until_left(0).await;
     relay.stop().await;
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type <> $1 AND dead_at IS NULL AND failures = 0";
-    assert_eq!(shop.messages(waits).await, 100);
+    assert_eq!(service.messages(waits).await, 100);
 }
 
 /// On SQLite the relay cannot renew its lease while the handler has its transaction.
-async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = NoopInbox::new(shop.pool.clone(), "mail").unwrap();
+async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = NoopInbox::new(service.pool.clone(), "mail").unwrap();
     let consumer = Consumer::new(inbox, settings()).unwrap();
     let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
         DB::write(&mut tx, &placed.item).await?;
         sleep(Duration::from_secs(1)).await;
         Ok(())
     });
-    place(&shop, "tea").await;
+    place(&service, "tea").await;
     let relay = Relay::new(
-        &shop.outbox,
+        &service.outbox,
         InProcessBus::new().subscribe(consumer).unwrap(),
     );
     let relay = start(relay.lease(Duration::from_millis(100)).unwrap());
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
 /// Not on SQLite, where the transaction of a handler makes all other writers wait.
@@ -244,8 +258,8 @@ async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(shop: Sho
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slow_handler_is_logged_and_delays_no_other_key() {
     let (log, _guard) = Log::begin();
-    let shop = Shop::postgres().await;
-    let consumer = Consumer::new(shop.inbox().await, settings()).unwrap();
+    let service = MessageService::postgres().await;
+    let consumer = Consumer::new(service.inbox().await, settings()).unwrap();
     let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
         if placed.item == "slow" {
             pending::<()>().await;
@@ -255,15 +269,16 @@ async fn a_slow_handler_is_logged_and_delays_no_other_key() {
     let event = |item| Message::from_event(&order(item)).unwrap().ordered_by(item);
     let slow = event("slow");
     let warning = format!("WARN the {slow:?}");
-    shop.enqueue([slow].into_iter().chain(["tea"; 20].map(event)))
+    service
+        .enqueue([slow].into_iter().chain(["tea"; 20].map(event)))
         .await;
     let relay = Relay::new(
-        &shop.outbox,
+        &service.outbox,
         InProcessBus::new().subscribe(consumer).unwrap(),
     );
     let relay = start(relay.lease(Duration::from_secs(1)).unwrap());
-    shop.until_left(1).await;
-    assert_eq!(shop.effects("tea").await, 20);
+    service.until_left(1).await;
+    assert_eq!(service.effects("tea").await, 20);
     eventually("the slow event is logged", async || {
         !log.with(&warning).is_empty()
     })
@@ -274,24 +289,26 @@ async fn a_slow_handler_is_logged_and_delays_no_other_key() {
 #[tokio::test]
 async fn a_consumer_without_its_table_is_logged() {
     let (log, _guard) = Log::begin();
-    let shop = Shop::sqlite().await;
+    let service = MessageService::sqlite().await;
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "mail", 0).await)
+        .subscribe(consumer(&service, "mail", 0).await)
         .unwrap();
-    shop.run("DROP TABLE inbox_messages").await;
-    place(&shop, "tea").await;
-    let relay = start(Relay::new(&shop.outbox, bus));
+    service.run("DROP TABLE inbox_messages").await;
+    place(&service, "tea").await;
+    let relay = start(Relay::new(&service.outbox, bus));
     let waits = "SELECT attempts FROM outbox_messages WHERE event_type = $1 AND failures = 0";
-    shop.until(waits, 2).await;
+    service.until(waits, 2).await;
     relay.stop().await;
     let logged = log.with("no such table");
     let warnings = logged.iter().filter(|line| line.starts_with("WARN the"));
     assert_eq!(warnings.count(), 1, "{logged:#?}");
 }
 
-async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&shop, "mail", 1).await)
+        .subscribe(consumer(&service, "mail", 1).await)
         .unwrap();
     let message = Message::from_event(&order("tea")).unwrap();
     let failed = bus.publish(&message).await;
@@ -301,7 +318,7 @@ async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(shop: Sh
     );
     assert_eq!(bus.publish(&message).await, Ok(()));
     assert_eq!(bus.publish(&message).await, Ok(()));
-    assert_eq!(shop.effects("mail tea").await, 1);
+    assert_eq!(service.effects("mail tea").await, 1);
     let nobody = InProcessBus::new().publish(&message).await.unwrap_err();
     assert!(nobody.to_string().contains(OrderPlaced::TYPE), "{nobody}");
 }

@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::{
+    message_service::{MessageService, TestDatabase},
     on_both,
-    shop::{Shop, TestDatabase},
 };
 
 on_both! {
@@ -52,20 +52,24 @@ async fn handle<DB: TestDatabase>(inbox: &Inbox<DB>, id: &str) -> bool {
     handled.await.unwrap().is_some()
 }
 
-async fn a_message_takes_effect_once_for_each_consumer<DB: TestDatabase>(shop: Shop<DB>) {
-    let mail = Inbox::new(shop.pool.clone(), "mail").await.unwrap();
-    for inbox in [shop.inbox().await, mail] {
+async fn a_message_takes_effect_once_for_each_consumer<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let mail = Inbox::new(service.pool.clone(), "mail").await.unwrap();
+    for inbox in [service.inbox().await, mail] {
         assert!(handle(&inbox, "1").await);
         assert!(!handle(&inbox, "1").await);
     }
     // Another process.
-    assert!(!handle(&shop.inbox().await, "1").await);
-    assert!(handle(&shop.inbox().await, "2").await);
-    assert_eq!(shop.effects("tea").await, 3);
+    assert!(!handle(&service.inbox().await, "1").await);
+    assert!(handle(&service.inbox().await, "2").await);
+    assert_eq!(service.effects("tea").await, 3);
 }
 
-async fn of_many_deliveries_at_the_same_time_one_takes_effect<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn of_many_deliveries_at_the_same_time_one_takes_effect<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     for id in ["a", "b", "c"] {
         let message = placed(id);
         // These are more deliveries than connections.
@@ -77,21 +81,23 @@ async fn of_many_deliveries_at_the_same_time_one_takes_effect<DB: TestDatabase>(
         });
         let handled = join_all(deliveries).await.into_iter().map(Result::unwrap);
         assert_eq!(handled.flatten().count(), 1);
-        assert_eq!(shop.effects(id).await, 1);
+        assert_eq!(service.effects(id).await, 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn one_delivery_takes_effect_with_serializable_transactions() {
-    let shop = Shop::serializable().await;
+    let service = MessageService::serializable().await;
     let level = "SELECT count(*) FROM pg_settings WHERE name = 'default_transaction_isolation' AND setting = 'serializable' AND $1 <> ''";
-    assert_eq!(shop.messages(level).await, 1);
-    of_many_deliveries_at_the_same_time_one_takes_effect(shop).await;
+    assert_eq!(service.messages(level).await, 1);
+    of_many_deliveries_at_the_same_time_one_takes_effect(service).await;
 }
 
-async fn a_handler_that_fails_or_is_dropped_leaves_nothing<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_handler_that_fails_or_is_dropped_leaves_nothing<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     let message = placed("1");
     let failed = inbox.process(&message, async |mut tx| {
         DB::write(&mut tx, "tea").await.unwrap();
@@ -105,13 +111,15 @@ async fn a_handler_that_fails_or_is_dropped_leaves_nothing<DB: TestDatabase>(sho
         Ok::<_, Failure>(())
     });
     assert!(timeout(Duration::from_millis(300), slow).await.is_err());
-    assert_eq!(shop.effects("tea").await, 0);
+    assert_eq!(service.effects("tea").await, 0);
     assert!(handle(&inbox, "1").await);
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
-async fn the_next_delivery_runs_if_the_first_one_fails<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn the_next_delivery_runs_if_the_first_one_fails<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     let begun = Notify::new();
     let message = placed("1");
     let first = inbox.process(&message, async |_| {
@@ -125,11 +133,11 @@ async fn the_next_delivery_runs_if_the_first_one_fails<DB: TestDatabase>(shop: S
     };
     let (first, second) = tokio::join!(first, second);
     assert!(first.is_err() && second);
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
 }
 
-async fn a_savepoint_can_be_dropped_at_the_very_end<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_savepoint_can_be_dropped_at_the_very_end<DB: TestDatabase>(service: MessageService<DB>) {
+    let inbox = service.inbox().await;
     for id in (0..50).map(|id| id.to_string()) {
         let message = placed(&id);
         let handled = inbox.process(&message, async |mut tx| {
@@ -140,13 +148,18 @@ async fn a_savepoint_can_be_dropped_at_the_very_end<DB: TestDatabase>(shop: Shop
         assert_eq!(handled.await, Ok(Some(())));
     }
     assert_eq!(
-        (shop.effects("tea").await, shop.effects("coffee").await),
+        (
+            service.effects("tea").await,
+            service.effects("coffee").await
+        ),
         (50, 0)
     );
 }
 
-async fn a_fact_is_handled_once_whatever_the_ids_of_its_messages<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_fact_is_handled_once_whatever_the_ids_of_its_messages<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     for (id, fact, is_first) in [
         ("1", "order-17-placed", true),
         ("2", "order-17-placed", false),
@@ -158,23 +171,27 @@ async fn a_fact_is_handled_once_whatever_the_ids_of_its_messages<DB: TestDatabas
         let handled = inbox.process(&message, async |mut tx| DB::write(&mut tx, "tea").await);
         assert_eq!(handled.await.unwrap().is_some(), is_first, "{id}, {fact}");
     }
-    assert_eq!(shop.effects("tea").await, 2);
+    assert_eq!(service.effects("tea").await, 2);
 }
 
-async fn a_staged_message_takes_effect_once_it_is_completed<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_staged_message_takes_effect_once_it_is_completed<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     let mut staged = inbox.try_begin(&placed("1")).await.unwrap().unwrap();
     DB::write(&mut staged.tx, "tea").await.unwrap();
     drop(staged);
     let mut staged = inbox.try_begin(&placed("1")).await.unwrap().unwrap();
     DB::write(&mut staged.tx, "tea").await.unwrap();
     assert_eq!(staged.complete().await, Ok(()));
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
     assert!(inbox.try_begin(&placed("1")).await.unwrap().is_none());
 }
 
-async fn a_handler_that_ends_its_transaction_has_failed<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_handler_that_ends_its_transaction_has_failed<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     // SQLite turns the commit into a rollback.
     let committed = (DB::NAME == "PostgreSQL").into();
     for (end, effects) in [("ROLLBACK", 0), ("COMMIT", committed)] {
@@ -184,15 +201,17 @@ async fn a_handler_that_ends_its_transaction_has_failed<DB: TestDatabase>(shop: 
             DB::run(&mut tx, end).await
         });
         assert!(matches!(ended.await, Err(Failure::Temporary { .. })));
-        assert_eq!(shop.effects(end).await, effects);
+        assert_eq!(service.effects(end).await, effects);
         // After COMMIT the message counts as handled.
         assert_eq!(handle(&inbox, end).await, effects == 0);
-        later_messages_are_handled(&shop).await;
+        later_messages_are_handled(&service).await;
     }
 }
 
-async fn a_tx_that_outlives_its_handler_is_rolled_back<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_tx_that_outlives_its_handler_is_rolled_back<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let inbox = service.inbox().await;
     let message = placed("1");
     let held = inbox.process(&message, async |mut tx| {
         DB::write(&mut tx, "tea").await?;
@@ -201,12 +220,12 @@ async fn a_tx_that_outlives_its_handler_is_rolled_back<DB: TestDatabase>(shop: S
     assert!(
         matches!(held.await, Err(Failure::Temporary { reason: why, .. }) if why.contains("`Tx`"))
     );
-    assert_eq!(shop.effects("tea").await, 0);
-    later_messages_are_handled(&shop).await;
+    assert_eq!(service.effects("tea").await, 0);
+    later_messages_are_handled(&service).await;
 }
 
-async fn a_failed_statement_is_never_committed<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn a_failed_statement_is_never_committed<DB: TestDatabase>(service: MessageService<DB>) {
+    let inbox = service.inbox().await;
     let message = placed("1");
     let swallowed = inbox.process(&message, async |mut tx| {
         DB::write(&mut tx, "tea").await?;
@@ -219,22 +238,24 @@ async fn a_failed_statement_is_never_committed<DB: TestDatabase>(shop: Shop<DB>)
     // only the statement has.
     let is_committed = DB::NAME == "SQLite";
     assert_eq!(swallowed.await.is_ok(), is_committed);
-    assert_eq!(shop.effects("tea").await, i64::from(is_committed));
-    later_messages_are_handled(&shop).await;
+    assert_eq!(service.effects("tea").await, i64::from(is_committed));
+    later_messages_are_handled(&service).await;
 }
 
 /// These are more messages than connections.
-async fn later_messages_are_handled<DB: TestDatabase>(shop: &Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn later_messages_are_handled<DB: TestDatabase>(service: &MessageService<DB>) {
+    let inbox = service.inbox().await;
     for _ in 0..25 {
-        assert!(handle(&inbox, &crate::shop::new_id()).await);
+        assert!(handle(&inbox, &crate::message_service::new_id()).await);
     }
-    shop.run("DELETE FROM effects WHERE item = 'tea'").await;
+    service.run("DELETE FROM effects WHERE item = 'tea'").await;
 }
 
-async fn without_an_inbox_each_delivery_takes_effect<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.run("DROP TABLE inbox_messages").await;
-    let inbox = NoopInbox::new(shop.pool.clone(), "billing").unwrap();
+async fn without_an_inbox_each_delivery_takes_effect<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    service.run("DROP TABLE inbox_messages").await;
+    let inbox = NoopInbox::new(service.pool.clone(), "billing").unwrap();
     assert!(!inbox.is_enabled());
     assert!(handle(&inbox, "1").await && handle(&inbox, "1").await);
     let message = placed("1");
@@ -243,24 +264,25 @@ async fn without_an_inbox_each_delivery_takes_effect<DB: TestDatabase>(shop: Sho
         Err::<(), _>("no tea")
     });
     failed.await.unwrap_err();
-    assert_eq!(shop.effects("tea").await, 2);
+    assert_eq!(service.effects("tea").await, 2);
 }
 
-async fn old_messages_are_forgotten<DB: TestDatabase>(shop: Shop<DB>) {
-    let inbox = shop.inbox().await;
+async fn old_messages_are_forgotten<DB: TestDatabase>(service: MessageService<DB>) {
+    let inbox = service.inbox().await;
     for id in ["1", "2", "3"] {
         handle(&inbox, id).await;
     }
     assert_eq!(inbox.purge().await, Ok(0));
     sleep(2 * MIN_RETENTION).await;
-    let mail = Inbox::new(shop.pool.clone(), "mail").await.unwrap();
+    let mail = Inbox::new(service.pool.clone(), "mail").await.unwrap();
     assert_eq!(
         mail.retention(MIN_RETENTION).unwrap().purge().await,
         Ok(0),
         "they belong to another consumer"
     );
     assert_eq!(
-        shop.inbox()
+        service
+            .inbox()
             .await
             .retention(MIN_RETENTION)
             .unwrap()
@@ -271,9 +293,9 @@ async fn old_messages_are_forgotten<DB: TestDatabase>(shop: Shop<DB>) {
     assert!(handle(&inbox, "1").await);
 }
 
-async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.run("DROP TABLE inbox_messages").await;
-    let missing = Inbox::new(shop.pool.clone(), "billing").await;
+async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(service: MessageService<DB>) {
+    service.run("DROP TABLE inbox_messages").await;
+    let missing = Inbox::new(service.pool.clone(), "billing").await;
     let why = format!("{:#}", missing.unwrap_err());
     assert!(
         why.contains("inbox_messages") && why.contains("migrate"),
@@ -283,13 +305,13 @@ async fn a_missing_table_is_an_error_at_the_start<DB: TestDatabase>(shop: Shop<D
 
 #[tokio::test]
 async fn a_failure_has_its_cause_as_source() {
-    let shop = Shop::sqlite().await;
-    let inbox = shop.inbox().await;
+    let service = MessageService::sqlite().await;
+    let inbox = service.inbox().await;
     let parse = async |_| "tea".parse::<u8>();
     let failure = inbox.process(&placed("1"), parse).await.unwrap_err();
     assert!(failure.source().unwrap().is::<ParseIntError>());
 
-    shop.pool.close().await;
+    service.pool.close().await;
     let failure = inbox.purge().await.unwrap_err();
     let cause: &sqlx::Error = cause::find(failure.source().unwrap());
     assert!(matches!(cause, sqlx::Error::PoolClosed), "{cause}");
@@ -297,8 +319,8 @@ async fn a_failure_has_its_cause_as_source() {
 
 #[tokio::test]
 async fn a_message_without_a_valid_id_is_rejected() {
-    let shop = Shop::sqlite().await;
-    let inbox = shop.inbox().await;
+    let service = MessageService::sqlite().await;
+    let inbox = service.inbox().await;
     let long = "x".repeat(256);
     for (id, problem) in [
         ("", "is empty"),
@@ -325,16 +347,16 @@ async fn a_message_without_a_valid_id_is_rejected() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
-    let shop = Shop::postgres().await;
+    let service = MessageService::postgres().await;
     let schema = migration_sql(Inbox::<Postgres>::migrations, "inbox_messages")
         .replace("\n);", "\n) PARTITION BY LIST (consumer);");
     let partitions = "CREATE TABLE of_billing PARTITION OF inbox_messages FOR VALUES IN ('billing'); CREATE TABLE of_mail PARTITION OF inbox_messages FOR VALUES IN ('mail')";
     let create = AssertSqlSafe(format!("DROP TABLE inbox_messages; {schema} {partitions}"));
-    sqlx::raw_sql(create).execute(&shop.pool).await.unwrap();
-    Inbox::migrate(&shop.pool).await.unwrap();
-    let mail = Inbox::new(shop.pool.clone(), "mail").await.unwrap();
-    assert!(handle(&shop.inbox().await, "1").await && handle(&mail, "1").await);
-    let billing = shop.inbox().await.retention(MIN_RETENTION).unwrap();
+    sqlx::raw_sql(create).execute(&service.pool).await.unwrap();
+    Inbox::migrate(&service.pool).await.unwrap();
+    let mail = Inbox::new(service.pool.clone(), "mail").await.unwrap();
+    assert!(handle(&service.inbox().await, "1").await && handle(&mail, "1").await);
+    let billing = service.inbox().await.retention(MIN_RETENTION).unwrap();
     sleep(2 * MIN_RETENTION).await;
     assert_eq!(billing.purge().await, Ok(1));
     assert!(!handle(&mail, "1").await);
@@ -368,8 +390,8 @@ async fn drop_a_handler_after_a_rollback(inbox: &Inbox<Sqlite>, id: &str) {
 
 #[tokio::test]
 async fn a_write_that_is_cancelled_after_sqlite_has_rolled_back_is_not_committed() {
-    let shop = Shop::sqlite().await;
-    let inbox = shop.inbox().await;
+    let service = MessageService::sqlite().await;
+    let inbox = service.inbox().await;
     let message = placed("returns");
     let processed = inbox.process(&message, async |mut tx| {
         cancel_a_write_after_a_rollback(&mut tx).await;
@@ -378,35 +400,35 @@ async fn a_write_that_is_cancelled_after_sqlite_has_rolled_back_is_not_committed
     assert!(processed.await.is_err());
     // The next transaction waits for the write lock of the slow statement.
     assert!(handle(&inbox, "returns").await);
-    assert_eq!(shop.effects("slow").await, 0);
+    assert_eq!(service.effects("slow").await, 0);
 
     drop_a_handler_after_a_rollback(&inbox, "dropped").await;
     assert!(handle(&inbox, "dropped").await);
-    assert_eq!(shop.effects("slow").await, 0);
+    assert_eq!(service.effects("slow").await, 0);
 }
 
 #[test]
 fn a_write_after_sqlite_has_rolled_back_is_not_committed_during_shutdown() {
     let runtime = Runtime::new().unwrap();
-    let shop = runtime.block_on(Shop::sqlite());
-    let inbox = runtime.block_on(shop.inbox());
+    let service = runtime.block_on(MessageService::sqlite());
+    let inbox = runtime.block_on(service.inbox());
 
     let short_lived = Runtime::new().unwrap();
     short_lived.block_on(drop_a_handler_after_a_rollback(&inbox, "1"));
     drop(short_lived);
 
     assert!(runtime.block_on(handle(&inbox, "1")));
-    assert_eq!(runtime.block_on(shop.effects("slow")), 0);
+    assert_eq!(runtime.block_on(service.effects("slow")), 0);
 }
 
 #[tokio::test]
 async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
-    let shop = Shop::sqlite().await;
+    let service = MessageService::sqlite().await;
     let schema = migration_sql(Inbox::<Sqlite>::migrations, "inbox_messages")
         .replace("\n);", "\n) WITHOUT ROWID;");
     let create = AssertSqlSafe(format!("DROP TABLE inbox_messages; {schema}"));
-    sqlx::raw_sql(create).execute(&shop.pool).await.unwrap();
-    let inbox = shop.inbox().await.retention(MIN_RETENTION).unwrap();
+    sqlx::raw_sql(create).execute(&service.pool).await.unwrap();
+    let inbox = service.inbox().await.retention(MIN_RETENTION).unwrap();
     handle(&inbox, "1").await;
     sleep(2 * MIN_RETENTION).await;
     assert_eq!(inbox.purge().await, Ok(1));
@@ -414,8 +436,8 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
 
 #[tokio::test]
 async fn a_retention_of_zero_is_rejected() {
-    let shop = Shop::sqlite().await;
-    let error = shop.inbox().await.retention(Duration::ZERO).unwrap_err();
+    let service = MessageService::sqlite().await;
+    let error = service.inbox().await.retention(Duration::ZERO).unwrap_err();
     assert!(error.to_string().contains("`Inbox::retention`"), "{error}");
 }
 
@@ -424,8 +446,8 @@ async fn a_retention_of_zero_is_rejected() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unfinished_copy_harms_no_other_message() {
-    let shop = Shop::postgres().await;
-    let inbox = shop.inbox().await;
+    let service = MessageService::postgres().await;
+    let inbox = service.inbox().await;
     for id in (0..10).map(|id| id.to_string()) {
         let message = placed(&id);
         let failed = inbox.process(&message, async |mut tx| {
@@ -436,7 +458,7 @@ async fn an_unfinished_copy_harms_no_other_message() {
         failed.await.unwrap_err();
         assert!(handle(&inbox, &format!("{id} again")).await);
     }
-    assert_eq!(shop.effects("tea").await, 10);
+    assert_eq!(service.effects("tea").await, 10);
 }
 
 /// The database is gone when its only connection is closed.

@@ -14,8 +14,8 @@ use sqlx::{PgPool, SqlitePool};
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, TestDatabase, numbered, start},
     on_both,
-    shop::{Shop, TestDatabase, numbered, start},
 };
 
 on_both! {
@@ -69,10 +69,12 @@ async fn relay_until_the_process_is_killed() {
     }
 }
 
-async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let file = tempfile::NamedTempFile::new().unwrap();
     let arguments = Arguments {
-        database: shop.url.clone(),
+        database: service.url.clone(),
         broker: file.path().to_owned(),
         kill: Kill {
             at: SENT.to_owned(),
@@ -80,7 +82,7 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
         },
     };
     for _ in 0..KILLED {
-        shop.enqueue(numbered(MESSAGES)).await;
+        service.enqueue(numbered(MESSAGES)).await;
         let relay = Process::start(
             "killed_relays::relay_until_the_process_is_killed",
             &arguments,
@@ -89,8 +91,8 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
         relay.wait_for_kill().await;
     }
     let last = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, last.clone()));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, last.clone()));
+    service.until_left(0).await;
     relay.stop().await;
 
     let killed = std::fs::read_to_string(file.path()).unwrap();
@@ -98,7 +100,7 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
     let delivered = killed
         .lines()
         .chain(last.iter().map(|message| &*message.id));
-    let inbox = shop.inbox().await;
+    let inbox = service.inbox().await;
     let mut deliveries = HashMap::new();
     for id in delivered {
         let before = deliveries.entry(id.to_owned()).or_insert(0);
@@ -113,5 +115,8 @@ async fn a_message_has_the_same_id_when_it_is_published_again<DB: TestDatabase>(
         deliveries.values().sum::<usize>() > messages,
         "no message was published twice"
     );
-    assert_eq!(shop.effects("tea").await, i64::try_from(messages).unwrap());
+    assert_eq!(
+        service.effects("tea").await,
+        i64::try_from(messages).unwrap()
+    );
 }

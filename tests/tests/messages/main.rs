@@ -20,6 +20,8 @@ mod killed_relays;
 mod deadly_event;
 mod in_process_bus;
 mod broker;
-mod shop;
+mod message_service;
 
 use idempotent_tests::on_both;
+
+use self::message_service::MessageService as Fixture;

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, TestDatabase, message, start},
     on_both,
-    shop::{Shop, TestDatabase, message, start},
 };
 
 on_both! {
@@ -29,7 +29,7 @@ on_both! {
 }
 
 /// Three relays publish the messages, and the broker often fails.
-async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(shop: Shop<DB>) {
+async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(service: MessageService<DB>) {
     let tries = AtomicU32::new(0);
     let broker = Broker::answering(move |_| match tries.fetch_add(1, Ordering::Relaxed) % 11 {
         3 => Err(Failure::outage("away")),
@@ -39,16 +39,16 @@ async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(shop: Shop<DB>) {
     let messages = (0..10).flat_map(|number| {
         ["a", "b", "c"].map(|key| message(format!("{key}{number}")).ordered_by(key))
     });
-    shop.enqueue(messages).await;
+    service.enqueue(messages).await;
     let mut relays = Vec::new();
     for _ in 0..3 {
-        let outbox = shop.outbox_elsewhere().await;
+        let outbox = service.outbox_elsewhere().await;
         let relay = Relay::new(&outbox, broker.clone());
         relays.push(start(
             relay.poll_interval(Duration::from_millis(20)).unwrap(),
         ));
     }
-    shop.until_left(0).await;
+    service.until_left(0).await;
     for relay in relays {
         relay.stop().await;
     }
@@ -63,7 +63,9 @@ async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(shop: Shop<DB>) {
     }
 }
 
-async fn a_failure_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_failure_delays_only_the_messages_of_its_key<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let begun = Instant::now();
     let broker = Broker::answering(move |message| {
         if &message.body[..] == b"a1" && begun.elapsed() < Duration::from_secs(2) {
@@ -72,70 +74,78 @@ async fn a_failure_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: S
         Ok(())
     });
     let ordered = |body: &str| message(body).ordered_by(&body[..1]);
-    shop.enqueue(["a1", "a2", "b1", "b2"].map(ordered)).await;
-    shop.enqueue([message("free")]).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(0).await;
+    service.enqueue(["a1", "a2", "b1", "b2"].map(ordered)).await;
+    service.enqueue([message("free")]).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted()[3..], ["a1", "a2"]);
 }
 
-async fn a_slow_confirmation_delays_only_the_messages_of_its_key<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_slow_confirmation_delays_only_the_messages_of_its_key<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = Broker::new().slow(Duration::from_mins(10)).only_for("a1");
     let ordered = |body: &str| message(body).ordered_by(&body[..1]);
     let others: Vec<_> = (0..20).map(|number| format!("b{number}")).collect();
     let (same_commit, later_commit) = others.split_at(10);
     let first = ["a1", "a2"].into_iter();
     let first = first.chain(same_commit.iter().map(String::as_str));
-    shop.enqueue(first.map(ordered)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(2).await;
-    shop.enqueue(later_commit.iter().map(|body| ordered(body)))
+    service.enqueue(first.map(ordered)).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(2).await;
+    service
+        .enqueue(later_commit.iter().map(|body| ordered(body)))
         .await;
-    shop.until_left(2).await;
+    service.until_left(2).await;
     relay.abort().await;
     assert_eq!(broker.accepted(), others);
 }
 
-async fn a_dead_letter_delays_nothing<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_dead_letter_delays_nothing<DB: TestDatabase>(service: MessageService<DB>) {
     let broker = Broker::answering(|message| {
         if &message.body[..] == b"a1" {
             return Err(Failure::permanent("never"));
         }
         Ok(())
     });
-    shop.enqueue(["a1", "a2"].map(|body| message(body).ordered_by("a")))
+    service
+        .enqueue(["a1", "a2"].map(|body| message(body).ordered_by("a")))
         .await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(1).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(1).await;
     relay.stop().await;
     assert_eq!(broker.accepted(), ["a2"]);
 }
 
-async fn a_backlog_slows_neither_its_key_nor_other_messages<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.enqueue((0..300).map(|_| message("tea").ordered_by("hot")))
+async fn a_backlog_slows_neither_its_key_nor_other_messages<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    service
+        .enqueue((0..300).map(|_| message("tea").ordered_by("hot")))
         .await;
-    let short = time_for_a_message(&shop).await;
+    let short = time_for_a_message(&service).await;
 
-    shop.run(
+    service.run(
         "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 100000)
         INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key)
         SELECT 'tests', n, 'order.placed', 'tea', '[]', 'hot' FROM numbers;
         ANALYZE outbox_messages",
     )
     .await;
-    shop.enqueue(["a", "z"].map(|key| message(key).ordered_by(key)))
+    service
+        .enqueue(["a", "z"].map(|key| message(key).ordered_by(key)))
         .await;
-    shop.enqueue([message("free")]).await;
-    let long = time_for_a_message(&shop).await;
+    service.enqueue([message("free")]).await;
+    let long = time_for_a_message(&service).await;
     assert!(long < short * 10, "{long:?} instead of {short:?}");
     let others = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND coalesce(ordering_key, '') <> 'hot'";
-    assert_eq!(shop.messages(others).await, 0);
+    assert_eq!(service.messages(others).await, 0);
 }
 
 /// The shortest time between two messages of the key `hot`. Other load on the machine changes it
 /// less than the average.
-async fn time_for_a_message<DB: TestDatabase>(shop: &Shop<DB>) -> Duration {
+async fn time_for_a_message<DB: TestDatabase>(service: &MessageService<DB>) -> Duration {
     let times = Arc::new(Mutex::new(Vec::new()));
     let published = Arc::clone(&times);
     let broker = Broker::answering(move |message| {
@@ -144,7 +154,7 @@ async fn time_for_a_message<DB: TestDatabase>(shop: &Shop<DB>) -> Duration {
         }
         Ok(())
     });
-    let relay = start(Relay::new(&shop.outbox, broker));
+    let relay = start(Relay::new(&service.outbox, broker));
     eventually("100 messages are published", async || {
         times.lock().len() >= 100
     })
@@ -159,19 +169,20 @@ async fn time_for_a_message<DB: TestDatabase>(shop: &Shop<DB>) -> Duration {
 }
 
 /// More keys have a backlog than the batches can hold.
-async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(shop: Shop<DB>) {
+async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(service: MessageService<DB>) {
     let keys = ["m", "a", "B", "c", "D", "e", "ü", ""];
     for key in keys {
-        shop.enqueue((0..50).map(|_| message(key).ordered_by(key)))
+        service
+            .enqueue((0..50).map(|_| message(key).ordered_by(key)))
             .await;
     }
     let broker = Broker::new();
     let relay = start(
-        Relay::new(&shop.outbox, broker.clone())
+        Relay::new(&service.outbox, broker.clone())
             .batch_size(2)
             .unwrap(),
     );
-    shop.until_left(300).await;
+    service.until_left(300).await;
     relay.stop().await;
     let first = &broker.accepted()[..100];
     for key in keys {
@@ -182,15 +193,15 @@ async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(shop: Shop<DB>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn twenty_thousand_messages_of_one_key_block_no_other() {
-    let shop = Shop::postgres().await;
-    shop.enqueue([message("tea").ordered_by("a")]).await;
-    shop
+    let service = MessageService::postgres().await;
+    service.enqueue([message("tea").ordered_by("a")]).await;
+    service
         .run("INSERT INTO outbox_messages (namespace, message_id, event_type, body, headers, ordering_key) SELECT namespace, message_id || n, event_type, body, headers, ordering_key FROM outbox_messages, generate_series(1, 20000) AS n")
         .await;
-    shop.enqueue([message("free")]).await;
+    service.enqueue([message("free")]).await;
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(20_001 - 20).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(20_001 - 20).await;
     assert!(broker.accepted()[..10].contains(&"free".to_owned()));
     relay.stop().await;
 }
@@ -199,19 +210,19 @@ async fn twenty_thousand_messages_of_one_key_block_no_other() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_message_that_another_relay_has_locked_is_not_waited_for() {
-    let shop = Shop::postgres().await;
+    let service = MessageService::postgres().await;
     let ordered = |body: &str| message(body).ordered_by(&body[..1]);
-    shop.enqueue(["a1", "a2", "b1"].map(ordered)).await;
-    let mut other = shop.pool.begin().await.unwrap();
+    service.enqueue(["a1", "a2", "b1"].map(ordered)).await;
+    let mut other = service.pool.begin().await.unwrap();
     let first = "SELECT FROM outbox_messages ORDER BY id LIMIT 1 FOR UPDATE";
     sqlx::raw_sql(first).execute(&mut *other).await.unwrap();
 
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(2).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(2).await;
     assert_eq!(broker.accepted(), ["b1"]);
     other.commit().await.unwrap();
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted(), ["b1", "a1", "a2"]);
 }

@@ -15,8 +15,8 @@ use tokio::{
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, TestDatabase, message, numbered, start},
     on_both,
-    shop::{Shop, TestDatabase, message, numbered, start},
 };
 
 on_both! {
@@ -36,18 +36,20 @@ fn down_for(time: Duration) -> Broker {
     })
 }
 
-async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(shop: Shop<DB>) {
+async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = down_for(Duration::from_secs(3));
-    shop.enqueue(numbered(100)).await;
+    service.enqueue(numbered(100)).await;
     let relay = start(
-        Relay::new(&shop.outbox, broker.clone())
+        Relay::new(&service.outbox, broker.clone())
             .batch_size(10)
             .unwrap(),
     );
     sleep(Duration::from_secs(2)).await;
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures > 0";
-    assert_eq!(shop.messages(failed).await, 0);
-    shop.until_left(0).await;
+    assert_eq!(service.messages(failed).await, 0);
+    service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted().len(), 100);
     // After two batches, the relay tries only one message at a time.
@@ -59,14 +61,14 @@ async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(sh
 #[tokio::test]
 async fn an_outage_is_logged_once() {
     let (log, _guard) = Log::begin();
-    let shop = Shop::sqlite().await;
-    shop.enqueue(numbered(20)).await;
+    let service = MessageService::sqlite().await;
+    service.enqueue(numbered(20)).await;
     let relay = start(
-        Relay::new(&shop.outbox, down_for(Duration::from_secs(2)))
+        Relay::new(&service.outbox, down_for(Duration::from_secs(2)))
             .batch_size(5)
             .unwrap(),
     );
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
     let logged = log.with("the relay");
     let is_shown = |line: &&String| !line.starts_with("DEBUG") && !line.starts_with("TRACE");
@@ -81,7 +83,7 @@ async fn an_outage_is_logged_once() {
 #[tokio::test]
 async fn each_outage_is_logged() {
     let (log, _guard) = Log::begin();
-    let shop = Shop::sqlite().await;
+    let service = MessageService::sqlite().await;
     let attempts = AtomicU32::new(0);
     let broker = Broker::answering(move |message| {
         Err(
@@ -92,11 +94,11 @@ async fn each_outage_is_logged() {
             },
         )
     });
-    shop.enqueue([message("large")]).await;
-    let relay = start(Relay::new(&shop.outbox, broker));
+    service.enqueue([message("large")]).await;
+    let relay = start(Relay::new(&service.outbox, broker));
     let dead = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL";
-    shop.until(dead, 1).await;
-    shop.enqueue([message("tea")]).await;
+    service.until(dead, 1).await;
+    service.enqueue([message("tea")]).await;
     eventually("the outage is logged", async || {
         !log.with("the second outage").is_empty()
     })
@@ -111,7 +113,7 @@ async fn an_outage_of_the_database_and_its_end_are_logged() {
     let (log, _guard) = Log::begin();
     let mut server = PostgresServer::start();
     let relay = start(Relay::new(
-        &Shop::at(server.url()).await.outbox,
+        &MessageService::at(server.url()).await.outbox,
         Broker::new(),
     ));
     for outages in 1..=2 {
@@ -133,19 +135,19 @@ async fn an_outage_of_the_database_and_its_end_are_logged() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn no_message_is_published_twice_because_the_database_was_down() {
     let mut server = PostgresServer::start();
-    let shop = Shop::at(server.url()).await;
+    let service = MessageService::at(server.url()).await;
     let broker = Broker::new().slow(Duration::from_millis(500));
-    shop.enqueue([message("in work")]).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    service.enqueue([message("in work")]).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
     until(|| !broker.sent().is_empty()).await;
     // The relay cannot delete the published message any more.
     server.kill();
     until(|| !broker.accepted().is_empty()).await;
     sleep(Duration::from_secs(2)).await;
     block_in_place(|| server.restart());
-    shop.until_left(0).await;
-    shop.enqueue([message("later")]).await;
-    shop.until_left(0).await;
+    service.until_left(0).await;
+    service.enqueue([message("later")]).await;
+    service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.sent(), ["in work", "later"]);
 }
@@ -154,9 +156,9 @@ async fn no_message_is_published_twice_because_the_database_was_down() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_relay_replaces_connections_to_a_read_only_server() {
-    let shop = Shop::postgres().await;
+    let service = MessageService::postgres().await;
     let pool = PgPoolOptions::new().max_connections(2);
-    let pool = pool.connect(&shop.url).await.unwrap();
+    let pool = pool.connect(&service.url).await.unwrap();
     let outbox = Outbox::new(pool.clone(), "tests").await.unwrap();
     let all = [pool.acquire().await.unwrap(), pool.acquire().await.unwrap()];
     for mut one in all {
@@ -164,8 +166,8 @@ async fn a_relay_replaces_connections_to_a_read_only_server() {
         demote.execute(&mut *one).await.unwrap();
     }
     let relay = start(Relay::new(&outbox, Broker::new()));
-    shop.enqueue([message("tea")]).await;
-    shop.until_left(0).await;
+    service.enqueue([message("tea")]).await;
+    service.until_left(0).await;
     relay.stop().await;
 }
 
@@ -173,56 +175,59 @@ async fn a_relay_replaces_connections_to_a_read_only_server() {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_row_that_cannot_be_leased_delays_no_renewal() {
-    let shop = Shop::postgres().await;
+    let service = MessageService::postgres().await;
     let broker = Broker::new().slow(Duration::from_mins(10));
-    shop.enqueue([message("in work")]).await;
-    let relay = Relay::new(&shop.outbox, broker.clone()).lease(Duration::from_secs(2));
+    service.enqueue([message("in work")]).await;
+    let relay = Relay::new(&service.outbox, broker.clone()).lease(Duration::from_secs(2));
     let relay = start(relay.unwrap());
     until(|| broker.sent().len() == 1).await;
-    shop.run("ALTER TABLE outbox_messages ADD CHECK (body <> 'bad' OR leased_by IS NULL)")
+    service
+        .run("ALTER TABLE outbox_messages ADD CHECK (body <> 'bad' OR leased_by IS NULL)")
         .await;
-    shop.enqueue([message("bad")]).await;
+    service.enqueue([message("bad")]).await;
     let expired = "SELECT count(*) FROM outbox_messages
         WHERE event_type = $1 AND leased_by IS NOT NULL AND due_at <= clock_timestamp()";
     for _ in 0..80 {
         sleep(Duration::from_millis(100)).await;
-        assert_eq!(shop.messages(expired).await, 0);
+        assert_eq!(service.messages(expired).await, 0);
     }
     relay.abort().await;
 }
 
 /// Some events are new, some have failed, and a dead relay was publishing others.
 async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatabase>(
-    shop: Shop<DB>,
+    service: MessageService<DB>,
 ) {
     let broker = Broker::answering(|message| match &message.body[..] {
         b"failed" => Err(Failure::temporary("not yet")),
         _ => Ok(()),
     });
     let broker = broker.slow(Duration::from_mins(10)).only_for("in work");
-    shop.enqueue([message("failed")]).await;
+    service.enqueue([message("failed")]).await;
     // The database may still carry out the last statement of this relay after `abort`, and lease
     // one more event.
-    let relay = Relay::new(&shop.outbox, broker.clone())
+    let relay = Relay::new(&service.outbox, broker.clone())
         .batch_size(1)
         .unwrap()
         .lease(Duration::from_secs(1))
         .unwrap();
     let relay = start(relay);
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures = 1";
-    shop.until(failed, 1).await;
-    shop.enqueue([message("in work")]).await;
+    service.until(failed, 1).await;
+    service.enqueue([message("in work")]).await;
     until(|| broker.sent().contains(&"in work".to_owned())).await;
     relay.abort().await;
     let ordered = |number| message(format!("a{number}")).ordered_by("a");
-    shop.enqueue((0..3).map(ordered).chain(numbered(600))).await;
-    shop.run(DB::SET_CLOCK_BACK).await;
-    shop.enqueue([ordered(3)]).await;
+    service
+        .enqueue((0..3).map(ordered).chain(numbered(600)))
+        .await;
+    service.run(DB::SET_CLOCK_BACK).await;
+    service.enqueue([ordered(3)]).await;
 
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
     let begun = Instant::now();
-    shop.until_left(0).await;
+    service.until_left(0).await;
     assert!(
         begun.elapsed() < Duration::from_secs(10),
         "{:?}",
@@ -234,33 +239,36 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     assert_eq!(ordered, ["a0", "a1", "a2", "a3"]);
 }
 
-async fn a_running_relay_notices_that_the_clock_was_set_back<DB: TestDatabase>(shop: Shop<DB>) {
-    let relay = start(Relay::new(&shop.outbox, Broker::new()));
-    shop.enqueue([message("tea")]).await;
-    shop.until_left(0).await;
-    let mut transaction = shop.begin().await;
-    shop.outbox
+async fn a_running_relay_notices_that_the_clock_was_set_back<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let relay = start(Relay::new(&service.outbox, Broker::new()));
+    service.enqueue([message("tea")]).await;
+    service.until_left(0).await;
+    let mut transaction = service.begin().await;
+    service
+        .outbox
         .send(&mut transaction, &message("milk"))
         .await
         .unwrap();
     DB::run(&mut transaction, DB::SET_CLOCK_BACK).await.unwrap();
     transaction.commit().await.unwrap();
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
 }
 
-async fn a_lease_counts_while_the_clock_is_right<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_lease_counts_while_the_clock_is_right<DB: TestDatabase>(service: MessageService<DB>) {
     let (slow, idle) = (Broker::new().slow(Duration::from_secs(2)), Broker::new());
-    shop.enqueue(numbered(10)).await;
-    let first = start(Relay::new(&shop.outbox, slow.clone()));
+    service.enqueue(numbered(10)).await;
+    let first = start(Relay::new(&service.outbox, slow.clone()));
     until(|| slow.sent().len() == 10).await;
-    let outbox = shop.outbox_elsewhere().await;
+    let outbox = service.outbox_elsewhere().await;
     let second = start(
         Relay::new(&outbox, idle.clone())
             .poll_interval(Duration::from_millis(2))
             .unwrap(),
     );
-    shop.until_left(0).await;
+    service.until_left(0).await;
     first.stop().await;
     second.stop().await;
     assert_eq!(idle.sent(), [""; 0]);

@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, TestDatabase, message, order, start},
     on_both,
-    shop::{Shop, TestDatabase, message, order, start},
 };
 
 on_both! {
@@ -29,13 +29,15 @@ on_both! {
     a_table_that_lacks_a_column_is_an_error_that_says_what_to_do
 }
 
-async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(shop: Shop<DB>) {
+async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
     for commits in [false, true] {
-        let mut transaction = shop.begin().await;
+        let mut transaction = service.begin().await;
         DB::write(&mut transaction, "tea").await.unwrap();
-        let id = shop
+        let id = service
             .outbox
             .publish(&mut transaction, &order("tea"))
             .await
@@ -44,7 +46,7 @@ async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(shop
         assert_eq!(broker.sent(), [""; 0]);
         if commits {
             transaction.commit().await.unwrap();
-            shop.until_left(0).await;
+            service.until_left(0).await;
             assert_eq!(broker.messages()[0].id, id);
         } else {
             transaction.rollback().await.unwrap();
@@ -54,10 +56,12 @@ async fn an_event_is_published_if_its_transaction_commits<DB: TestDatabase>(shop
     assert_eq!(broker.sent(), [r#"{"item":"tea"}"#]);
 }
 
-async fn a_savepoint_that_is_rolled_back_takes_its_events_along<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_savepoint_that_is_rolled_back_takes_its_events_along<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = Broker::new();
-    let (mut tx, receiver) = Tx::lend(shop.begin().await);
-    let outbox = &shop.outbox;
+    let (mut tx, receiver) = Tx::lend(service.begin().await);
+    let outbox = &service.outbox;
     outbox.send(&mut tx, &message("whole")).await.unwrap();
     let mut part = tx.savepoint().await.unwrap();
     outbox.send(&mut part, &message("part")).await.unwrap();
@@ -65,26 +69,26 @@ async fn a_savepoint_that_is_rolled_back_takes_its_events_along<DB: TestDatabase
     drop(tx);
     receiver.take().unwrap().commit().await.unwrap();
     let relay = start(Relay::new(outbox, broker.clone()));
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.sent(), ["whole"]);
 }
 
-async fn a_message_arrives_as_it_was_sent<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_message_arrives_as_it_was_sent<DB: TestDatabase>(service: MessageService<DB>) {
     let sent = Message::new("ü-1", "order.placed", vec![0, 255, b'"'])
         .header("tenant", "a \"quoted\" one")
         .header("tenant", "")
         .ordered_by("customer-1");
-    shop.enqueue([sent.clone()]).await;
+    service.enqueue([sent.clone()]).await;
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.messages(), [sent]);
 
-    let mut transaction = shop.begin().await;
+    let mut transaction = service.begin().await;
     let nameless = message("tea").header("", "a");
-    let rejected = shop
+    let rejected = service
         .outbox
         .send(&mut transaction, &nameless)
         .await
@@ -98,13 +102,15 @@ async fn a_message_arrives_as_it_was_sent<DB: TestDatabase>(shop: Shop<DB>) {
 const ROUNDS: usize = 500;
 
 /// Another task stores the event, while a relay reads the outbox all the time.
-async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabase>(shop: Shop<DB>) {
+async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = Broker::new();
-    let relay = Relay::new(&shop.outbox, broker.clone());
+    let relay = Relay::new(&service.outbox, broker.clone());
     let relay = start(relay.poll_interval(Duration::from_millis(2)).unwrap());
-    let inbox = shop.inbox().await;
+    let inbox = service.inbox().await;
     let rounds = stream::iter(0..ROUNDS).map(async |round| {
-        let (outbox, received) = (shop.outbox.clone(), message("{}"));
+        let (outbox, received) = (service.outbox.clone(), message("{}"));
         let handled = inbox.process(&received, async |mut tx| {
             let stored =
                 tokio::spawn(
@@ -115,7 +121,7 @@ async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabas
         handled.await.unwrap();
     });
     assert_eq!(rounds.buffer_unordered(8).count().await, ROUNDS);
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
     let mut accepted: Vec<usize> = broker
         .accepted()
@@ -127,7 +133,7 @@ async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabas
 }
 
 macro_rules! order_and_event {
-    ($(#[$attribute:meta])* $test:ident, $handler:ident, $db:ident, $store:ident, $shop:expr) => {
+    ($(#[$attribute:meta])* $test:ident, $handler:ident, $db:ident, $store:ident, $service:expr) => {
         #[idempotent(transaction)]
         async fn $handler(
             State(outbox): State<Outbox<$db>>,
@@ -145,22 +151,22 @@ macro_rules! order_and_event {
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
         $(#[$attribute])*
         async fn $test() {
-            let shop = $shop.await;
-            $store::migrate(&shop.pool).await.unwrap();
-            let store = $store::new(shop.pool.clone(), "shop").await.unwrap();
+            let service = $service.await;
+            $store::migrate(&service.pool).await.unwrap();
+            let store = $store::new(service.pool.clone(), "shop").await.unwrap();
             let runtime = IdempotencyRuntime::builder(Caller::shared());
             let app = Router::new()
                 .route("/orders", post($handler))
-                .with_state(shop.outbox.clone())
+                .with_state(service.outbox.clone())
                 .layer(Extension(runtime.store(store).build().unwrap()));
             for (key, item, status) in [("1", "tea", 201), ("1", "tea", 201), ("2", "no tea", 402)]
             {
                 let reply = send(&app, keyed("/orders", key, item)).await;
                 assert_eq!(reply.status, status, "{}", reply.text());
             }
-            assert_eq!(shop.left().await, 1);
+            assert_eq!(service.left().await, 1);
             assert_eq!(
-                (shop.effects("tea").await, shop.effects("no tea").await),
+                (service.effects("tea").await, service.effects("no tea").await),
                 (1, 0)
             );
         }
@@ -172,28 +178,28 @@ order_and_event!(
     place_in_postgres,
     Postgres,
     PostgresStore,
-    Shop::postgres()
+    MessageService::postgres()
 );
 order_and_event!(
     an_order_and_its_event_are_one_in_sqlite,
     place_in_sqlite,
     Sqlite,
     SqliteStore,
-    Shop::sqlite()
+    MessageService::sqlite()
 );
 
 /// sqlx silently ends the whole transaction if a savepoint cannot begin.
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_event_is_rejected_outside_of_a_transaction() {
-    let shop = Shop::postgres().await;
-    let mut transaction = shop.begin().await;
+    let service = MessageService::postgres().await;
+    let mut transaction = service.begin().await;
     let failed = sqlx::raw_sql("INSERT INTO nowhere VALUES (1)");
     failed.execute(&mut *transaction).await.unwrap_err();
     drop(transaction.begin().await.unwrap_err());
-    let mut connection = shop.pool.acquire().await.unwrap();
+    let mut connection = service.pool.acquire().await.unwrap();
     for connection in [&mut *transaction, &mut *connection] {
-        let published = shop.outbox.publish(connection, &order("tea")).await;
+        let published = service.outbox.publish(connection, &order("tea")).await;
         assert!(
             published
                 .unwrap_err()
@@ -202,43 +208,47 @@ async fn an_event_is_rejected_outside_of_a_transaction() {
         );
     }
     transaction.commit().await.unwrap();
-    assert_eq!(shop.left().await, 0);
+    assert_eq!(service.left().await, 0);
 }
 
 const WRITE: &str = "UPDATE inbox_messages SET consumer = consumer; UPDATE outbox_messages SET namespace = namespace; UPDATE idempotency_records SET namespace = namespace";
 
 /// For example, a long transaction has written to the tables.
 async fn migrations_of_existing_tables_do_not_wait_for_other_transactions<DB: TestDatabase>(
-    shop: Shop<DB>,
+    service: MessageService<DB>,
 ) {
-    SqlStore::migrate(&shop.pool).await.unwrap();
-    let mut order = shop.begin().await;
+    SqlStore::migrate(&service.pool).await.unwrap();
+    let mut order = service.begin().await;
     DB::run(&mut order, WRITE).await.unwrap();
     let migrated = timeout(Duration::from_secs(10), async {
-        Outbox::migrate(&shop.pool).await.unwrap();
-        Inbox::migrate(&shop.pool).await.unwrap();
-        SqlStore::migrate(&shop.pool).await.unwrap();
+        Outbox::migrate(&service.pool).await.unwrap();
+        Inbox::migrate(&service.pool).await.unwrap();
+        SqlStore::migrate(&service.pool).await.unwrap();
     });
     migrated.await.unwrap();
     order.rollback().await.unwrap();
 }
 
-async fn several_replicas_can_create_an_outbox_at_once<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.run("DROP TABLE outbox_messages").await;
-    let migrate = || Outbox::migrate(&shop.pool);
+async fn several_replicas_can_create_an_outbox_at_once<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    service.run("DROP TABLE outbox_messages").await;
+    let migrate = || Outbox::migrate(&service.pool);
     let (one, two, three) = tokio::join!(migrate(), migrate(), migrate());
     one.and(two).and(three).unwrap();
-    Outbox::new(shop.pool.clone(), "tests").await.unwrap();
+    Outbox::new(service.pool.clone(), "tests").await.unwrap();
 }
 
 async fn a_table_that_lacks_a_column_is_an_error_that_says_what_to_do<DB: TestDatabase>(
-    shop: Shop<DB>,
+    service: MessageService<DB>,
 ) {
-    let pool = &shop.pool;
+    let pool = &service.pool;
     SqlStore::migrate(pool).await.unwrap();
-    shop.run("ALTER TABLE outbox_messages DROP COLUMN waiting_since")
+    service
+        .run("ALTER TABLE outbox_messages DROP COLUMN waiting_since")
         .await;
-    shop.run("ALTER TABLE idempotency_records DROP COLUMN replaced_token")
+    service
+        .run("ALTER TABLE idempotency_records DROP COLUMN replaced_token")
         .await;
     let outbox = Outbox::new(pool.clone(), "tests").await.unwrap_err();
     let store = SqlStore::new(pool.clone(), "tests").await.unwrap_err();

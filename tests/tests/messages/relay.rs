@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, TestDatabase, message, numbered, start},
     on_both,
-    shop::{Shop, TestDatabase, message, numbered, start},
 };
 
 on_both! {
@@ -45,17 +45,17 @@ on_both! {
     dead_letters_are_removed_after_their_retention
 }
 
-async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>) {
+async fn three_relays_publish_each_message_once<DB: TestDatabase>(service: MessageService<DB>) {
     let broker = Broker::new().slow(Duration::from_millis(20));
-    shop.enqueue(numbered(500)).await;
+    service.enqueue(numbered(500)).await;
     let mut relays = Vec::new();
     for _ in 0..3 {
-        let outbox = shop.outbox_elsewhere().await;
+        let outbox = service.outbox_elsewhere().await;
         relays.push(start(
             Relay::new(&outbox, broker.clone()).batch_size(20).unwrap(),
         ));
     }
-    shop.until_left(0).await;
+    service.until_left(0).await;
     for relay in relays {
         relay.stop().await;
     }
@@ -70,25 +70,28 @@ async fn three_relays_publish_each_message_once<DB: TestDatabase>(shop: Shop<DB>
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_message_is_published_once_with_serializable_transactions() {
-    three_relays_publish_each_message_once(Shop::serializable().await).await;
+    three_relays_publish_each_message_once(MessageService::serializable().await).await;
 }
 
-async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Shop<DB>) {
-    let relay = Relay::new(&shop.outbox, Broker::new())
+async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let relay = Relay::new(&service.outbox, Broker::new())
         .poll_interval(Duration::from_mins(10))
         .unwrap();
     let relay = start(relay);
     // The relay waits for new messages now.
     sleep(Duration::from_millis(200)).await;
-    let mut transaction = shop.begin().await;
-    shop.outbox
+    let mut transaction = service.begin().await;
+    service
+        .outbox
         .send(&mut transaction, &message("tea"))
         .await
         .unwrap();
     sleep(Duration::from_millis(300)).await;
     transaction.commit().await.unwrap();
     let committed = Instant::now();
-    shop.until_left(0).await;
+    service.until_left(0).await;
     assert!(
         committed.elapsed() < Duration::from_secs(5),
         "{:?}",
@@ -96,59 +99,63 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(shop: Sh
     );
     relay.stop().await;
     // A relay also finds the messages of other processes.
-    let elsewhere = shop.outbox_elsewhere().await;
+    let elsewhere = service.outbox_elsewhere().await;
     let relay = start(
         Relay::new(&elsewhere, Broker::new())
             .poll_interval(Duration::from_millis(100))
             .unwrap(),
     );
     sleep(Duration::from_millis(500)).await;
-    shop.enqueue([message("tea")]).await;
-    shop.until_left(0).await;
+    service.enqueue([message("tea")]).await;
+    service.until_left(0).await;
     relay.stop().await;
 }
 
 /// Two services share a table.
-async fn a_relay_publishes_only_the_messages_of_its_namespace<DB: TestDatabase>(shop: Shop<DB>) {
-    let others = Outbox::new(shop.pool.clone(), "others").await.unwrap();
+async fn a_relay_publishes_only_the_messages_of_its_namespace<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
+    let others = Outbox::new(service.pool.clone(), "others").await.unwrap();
     let broker = Broker::new();
     let relay = start(
         Relay::new(&others, broker.clone())
             .poll_interval(Duration::from_millis(10))
             .unwrap(),
     );
-    shop.enqueue([message("tea")]).await;
+    service.enqueue([message("tea")]).await;
     sleep(Duration::from_millis(500)).await;
     relay.stop().await;
     assert!(broker.sent().is_empty());
 }
 
-async fn slow_messages_do_not_delay_the_others<DB: TestDatabase>(shop: Shop<DB>) {
+async fn slow_messages_do_not_delay_the_others<DB: TestDatabase>(service: MessageService<DB>) {
     let broker = Broker::new().slow(Duration::from_secs(5)).only_for("slow");
     let messages = ["slow", "slow", "slow", "slow", "slow", "slow", "quick"].map(message);
-    shop.enqueue(messages).await;
+    service.enqueue(messages).await;
     let relay = start(
-        Relay::new(&shop.outbox, broker.clone())
+        Relay::new(&service.outbox, broker.clone())
             .batch_size(1)
             .unwrap(),
     );
     until(|| !broker.accepted().is_empty()).await;
     assert_eq!(broker.accepted(), ["quick"]);
     relay.stop().await;
-    assert_eq!((broker.sent().len(), shop.left().await), (7, 0));
+    assert_eq!((broker.sent().len(), service.left().await), (7, 0));
 }
 
-async fn a_slow_batch_does_not_delay_other_event_types<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_slow_batch_does_not_delay_other_event_types<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = Broker::new().slow(Duration::from_mins(10)).only_for("slow");
     let slow = Message::new("slow", "order.archived", "slow");
-    shop.enqueue([message("a"), slow, message("b")]).await;
-    let relay = start(Relay::new(&shop.outbox, broker.in_batches()));
-    shop.until_left(0).await;
+    service.enqueue([message("a"), slow, message("b")]).await;
+    let relay = start(Relay::new(&service.outbox, broker.in_batches()));
+    service.until_left(0).await;
     relay.abort().await;
 }
 
 async fn a_message_that_no_queue_receives_is_published_again_later<DB: TestDatabase>(
-    shop: Shop<DB>,
+    service: MessageService<DB>,
 ) {
     let begun = Instant::now();
     let broker = Broker::answering(move |message| {
@@ -157,12 +164,12 @@ async fn a_message_that_no_queue_receives_is_published_again_later<DB: TestDatab
         }
         Ok(())
     });
-    shop.enqueue(["odd", "even", "even"].map(message)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(1).await;
+    service.enqueue(["odd", "even", "even"].map(message)).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(1).await;
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NULL AND last_error = 'no queue'";
-    shop.until(waits, 1).await;
-    shop.until_left(0).await;
+    service.until(waits, 1).await;
+    service.until_left(0).await;
     relay.stop().await;
     let sent = broker.sent().iter().filter(|body| *body == "odd").count();
     assert!((2..=7).contains(&sent), "the pauses grow: {sent}");
@@ -171,7 +178,9 @@ async fn a_message_that_no_queue_receives_is_published_again_later<DB: TestDatab
 
 const DEAD: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND last_error = 'too large'";
 
-async fn a_message_that_is_never_accepted_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_message_that_is_never_accepted_is_a_dead_letter<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let broker = Broker::answering(|message| {
         if &message.body[..] == b"large" {
             // No database can store the character NUL.
@@ -179,101 +188,110 @@ async fn a_message_that_is_never_accepted_is_a_dead_letter<DB: TestDatabase>(sho
         }
         Ok(())
     });
-    shop.enqueue(["large", "small"].map(message)).await;
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until(DEAD, 1).await;
-    shop.enqueue([message("small")]).await;
-    shop.until_left(1).await;
+    service.enqueue(["large", "small"].map(message)).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until(DEAD, 1).await;
+    service.enqueue([message("small")]).await;
+    service.until_left(1).await;
     relay.stop().await;
     assert_eq!(broker.sent(), ["large", "small", "small"]);
 
     // An operator publishes the message again.
-    shop.run("UPDATE outbox_messages SET dead_at = NULL").await;
-    let relay = start(Relay::new(&shop.outbox, Broker::new()));
-    shop.until_left(0).await;
+    service
+        .run("UPDATE outbox_messages SET dead_at = NULL")
+        .await;
+    let relay = start(Relay::new(&service.outbox, Broker::new()));
+    service.until_left(0).await;
     relay.stop().await;
 }
 
-async fn a_row_that_cannot_be_read_is_a_dead_letter<DB: TestDatabase>(shop: Shop<DB>) {
-    shop.enqueue(["bad", "good"].map(message)).await;
-    shop.run("UPDATE outbox_messages SET headers = 'none' WHERE id = 1")
+async fn a_row_that_cannot_be_read_is_a_dead_letter<DB: TestDatabase>(service: MessageService<DB>) {
+    service.enqueue(["bad", "good"].map(message)).await;
+    service
+        .run("UPDATE outbox_messages SET headers = 'none' WHERE id = 1")
         .await;
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(1).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(1).await;
     relay.stop().await;
     assert_eq!(broker.sent(), ["good"]);
     let dead = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND last_error LIKE '%headers%'";
-    assert_eq!(shop.messages(dead).await, 1);
+    assert_eq!(service.messages(dead).await, 1);
 }
 
 /// SQLite stores any value in any column.
 #[tokio::test]
 async fn rows_with_wrong_types_are_dead_letters_that_can_be_discarded() {
-    let shop = Shop::sqlite().await;
-    shop.enqueue(["1", "2", "3", "good"].map(message)).await;
-    shop.run(
-        "UPDATE outbox_messages SET body = 17 WHERE id = 1;
+    let service = MessageService::sqlite().await;
+    service.enqueue(["1", "2", "3", "good"].map(message)).await;
+    service
+        .run(
+            "UPDATE outbox_messages SET body = 17 WHERE id = 1;
         UPDATE outbox_messages SET message_id = x'ff', ordering_key = x'ff' WHERE id = 2;
         UPDATE outbox_messages SET message_id = CAST(x'ff' AS TEXT) WHERE id = 3",
-    )
-    .await;
+        )
+        .await;
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
-    shop.until_left(3).await;
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(3).await;
     relay.stop().await;
     assert_eq!(broker.sent(), ["good"]);
-    assert_eq!(shop.outbox.stats().await.unwrap().dead, 3);
-    let failed = shop.outbox.failed_events(&FailedEventFilter::new()).await;
+    assert_eq!(service.outbox.stats().await.unwrap().dead, 3);
+    let failed = service
+        .outbox
+        .failed_events(&FailedEventFilter::new())
+        .await;
     let events = failed.unwrap().events;
     let reasons = ["body", "message_id", "message_id"];
     for (event, reason) in events.iter().zip(reasons) {
         assert!(event.last_error.contains(reason), "{event:?}");
     }
     let ids: Vec<_> = events.iter().map(|event| event.id).collect();
-    assert_eq!(shop.outbox.discard(&ids).await.unwrap().len(), 3);
+    assert_eq!(service.outbox.discard(&ids).await.unwrap().len(), 3);
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_row_above_the_size_limit_is_a_dead_letter() {
-    let shop = Shop::postgres().await;
-    shop.enqueue(["large", "good"].map(message)).await;
-    shop.run("UPDATE outbox_messages SET body = repeat('x', (64 << 20) + 1)::bytea WHERE id = 1")
+    let service = MessageService::postgres().await;
+    service.enqueue(["large", "good"].map(message)).await;
+    service
+        .run("UPDATE outbox_messages SET body = repeat('x', (64 << 20) + 1)::bytea WHERE id = 1")
         .await;
     let broker = Broker::new();
-    let relay = start(Relay::new(&shop.outbox, broker.clone()));
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
     let dead = "SELECT count(dead_at) FROM outbox_messages WHERE event_type = $1 AND last_error LIKE '%64 MiB%'";
-    shop.until(dead, 1).await;
-    shop.until_left(1).await;
+    service.until(dead, 1).await;
+    service.until_left(1).await;
     relay.stop().await;
     assert_eq!(broker.sent(), ["good"]);
 }
 
-async fn a_message_above_the_size_limit_is_rejected<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_message_above_the_size_limit_is_rejected<DB: TestDatabase>(service: MessageService<DB>) {
     let large = Message::new("large", "order.placed", vec![0; (64 << 20) + 1]);
-    let mut transaction = shop.begin().await;
-    let sent = shop.outbox.send(&mut transaction, &large).await;
+    let mut transaction = service.begin().await;
+    let sent = service.outbox.send(&mut transaction, &large).await;
     assert!(sent.unwrap_err().to_string().contains("64 MiB"));
-    assert!(shop.outbox.statement(&large).is_err());
+    assert!(service.outbox.statement(&large).is_err());
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_backlog_needs_no_commit_for_each_message() {
-    let shop = Shop::postgres().await;
-    shop.enqueue(numbered(1000)).await;
-    shop.run(
-        "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+    let service = MessageService::postgres().await;
+    service.enqueue(numbered(1000)).await;
+    service
+        .run(
+            "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
             AS 'BEGIN INSERT INTO effects VALUES (TG_OP); RETURN NULL; END';
         CREATE TRIGGER note AFTER DELETE ON outbox_messages EXECUTE FUNCTION note()",
-    )
-    .await;
+        )
+        .await;
     let broker = Broker::new().slow(Duration::from_millis(5));
-    let relay = start(Relay::new(&shop.outbox, broker));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, broker));
+    service.until_left(0).await;
     relay.stop().await;
-    let deletes = shop.effects("DELETE").await;
+    let deletes = service.effects("DELETE").await;
     assert!(deletes < 30, "{deletes}");
 }
 
@@ -281,32 +299,33 @@ async fn a_backlog_needs_no_commit_for_each_message() {
 #[tokio::test]
 async fn a_published_message_that_is_not_deleted_is_logged() {
     let (log, _guard) = Log::begin();
-    let shop = Shop::sqlite().await;
-    shop.run(
-        "CREATE TRIGGER keep BEFORE DELETE ON outbox_messages BEGIN SELECT RAISE(IGNORE); END",
-    )
-    .await;
-    shop.enqueue([message("tea")]).await;
-    Relay::new(&shop.outbox, Broker::new()).run(async {}).await;
+    let service = MessageService::sqlite().await;
+    service
+        .run("CREATE TRIGGER keep BEFORE DELETE ON outbox_messages BEGIN SELECT RAISE(IGNORE); END")
+        .await;
+    service.enqueue([message("tea")]).await;
+    Relay::new(&service.outbox, Broker::new())
+        .run(async {})
+        .await;
     assert_eq!(log.with("were not deleted").len(), 1);
 }
 
 async fn a_publisher_that_panics_delays_only_the_message_that_it_panics_at<DB: TestDatabase>(
-    shop: Shop<DB>,
+    service: MessageService<DB>,
 ) {
     let broker = Broker::answering(|message| {
         assert_ne!(&message.body[..], b"3", "boom");
         Ok(())
     });
-    shop.enqueue(numbered(10)).await;
+    service.enqueue(numbered(10)).await;
     let relay = start(
-        Relay::new(&shop.outbox, broker)
+        Relay::new(&service.outbox, broker)
             .poll_interval(Duration::from_millis(10))
             .unwrap(),
     );
-    shop.until_left(1).await;
+    service.until_left(1).await;
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND leased_by IS NULL AND last_error LIKE '%panicked%'";
-    shop.until(waits, 1).await;
+    service.until(waits, 1).await;
     relay.stop().await;
 }
 
@@ -327,24 +346,27 @@ impl Publisher for LargestBatch {
     }
 }
 
-async fn large_messages_are_published_a_few_at_a_time<DB: TestDatabase>(shop: Shop<DB>) {
+async fn large_messages_are_published_a_few_at_a_time<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     const SIZE: usize = 3 << 20;
-    shop.enqueue((0..12).map(|_| message("x".repeat(SIZE))))
+    service
+        .enqueue((0..12).map(|_| message("x".repeat(SIZE))))
         .await;
     let publisher = LargestBatch::default();
-    let relay = start(Relay::new(&shop.outbox, publisher.clone()));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, publisher.clone()));
+    service.until_left(0).await;
     relay.stop().await;
     let largest = publisher.0.load(Ordering::Relaxed);
     assert!((2 * SIZE..=4 * SIZE).contains(&largest), "{largest}");
 }
 
-async fn a_lease_lasts_as_long_as_the_broker_needs<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_lease_lasts_as_long_as_the_broker_needs<DB: TestDatabase>(service: MessageService<DB>) {
     let broker = Broker::new().slow(Duration::from_secs(4));
-    shop.enqueue(numbered(10)).await;
+    service.enqueue(numbered(10)).await;
     let mut relays = Vec::new();
     for _ in 0..2 {
-        let outbox = shop.outbox_elsewhere().await;
+        let outbox = service.outbox_elsewhere().await;
         let relay = Relay::new(&outbox, broker.clone())
             .lease(Duration::from_millis(1500))
             .unwrap();
@@ -352,44 +374,47 @@ async fn a_lease_lasts_as_long_as_the_broker_needs<DB: TestDatabase>(shop: Shop<
             relay.poll_interval(Duration::from_millis(50)).unwrap(),
         ));
     }
-    shop.until_left(0).await;
+    service.until_left(0).await;
     for relay in relays {
         relay.stop().await;
     }
     assert_eq!(broker.sent().len(), 10);
 }
 
-async fn a_relay_deletes_nothing_after_its_lease<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_relay_deletes_nothing_after_its_lease<DB: TestDatabase>(service: MessageService<DB>) {
     let late = Broker::new().slow(Duration::from_secs(1));
-    shop.enqueue([message("tea")]).await;
-    let relay = start(Relay::new(&shop.outbox, late.clone()));
+    service.enqueue([message("tea")]).await;
+    let relay = start(Relay::new(&service.outbox, late.clone()));
     until(|| !late.sent().is_empty()).await;
     // The lease is over, and another relay may have the message.
-    shop.run("UPDATE outbox_messages SET leased_by = NULL")
+    service
+        .run("UPDATE outbox_messages SET leased_by = NULL")
         .await;
     relay.stop().await;
-    assert_eq!((late.accepted().len(), shop.left().await), (1, 1));
+    assert_eq!((late.accepted().len(), service.left().await), (1, 1));
 }
 
-async fn another_relay_publishes_what_a_dead_one_was_publishing<DB: TestDatabase>(shop: Shop<DB>) {
+async fn another_relay_publishes_what_a_dead_one_was_publishing<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     let hangs = Broker::new().slow(Duration::from_mins(10));
-    shop.enqueue([message("tea")]).await;
-    let relay = Relay::new(&shop.outbox, hangs.clone())
+    service.enqueue([message("tea")]).await;
+    let relay = Relay::new(&service.outbox, hangs.clone())
         .lease(Duration::from_millis(300))
         .unwrap();
     let relay = start(relay);
     until(|| !hangs.sent().is_empty()).await;
     relay.abort().await;
-    let relay = start(Relay::new(&shop.outbox, Broker::new()));
-    shop.until_left(0).await;
+    let relay = start(Relay::new(&service.outbox, Broker::new()));
+    service.until_left(0).await;
     relay.stop().await;
 }
 
-async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(service: MessageService<DB>) {
     let broker = Broker::new().slow(Duration::from_millis(500));
-    shop.enqueue(numbered(200)).await;
+    service.enqueue(numbered(200)).await;
     let relay = start(
-        Relay::new(&shop.outbox, broker.clone())
+        Relay::new(&service.outbox, broker.clone())
             .batch_size(5)
             .unwrap(),
     );
@@ -397,44 +422,48 @@ async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(shop: Shop<DB>) {
     relay.stop().await;
     let sent = broker.sent().len();
     assert!((5..200).contains(&sent), "{sent}");
-    assert_eq!(shop.left().await, 200 - i64::try_from(sent).unwrap());
+    assert_eq!(service.left().await, 200 - i64::try_from(sent).unwrap());
     // Another relay can publish the other messages at once.
     let leased =
         "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND leased_by IS NOT NULL";
-    assert_eq!(shop.messages(leased).await, 0);
+    assert_eq!(service.messages(leased).await, 0);
 }
 
 /// The relay was woken before the commit, and looks for messages only rarely now.
-async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(shop: Shop<DB>) {
+async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(service: MessageService<DB>) {
     let relay = start(
-        Relay::new(&shop.outbox, Broker::new())
+        Relay::new(&service.outbox, Broker::new())
             .poll_interval(Duration::from_mins(10))
             .unwrap(),
     );
-    let mut transaction = shop.begin().await;
-    shop.outbox
+    let mut transaction = service.begin().await;
+    service
+        .outbox
         .send(&mut transaction, &message("tea"))
         .await
         .unwrap();
     sleep(Duration::from_millis(700)).await;
     transaction.commit().await.unwrap();
     relay.stop().await;
-    assert_eq!(shop.left().await, 0);
+    assert_eq!(service.left().await, 0);
 }
 
-async fn dead_letters_are_removed_after_their_retention<DB: TestDatabase>(shop: Shop<DB>) {
+async fn dead_letters_are_removed_after_their_retention<DB: TestDatabase>(
+    service: MessageService<DB>,
+) {
     // These are more rows than one purge removes.
-    shop.enqueue(numbered(601)).await;
-    shop.run("UPDATE outbox_messages SET dead_at = enqueued_at WHERE id > 1")
+    service.enqueue(numbered(601)).await;
+    service
+        .run("UPDATE outbox_messages SET dead_at = enqueued_at WHERE id > 1")
         .await;
-    let relay = start(Relay::new(&shop.outbox, Broker::new()));
-    shop.until_left(600).await;
+    let relay = start(Relay::new(&service.outbox, Broker::new()));
+    service.until_left(600).await;
     sleep(Duration::from_millis(200)).await;
     relay.stop().await;
-    assert_eq!(shop.left().await, 600);
-    let relay = Relay::new(&shop.outbox, Broker::new()).dead_retention(Duration::ZERO);
+    assert_eq!(service.left().await, 600);
+    let relay = Relay::new(&service.outbox, Broker::new()).dead_retention(Duration::ZERO);
     let relay = start(relay);
-    shop.until_left(0).await;
+    service.until_left(0).await;
     relay.stop().await;
 }
 
@@ -444,23 +473,25 @@ fn messages_are_counted() {
     metrics::with_local_recorder(&recorder, || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(async {
-            let shop = Shop::sqlite().await;
+            let service = MessageService::sqlite().await;
             let broker = Broker::answering(|message| {
                 if &message.body[..] == b"0" {
                     return Err(Failure::temporary("no queue"));
                 }
                 Ok(())
             });
-            shop.enqueue(numbered(4)).await;
-            shop.run("UPDATE outbox_messages SET enqueued_at = enqueued_at - 60000")
+            service.enqueue(numbered(4)).await;
+            service
+                .run("UPDATE outbox_messages SET enqueued_at = enqueued_at - 60000")
                 .await;
-            let relay = start(Relay::new(&shop.outbox, broker));
-            shop.until_left(1).await;
+            let relay = start(Relay::new(&service.outbox, broker));
+            service.until_left(1).await;
             relay.stop().await;
             // A relay counts the waiting messages at its start.
-            shop.run("UPDATE outbox_messages SET due_at = due_at + 600000")
+            service
+                .run("UPDATE outbox_messages SET due_at = due_at + 600000")
                 .await;
-            let relay = start(Relay::new(&shop.outbox, Broker::new()));
+            let relay = start(Relay::new(&service.outbox, Broker::new()));
             sleep(Duration::from_secs(1)).await;
             relay.stop().await;
         });
@@ -488,9 +519,11 @@ fn a_relay_that_cannot_count_its_messages_reports_its_start() {
     metrics::with_local_recorder(&recorder, || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(async {
-            let shop = Shop::sqlite().await;
-            shop.run("DROP TABLE outbox_messages").await;
-            Relay::new(&shop.outbox, Broker::new()).run(async {}).await;
+            let service = MessageService::sqlite().await;
+            service.run("DROP TABLE outbox_messages").await;
+            Relay::new(&service.outbox, Broker::new())
+                .run(async {})
+                .await;
         });
     });
     let mut seen = recorder.snapshotter().snapshot().into_vec().into_iter();
@@ -512,21 +545,23 @@ fn a_wrong_set_up_is_logged_and_counted() {
     metrics::with_local_recorder(&recorder, || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().unwrap().block_on(async {
-            let shop = Shop::sqlite().await;
-            shop.enqueue([message("tea")]).await;
+            let service = MessageService::sqlite().await;
+            service.enqueue([message("tea")]).await;
             let broker = Broker::answering(|_| Err(Failure::outage("wrong password")));
-            Relay::new(&shop.outbox, broker).run(async {}).await;
+            Relay::new(&service.outbox, broker).run(async {}).await;
             assert!(errors());
             assert!(log.with("wrong password")[0].starts_with("WARN"));
 
-            shop.run("DROP TABLE outbox_messages").await;
+            service.run("DROP TABLE outbox_messages").await;
             let is_logged = until(|| {
                 let logged = log.with("no such table");
                 let warnings = logged.iter().filter(|line| line.starts_with("WARN the"));
                 // One warning is about publishing, and one about the gauges.
                 warnings.count() == 2
             });
-            Relay::new(&shop.outbox, Broker::new()).run(is_logged).await;
+            Relay::new(&service.outbox, Broker::new())
+                .run(is_logged)
+                .await;
             assert!(errors());
         });
     });
@@ -536,11 +571,11 @@ fn a_wrong_set_up_is_logged_and_counted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_relay_works_while_the_pool_is_full() {
-    let shop = Shop::postgres().await;
-    shop.enqueue([message("tea")]).await;
-    let elsewhere = PgPool::connect(&shop.url).await.unwrap();
-    let connections = join_all((0..20).map(|_| shop.pool.acquire())).await;
-    let relay = start(Relay::new(&shop.outbox, Broker::new()));
+    let service = MessageService::postgres().await;
+    service.enqueue([message("tea")]).await;
+    let elsewhere = PgPool::connect(&service.url).await.unwrap();
+    let connections = join_all((0..20).map(|_| service.pool.acquire())).await;
+    let relay = start(Relay::new(&service.outbox, Broker::new()));
     let count = "SELECT count(*) FROM outbox_messages WHERE event_type = $1";
     let left = async || Postgres::number(&elsewhere, count, "order.placed").await;
     eventually("the message is published and deleted", async || {
@@ -555,11 +590,11 @@ async fn a_relay_works_while_the_pool_is_full() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_leased_row_that_another_program_locks_holds_up_no_other() {
-    let shop = Shop::postgres().await;
+    let service = MessageService::postgres().await;
     let broker = Broker::new().slow(Duration::from_secs(1));
-    shop.enqueue([message("tea")]).await;
-    let relay = start(Relay::new(&shop.outbox, broker));
-    let mut lock = shop.begin().await;
+    service.enqueue([message("tea")]).await;
+    let relay = start(Relay::new(&service.outbox, broker));
+    let mut lock = service.begin().await;
     eventually("the leased row is locked", async || {
         let select = "SELECT FROM outbox_messages WHERE leased_by IS NOT NULL FOR UPDATE";
         let row = sqlx::query(select).fetch_optional(&mut *lock).await;
@@ -568,8 +603,8 @@ async fn a_leased_row_that_another_program_locks_holds_up_no_other() {
     .await;
 
     sleep(Duration::from_secs(2)).await;
-    shop.enqueue(numbered(3)).await;
-    shop.until_left(1).await;
+    service.enqueue(numbered(3)).await;
+    service.until_left(1).await;
     lock.rollback().await.unwrap();
     relay.stop().await;
 }

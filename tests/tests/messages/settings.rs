@@ -6,10 +6,13 @@ use idempotent_runtime::messages::{Consumer, Inbox, MessageBusSettings, Relay, T
 use idempotent_tests::log::Log;
 use sqlx::Sqlite;
 
-use crate::{broker::Broker, shop::Shop};
+use crate::{broker::Broker, message_service::MessageService};
 
-async fn consumer(shop: &Shop<Sqlite>, settings: MessageBusSettings) -> Result<(), String> {
-    let consumer = Consumer::new(shop.inbox().await, settings);
+async fn consumer(
+    service: &MessageService<Sqlite>,
+    settings: MessageBusSettings,
+) -> Result<(), String> {
+    let consumer = Consumer::new(service.inbox().await, settings);
     consumer.map(drop).map_err(|error| error.to_string())
 }
 
@@ -34,8 +37,8 @@ async fn settings_can_be_read_from_a_file() {
     assert_eq!(nothing, MessageBusSettings::default());
     let unknown = serde_json::from_str::<MessageBusSettings>(r#"{"retry_limits": 3}"#);
     assert!(unknown.unwrap_err().to_string().contains("retry_limits"));
-    let shop = Shop::sqlite().await;
-    assert_eq!(consumer(&shop, settings).await, Ok(()));
+    let service = MessageService::sqlite().await;
+    assert_eq!(consumer(&service, settings).await, Ok(()));
 }
 
 #[tokio::test]
@@ -46,8 +49,8 @@ async fn one_error_names_every_wrong_value() {
         "prefetch": 0, "endpoint_prefix": "a b"
     }"#;
     let settings: MessageBusSettings = serde_json::from_str(file).unwrap();
-    let shop = Shop::sqlite().await;
-    let why = consumer(&shop, settings).await.unwrap_err();
+    let service = MessageService::sqlite().await;
+    let why = consumer(&service, settings).await.unwrap_err();
     for name in [
         "enable_inbox",
         "retry_limit",
@@ -64,12 +67,12 @@ async fn one_error_names_every_wrong_value() {
 #[tokio::test]
 async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
     let (log, _guard) = Log::begin();
-    let shop = Shop::sqlite().await;
+    let service = MessageService::sqlite().await;
     let unset = MessageBusSettings::default();
     let on = unset.clone().enable_inbox(true);
     let off = unset.clone().enable_inbox(false);
     let is_enabled = async |settings, transport| {
-        let inbox = Inbox::from_settings(shop.pool.clone(), "billing", settings, transport);
+        let inbox = Inbox::from_settings(service.pool.clone(), "billing", settings, transport);
         inbox.await.unwrap().is_enabled()
     };
     assert!(is_enabled(&unset, Transport::Broker).await);
@@ -86,8 +89,8 @@ async fn the_inbox_is_on_by_default_where_messages_are_delivered_again() {
 
 #[tokio::test]
 async fn a_relay_setting_out_of_bounds_is_an_error() {
-    let shop = Shop::sqlite().await;
-    let relay = || Relay::new(&shop.outbox, Broker::new());
+    let service = MessageService::sqlite().await;
+    let relay = || Relay::new(&service.outbox, Broker::new());
     for (name, result) in [
         ("batch_size", relay().batch_size(0)),
         ("lease", relay().lease(Duration::from_millis(99))),
@@ -99,11 +102,11 @@ async fn a_relay_setting_out_of_bounds_is_an_error() {
 
 #[tokio::test]
 async fn a_pool_that_is_too_small_for_the_prefetch_is_logged() {
-    let shop = Shop::sqlite().await;
+    let service = MessageService::sqlite().await;
     let (log, _guard) = Log::begin();
     for (prefetch, warnings) in [(19, 0), (20, 1)] {
         let settings = MessageBusSettings::default().prefetch(prefetch);
-        consumer(&shop, settings).await.unwrap();
+        consumer(&service, settings).await.unwrap();
         assert_eq!(log.with("handles only 19 messages").len(), warnings);
     }
 }

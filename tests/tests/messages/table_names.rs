@@ -9,8 +9,8 @@ use sqlx::Database;
 
 use crate::{
     broker::Broker,
+    message_service::{MessageService, TestDatabase, message, start},
     on_both,
-    shop::{Shop, TestDatabase, message, start},
 };
 
 on_both! {
@@ -20,24 +20,25 @@ on_both! {
 
 /// A table with the longest name, in another schema if the database has schemas. The default tables
 /// are dropped, so that a statement with a default name fails.
-async fn table<DB: TestDatabase>(shop: &Shop<DB>) -> Table {
-    shop.run("DROP TABLE outbox_messages; DROP TABLE inbox_messages")
+async fn table<DB: TestDatabase>(service: &MessageService<DB>) -> Table {
+    service
+        .run("DROP TABLE outbox_messages; DROP TABLE inbox_messages")
         .await;
     let name = "t".repeat(50);
     if <DB as Database>::NAME == "SQLite" {
         return Table::new(&name).unwrap();
     }
-    shop.run("CREATE SCHEMA \"order\"").await;
+    service.run("CREATE SCHEMA \"order\"").await;
     Table::new(&format!("order.{name}")).unwrap()
 }
 
-async fn an_outbox_can_have_another_table<DB: TestDatabase>(shop: Shop<DB>) {
-    let table = table(&shop).await;
-    Outbox::migrate_table(&shop.pool, &table).await.unwrap();
-    let outbox = Outbox::with_table(shop.pool.clone(), "tests", table)
+async fn an_outbox_can_have_another_table<DB: TestDatabase>(service: MessageService<DB>) {
+    let table = table(&service).await;
+    Outbox::migrate_table(&service.pool, &table).await.unwrap();
+    let outbox = Outbox::with_table(service.pool.clone(), "tests", table)
         .await
         .unwrap();
-    let mut transaction = shop.begin().await;
+    let mut transaction = service.begin().await;
     for body in ["rejected", "tea"] {
         let message = message(body).ordered_by("key");
         outbox.send(&mut transaction, &message).await.unwrap();
@@ -58,10 +59,10 @@ async fn an_outbox_can_have_another_table<DB: TestDatabase>(shop: Shop<DB>) {
     assert_eq!((stats.backlog, stats.dead), (0, 1));
 }
 
-async fn an_inbox_can_have_another_table<DB: TestDatabase>(shop: Shop<DB>) {
-    let table = table(&shop).await;
-    Inbox::migrate_table(&shop.pool, &table).await.unwrap();
-    let inbox = Inbox::with_table(shop.pool.clone(), "tests", table)
+async fn an_inbox_can_have_another_table<DB: TestDatabase>(service: MessageService<DB>) {
+    let table = table(&service).await;
+    Inbox::migrate_table(&service.pool, &table).await.unwrap();
+    let inbox = Inbox::with_table(service.pool.clone(), "tests", table)
         .await
         .unwrap();
     let message = message("tea");
@@ -69,6 +70,6 @@ async fn an_inbox_can_have_another_table<DB: TestDatabase>(shop: Shop<DB>) {
         let processed = inbox.process(&message, async |mut tx| DB::write(&mut tx, "tea").await);
         processed.await.unwrap();
     }
-    assert_eq!(shop.effects("tea").await, 1);
+    assert_eq!(service.effects("tea").await, 1);
     assert_eq!(inbox.purge().await.unwrap(), 0);
 }

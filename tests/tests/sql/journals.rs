@@ -3,7 +3,7 @@
 use idempotent_runtime::store::{Store as _, unstable::ListPosition};
 use idempotent_tests::{on_both, payments::Payments};
 
-use crate::shop::Shop;
+use crate::editable_database::EditableDatabase;
 
 on_both! {
     an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals
@@ -12,12 +12,14 @@ on_both! {
     the_worker_passes_a_due_journal_that_it_cannot_read
 }
 
-fn payments(shop: &Shop) -> Payments {
-    Payments::on(shop.service.next_store())
+fn payments(database: &EditableDatabase) -> Payments {
+    Payments::on(database.service.next_store())
 }
 
-async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals(shop: Shop) {
-    let payments = payments(&shop);
+async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals(
+    database: EditableDatabase,
+) {
+    let payments = payments(&database);
     let changes = [
         (
             "journal",
@@ -34,9 +36,9 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals(shop
     ];
     payments.leave_open("0").await;
     for (number, (column, postgres, sqlite)) in changes.into_iter().enumerate() {
-        shop.set(column, postgres, sqlite).await;
+        database.set(column, postgres, sqlite).await;
         // This replica tries to release its claim for a whole lease, so nothing waits for it.
-        let other = self::payments(&shop);
+        let other = self::payments(&database);
         let reply = other.pay(&number.to_string()).await;
         assert_eq!(reply.status, 503, "{column} = {postgres}");
         assert_eq!(other.calls(), 0);
@@ -47,12 +49,12 @@ async fn an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals(shop
 }
 
 /// A short page would mean that the list has ended.
-async fn a_page_is_filled_up_after_an_unreadable_row(shop: Shop) {
-    let payments = payments(&shop);
+async fn a_page_is_filled_up_after_an_unreadable_row(database: EditableDatabase) {
+    let payments = payments(&database);
     payments.leave_open("damaged").await;
-    shop.set("written_at", "NULL", "NULL").await;
+    database.set("written_at", "NULL", "NULL").await;
     let intact = payments.leave_open("intact").await;
-    let page = shop
+    let page = database
         .service
         .next_store()
         .journals()
@@ -63,32 +65,34 @@ async fn a_page_is_filled_up_after_an_unreadable_row(shop: Shop) {
     assert_eq!(page.first().map(|(id, _)| *id), Some(intact));
 }
 
-async fn the_purge_keeps_an_open_journal_for_years(shop: Shop) {
-    let payments = payments(&shop);
+async fn the_purge_keeps_an_open_journal_for_years(database: EditableDatabase) {
+    let payments = payments(&database);
     let open = payments.leave_open("open").await;
     payments.send("/plain", "k").await.assert_fresh(200);
     payments.drain().await;
-    shop.set(
-        "expires_at",
-        "expires_at - interval '50 years'",
-        "expires_at - 50 * 365 * 86400000",
-    )
-    .await;
-    assert_eq!(shop.service.next_store().purge().await.unwrap(), 1);
+    database
+        .set(
+            "expires_at",
+            "expires_at - interval '50 years'",
+            "expires_at - 50 * 365 * 86400000",
+        )
+        .await;
+    assert_eq!(database.service.next_store().purge().await.unwrap(), 1);
     assert_eq!(payments.listed().await, [open]);
 }
 
-async fn the_worker_passes_a_due_journal_that_it_cannot_read(shop: Shop) {
-    let payments = payments(&shop);
+async fn the_worker_passes_a_due_journal_that_it_cannot_read(database: EditableDatabase) {
+    let payments = payments(&database);
     payments.leave_open("damaged").await;
-    shop.set(
-        "journal",
-        "substr(journal, 1, 40)",
-        "substr(journal, 1, 40)",
-    )
-    .await;
+    database
+        .set(
+            "journal",
+            "substr(journal, 1, 40)",
+            "substr(journal, 1, 40)",
+        )
+        .await;
     let intact = payments.leave_open("intact").await;
-    let other = Payments::with_worker(shop.service.next_store());
+    let other = Payments::with_worker(database.service.next_store());
     other.wait_until_finished(intact).await;
     other.drain().await;
     assert_eq!(other.calls(), 1);

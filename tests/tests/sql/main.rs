@@ -22,6 +22,8 @@ mod serializable;
 mod plans;
 mod purge;
 mod background;
-mod shop;
+mod editable_database;
 mod stores;
 mod tables;
+
+use self::editable_database::EditableDatabase as Fixture;

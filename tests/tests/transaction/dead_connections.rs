@@ -11,54 +11,54 @@ use idempotent_tests::{
 };
 use tokio::time::timeout;
 
-use crate::shop::Shop;
+use crate::order_service::OrderService;
 
 /// A service that reaches its server through a proxy. All connections of its pool are open.
-async fn behind_proxy(connections: u32) -> (Shop, Proxy, PostgresDatabase) {
+async fn behind_proxy(connections: u32) -> (OrderService, Proxy, PostgresDatabase) {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), connections);
-    let shop = Shop::with_pool(pool.clone()).await;
+    let service = OrderService::with_pool(pool.clone()).await;
     drop(join_all((0..connections).map(|_| pool.acquire())).await);
     for number in 0..10 {
-        let reply = shop.order(&number.to_string(), "milk", "succeed").await;
+        let reply = service.order(&number.to_string(), "milk", "succeed").await;
         reply.assert_fresh(201);
     }
     until(|| pool.num_idle() == connections as usize).await;
-    (shop, proxy, database)
+    (service, proxy, database)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn dead_connections_are_replaced_at_once() {
-    let (shop, proxy, _database) = behind_proxy(2).await;
+    let (service, proxy, _database) = behind_proxy(2).await;
     proxy.strand();
     let keys = ["a", "b", "c", "d"];
-    let orders = join_all(keys.map(|key| shop.order(key, "tea", "succeed")));
+    let orders = join_all(keys.map(|key| service.order(key, "tea", "succeed")));
     let replies = timeout(Duration::from_secs(5), orders).await.unwrap();
     assert!(replies.iter().all(|reply| reply.outcome() == Fresh(201)));
-    assert_eq!(shop.rows("tea").await, 4);
+    assert_eq!(service.rows("tea").await, 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
-    let (shop, proxy, _database) = behind_proxy(1).await;
+    let (service, proxy, _database) = behind_proxy(1).await;
     proxy.lose_reply_to(b"COMMIT", Then::Hang);
-    let first = shop.order("k", "tea", "succeed").await;
+    let first = service.order("k", "tea", "succeed").await;
     assert_eq!(first.problem(), "urn:idempotency:store-unavailable");
-    let again = shop.order("k", "tea", "succeed");
+    let again = service.order("k", "tea", "succeed");
     let again = timeout(Duration::from_secs(5), again).await.unwrap();
     again.assert_replayed(201);
-    assert_eq!(shop.rows("tea").await, 1);
+    assert_eq!(service.rows("tea").await, 1);
 }
 
 /// Otherwise each duplicate would wait for a time limit of its own, one after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_are_rejected_together() {
-    let (shop, proxy, _database) = behind_proxy(2).await;
+    let (service, proxy, _database) = behind_proxy(2).await;
     proxy.stall();
-    let duplicates = join_all((0..20).map(|_| shop.order("k", "tea", "succeed")));
+    let duplicates = join_all((0..20).map(|_| service.order("k", "tea", "succeed")));
     let replies = timeout(Duration::from_secs(8), duplicates).await.unwrap();
     assert!(replies.iter().all(|reply| reply.status == 503));
 }
@@ -69,14 +69,14 @@ async fn duplicates_are_rejected_together() {
 async fn a_client_that_leaves_during_its_claim_blocks_no_place_in_the_pool() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(1);
-    let shop = Shop::with_pool(pool.clone()).await;
+    let service = OrderService::with_pool(pool.clone()).await;
     let elsewhere = database.pool(1);
     let mut transaction = elsewhere.begin().await.unwrap();
     let lock = sqlx::raw_sql("LOCK TABLE idempotency_records IN ACCESS EXCLUSIVE MODE");
     lock.execute(&mut *transaction).await.unwrap();
     timeout(
         Duration::from_millis(500),
-        shop.order("k", "tea", "succeed"),
+        service.order("k", "tea", "succeed"),
     )
     .await
     .unwrap_err();

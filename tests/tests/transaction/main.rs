@@ -18,6 +18,8 @@ mod pool;
 mod server;
 mod tenants;
 mod dead_connections;
-mod shop;
+mod order_service;
 
 use idempotent_tests::on_both;
+
+use self::order_service::OrderService as Fixture;

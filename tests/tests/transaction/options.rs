@@ -22,7 +22,7 @@ use sqlx::{Postgres, Sqlite};
 
 use crate::{
     on_both,
-    shop::{Database, Shop},
+    order_service::{Database, OrderService},
 };
 
 on_both! {
@@ -72,12 +72,12 @@ macro_rules! handlers {
 handlers!(in_postgres, Postgres);
 handlers!(in_sqlite, Sqlite);
 
-fn app(shop: &Shop) -> Router {
-    let app = match shop.database {
+fn app(service: &OrderService) -> Router {
+    let app = match service.database {
         Database::Postgres(_) => in_postgres::app().route("/killed", on_post(killed)),
         Database::Sqlite(_) => in_sqlite::app(),
     };
-    app.layer(Extension(shop.runtime.clone()))
+    app.layer(Extension(service.runtime.clone()))
 }
 
 async fn deliver(app: &Router, event: &'static str) -> Reply {
@@ -85,28 +85,34 @@ async fn deliver(app: &Router, event: &'static str) -> Reply {
     send(app, request.body(event.into()).unwrap()).await
 }
 
-async fn an_event_and_what_it_changes_are_one_commit(shop: Shop) {
-    let app = app(&shop);
+async fn an_event_and_what_it_changes_are_one_commit(service: OrderService) {
+    let app = app(&service);
     assert_eq!(deliver(&app, r#"["evt_1",false]"#).await.status, 400);
-    assert_eq!(shop.rows("event").await, 0);
+    assert_eq!(service.rows("event").await, 0);
     deliver(&app, r#"["evt_1",true]"#).await.assert_fresh(200);
     deliver(&app, r#"["evt_1",false]"#)
         .await
         .assert_replayed(200);
-    assert_eq!(shop.rows("event").await, 1);
+    assert_eq!(service.rows("event").await, 1);
 }
 
-async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
-    let app = app(&shop);
+async fn a_transaction_with_an_unknown_outcome_is_committed(service: OrderService) {
+    let app = app(&service);
     send(&app, keyed("/pay", "k", "")).await.assert_fresh(504);
     let again = send(&app, keyed("/pay", "k", "")).await;
     assert_eq!(
-        (again.problem(), shop.rows("payment").await),
+        (again.problem(), service.rows("payment").await),
         ("urn:idempotency:outcome-unknown".into(), 1)
     );
-    let find = async || shop.runtime.find_key(None, "POST /pay", "k").await.unwrap();
+    let find = async || {
+        service
+            .runtime
+            .find_key(None, "POST /pay", "k")
+            .await
+            .unwrap()
+    };
     assert_eq!(find().await, Some(KeyState::OutcomeUnknown));
-    let id = shop
+    let id = service
         .runtime
         .operator()
         .id_of(None, "POST /pay", "k")
@@ -114,7 +120,8 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
         .unwrap()
         .unwrap();
     let version = async || {
-        shop.runtime
+        service
+            .runtime
             .operator()
             .journal(id)
             .await
@@ -127,7 +134,8 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
     })
     .await;
     let paid = Decision::step_result_json("{}");
-    shop.runtime
+    service
+        .runtime
         .operator()
         .decide(id, version().await.unwrap(), paid)
         .await
@@ -141,11 +149,11 @@ async fn a_transaction_with_an_unknown_outcome_is_committed(shop: Shop) {
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_unknown_outcome_stays_if_the_transaction_cannot_commit() {
-    let shop = Shop::postgres().await;
+    let service = OrderService::postgres().await;
     for key in ["closed", "deferred"] {
         let request = || keyed("/killed", key, key);
-        assert_eq!(send(&app(&shop), request()).await.status, 504);
-        let again = send(&app(&shop), request()).await;
+        assert_eq!(send(&app(&service), request()).await.status, 504);
+        let again = send(&app(&service), request()).await;
         assert_eq!(again.problem(), "urn:idempotency:outcome-unknown");
     }
 }
@@ -168,14 +176,14 @@ async fn killed(mut tx: Tx<Postgres>, how: String) -> StatusCode {
 async fn an_unknown_outcome_is_stored_after_an_outage() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 2);
-    let (shop, proxy) = (Shop::with_pool(pool).await, Arc::new(proxy));
+    let (service, proxy) = (OrderService::with_pool(pool).await, Arc::new(proxy));
     let app = Router::new()
         .route("/pay", on_post(pay_and_cut))
         .layer(Extension(Arc::clone(&proxy)))
-        .layer(Extension(shop.runtime.clone()));
+        .layer(Extension(service.runtime.clone()));
     send(&app, keyed("/pay", "k", "")).await.assert_fresh(504);
     proxy.pass();
-    while shop
+    while service
         .runtime
         .find_key(None, "POST /pay", "k")
         .await

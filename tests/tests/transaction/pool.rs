@@ -12,22 +12,22 @@ use futures_util::future::join_all;
 use idempotent_tests::{http::send, postgres::PostgresDatabase};
 use sqlx::postgres::PgPoolOptions;
 
-use crate::shop::{Shop, order};
+use crate::order_service::{OrderService, order};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn waiting_duplicates_need_no_connection() {
-    let shop = Shop::on(PostgresDatabase::new().await, 5).await;
+    let service = OrderService::on(PostgresDatabase::new().await, 5).await;
     let duplicates = join_all((0..50).map(|_| {
-        let app = shop.app.clone();
+        let app = service.app.clone();
         async move { send(&app, order("k", "tea", "succeed", 1_500)).await }
     }));
     let others = async {
-        idempotent_tests::http::until(|| shop.runs.count() == 1).await;
+        idempotent_tests::http::until(|| service.runs.count() == 1).await;
         let mut slowest = Duration::ZERO;
         for _ in 0..20 {
             let start = Instant::now();
-            assert_eq!(shop.rows("milk").await, 0);
+            assert_eq!(service.rows("milk").await, 0);
             slowest = slowest.max(start.elapsed());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -55,10 +55,10 @@ async fn the_hooks_of_the_pool_run_for_each_transaction() {
             Box::pin(async { Ok(true) })
         });
     let pool = options.connect_lazy(database.url()).unwrap();
-    let shop = Shop::with_pool(pool).await;
+    let service = OrderService::with_pool(pool).await;
     let before = prepared.load(Relaxed);
     for number in 0..20 {
-        let reply = shop.order(&number.to_string(), "tea", "succeed").await;
+        let reply = service.order(&number.to_string(), "tea", "succeed").await;
         reply.assert_fresh(201);
     }
     assert_eq!(prepared.load(Relaxed) - before, 20);

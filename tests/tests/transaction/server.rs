@@ -7,17 +7,17 @@ use idempotent_tests::{
     postgres::{PARTITIONS, PostgresDatabase, PostgresServer},
 };
 
-use crate::shop::{Database, Shop, order, until_final};
+use crate::order_service::{Database, OrderService, order, until_final};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
-    let shop = Shop::postgres().await;
-    let Database::Postgres(pool) = &shop.database else {
-        panic!("the shop is on SQLite")
+    let service = OrderService::postgres().await;
+    let Database::Postgres(pool) = &service.database else {
+        panic!("the service is on SQLite")
     };
     let cut = tokio::task::spawn({
-        let app = shop.app.clone();
+        let app = service.app.clone();
         async move { send(&app, order("k", "tea", "succeed", 500)).await }
     });
     // The handler has written its row, and waits. A session is idle for a moment after each
@@ -35,17 +35,17 @@ async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
     }
     let reply = cut.await.unwrap();
     assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
-    let again = until_final(|| send(&shop.app, order("k", "tea", "succeed", 500))).await;
+    let again = until_final(|| send(&service.app, order("k", "tea", "succeed", 500))).await;
     again.assert_fresh(201);
-    assert_eq!(shop.rows("tea").await, 1);
+    assert_eq!(service.rows("tea").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_that_fails_is_no_success() {
-    let shop = Shop::postgres().await;
-    let Database::Postgres(pool) = &shop.database else {
-        panic!("the shop is on SQLite")
+    let service = OrderService::postgres().await;
+    let Database::Postgres(pool) = &service.database else {
+        panic!("the service is on SQLite")
     };
     sqlx::raw_sql(
         "ALTER TABLE orders ADD CONSTRAINT once UNIQUE (item) DEFERRABLE INITIALLY DEFERRED",
@@ -53,36 +53,36 @@ async fn a_commit_that_fails_is_no_success() {
     .execute(pool)
     .await
     .unwrap();
-    shop.order("a", "tea", "succeed").await.assert_fresh(201);
-    let second = shop.order("b", "tea", "succeed").await;
+    service.order("a", "tea", "succeed").await.assert_fresh(201);
+    let second = service.order("b", "tea", "succeed").await;
     assert_eq!(second.problem(), "urn:idempotency:transaction-failed");
-    let next = shop.order("b", "milk", "succeed").await;
+    let next = service.order("b", "milk", "succeed").await;
     next.assert_fresh(201);
-    assert_eq!(shop.rows("tea").await, 1);
+    assert_eq!(service.rows("tea").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_run_once_with_serializable_transactions() {
-    let shop = Shop::on(PostgresDatabase::isolated("serializable").await, 10).await;
+    let service = OrderService::on(PostgresDatabase::isolated("serializable").await, 10).await;
     let replies = futures_util::future::join_all((0..20).map(|_| {
-        let app = shop.app.clone();
+        let app = service.app.clone();
         async move { until_final(|| send(&app, order("k", "tea", "succeed", 50))).await }
     }))
     .await;
     assert!(replies.iter().all(|reply| reply.status == 201));
-    assert_eq!(shop.rows("tea").await, 1);
+    assert_eq!(service.rows("tea").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_run_once_on_partitioned_tables() {
     for partitions in PARTITIONS {
-        let shop = Shop::on(PostgresDatabase::partitioned(partitions).await, 10).await;
+        let service = OrderService::on(PostgresDatabase::partitioned(partitions).await, 10).await;
         for key in ["a", "b", "c", "d"] {
-            assert_eq!(shop.order(key, "tea", "reject").await.status, 402);
+            assert_eq!(service.order(key, "tea", "reject").await.status, 402);
             let replies = futures_util::future::join_all((0..5).map(|_| {
-                let app = shop.app.clone();
+                let app = service.app.clone();
                 async move { send(&app, order(key, "tea", "succeed", 50)).await }
             }))
             .await;
@@ -90,7 +90,7 @@ async fn duplicates_run_once_on_partitioned_tables() {
             assert_eq!(first.count(), 1);
             assert!(replies.iter().all(|reply| reply.status == 201));
         }
-        assert_eq!(shop.rows("tea").await, 4);
+        assert_eq!(service.rows("tea").await, 4);
     }
 }
 
@@ -98,18 +98,21 @@ async fn duplicates_run_once_on_partitioned_tables() {
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
     let mut server = PostgresServer::with(&[]);
-    let shop = Shop::with_pool(server.pool(10)).await;
-    shop.order("a", "tea", "succeed").await.assert_fresh(201);
+    let service = OrderService::with_pool(server.pool(10)).await;
+    service.order("a", "tea", "succeed").await.assert_fresh(201);
     let cut = tokio::task::spawn({
-        let app = shop.app.clone();
+        let app = service.app.clone();
         async move { send(&app, order("b", "milk", "succeed", 300)).await }
     });
-    until(|| shop.runs.count() == 2).await;
+    until(|| service.runs.count() == 2).await;
     server.restart();
     assert!(cut.await.unwrap().status.is_server_error());
-    let again = shop.order_until_final("a", "tea").await;
+    let again = service.order_until_final("a", "tea").await;
     again.assert_replayed(201);
-    let again = until_final(|| send(&shop.app, order("b", "milk", "succeed", 300))).await;
+    let again = until_final(|| send(&service.app, order("b", "milk", "succeed", 300))).await;
     again.assert_fresh(201);
-    assert_eq!((shop.rows("tea").await, shop.rows("milk").await), (1, 1));
+    assert_eq!(
+        (service.rows("tea").await, service.rows("milk").await),
+        (1, 1)
+    );
 }

@@ -10,25 +10,27 @@ use idempotent_tests::{
     log::Log,
 };
 
-use crate::shop::{Database, Shop, called, order, with_records_in_memory, without_store};
+use crate::order_service::{
+    Database, OrderService, called, order, with_records_in_memory, without_store,
+};
 
 #[tokio::test]
 async fn records_can_be_in_another_store_than_transactions() {
-    let shop = Shop::sqlite().await;
-    let app = with_records_in_memory(&shop).await;
+    let service = OrderService::sqlite().await;
+    let app = with_records_in_memory(&service).await;
     let outcomes = [
         send(&app, order("k", "tea", "succeed", 0)).await.outcome(),
         send(&app, order("k", "tea", "succeed", 0)).await.outcome(),
     ];
     assert_eq!(outcomes, [Fresh(201), Replayed(201)]);
-    assert_eq!(shop.rows("tea").await, 1);
+    assert_eq!(service.rows("tea").await, 1);
 }
 
 #[tokio::test]
 async fn without_a_store_for_transactions_the_log_says_what_to_add() {
-    let shop = Shop::sqlite().await;
+    let service = OrderService::sqlite().await;
     let (log, _guard) = Log::begin();
-    let reply = send(&without_store(&shop), order("k", "tea", "succeed", 0)).await;
+    let reply = send(&without_store(&service), order("k", "tea", "succeed", 0)).await;
     assert_eq!(reply.problem(), "urn:idempotency:misconfigured");
     let errors = log.with("ERROR");
     assert!(
@@ -39,9 +41,9 @@ async fn without_a_store_for_transactions_the_log_says_what_to_add() {
 
 #[tokio::test]
 async fn a_unit_test_can_pass_its_own_transaction() {
-    let shop = Shop::sqlite().await;
-    let Database::Sqlite(pool) = &shop.database else {
-        panic!("a shop on SQLite")
+    let service = OrderService::sqlite().await;
+    let Database::Sqlite(pool) = &service.database else {
+        panic!("a service on SQLite")
     };
     let (tx, receiver) = Tx::lend(pool.begin().await.unwrap());
     let response = called(Runs::default(), tx, "tea").await;
@@ -53,9 +55,9 @@ async fn a_unit_test_can_pass_its_own_transaction() {
         .unwrap();
     assert_eq!(rows, 1);
     transaction.rollback().await.unwrap();
-    assert_eq!(shop.rows("tea").await, 0);
+    assert_eq!(service.rows("tea").await, 0);
 
     let response = called(Runs::default(), pool.begin().await.unwrap().into(), "tea").await;
     assert_eq!(response.status(), StatusCode::CREATED);
-    assert_eq!(shop.rows("tea").await, 0);
+    assert_eq!(service.rows("tea").await, 0);
 }

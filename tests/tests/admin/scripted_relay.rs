@@ -56,7 +56,7 @@ impl<DB: SqlDatabase> Publisher for Broker<DB> {
     }
 }
 
-pub(crate) struct Shop<DB: SqlDatabase> {
+pub(crate) struct ScriptedRelay<DB: SqlDatabase> {
     pub(crate) site: Site,
     pub(crate) pool: Pool<DB>,
     pub(crate) outbox: Outbox<DB>,
@@ -64,21 +64,21 @@ pub(crate) struct Shop<DB: SqlDatabase> {
     _database: Box<dyn Send>,
 }
 
-impl Shop<Postgres> {
+impl ScriptedRelay<Postgres> {
     pub(crate) async fn postgres() -> Self {
         let database = PostgresDatabase::new().await;
         Self::new(database.pool(5), Box::new(database)).await
     }
 }
 
-impl Shop<Sqlite> {
+impl ScriptedRelay<Sqlite> {
     pub(crate) async fn sqlite() -> Self {
         let file = SqliteFile::new();
         Self::new(file.pool(), Box::new(file)).await
     }
 }
 
-impl<DB: SqlDatabase> Shop<DB> {
+impl<DB: SqlDatabase> ScriptedRelay<DB> {
     async fn new(pool: Pool<DB>, database: Box<dyn Send>) -> Self {
         Outbox::migrate(&pool).await.unwrap();
         let outbox = Outbox::new(pool.clone(), "tests").await.unwrap();

@@ -169,7 +169,7 @@ enum Home {
 }
 
 /// A service, its database, and how often its handler has run.
-pub(crate) struct Shop {
+pub(crate) struct OrderService {
     pub(crate) app: Router,
     pub(crate) runs: Runs,
     pub(crate) runtime: IdempotencyRuntime,
@@ -179,16 +179,16 @@ pub(crate) struct Shop {
 
 const ORDERS: &str = "CREATE TABLE orders (item text NOT NULL)";
 
-impl Shop {
+impl OrderService {
     pub(crate) async fn postgres() -> Self {
         Self::on(PostgresDatabase::new().await, 10).await
     }
 
     /// A service whose pool has this number of connections.
     pub(crate) async fn on(database: PostgresDatabase, connections: u32) -> Self {
-        let mut shop = Self::with_pool(database.pool(connections)).await;
-        shop.home = Some(Home::Postgres(database));
-        shop
+        let mut service = Self::with_pool(database.pool(connections)).await;
+        service.home = Some(Home::Postgres(database));
+        service
     }
 
     /// A service with this pool. The caller keeps the server.
@@ -303,9 +303,9 @@ fn app(database: &Database, runtime: &IdempotencyRuntime, runs: &Runs) -> Router
 }
 
 /// A service with its records in memory, and only transactions in the database.
-pub(crate) async fn with_records_in_memory(shop: &Shop) -> Router {
-    let Database::Sqlite(pool) = &shop.database else {
-        panic!("the shop is on PostgreSQL")
+pub(crate) async fn with_records_in_memory(service: &OrderService) -> Router {
+    let Database::Sqlite(pool) = &service.database else {
+        panic!("the service is on PostgreSQL")
     };
     let runtime = IdempotencyRuntime::builder(Caller::shared())
         .transactions(
@@ -315,12 +315,16 @@ pub(crate) async fn with_records_in_memory(shop: &Shop) -> Router {
         )
         .build()
         .unwrap();
-    app(&shop.database, &runtime, &shop.runs)
+    app(&service.database, &runtime, &service.runs)
 }
 
 /// A service without a store for transactions.
-pub(crate) fn without_store(shop: &Shop) -> Router {
-    app(&shop.database, &InMemory::shared().runtime, &shop.runs)
+pub(crate) fn without_store(service: &OrderService) -> Router {
+    app(
+        &service.database,
+        &InMemory::shared().runtime,
+        &service.runs,
+    )
 }
 
 /// Calls the handler for SQLite as a function.

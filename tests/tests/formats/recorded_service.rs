@@ -99,13 +99,13 @@ async fn order(State(world): State<World>, _item: String) -> (StatusCode, &'stat
     (StatusCode::CREATED, "order 7")
 }
 
-pub(crate) struct Shop {
+pub(crate) struct RecordedService {
     pub(crate) runtime: IdempotencyRuntime,
     app: Router,
     world: World,
 }
 
-impl Shop {
+impl RecordedService {
     pub(crate) fn on(store: Arc<dyn Store>) -> Self {
         Self::with(
             store,

@@ -57,7 +57,7 @@ pub(crate) trait TestDatabase: SqlDatabase {
     -> impl Future<Output = i64> + Send;
 }
 
-macro_rules! shop {
+macro_rules! service {
     ($db:ident, $begin:literal, $hour:literal) => {
         impl TestDatabase for $db {
             const BEGIN: &'static str = $begin;
@@ -99,10 +99,10 @@ macro_rules! shop {
         }
     };
 }
-shop!(Postgres, "BEGIN", "interval '1 hour'");
-shop!(Sqlite, "BEGIN IMMEDIATE", "3600000");
+service!(Postgres, "BEGIN", "interval '1 hour'");
+service!(Sqlite, "BEGIN IMMEDIATE", "3600000");
 
-pub(crate) struct Shop<DB: TestDatabase> {
+pub(crate) struct MessageService<DB: TestDatabase> {
     pub(crate) pool: Pool<DB>,
     pub(crate) outbox: Outbox<DB>,
     /// The address of the database, for another process.
@@ -111,7 +111,7 @@ pub(crate) struct Shop<DB: TestDatabase> {
     _home: Option<Box<dyn Send + Sync>>,
 }
 
-impl Shop<Postgres> {
+impl MessageService<Postgres> {
     pub(crate) async fn postgres() -> Self {
         Self::on(PostgresDatabase::new().await).await
     }
@@ -128,7 +128,7 @@ impl Shop<Postgres> {
         }
     }
 
-    /// A shop on a server that the test keeps.
+    /// A service on a server that the test keeps.
     pub(crate) async fn at(url: String) -> Self {
         let pool = PgPoolOptions::new()
             .max_connections(20)
@@ -139,7 +139,7 @@ impl Shop<Postgres> {
     }
 }
 
-impl Shop<Sqlite> {
+impl MessageService<Sqlite> {
     pub(crate) async fn sqlite() -> Self {
         let file = SqliteFile::new();
         let pool = SqlitePoolOptions::new().max_connections(20);
@@ -154,19 +154,21 @@ impl Shop<Sqlite> {
 
 const LEFT: &str = "SELECT count(*) FROM outbox_messages WHERE event_type = $1";
 
-impl<DB: TestDatabase> Shop<DB> {
+impl<DB: TestDatabase> MessageService<DB> {
     async fn new(pool: Pool<DB>, url: String) -> Self {
         Inbox::migrate(&pool).await.unwrap();
         Outbox::migrate(&pool).await.unwrap();
         let outbox = Outbox::new(pool.clone(), "tests").await.unwrap();
-        let shop = Self {
+        let service = Self {
             outbox,
             pool,
             url,
             _home: None,
         };
-        shop.run("CREATE TABLE effects (item text NOT NULL)").await;
-        shop
+        service
+            .run("CREATE TABLE effects (item text NOT NULL)")
+            .await;
+        service
     }
 
     /// The outbox of another process.

@@ -5,7 +5,7 @@ use sqlx::AssertSqlSafe;
 
 use super::stores;
 
-pub(crate) struct Shop {
+pub(crate) struct EditableDatabase {
     pub(crate) service: Service,
     database: Database,
 }
@@ -15,7 +15,7 @@ enum Database {
     Sqlite(SqliteFile),
 }
 
-impl Shop {
+impl EditableDatabase {
     pub(crate) async fn postgres() -> Self {
         let database = PostgresDatabase::new().await;
         let store = async || stores::postgres(database.pool(10)).await;
