@@ -18,7 +18,7 @@ use crate::{
 pub const REPLICAS: usize = 3;
 
 /// Makes a test of each promise for each store. Its name is `promise::store`. The test binary needs
-/// a module `each_store` with a function for each store.
+/// a module `each_store` at its root, with a function for each store.
 #[macro_export]
 #[expect(
     clippy::crate_in_macro_def,
@@ -47,7 +47,7 @@ macro_rules! stores {
         #[test]
         $(#[$attribute])*
         fn $store() {
-            crate::each_store::$store(&|service| Box::pin(crate::$file::$promise(service.into())));
+            crate::each_store::$store(&|service| Box::pin(super::$file::$promise(service.into())));
         }
     };
 }

@@ -10,8 +10,10 @@
 mod both;
 pub mod each_store;
 pub mod example;
+pub mod shop;
 pub mod service;
 pub mod payments;
+pub mod provider;
 pub mod work;
 pub mod replay;
 pub mod http;

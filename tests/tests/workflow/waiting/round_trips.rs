@@ -1,0 +1,82 @@
+//! How many round trips `start`, `wake` and a check need.
+
+use idempotent_runtime::{PostgresStore, RedisStore};
+use idempotent_tests::{
+    postgres::{PostgresDatabase, proxied},
+    proxy::Proxy,
+    redis::RedisServer,
+    shop::{
+        Shop,
+        pending::wait_and_ship,
+        waiting::{MINUTE, settle},
+    },
+};
+
+/// Sends commands through a replica without a worker, and counts them at the proxy.
+async fn assert_round_trips(shop: &Shop, proxy: &Proxy, expected_for_retry: usize) {
+    let shop = shop.waiting().without_polling();
+    let front = shop.with_script(wait_and_ship).front();
+    // Loading a script, preparing a statement and the background tasks add round trips in some
+    // rounds. So the cheapest round counts.
+    let mut cheapest = [usize::MAX; 7];
+    for order in ["a", "b", "c", "d", "e"] {
+        let id = front.begin(order).await;
+        let mut counts = vec![proxy.round_trips()];
+        for _ in 0..2 {
+            front.start(order).await;
+            counts.push(proxy.round_trips());
+        }
+        assert_eq!(front.pay(order).await, "202 unfinished");
+        counts.push(proxy.round_trips());
+        for id in [&id, &id, "unknown", ""] {
+            front.wake(id).await;
+            counts.push(proxy.round_trips());
+        }
+        for (cheapest, pair) in cheapest.iter_mut().zip(counts.windows(2)) {
+            *cheapest = (pair[1] - pair[0]).min(*cheapest);
+        }
+    }
+    let [start, taken, retry, wake, woken, unknown, malformed] = cheapest;
+    assert_eq!((start, taken), (1, 1));
+    assert_eq!(retry, expected_for_retry);
+    assert_eq!((wake, woken, unknown, malformed), (2, 1, 1, 0));
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn on_redis_start_needs_one_round_trip_wake_two_and_a_retry_that_checks_five() {
+    let server = RedisServer::start();
+    let proxy = Proxy::to(server.address().parse().unwrap());
+    let url = format!("redis://{}", proxy.address());
+    let store = RedisStore::connect(&url, "tests").await.unwrap();
+    // A claim that finds a journal is repeated as a script, which also reads the time.
+    assert_round_trips(&Shop::on(store), &proxy, 5).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn on_postgres_start_needs_one_round_trip_wake_two_and_a_retry_that_checks_four() {
+    let database = PostgresDatabase::new().await;
+    PostgresStore::migrate(&database.pool(1)).await.unwrap();
+    let (proxy, pool) = proxied(database.url(), 1);
+    let store = PostgresStore::new(pool, "tests").await.unwrap();
+    assert_round_trips(&Shop::on(store), &proxy, 4).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_check_of_the_worker_needs_four_commands_whatever_steps_came_before() {
+    let shop = Shop::paused().without_polling();
+    let front = shop.front();
+    let id = front.begin("a").await;
+    let worker = shop.worker();
+    settle().await;
+    front.wake(&id).await;
+
+    let before = worker.commands();
+    worker.wake(&id).await;
+    let wake = worker.commands() - before;
+    settle().await;
+    worker.runtime.drain(MINUTE).await.unwrap();
+    assert_eq!(shop.checks(), 2);
+    assert_eq!((wake, worker.commands() - before - wake), (1, 4));
+}

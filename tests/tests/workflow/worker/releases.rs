@@ -1,0 +1,169 @@
+//! A journal meets a replica of another release.
+
+use std::time::Duration;
+
+use idempotent_runtime::{
+    store::{Entry, Store as _},
+    testing::LeasedStore,
+};
+use idempotent_tests::{
+    log::Log,
+    provider::Plan,
+    shop::{
+        Release, Shop,
+        checkout::{CHARGED, CHARGED_AND_SHIPPED, COUPON, NOT_PAID, SHIPPED, ship_or_refund},
+        let_workers_run,
+        script::{Attempt, Outcome},
+    },
+};
+use tokio::time::{Instant, sleep};
+
+async fn with_fraud_check(mut attempt: Attempt<'_>) -> Outcome {
+    attempt.call("check-fraud").await?;
+    ship_or_refund(attempt).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_release_with_a_further_step_and_field_finishes_the_payment() {
+    let shop = Shop::leased();
+    shop.crash_at("charge", "a").await;
+
+    let new = shop
+        .with_release(Release::Coupons)
+        .with_script(async |mut attempt| {
+            let steps = &mut *attempt.steps;
+            let status = ship_or_refund(Attempt { steps, ..attempt }).await?;
+            attempt.call("send-receipt").await?;
+            Ok(status)
+        });
+    assert_eq!(new.worker().finished("a").await, SHIPPED);
+    assert_eq!(
+        shop.provider.effects("a"),
+        "charge 5, ship 5, send-receipt 5"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_that_inserts_a_step_has_no_effect_until_the_rollback() {
+    let shop = Shop::leased();
+    shop.crash_at("charge", "a").await;
+
+    let new = shop.with_script(with_fraud_check).worker();
+    let error = new.failed_with("a", "check-fraud").await;
+    assert!(error.contains("charge"), "{error}");
+    sleep(Duration::from_mins(1)).await;
+    assert_eq!(new.pay("a").await, "409 steps-diverged");
+    assert_eq!(shop.provider.effects("a"), CHARGED);
+    drop(new);
+
+    assert_eq!(shop.worker().finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_that_declines_before_a_recorded_charge_gives_no_final_response() {
+    let shop = Shop::leased();
+    shop.front().fail_at("ship", "a", Plan::ServerError).await;
+
+    let old = shop.with_script(async |_| Ok(NOT_PAID));
+    let old = old.worker();
+    let_workers_run().await;
+    assert_eq!(old.pay("a").await, "409 steps-diverged");
+    drop(old);
+
+    assert_eq!(shop.worker().finished("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+pub(crate) async fn a_replica_that_does_not_know_the_workflow_writes_nothing(shop: Shop) {
+    let front = shop.front();
+    let id = front.fail_at("ship", "a", Plan::RefuseConnection).await;
+    let stored = async || match front.link.get(&id).await.unwrap() {
+        Some(Entry::Journal(journal)) => (journal.version, journal.written_at),
+        other => panic!("{other:?} is no journal"),
+    };
+    let before = stored().await;
+
+    let others = [Release::OnlyTopUps, Release::NoWorkflows];
+    let others = others.map(|release| shop.with_release(release).worker());
+    let_workers_run().await;
+    for other in &others {
+        assert_eq!(other.pay("a").await, "503 workflow-unavailable");
+    }
+    assert_eq!(stored().await, before);
+    assert_eq!(shop.handler_runs(), 1);
+
+    let _worker = shop.worker();
+    assert_eq!(front.finished("a").await, SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unreadable_input_waits_for_a_release_that_can_read_it() {
+    let (log, _guard) = Log::begin();
+    let old = Shop::leased();
+    let new = old.with_release(Release::Coupons);
+    new.front().fail_at("ship", "a", Plan::ServerError).await;
+
+    let replica = old.worker();
+    sleep(Duration::from_mins(1)).await;
+    assert_eq!(replica.pay("a").await, "503 workflow-unavailable");
+    assert_eq!(replica.status("a").await.parked, None);
+    assert_eq!(old.provider.calls("start"), 1);
+    assert_eq!(replica.journal_writes(), 0);
+    assert_ne!(log.with("cannot read its input"), [""; 0]);
+    assert_eq!(log.with(COUPON), [""; 0]);
+    drop(replica);
+
+    assert_eq!(new.worker().finished("a").await, SHIPPED);
+    assert_eq!(old.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+/// Abandons one more payment, which a new worker must finish within one interval.
+async fn assert_nothing_is_held_up(shop: &Shop) {
+    let interval = Duration::from_secs(5);
+    let front = shop.front();
+    let_workers_run().await;
+    front.fail_at("ship", "healthy", Plan::LoseReply).await;
+    let_workers_run().await;
+
+    let started = Instant::now();
+    let _worker = shop
+        .with_settings(|settings| {
+            settings.workflows(|workflows| workflows.worker_interval(interval))
+        })
+        .worker();
+    assert_eq!(front.finished("healthy").await, SHIPPED);
+    assert!(started.elapsed() < 2 * interval, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_inputs_and_unknown_workflows_hold_up_no_other_journal() {
+    for release in [Release::Coupons, Release::OnlyTopUps] {
+        let shop = Shop::leased();
+        shop.with_release(release)
+            .front()
+            .abandon("new-", 300)
+            .await;
+        assert_nothing_is_held_up(&shop).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn journals_in_an_unknown_format_hold_up_no_other_journal() {
+    let store = LeasedStore::new();
+    let shop = Shop::on(store.clone());
+    let front = shop.front();
+    for order in front.abandon("new-", 300).await {
+        let id = front.id(&order).await;
+        let mut entry = store.get(&id).await.unwrap().unwrap();
+        let Entry::Journal(journal) = &mut entry else {
+            panic!("{entry:?} is no journal");
+        };
+        journal.content = "a format of the future".into();
+        let journals = store.journals().unwrap();
+        let swap = journals.swap(&id, entry.version(), Some(entry), Duration::MAX);
+        swap.await.unwrap();
+    }
+    assert_nothing_is_held_up(&shop).await;
+    assert_eq!(shop.provider.calls("ship"), 300 + 2);
+}
