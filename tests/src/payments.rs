@@ -1,12 +1,6 @@
 //! A service whose workflow only makes calls, for tests of what a store does with its journals.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::time::Duration;
 
 use axum::{BoxError, Extension, Router, extract::Path, routing::post};
 use idempotent_runtime::{
@@ -17,19 +11,14 @@ use idempotent_runtime::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    http::{Reply, Runs, keyed, send},
+    http::{Reply, keyed, send},
+    provider::{Plan, Provider},
     store::HOUR,
     wait::eventually,
 };
 
 /// The name of the workflow.
 pub const WORKFLOW: &str = "payment";
-
-#[derive(Debug, Clone, Default)]
-struct Provider {
-    calls: Runs,
-    is_down: Arc<AtomicBool>,
-}
 
 #[derive(Serialize, Deserialize)]
 struct Payment {
@@ -43,20 +32,9 @@ impl Workflow for Payment {
 
     async fn run(self, provider: &Provider, steps: &mut Steps) -> Result<(), BoxError> {
         for number in 0..self.calls {
-            let charge = |_| async {
-                let call = provider.calls.add();
-                if provider.is_down.load(Relaxed) {
-                    return Err("no answer");
-                }
-                Ok(call)
-            };
+            let (name, charge) = (format!("charge-{number}"), |key| provider.charge(Some(key)));
             steps
-                .call(
-                    &format!("charge-{number}"),
-                    &(),
-                    KeyLifetime::AtLeast(HOUR),
-                    charge,
-                )
+                .call(&name, &(), KeyLifetime::AtLeast(HOUR), charge)
                 .await?;
         }
         Ok(())
@@ -72,7 +50,7 @@ async fn pay(Path(calls): Path<usize>) -> Payment {
 async fn plain() {}
 
 /// One replica. `/{calls}` runs a workflow with this number of calls, and `/plain` has none.
-#[derive(Debug)]
+#[expect(missing_debug_implementations, reason = "the provider has no `Debug`")]
 pub struct Payments {
     /// The runtime of the replica.
     pub runtime: IdempotencyRuntime,
@@ -119,7 +97,7 @@ impl Payments {
     /// How many calls this replica has made.
     #[must_use]
     pub fn calls(&self) -> usize {
-        self.provider.calls.count()
+        self.provider.calls("charge")
     }
 
     /// Sends a payment with one call.
@@ -135,9 +113,9 @@ impl Payments {
     /// Sends a payment whose call fails, and returns the id of its journal. This stops the worker
     /// of this replica.
     pub async fn leave_open(&self, key: &str) -> StorageKey {
-        self.provider.is_down.store(true, Relaxed);
+        self.provider.always("charge", Plan::ServerError);
         assert_eq!(self.pay(key).await.status, 502);
-        self.provider.is_down.store(false, Relaxed);
+        self.provider.always("charge", Plan::Succeed);
         self.drain().await;
         let alice = Subject::new("alice");
         let id = self

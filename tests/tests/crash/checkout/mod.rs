@@ -2,8 +2,7 @@
 
 mod random_kills;
 mod recovery;
-mod shop;
+mod deployment;
 mod replica;
 mod workflow;
-mod provider;
 mod order;

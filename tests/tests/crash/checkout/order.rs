@@ -1,6 +1,7 @@
 //! The orders of the customers, and how each must end.
 
 use axum::http::StatusCode;
+use idempotent_tests::provider::Call;
 use serde::{Deserialize, Serialize};
 
 /// Each order has its own customer. The number decides what the provider answers.
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Order(pub(super) u16);
 
 /// The steps of a checkout, in their order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     Reserve,
     Charge,
@@ -35,6 +36,11 @@ impl Order {
     /// The workflow panics after the charge.
     pub(super) const PANICS: Self = Self(7001);
 
+    /// The order that this call is for.
+    pub(super) fn of(call: &Call) -> Self {
+        Self(call.order.number.parse().unwrap())
+    }
+
     /// The only correct outcome.
     pub(super) fn outcome(self) -> Outcome {
         match self.0 % 7 {
@@ -46,6 +52,17 @@ impl Order {
 }
 
 impl Step {
+    pub(super) fn named(name: &str) -> Self {
+        let steps = [
+            Self::Reserve,
+            Self::Charge,
+            Self::Ship,
+            Self::Refund,
+            Self::Release,
+        ];
+        steps.into_iter().find(|step| step.name() == name).unwrap()
+    }
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Reserve => "reserve",

@@ -6,8 +6,10 @@ use axum::{Extension, Json, Router, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, PostgresStore, RedisStore, RuntimeBuilder, Settings, idempotent,
 };
-use idempotent_tests::process::{Process, arguments, is_listening};
-use reqwest::Client;
+use idempotent_tests::{
+    process::{Process, arguments, is_listening},
+    provider::ProviderClient,
+};
 use serde::{Deserialize, Serialize};
 use sqlx::postgres::PgPoolOptions;
 use tokio::net::TcpListener;
@@ -51,9 +53,7 @@ async fn serve_until_the_process_is_killed() {
         .store_timeout(Duration::from_secs(10));
     let builder = builder(&replica.store).await.settings(settings);
     let services = Services {
-        replica: replica.name,
-        client: Client::builder().no_proxy().build().unwrap(),
-        provider: replica.provider,
+        provider: ProviderClient::new(&replica.provider, &replica.name),
         has_transactions: is_postgres(&replica.store),
     };
     // This comes before the start of the worker, which may kill the process at once.

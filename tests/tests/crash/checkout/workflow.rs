@@ -1,20 +1,16 @@
 //! The checkout. It has no code for recovery.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use axum::http::StatusCode;
-use idempotent_runtime::{BoxError, KeyLifetime, StepError, Steps, Tx, Workflow};
-use reqwest::Client;
+use idempotent_runtime::{BoxError, StepError, Steps, Tx, Workflow};
+use idempotent_tests::provider::{self, KEYS, ProviderClient, is_refused};
 use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 use sqlx::Postgres;
 
-use super::{
-    order::{Order, Outcome, Step},
-    provider::{Call, REJECTED},
-};
+use super::order::{Order, Outcome, Step};
 
-const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
 /// Longer than each test, so every paid order that the provider accepts can ship.
 const LATEST_START: Duration = Duration::from_hours(1);
 
@@ -52,9 +48,7 @@ impl Workflow for Checkout {
 }
 
 pub(super) struct Services {
-    pub(super) replica: String,
-    pub(super) client: Client,
-    pub(super) provider: String,
+    pub(super) provider: ProviderClient,
     /// Without transactions, the provider keeps the stock.
     pub(super) has_transactions: bool,
 }
@@ -82,30 +76,21 @@ impl Services {
         order: Order,
     ) -> Result<bool, StepError> {
         let call = steps.call(step.name(), &order, KEYS, |key| self.send(key, step, order));
-        let answer = call.no_effect_if(is_rejected).skip_after(LATEST_START);
+        let answer = call.no_effect_if(is_refused).skip_after(LATEST_START);
         Ok(answer.await? == Some(true))
     }
 
     /// A call that the provider never declines.
     async fn call(&self, steps: &mut Steps, step: Step, order: Order) -> Result<(), StepError> {
         let call = steps.call(step.name(), &order, KEYS, |key| self.send(key, step, order));
-        call.no_effect_if(is_rejected).await.map(drop)
+        call.no_effect_if(is_refused).await.map(drop)
     }
 
-    async fn send(&self, key: String, step: Step, order: Order) -> reqwest::Result<bool> {
-        let call = Call {
-            replica: self.replica.clone(),
-            order,
-            step,
-            key,
-        };
-        let response = self.client.post(&self.provider).json(&call).send().await?;
-        response.error_for_status()?.json().await
+    /// Returns whether the provider has accepted the step.
+    async fn send(&self, key: String, step: Step, order: Order) -> io::Result<bool> {
+        let order = provider::order(&order.0.to_string());
+        Ok(self.provider.send(step.name(), key, order).await?.is_some())
     }
-}
-
-fn is_rejected(error: &reqwest::Error) -> bool {
-    error.status() == Some(REJECTED)
 }
 
 /// The table has no unique index, so a step that commits twice leaves two rows.

@@ -2,16 +2,17 @@
 //! unpaid. After the crash the payment is listed, and a retry or the worker finishes it.
 
 mod service;
-mod provider;
+
+use std::time::Duration;
 
 use idempotent_runtime::{
     IdempotencyRuntime,
     operator::{JournalFilter, KeyState, OpenJournal},
 };
-use idempotent_tests::{by_key::ByKey as _, process::Kill, wait::eventually};
+use idempotent_tests::{by_key::ByKey as _, process::Kill, provider::Provider, wait::eventually};
 
 pub(crate) use self::service::POINTS;
-use self::{provider::Provider, service::PaymentArguments};
+use self::service::{ORDER, PaymentArguments};
 use crate::{database::ServiceDatabase, points::Mode, retry::Service};
 
 const SERVICE: &str = "payment::service::serve_payments_until_the_process_is_killed";
@@ -33,10 +34,11 @@ pub(crate) async fn kill_and_check(
     kill: Kill,
     client: Client,
 ) -> String {
-    let provider = Provider::start().await;
+    let provider = Provider::default();
+    let server = provider.serve(Duration::ZERO).await;
     let mut arguments = PaymentArguments {
         service: database.arguments(Mode::Leased),
-        provider: provider.url.clone(),
+        provider: server.url.clone(),
         has_worker: false,
     };
     let case = format!("{}, {kill:?}, {client:?}", database.name);
@@ -59,7 +61,7 @@ pub(crate) async fn kill_and_check(
     };
     let state = payment.check_after_crash().await;
     let journal = payment.listed_journal().await;
-    let earlier_calls = payment.provider.calls().len();
+    let earlier_calls = payment.provider.log().len();
 
     arguments.service.kill = None;
     arguments.has_worker = client == Client::GivesUp;
@@ -101,10 +103,13 @@ impl Payment<'_> {
 
         // An operator finds the order, and the key with which to ask the provider.
         assert_eq!(journal.label.reference.as_ref(), Some(&self.database.name));
-        for call in self.provider.calls() {
-            let step = journal.steps.iter().find(|step| step.name == call.step);
+        for call in self.provider.log() {
+            let step = journal
+                .steps
+                .iter()
+                .find(|step| step.name == call.operation);
             let key = step.and_then(|step| step.provider_key.as_ref());
-            assert_eq!(key, Some(&call.key), "{case}: {journal:#?}");
+            assert_eq!(key, Some(&call.key.unwrap()), "{case}: {journal:#?}");
         }
         let is_in_doubt = journal.step_in_doubt().is_some();
         let results = journal.steps.len() - usize::from(is_in_doubt);
@@ -142,9 +147,9 @@ impl Payment<'_> {
     /// No step with a result in `journal` has called the provider again.
     fn check_no_step_repeated(&self, journal: &OpenJournal, earlier_calls: usize) {
         let case = &self.case;
-        let new_calls = self.provider.calls().split_off(earlier_calls);
+        let new_calls = self.provider.log().split_off(earlier_calls);
         for step in journal.steps.iter().filter(|step| !step.is_in_doubt()) {
-            let is_repeated = new_calls.iter().any(|call| call.step == step.name);
+            let is_repeated = new_calls.iter().any(|call| call.operation == step.name);
             assert!(!is_repeated, "{case}: `{}` ran again", step.name);
         }
     }
@@ -153,7 +158,8 @@ impl Payment<'_> {
     /// number.
     async fn check_effects(&self) -> usize {
         let mut effects = self.database.answers().await;
-        effects.extend(self.provider.effects());
+        let history = self.provider.history(ORDER);
+        effects.extend(history.split_terminator(", ").map(String::from));
         effects.sort_by_key(|effect| STEPS.iter().position(|step| step == effect));
         let expected: Vec<_> = STEPS.into_iter().take(effects.len()).collect();
         assert_eq!(effects, expected, "{}", self.case);

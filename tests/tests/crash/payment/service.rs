@@ -1,21 +1,25 @@
 //! A service that orders, charges and ships, in a process of its own.
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, PostgresStore, RedisStore, Settings,
-    StepError, Steps, Tx, Workflow, idempotent,
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, StepError, Steps,
+    Tx, Workflow, idempotent,
 };
-use idempotent_tests::process::{arguments, is_listening};
-use reqwest::Client;
+use idempotent_tests::{
+    process::{arguments, is_listening},
+    provider::{KEYS, ProviderClient, order},
+};
 use serde::{Deserialize, Serialize};
 use sqlx::{Postgres, postgres::PgPoolOptions};
 use tokio::net::TcpListener;
 use tracing::trace;
 
-use super::provider::Call;
 use crate::service::Arguments;
+
+/// The provider books all calls for this order.
+pub(super) const ORDER: &str = "a";
 
 /// The log lines at which a kill is timed. The effect of a transaction is not committed yet.
 pub(crate) const POINTS: [&str; 8] = [
@@ -53,9 +57,8 @@ async fn serve_payments_until_the_process_is_killed() {
 
 pub(super) async fn runtime(arguments: &PaymentArguments) -> IdempotencyRuntime {
     let service = &arguments.service;
-    let shop = Shop {
-        client: Client::builder().no_proxy().build().unwrap(),
-        provider: arguments.provider.clone(),
+    let services = Services {
+        provider: ProviderClient::new(&arguments.provider, "service"),
         has_transactions: service.redis.is_none(),
     };
     let settings = Settings::default()
@@ -76,7 +79,7 @@ pub(super) async fn runtime(arguments: &PaymentArguments) -> IdempotencyRuntime 
         let pool = pool.connect(&service.database).await.unwrap();
         builder.store(PostgresStore::new(pool, namespace).await.unwrap())
     };
-    builder.workflow::<Payment>(shop).build().unwrap()
+    builder.workflow::<Payment>(services).build().unwrap()
 }
 
 #[idempotent(workflow)]
@@ -91,28 +94,27 @@ struct Payment {
 
 impl Workflow for Payment {
     const NAME: &str = "payment";
-    type State = Shop;
+    type State = Services;
     type Response = StatusCode;
 
-    async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
+    async fn run(self, services: &Services, steps: &mut Steps) -> Result<StatusCode, BoxError> {
         trace!("the payment begins");
         steps.reference(&self.item);
-        shop.write(steps, "order", &self.item).await?;
-        shop.call(steps, "charge", &self.item).await?;
+        services.write(steps, "order", &self.item).await?;
+        services.call(steps, "charge", &self.item).await?;
         trace!("charge: stored");
-        shop.write(steps, "ship", &self.item).await?;
+        services.write(steps, "ship", &self.item).await?;
         trace!("the payment ends");
         Ok(StatusCode::CREATED)
     }
 }
 
-struct Shop {
-    client: Client,
-    provider: String,
+struct Services {
+    provider: ProviderClient,
     has_transactions: bool,
 }
 
-impl Shop {
+impl Services {
     /// Writes a row in a transaction. With the journal in Redis, the step must be a call instead.
     async fn write(&self, steps: &mut Steps, step: &str, item: &str) -> Result<(), StepError> {
         if !self.has_transactions {
@@ -124,20 +126,14 @@ impl Shop {
     }
 
     async fn call(&self, steps: &mut Steps, step: &str, item: &str) -> Result<(), StepError> {
-        let keys = KeyLifetime::AtLeast(Duration::from_hours(24));
         steps
-            .call(step, item, keys, |key| self.send(step, key))
+            .call(step, item, KEYS, |key| self.send(step, key))
             .await
     }
 
-    async fn send(&self, step: &str, key: String) -> reqwest::Result<()> {
+    async fn send(&self, step: &str, key: String) -> io::Result<()> {
         trace!("{step}: before the effect");
-        let call = Call {
-            step: step.to_owned(),
-            key,
-        };
-        let request = self.client.post(&self.provider).json(&call);
-        request.send().await?.error_for_status()?;
+        self.provider.send(step, key, order(ORDER)).await?;
         trace!("{step}: after the effect");
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The shop as a test sees it: its store, its provider, its customers and its books.
+//! Replicas in processes of their own, as a test sees them: their store, provider and books.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,25 +7,32 @@ use idempotent_runtime::{
     IdempotencyRuntime, PostgresStore, Settings, Subject,
     operator::{JournalFilter, KeyState, OpenJournal},
 };
-use idempotent_tests::{by_key::ByKey as _, redis::RedisServer, wait::eventually};
+use idempotent_tests::{
+    by_key::ByKey as _,
+    provider::{Call, Provider, ProviderServer},
+    redis::RedisServer,
+    wait::eventually,
+};
 use reqwest::{Client, Response};
 use sqlx::PgPool;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    order::{Order, Step},
-    provider::Provider,
+    order::{Order, Outcome, Step},
     replica::{self, Replica},
 };
 
 const KEY: &str = "k";
 /// Longer than each wait of a test.
 const NO_TIMEOUT: Duration = Duration::from_mins(5);
+/// Makes it likely that a kill interrupts a call.
+const LATENCY: Duration = Duration::from_millis(100);
 /// No retry helps after these problems.
 const OPERATOR_PROBLEMS: [&str; 3] = ["workflow-parked", "outcome-unknown", "steps-diverged"];
 
-pub(super) struct Shop {
+pub(super) struct Deployment {
     pub(super) provider: Provider,
+    server: ProviderServer,
     store: String,
     /// Has the stock, if the store is PostgreSQL.
     database: Option<PgPool>,
@@ -34,7 +41,7 @@ pub(super) struct Shop {
     client: Client,
 }
 
-impl Shop {
+impl Deployment {
     pub(super) async fn on_postgres(url: &str) -> Self {
         let pool = PgPool::connect(url).await.unwrap();
         PostgresStore::migrate(&pool).await.unwrap();
@@ -51,8 +58,11 @@ impl Shop {
         let settings = Settings::default().store_timeout(Duration::from_secs(10));
         let observer = replica::builder(&store).await.settings(settings);
         let client = Client::builder().no_proxy().timeout(NO_TIMEOUT);
+        let provider = Provider::default();
+        provider.decline_if(is_declined);
         Self {
-            provider: Provider::start().await,
+            server: provider.serve(LATENCY).await,
+            provider,
             store,
             database,
             observer: observer.build().unwrap(),
@@ -64,7 +74,7 @@ impl Shop {
         Replica {
             name: name.to_owned(),
             store: self.store.clone(),
-            provider: self.provider.url.clone(),
+            provider: self.server.url.clone(),
             has_worker: true,
             lease: Duration::from_secs(2),
             call_timeout: NO_TIMEOUT,
@@ -160,10 +170,8 @@ impl Shop {
 
     /// The effects at the provider and in the database, sorted.
     pub(super) async fn effects(&self, order: Order) -> Vec<Step> {
-        let booked = self.provider.effects().into_iter();
-        let mut effects: Vec<_> = booked
-            .filter_map(|(booked, step)| (booked == order).then_some(step))
-            .collect();
+        let history = self.provider.history(&order.0.to_string());
+        let mut effects: Vec<_> = history.split_terminator(", ").map(Step::named).collect();
         if let Some(pool) = &self.database {
             let select = "SELECT is_release FROM stock_movements WHERE order_number = $1";
             let rows = sqlx::query_scalar(select).bind(i32::from(order.0));
@@ -178,4 +186,11 @@ impl Shop {
         effects.sort();
         effects
     }
+}
+
+fn is_declined(call: &Call) -> bool {
+    matches!(
+        (Step::named(&call.operation), Order::of(call).outcome()),
+        (Step::Charge, Outcome::NotPaid) | (Step::Ship, Outcome::Refunded)
+    )
 }
