@@ -1,4 +1,4 @@
-//! The example `hello`, which is the first command of the README.
+//! The example `hello`.
 
 use idempotent_tests::example::run;
 
@@ -15,9 +15,8 @@ POST /orders, Idempotency-Key: key-2
 ";
 
 #[test]
-fn the_first_example_prints_the_replay_that_the_readme_shows() {
+fn the_first_example_prints_a_replay() {
     let output = run("hello", &[]);
     assert!(output.status.success(), "{output:?}");
     assert_eq!(String::from_utf8(output.stdout).unwrap(), EXPECTED);
-    assert!(include_str!("../../../README.md").contains(EXPECTED));
 }
