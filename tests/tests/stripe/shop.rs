@@ -186,15 +186,21 @@ impl Shop {
         json!({ "item": item, "payment_method": id, "payment_type": method.payment_type() })
     }
 
-    /// Ada sends one checkout, and never retries. Returns the status and the new order.
+    /// Ada sends one checkout. Returns the status and the new order. She retries only while the shop
+    /// cannot reach its database, which happens on a slow machine.
     pub(crate) async fn buy(&self, item: &str, method: Method) -> (u16, i64) {
         let form = self.form(item, method).await;
         let before = self.newest_order().await;
-        let request = self.post("ada", "/orders", &format!("after-{before}"));
-        let (status, body) = reply(request.json(&form)).await;
+        let mut answer = (0, Value::Null);
+        eventually("the shop reaches its database", async || {
+            let request = self.post("ada", "/orders", &format!("after-{before}"));
+            answer = reply(request.json(&form)).await;
+            answer.0 != 503
+        })
+        .await;
         let order = self.newest_order().await;
-        assert!(order > before, "{status} {body}");
-        (status, order)
+        assert!(order > before, "{answer:?}");
+        (answer.0, order)
     }
 
     /// Returns the status of the answer to the agent.
