@@ -26,7 +26,10 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
     // depends on it, again.
     let mut build = Command::new(cargo);
     for (name, _) in std::env::vars() {
-        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+        if name.starts_with("CARGO_PKG_")
+            || name.starts_with("CARGO_MANIFEST_")
+            || name == "OUT_DIR"
+        {
             build.env_remove(name);
         }
     }
