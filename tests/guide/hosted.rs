@@ -7,12 +7,13 @@ use std::{
 
 use axum::{
     body::{Body, to_bytes},
+    extract::Path,
     http::{HeaderMap, Request},
     routing::get,
 };
 use idempotent_runtime::{MemoryStore, Settings, operator::JournalFilter, testing::crash_test};
 use serde_json::{Value, json};
-use tokio::sync::Barrier;
+use sqlx::query_scalar;
 use tower::ServiceExt;
 
 const SHORT: Duration = Duration::from_millis(20);
@@ -35,21 +36,18 @@ struct Test {
 }
 
 impl Test {
-    /// The provider creates sessions only when `concurrent` requests ask for one.
-    async fn new(hold_time: Duration, worker_interval: Duration, concurrent: usize) -> Self {
+    async fn new(expiry: Duration, worker_interval: Duration) -> Self {
         let fake = Arc::default();
-        let api = serve_provider(Arc::clone(&fake), concurrent).await;
+        let api = serve_provider(Arc::clone(&fake)).await;
         let options = sqlx::sqlite::SqlitePoolOptions::new().max_connections(1);
         let db = options.connect("sqlite::memory:").await.unwrap();
         query(SCHEMA).execute(&db).await.unwrap();
-        let seat = query("INSERT INTO seats (id, cents) VALUES (1, 500)");
-        seat.execute(&db).await.unwrap();
         let http = reqwest::Client::builder().no_proxy().build().unwrap();
         let provider = Provider { http, api };
         let shop = Shop {
             db,
             provider,
-            hold_time,
+            expiry,
         };
         let settings = Settings::default().workflows(|it| it.worker_interval(worker_interval));
         let builder = IdempotencyRuntime::builder(Caller::subject()).settings(settings);
@@ -72,12 +70,12 @@ impl Test {
     }
 
     async fn checkout(&self, user: i64) -> (u16, String) {
-        self.post(user, "/seats/1/checkout", Value::Null).await
+        self.post(user, "/checkout", Value::Null).await
     }
 
-    async fn seat(&self) -> String {
-        let state = query_scalar("SELECT state FROM seats");
-        state.fetch_one(&self.shop.db).await.unwrap()
+    async fn credit(&self) -> i64 {
+        let sum = query_scalar("SELECT coalesce(sum(cents), 0) FROM credits WHERE customer = 1");
+        sum.fetch_one(&self.shop.db).await.unwrap()
     }
 
     async fn until_open_workflows(&self, count: usize) {
@@ -88,14 +86,12 @@ impl Test {
 }
 
 /// A new session is `processing`, so that its workflow waits until the test changes this.
-async fn serve_provider(fake: Arc<Mutex<Fake>>, concurrent: usize) -> String {
+async fn serve_provider(fake: Arc<Mutex<Fake>>) -> String {
     type Shared = State<Arc<Mutex<Fake>>>;
     let session = |id: usize, status: &str| {
         Json(json!({ "id": id.to_string(), "url": format!("/pay/{id}"), "status": status }))
     };
-    let barrier = Arc::new(Barrier::new(concurrent));
     let create = async move |State(fake): Shared| {
-        barrier.wait().await;
         let sessions = &mut fake.lock().unwrap().sessions;
         sessions.push("processing");
         session(sessions.len() - 1, "processing")
@@ -137,13 +133,11 @@ async fn eventually(mut is_true: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test]
-async fn the_webhook_sells_the_seat_without_waiting_for_the_worker() {
-    let test = Test::new(LONG, LONG, 1).await;
-    for _ in 0..2 {
-        assert_eq!(test.checkout(1).await, (200, "/pay/0".into()));
-    }
-    assert_eq!(test.checkout(2).await.0, 409);
+async fn the_webhook_gives_the_credit_without_waiting_for_the_worker() {
+    let test = Test::new(LONG, LONG).await;
+    assert_eq!(test.checkout(1).await, (200, "/pay/0".into()));
     eventually(async || test.fake.lock().unwrap().reads > 0).await;
+    assert_eq!(test.credit().await, 0);
 
     test.fake.lock().unwrap().sessions[0] = "paid";
     for session in ["not ours", "0", "0"] {
@@ -151,90 +145,59 @@ async fn the_webhook_sells_the_seat_without_waiting_for_the_worker() {
         assert_eq!(test.post(0, "/webhook", event).await.0, 200);
     }
     test.until_open_workflows(0).await;
-    assert_eq!(test.seat().await, "sold");
-    assert_eq!(test.checkout(1).await.0, 409);
-    assert_eq!(test.fake.lock().unwrap().sessions, ["paid"]);
+    assert_eq!(test.credit().await, 1000);
 }
 
 #[tokio::test]
-async fn without_a_webhook_the_seat_follows_what_the_cancel_has_really_done() {
-    for (answer, after_cancel, session, seat) in [
-        (StatusCode::OK, "cancelled", "cancelled", "free"),
-        (StatusCode::BAD_REQUEST, "paid", "paid", "sold"),
-        (StatusCode::INTERNAL_SERVER_ERROR, "paid", "paid", "sold"),
-        (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "expired",
-            "expired",
-            "free",
-        ),
-        (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "open",
-            "cancelled",
-            "free",
-        ),
+async fn without_a_webhook_the_credit_follows_what_the_cancel_has_really_done() {
+    for (answer, after_cancel, session, credit) in [
+        (200, "cancelled", "cancelled", 0),
+        (400, "paid", "paid", 1000),
+        (409, "paid", "paid", 1000),
+        (429, "open", "cancelled", 0),
+        (500, "paid", "paid", 1000),
+        (500, "expired", "expired", 0),
+        (500, "open", "cancelled", 0),
     ] {
-        let test = Test::new(SHORT, SHORT, 1).await;
+        let test = Test::new(SHORT, SHORT).await;
         assert_eq!(test.checkout(1).await.0, 200);
+        // A debit outlasts the expiry.
         eventually(async || test.fake.lock().unwrap().reads > 3).await;
-        assert_eq!(test.seat().await, "held", "a debit outlasts the hold");
 
+        let answer = StatusCode::from_u16(answer).unwrap();
         test.fake.lock().unwrap().next_cancel = Some((answer, after_cancel));
         test.fake.lock().unwrap().sessions[0] = "open";
         test.until_open_workflows(0).await;
         assert_eq!(test.fake.lock().unwrap().sessions, [session]);
-        assert_eq!(test.seat().await, seat, "{answer}, {after_cancel}");
+        assert_eq!(test.credit().await, credit, "{answer}, {after_cancel}");
     }
 }
 
 #[tokio::test]
 async fn an_expiry_survives_a_crash_at_any_point() {
-    for (answer, after_cancel, seat) in [
-        (StatusCode::OK, "cancelled", "free"),
-        (StatusCode::BAD_REQUEST, "paid", "sold"),
+    for (answer, after_cancel, credit) in [
+        (StatusCode::OK, "cancelled", 0),
+        (StatusCode::BAD_REQUEST, "paid", 1000),
     ] {
-        let test = Test::new(Duration::ZERO, LONG, 1).await;
+        let test = Test::new(Duration::ZERO, LONG).await;
         let set_up = async || {
-            let hold = query("UPDATE seats SET state = 'held', session = '0'");
-            hold.execute(&test.shop.db).await.unwrap();
+            let delete = query("DELETE FROM credits");
+            delete.execute(&test.shop.db).await.unwrap();
             *test.fake.lock().unwrap() = Fake {
                 sessions: vec!["open"],
                 next_cancel: Some((answer, after_cancel)),
                 ..Fake::default()
             };
-            let session = "0".into();
-            (MemoryStore::new(), test.shop.clone(), Checkout { session })
+            let checkout = Checkout {
+                session: "0".into(),
+                customer: 1,
+                cents: 1000,
+            };
+            (MemoryStore::new(), test.shop.clone(), checkout)
         };
         crash_test(set_up, async |_: &Shop, response| {
-            assert_eq!(test.seat().await, response.map_or("held", |_| seat));
+            assert_eq!(test.credit().await, response.map_or(0, |_| credit));
         })
         .await;
     }
-}
-
-#[tokio::test]
-async fn concurrent_checkouts_get_one_url_and_the_spare_session_releases_nothing() {
-    let test = Test::new(SHORT, SHORT, 2).await;
-    let (first, second) = tokio::join!(test.checkout(1), test.checkout(1));
-    assert_eq!((first.0, &first), (200, &second));
-
-    let spare = usize::from(first.1 == "/pay/0");
-    test.fake.lock().unwrap().sessions[spare] = "open";
-    test.until_open_workflows(1).await;
-    assert_eq!(test.fake.lock().unwrap().sessions[spare], "cancelled");
-    assert_eq!(test.checkout(1).await, first);
-}
-
-#[tokio::test]
-async fn a_handler_that_stops_at_its_write_leaves_no_session_open() {
-    let test = Test::new(SHORT, SHORT, 1).await;
-    let sql = "CREATE TRIGGER stop BEFORE UPDATE ON seats BEGIN SELECT raise(ABORT, 'stop'); END";
-    query(sql).execute(&test.shop.db).await.unwrap();
-    assert_eq!(test.checkout(1).await.0, 503);
-
-    test.fake.lock().unwrap().sessions[0] = "open";
-    test.until_open_workflows(0).await;
-    assert_eq!(test.fake.lock().unwrap().sessions, ["cancelled"]);
-    assert_eq!(test.seat().await, "free");
 }

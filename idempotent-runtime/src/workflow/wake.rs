@@ -16,6 +16,7 @@ impl Registry {
         let mut stored = store.get(&key).await?;
         for _ in 0..MAX_CONFLICTS {
             let Some(Entry::Journal(entry)) = &stored else {
+                tracing::debug!(id, "a wake-up has found no open workflow with its id");
                 return Ok(());
             };
             let mut journal = Journal::read(entry)?;

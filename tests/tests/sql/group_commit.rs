@@ -336,8 +336,9 @@ async fn open_both_connections(store: &PostgresStore) {
     let open = "SELECT count(*) FROM pg_stat_activity
         WHERE datname = current_database() AND query LIKE '-- Writes a batch%'";
     eventually("two connections have sent a batch", async || {
-        assert_claimed(store, 1000..1200).await;
-        count(store.pool(), open).await >= 2
+        // On a busy machine, the first claims can time out while the connections are opened.
+        let claims = claim_all(store, 1000..1200).await;
+        claims.iter().all(Result::is_ok) && count(store.pool(), open).await >= 2
     })
     .await;
 }
