@@ -7,7 +7,10 @@ const FENCE: &str = "```rust,test_harness\n";
 /// Each page, with one file of tests for each of its examples that begins with [`FENCE`].
 const PAGES: [(&str, &[&str]); 2] = [
     ("workflows.md", &["rejections.rs"]),
-    ("payments.md", &["hosted.rs", "job.rs", "booking.rs", "late_money.rs"]),
+    (
+        "payments.md",
+        &["hosted.rs", "job.rs", "booking.rs", "late_money.rs"],
+    ),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

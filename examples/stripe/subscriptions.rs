@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{BoxError, IdempotencyRuntime, Started};
+use idempotent_runtime::{BoxError, IdempotencyRuntime};
 use sqlx::PgPool;
 use tokio::time::sleep;
 
@@ -42,12 +42,7 @@ async fn start_due_invoices(pool: &PgPool, runtime: &IdempotencyRuntime) -> Resu
             },
             invoice: Some(invoice.clone()),
         };
-        if let Started::Different = runtime.start(&invoice, purchase).await? {
-            tracing::warn!(
-                invoice,
-                "the subscription has changed after its invoice began"
-            );
-        }
+        runtime.start(&invoice, purchase).await?;
     }
     Ok(())
 }

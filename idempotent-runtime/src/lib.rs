@@ -202,7 +202,7 @@ pub use self::{
     settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,
     verdict::Verdict,
-    workflow::{KeyLifetime, Started, StepError, Steps, Wait, Workflow},
+    workflow::{KeyLifetime, Started, StepError, Steps, Workflow},
 };
 
 /// Only for the code that the attributes generate. Every release may change these items.

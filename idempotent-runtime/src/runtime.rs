@@ -122,12 +122,13 @@ impl IdempotencyRuntime {
 
     /// Returns the [installed](Self::install) runtime. So a workflow can
     /// [`start`](Self::start) or [`wake`](Self::wake) another one, although the runtime contains
-    /// its state.
+    /// its state. This is never a runtime that was only added to a router.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Configuration`] if no runtime is installed yet. In a workflow, return this error
-    /// with `?`: the worker may begin a moment before `install`, and tries again.
+    /// [`ErrorKind::Configuration`] if no runtime is installed. In a workflow, return this error
+    /// with `?`: the worker may begin a moment before `install`, and tries again. Without a call of
+    /// `install`, every attempt fails.
     pub fn global() -> Result<&'static Self, Error> {
         INSTALLED.get().ok_or_else(|| {
             Error::new(
@@ -188,7 +189,8 @@ impl IdempotencyRuntime {
     }
 
     /// Makes the workflow with this [id](crate::Steps::id) check its [wait](crate::Steps::wait) now.
-    /// The worker of this replica does that at once, and this call does not wait for it.
+    /// This call does not wait for the check. The worker of this replica begins it at once, if it
+    /// runs and has no backlog. Otherwise the next pass of any worker does.
     ///
     /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
     /// malformed or finished id is no error, because a provider also reports payments that are not

@@ -217,7 +217,7 @@ impl From<JournalLabel> for LabelView {
             route: label.route,
             subject: label.subject,
             reference: label.reference,
-            start_id: label.id,
+            start_id: label.start_id,
         }
     }
 }

@@ -57,7 +57,9 @@ pub enum Decision {
     /// is rejected while a call of a workflow is in doubt.
     ///
     /// **This refunds and releases nothing.** For a workflow it is the last resort: try
-    /// [`cancel`](OperatorHandle::cancel) first. If you refund by hand, do so after the close.
+    /// [`cancel`](OperatorHandle::cancel) first. If you refund by hand, do so after the close. A
+    /// close also ends a wait, so cancel the payment at its provider first, or the customer can
+    /// still pay.
     #[non_exhaustive]
     Close {
         /// The status of the response.

@@ -160,8 +160,9 @@ impl JournalFilter {
         mut visit: impl FnMut(ListPosition, &Journal) -> ControlFlow<()>,
     ) -> Result<(), Error> {
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
+        let mut limit = BATCH_SIZE;
         loop {
-            let batch = store.list(after, BATCH_SIZE).await?;
+            let batch = store.list(after, limit).await?;
             for (id, entry) in &batch {
                 after = entry.position(*id).unwrap_or(after);
                 match Journal::read(entry) {
@@ -174,9 +175,11 @@ impl JournalFilter {
                     Err(error) => report_unlisted(id, &error),
                 }
             }
-            if batch.len() < BATCH_SIZE {
+            if batch.len() < limit {
                 return Ok(());
             }
+            // Few journals match, so the search may have to read many.
+            limit = MAX_PAGE_SIZE;
         }
     }
 }

@@ -71,7 +71,7 @@ prop_compose! {
         let content = &mut journal.content;
         content.owner = owner.map(|token| Owner::new(token, clock::from_millis(times[2])));
         content.salt = salt;
-        content.label = JournalLabel { route, subject, reference, id: None };
+        content.label = JournalLabel { route, subject, reference, start_id: None };
         content.workflow = workflow.map(|(name, input, is_paused)| StoredWorkflow {
             name,
             input,

@@ -42,7 +42,8 @@ settings! {
 
         /// The longest time between a failed attempt and the next one of the worker. The backoff
         /// starts at one second and doubles, and jitter takes up to half of it. A client's retry
-        /// need not wait for it.
+        /// need not wait for it. While a provider is down, each [wait](crate::Steps::wait) checks at
+        /// this interval, so raise it if that would exceed the provider's rate limit.
         max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
 
         /// How many attempts the worker of this replica runs at the same time. Their transaction

@@ -39,8 +39,9 @@ pub enum KeyLifetime {
     /// The call is idempotent by itself, so it is sent again at any time. Examples are cancelling
     /// one payment, and a write to your own database that is safe to repeat.
     ///
-    /// A repeated call must return the same result: the state of the row, not whether this try has
-    /// changed it. **Never use this for a charge or a partial refund.**
+    /// Use it only if the provider or the database itself prevents a second effect. **It is never
+    /// for a partial refund, or for a call that both creates and charges a payment.** Return the
+    /// state of a row, not whether this try has changed it, because a repeat changes nothing.
     NotNeeded,
 }
 

@@ -22,8 +22,8 @@ pub struct StepError {
 #[non_exhaustive]
 pub enum StepErrorKind {
     /// The check of a [wait](super::Steps::wait) has no result yet. This is no failure, and the
-    /// client gets the response of [`meanwhile`](super::Wait::meanwhile). So it does after a check
-    /// that has failed or timed out.
+    /// client gets the response of [`meanwhile`](super::Wait::meanwhile). The client also gets
+    /// that response after a check has failed or timed out.
     Waiting,
     /// Your function has returned an error, which is the [source](std::error::Error::source). 502.
     Failed,

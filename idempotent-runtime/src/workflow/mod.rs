@@ -254,7 +254,7 @@ impl Steps {
     /// and 64 hexadecimal digits. An id is no secret, and gives no right.
     #[must_use]
     pub fn id(&self) -> String {
-        let chosen = self.journal.content.label.id.clone();
+        let chosen = self.journal.content.label.start_id.clone();
         chosen.unwrap_or_else(|| id::of_request(self.request.key))
     }
 

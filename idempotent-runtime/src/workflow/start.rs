@@ -26,7 +26,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// What [`IdempotencyRuntime::start`](crate::IdempotencyRuntime::start) has found under its id.
 ///
-/// The enum is exhaustive, because an id is either free or taken.
+/// Use it for logs and counts. No effect may depend on `New`, because a lost reply of the store can
+/// turn it into `Exists`. The enum is exhaustive, because `start` compares nothing else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Started {
     /// The id was free, and the workflow is stored now.
@@ -86,7 +87,7 @@ fn new_journal<W: Workflow>(
     let fingerprint = Fingerprint::of(W::NAME.as_bytes(), None, &input, &[], Comparison::Literal);
     let mut journal = Journal::new(fingerprint);
     "start".clone_into(&mut journal.content.label.route);
-    journal.content.label.id = Some(id.to_owned());
+    journal.content.label.start_id = Some(id.to_owned());
     journal.content.workflow = Some(stored);
     Ok(journal)
 }

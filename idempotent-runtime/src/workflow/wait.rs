@@ -71,13 +71,11 @@ impl Steps {
     /// The first check is made at once. The next one follows after about half of the time waited so
     /// far: at least 5 seconds, and at most an hour. One check falls on the end of `patience`. So a
     /// day of waiting costs about 40 checks. For tests, a
-    /// [`worker_interval`](crate::WorkflowSettings::worker_interval) below 5 seconds replaces them.
+    /// [`worker_interval`](crate::WorkflowSettings::worker_interval) below 5 seconds becomes the
+    /// minimum.
     ///
-    /// `patience` is not stored, so pass the same value in every attempt. If you compute it from the
-    /// current time, do that in a [`value`](Self::value) step. Otherwise the check is late too early.
-    ///
-    /// A wait is one step of the journal, however often it checks. Two waits may have the same
-    /// name.
+    /// A wait is one step of the journal, however often it checks. It keeps the `patience` of its
+    /// first attempt. Two waits may have the same name.
     ///
     /// # Errors
     ///
@@ -97,10 +95,10 @@ impl Steps {
         Wait {
             steps: self,
             step: Step {
+                patience_ms: clock::to_millis(patience),
                 state: StepState::Waiting,
                 ..Step::new(StepKind::Wait, name)
             },
-            patience,
             check: Box::new(|is_late| Box::pin(check(is_late))),
             meanwhile: None,
         }
@@ -112,7 +110,6 @@ impl Steps {
 pub struct Wait<'a, T, E> {
     steps: &'a mut Steps,
     step: Step,
-    patience: Duration,
     check: Check<'a, T, E>,
     meanwhile: Option<Response>,
 }
@@ -146,7 +143,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
             step.write().await?;
         }
         let began_at = step.step.first_try.unwrap_or_default();
-        let late_at = began_at.saturating_add(clock::to_millis(self.patience));
+        let late_at = began_at.saturating_add(step.step.patience_ms);
         let is_late = step.steps.journal.read_at >= late_at;
         let meanwhile = self.meanwhile.unwrap_or_else(|| pending(step.steps));
         {
@@ -204,7 +201,7 @@ impl<T, E> fmt::Debug for Wait<'_, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Wait")
             .field("name", &self.step.name)
-            .field("patience", &self.patience)
+            .field("patience", &clock::from_millis(self.step.patience_ms))
             .finish_non_exhaustive()
     }
 }

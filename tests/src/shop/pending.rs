@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use idempotent_runtime::{KeyLifetime, StepError, Wait};
+use idempotent_runtime::{KeyLifetime, StepError, workflow::Wait};
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -168,7 +168,7 @@ async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
 }
 
 #[tokio::test]
-async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index() {
+async fn a_journal_that_is_deleted_by_hand_is_logged_and_leaves_the_index() {
     let (log, _guard) = Log::begin();
     let server = RedisServer::start();
     let store = store(&server).await;
@@ -191,9 +191,12 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_once_and_leaves_the_index()
     );
     assert_eq!(keys(&server).len(), 1, "no index is left");
     assert_eq!(payments.listed().await, []);
-    let [line] = log.with("evicted or deleted").try_into().unwrap();
-    assert!(line.contains("ERROR"), "{line}");
-    assert!(line.contains(&deleted.to_string()), "{line}");
+    // The list and the worker each report it once, because nobody may ever read the list.
+    let lines: [_; 2] = log.with("evicted or deleted").try_into().unwrap();
+    for line in lines {
+        assert!(line.contains("ERROR"), "{line}");
+        assert!(line.contains(&deleted.to_string()), "{line}");
+    }
 }
 
 #[tokio::test]

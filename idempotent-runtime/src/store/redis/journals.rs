@@ -269,13 +269,17 @@ impl RedisStore {
             &*self.key(&position.key),
             &*self.index(hash_tag(&position.key)),
         ];
-        let is_current: store::Result<bool> = self
+        let checked: store::Result<i8> = self
             .connection
             .run(&CHECK_MEMBER, &keys, &[member.as_bytes()], None)
             .await
             .map_err(|error| explain(keys[0], error));
-        match is_current {
-            Ok(is_current) => Ok(is_current.then_some(position)),
+        match checked {
+            Ok(-1) => {
+                report_lost(&position.key);
+                Ok(None)
+            }
+            Ok(is_current) => Ok((is_current == 1).then_some(position)),
             // The worker reports this entry when it reads it. An error would hide the whole list.
             Err(error) if error.kind() == StoreErrorKind::Unreadable => Ok(Some(position)),
             Err(error) => Err(error),
@@ -304,11 +308,7 @@ impl RedisStore {
                     .await
                     .map_err(|error| explain(keys[0], error))?;
                 if is_lost {
-                    tracing::error!(
-                        key = %id,
-                        "an open journal was evicted or deleted from Redis, so its request may be \
-                         half done: check it by hand, and set `maxmemory-policy noeviction`"
-                    );
+                    report_lost(&id);
                 }
             }
             Err(error) if error.kind() == StoreErrorKind::Unreadable => {
@@ -318,6 +318,14 @@ impl RedisStore {
         }
         Ok(None)
     }
+}
+
+fn report_lost(key: &StorageKey) {
+    tracing::error!(
+        %key,
+        "an open journal was evicted or deleted from Redis, so its request may be half done: check \
+         it by hand, and set `maxmemory-policy noeviction`"
+    );
 }
 
 #[async_trait]

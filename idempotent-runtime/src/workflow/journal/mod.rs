@@ -113,7 +113,7 @@ pub struct JournalLabel {
     pub reference: Option<String>,
     /// The id of [`start`](crate::IdempotencyRuntime::start). `None` for a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub id: Option<String>,
+    pub start_id: Option<String>,
 }
 
 impl JournalLabel {
@@ -242,6 +242,9 @@ pub(crate) struct Step {
     /// How long a try can still take effect after it began.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) margin_ms: i64,
+    /// The time from the first try of a wait until its checks are late.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) patience_ms: i64,
     pub(crate) state: StepState,
 }
 
@@ -270,6 +273,7 @@ impl Step {
             last_try: None,
             key_lifetime_ms: 0,
             margin_ms: 0,
+            patience_ms: 0,
             state: StepState::InDoubt,
         }
     }

@@ -291,9 +291,8 @@ impl Journal {
     /// the latest.
     pub(crate) fn keep_waiting(&mut self, late_at: Option<UnixMillis>, worker_interval: Duration) {
         let now = self.read_at;
-        let began_at = self.waiting_step().and_then(|step| step.first_try);
-        let waited = clock::from_millis(now - began_at.unwrap_or(now));
-        let interval = check_interval(waited).max(MIN_CHECK_INTERVAL.min(worker_interval));
+        let min_interval = MIN_CHECK_INTERVAL.min(worker_interval);
+        let interval = self.check_interval().max(min_interval);
         let latest = if self.is_woken() { Some(now) } else { late_at };
         let backoff_ms =
             clock::to_millis(interval).min(latest.map_or(i64::MAX, |latest| (latest - now).max(0)));
@@ -322,13 +321,15 @@ impl Journal {
         self.end_backoff();
         true
     }
-}
 
-/// Half of the time `waited`, up to a limit. Jitter takes up to a tenth of it, so that workflows
-/// that were started together drift apart.
-fn check_interval(waited: Duration) -> Duration {
-    let interval = (waited / 2).min(MAX_CHECK_INTERVAL);
-    interval * 4 / 5 + clock::jittered(interval / 5)
+    /// Half of the time that the last step has waited, up to a limit. Jitter takes up to a tenth of
+    /// it, so that workflows that were started together drift apart.
+    fn check_interval(&self) -> Duration {
+        let began_at = self.waiting_step().and_then(|step| step.first_try);
+        let waited = clock::from_millis(began_at.map_or(0, |began_at| self.read_at - began_at));
+        let interval = (waited / 2).min(MAX_CHECK_INTERVAL);
+        interval * 4 / 5 + clock::jittered(interval / 5)
+    }
 }
 
 /// Operators. `pause`, `resume` and `cancel` return false if they have changed nothing.

@@ -278,7 +278,7 @@ pub(crate) async fn a_started_workflow_is_found_closed_and_forgotten_by_its_id(s
     assert_eq!(operator.find(id).await.unwrap(), None);
     assert_eq!(start().await, Started::New);
     let journal = operator.journal(id).await.unwrap().unwrap();
-    assert_eq!(journal.label.id.unwrap(), "invoice-7");
+    assert_eq!(journal.label.start_id.unwrap(), "invoice-7");
     assert_eq!(
         operator.forget(id).await.unwrap(),
         Some(KeyState::Unfinished)
@@ -290,7 +290,7 @@ pub(crate) async fn a_started_workflow_is_found_closed_and_forgotten_by_its_id(s
         .await
         .unwrap();
     let closed = operator.closed_journal(id).await.unwrap().unwrap();
-    assert_eq!(closed.label.id.unwrap(), "invoice-7");
+    assert_eq!(closed.label.start_id.unwrap(), "invoice-7");
     assert_eq!(start().await, Started::Exists);
 
     operator.forget(id).await.unwrap();
