@@ -11,6 +11,10 @@ use crate::{shop::Shop, stripe::Stripe, warehouse::Warehouse};
 /// All replicas and all releases of the shop must use the same namespace.
 pub(crate) const NAMESPACE: &str = "shop";
 
+/// An open order holds its item, for days if it is a debit. The library's default of 100 would let
+/// one customer hold the whole stock. This also limits the open refunds of each agent.
+const MAX_OPEN_ORDERS_PER_CUSTOMER: usize = 5;
+
 const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_PAYMENT_TIMEOUT: Duration = Duration::from_mins(30);
 
@@ -47,8 +51,9 @@ pub(crate) async fn shop() -> Result<Shop, BoxError> {
 
 pub(crate) fn settings() -> Result<Settings, BoxError> {
     let json = optional("IDEMPOTENCY_SETTINGS");
-    let settings = serde_json::from_str(json.as_deref().unwrap_or("{}"));
-    Ok(settings.map_err(|error| format!("IDEMPOTENCY_SETTINGS is invalid: {error}"))?)
+    let settings: Settings = serde_json::from_str(json.as_deref().unwrap_or("{}"))
+        .map_err(|error| format!("IDEMPOTENCY_SETTINGS is invalid: {error}"))?;
+    Ok(settings.workflows(|it| it.max_open_journals_per_caller(MAX_OPEN_ORDERS_PER_CUSTOMER)))
 }
 
 pub(crate) fn required(name: &str) -> Result<String, String> {

@@ -2,7 +2,7 @@
 //! stock, and without a shipment it also refunds.
 
 use axum::{Json, http::StatusCode};
-use idempotent_runtime::{BoxError, KeyLifetime, Steps, Tx, Workflow};
+use idempotent_runtime::{BoxError, Steps, Tx, Workflow};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sqlx::Postgres;
@@ -12,7 +12,7 @@ use crate::{
     orders::{self, Order},
     payment,
     shop::Shop,
-    stripe::{PaymentMethod, StripeError},
+    stripe::{PaymentMethod, STRIPE_KEYS, StripeError},
     warehouse::{Parcel, Shipment, WAREHOUSE_KEYS, is_unreachable},
 };
 
@@ -84,9 +84,10 @@ async fn refund(
     order: Order,
     intent: &str,
 ) -> Result<Response, BoxError> {
-    // Stripe refuses a second full refund, so this call is safe to repeat at any time.
+    // Stripe accepts a second full refund if the first has failed. By then a person may have
+    // refunded by hand, so this call must stop before Stripe forgets its key.
     steps
-        .call("refund", intent, KeyLifetime::NotNeeded, |key| {
+        .call("refund", intent, STRIPE_KEYS, |key| {
             shop.stripe.refund_in_full(key, intent)
         })
         .no_effect_if(StripeError::had_no_effect)

@@ -63,9 +63,11 @@ async function buy() {
 // An error is not the end of a purchase, and a new key would buy again. So each try has the same key.
 async function checkout(form) {
   const headers = { "Content-Type": "application/json", "Idempotency-Key": crypto.randomUUID() };
-  for (let backoff = 1000; ; backoff = Math.min(2 * backoff, 30000)) {
+  for (let backoff = 1000, isRetry = false; ; backoff = Math.min(2 * backoff, 30000), isRetry = true) {
     const response = await fetch("/orders", { method: "POST", headers, body: JSON.stringify(form) }).catch(() => null);
-    if (response && response.status < 500 && response.status !== 409) return response;
+    // A proxy can reject a retry whose first try has bought.
+    const isOpen = (status) => status >= 500 || status === 409 || (isRetry && [408, 429].includes(status));
+    if (response && !isOpen(response.status)) return response;
     say("We are working on your order. Please do not order again.");
     await sleep(backoff);
   }

@@ -10,7 +10,11 @@ pub(crate) enum StripeError {
     /// No readable answer has arrived.
     Http(reqwest::Error),
     /// The body can contain a client secret, and errors are stored. So only its code is kept.
-    Answer { status: u16, code: String },
+    Answer {
+        status: u16,
+        code: String,
+        is_replay: bool,
+    },
     /// Stripe has created the refund with this id, but the money has not gone back.
     RefundFailed(String),
 }
@@ -18,11 +22,17 @@ pub(crate) enum StripeError {
 impl StripeError {
     pub(super) async fn from_response(response: Response) -> Self {
         let status = response.status().as_u16();
+        let mark = response.headers().get("Idempotent-Replayed");
+        let is_replay = mark.is_some_and(|value| value == "true");
         let body: Value = response.json().await.unwrap_or_default();
         let field = |path| body.pointer(path).and_then(Value::as_str);
         let code = field("/error/code").or_else(|| field("/error/type"));
         let code = code.unwrap_or("no code").to_owned();
-        Self::Answer { status, code }
+        Self::Answer {
+            status,
+            code,
+            is_replay,
+        }
     }
 
     /// True if this try cannot have had an effect. Stripe checks the API key and the rate limit
@@ -32,6 +42,13 @@ impl StripeError {
             Self::Http(error) => error.is_connect(),
             _ => matches!(self.status(), Some(401 | 403 | 429)),
         }
+    }
+
+    /// True if each repeat with this key would get the same answer. A 503 can come from Stripe or
+    /// from a gateway, so only the mark on its repeat tells whether Stripe has stored it.
+    pub(super) fn is_final(&self) -> bool {
+        matches!(self, Self::Answer { status, is_replay, .. }
+            if *is_replay || matches!(status, 400 | 402 | 500))
     }
 
     pub(super) fn status(&self) -> Option<u16> {
@@ -56,8 +73,11 @@ impl fmt::Display for StripeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Http(_) => write!(f, "no readable answer from Stripe"),
-            Self::Answer { status, code } => write!(f, "Stripe answered {status} ({code})"),
-            Self::RefundFailed(id) => write!(f, "the refund {id} has failed: refund by hand"),
+            Self::Answer { status, code, .. } => write!(f, "Stripe answered {status} ({code})"),
+            Self::RefundFailed(id) => write!(
+                f,
+                "the refund {id} has failed: pause the workflow, and refund by hand"
+            ),
         }
     }
 }

@@ -91,7 +91,7 @@ impl Stripe {
         let request = self.post("payment_intents", Some(&key)).form(new);
         match self.send::<Intent>(request).await {
             Ok(intent) => Ok(Some(intent.id)),
-            Err(error) if matches!(error.status(), Some(400 | 402 | 404 | 500)) => {
+            Err(error) if error.is_final() || error.status() == Some(404) => {
                 tracing::warn!(%error, order = new.order, "the payment was not created");
                 Ok(None)
             }
@@ -141,7 +141,7 @@ impl Stripe {
     async fn try_change(&self, intent: &str, request: RequestBuilder) -> Result<(), StripeError> {
         match self.send::<IgnoredAny>(request).await {
             Ok(_) => Ok(()),
-            Err(error) if matches!(error.status(), Some(400 | 402 | 500)) => {
+            Err(error) if error.is_final() => {
                 tracing::info!(%error, intent, "the next read shows the state of the payment");
                 Ok(())
             }

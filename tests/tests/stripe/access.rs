@@ -67,6 +67,21 @@ async fn a_customer_chooses_neither_the_price_nor_other_parameters() {
 }
 
 #[tokio::test]
+async fn a_customer_who_never_pays_cannot_hold_the_whole_stock() {
+    let shop = Shop::start(PATIENT).await;
+    shop.add_account("ben", "customer").await;
+    let update = sqlx::query("UPDATE products SET stock = 10");
+    update.execute(&shop.pool).await.unwrap();
+    let form = shop.form("tea", Method::ThreeDSecure).await;
+    for key in 0..10 {
+        reply(shop.post("ada", "/orders", &key.to_string()).json(&form)).await;
+    }
+    let form = shop.form("tea", Method::Card).await;
+    let (status, body) = reply(shop.post("ben", "/orders", "k").json(&form)).await;
+    assert_eq!(status, 201, "{body}");
+}
+
+#[tokio::test]
 async fn the_database_never_has_a_client_secret() {
     let shop = Shop::start(PATIENT).await;
     let (_, order) = shop.buy("tea", Method::ThreeDSecure).await;

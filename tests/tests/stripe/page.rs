@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, Ordering},
+    atomic::{AtomicU32, Ordering},
 };
 
 use axum::{
@@ -61,10 +61,11 @@ async fn a_customer_pays_with_3d_secure_and_by_debit() {
 
 struct Gateway {
     shop: Arc<Shop>,
-    has_lost_answer: AtomicBool,
+    checkouts: AtomicU32,
 }
 
-/// Logs in as Ada, replaces Stripe.js, and loses the answer to the first checkout.
+/// Logs in as Ada, and replaces Stripe.js. It loses the answer to the first checkout, and its rate
+/// limit rejects the retry.
 async fn serve_gateway(shop: &Arc<Shop>) -> String {
     let script = || async {
         let script = include_str!("stripe.js");
@@ -79,7 +80,7 @@ async fn serve_gateway(shop: &Arc<Shop>) -> String {
         .fallback(forward)
         .with_state(Arc::new(Gateway {
             shop: Arc::clone(shop),
-            has_lost_answer: AtomicBool::new(false),
+            checkouts: AtomicU32::new(0),
         }));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -95,11 +96,15 @@ async fn forward(
     body: String,
 ) -> Response {
     let is_checkout = method == http::Method::POST;
+    let checkout = is_checkout.then(|| gateway.checkouts.fetch_add(1, Ordering::Relaxed));
+    if checkout == Some(1) {
+        return StatusCode::TOO_MANY_REQUESTS.into_response();
+    }
     let shop = &gateway.shop;
     let request = shop.client.request(method, shop.url(uri.path()));
     let request = request.headers(headers).basic_auth("ada", Some(PASSWORD));
     let response = request.body(body).send().await.unwrap();
-    if is_checkout && !gateway.has_lost_answer.swap(true, Ordering::Relaxed) {
+    if checkout == Some(0) {
         return StatusCode::GATEWAY_TIMEOUT.into_response();
     }
     let (status, mut headers) = (response.status(), response.headers().clone());

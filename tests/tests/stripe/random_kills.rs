@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::{join, sync::watch, time::sleep};
 
 use crate::{
-    shop::{Options, Shop},
+    shop::{Options, PATIENT, Shop},
     world::{Call, Delivery, Fault, Method},
 };
 
@@ -70,6 +70,7 @@ async fn run(deliveries: &[Delivery]) -> Shop {
     let shop = Shop::start(Options {
         payment_timeout_seconds: 4,
         worker_interval: "500ms",
+        ..PATIENT
     })
     .await;
     shop.start_replica().await;
@@ -213,8 +214,11 @@ impl Run<'_> {
         }
         let cents = random.between(1, 200).cast_signed();
         let path = format!("/orders/{order}/refunds");
+        // The refunds in doubt would fill the limit of a single agent.
+        let agent = format!("agent-{number}");
+        shop.add_account(&agent, "support").await;
         let refund = || {
-            shop.post("sam", &path, &name)
+            shop.post(&agent, &path, &name)
                 .json(&json!({ "cents": cents }))
         };
         self.send_until_begun(customer, refund, |order| order.3)

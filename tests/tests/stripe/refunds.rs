@@ -8,10 +8,10 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use crate::{
-    shop::{PATIENT, Shop, WEBHOOKS_ONLY},
+    shop::{A_DAY_LATE, PATIENT, Shop, WEBHOOKS_ONLY},
     world::{
         Call::{FullRefund, ListRefunds, PartialRefund, Ship},
-        Fault::{LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect},
+        Fault::{FailedRefund, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect},
         Method,
     },
 };
@@ -35,6 +35,20 @@ async fn an_order_that_the_warehouse_refuses_is_refunded_once_after_each_fault()
         shop.until(order, "refunded").await;
     }
     shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn a_failed_refund_that_a_person_must_make_is_not_sent_again_a_day_later() {
+    let shop = Shop::start(A_DAY_LATE).await;
+    shop.world.faults.plan(&[(FullRefund, FailedRefund)]);
+    assert_eq!(shop.buy("vase", Method::Card).await.0, 502);
+    let has_stopped = async || {
+        let workflow = shop.open_journals().await.pop().and_then(|it| it.workflow);
+        workflow.is_none_or(|workflow| workflow.parked.is_some())
+    };
+    eventually("the workflow ends or is parked", has_stopped).await;
+    let refunds = shop.world.emulator.list("/v1/refunds").await;
+    assert!(refunds.is_empty(), "a second refund: {refunds:?}");
 }
 
 #[tokio::test]

@@ -32,12 +32,14 @@ pub(crate) const PASSWORD: &str = "secret";
 pub(crate) struct Options {
     pub(crate) payment_timeout_seconds: u32,
     pub(crate) worker_interval: &'static str,
+    pub(crate) call_grace_period: &'static str,
 }
 
 /// A customer has all the time that a slow machine needs.
 pub(crate) const PATIENT: Options = Options {
     payment_timeout_seconds: 3600,
     worker_interval: "200ms",
+    call_grace_period: "60s",
 };
 
 /// For customers who never pass 3-D Secure in time.
@@ -49,6 +51,12 @@ pub(crate) const IMPATIENT: Options = Options {
 /// The worker does not look for due checks, so only a webhook continues a waiting order.
 pub(crate) const WEBHOOKS_ONLY: Options = Options {
     worker_interval: "1h",
+    ..PATIENT
+};
+
+/// Each repeat of a call counts as a day late, when Stripe has forgotten its key.
+pub(crate) const A_DAY_LATE: Options = Options {
+    call_grace_period: "24h",
     ..PATIENT
 };
 
@@ -251,7 +259,7 @@ fn settings(options: Options) -> Value {
         "worker_interval": options.worker_interval,
         "max_backoff": "1s",
         "call_timeout": "15s",
-        "call_grace_period": "1ms",
+        "call_grace_period": options.call_grace_period,
     });
     json!({ "lease": "5s", "wait": "20s", "store_timeout": "20s", "workflows": workflows })
 }

@@ -7,7 +7,10 @@ use crate::{
     world::{
         Call::{Cancel, Confirm, Create, Read},
         Delivery,
-        Fault::{Held, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect},
+        Fault::{
+            Held, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect,
+            Stored503WithEffect,
+        },
         Method,
     },
 };
@@ -38,6 +41,15 @@ async fn a_card_is_charged_once_and_ships_after_each_fault_of_the_confirmation()
         let (_, order) = shop.buy("tea", Method::Card).await;
         shop.until(order, "shipped").await;
     }
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn a_paid_order_ships_although_stripe_repeats_another_error_than_a_500() {
+    let shop = Shop::start(PATIENT).await;
+    shop.world.faults.plan(&[(Confirm, Stored503WithEffect)]);
+    let (_, order) = shop.buy("tea", Method::Card).await;
+    shop.until(order, "shipped").await;
     shop.assert_books_balance().await;
 }
 

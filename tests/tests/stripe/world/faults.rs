@@ -26,6 +26,9 @@ pub(crate) enum Fault {
     LostAnswer,
     Stored500WithEffect,
     Stored500WithoutEffect,
+    Stored503WithEffect,
+    /// The refund has the status `failed`. Its key is forgotten at once, and not after a day.
+    FailedRefund,
     /// The customer passes 3-D Secure just before the request runs.
     CustomerPaysFirst,
     /// The request stays in flight until the test releases it.

@@ -1,6 +1,6 @@
 //! The emulator ignores `Idempotency-Key`. This proxy adds the rules that Stripe documents for it:
-//! the first answer is stored, also a 500, a key in flight gets a 409, and a key with other
-//! parameters gets a 400.
+//! the first answer is stored, also a 500, and its repeat is marked. A key in flight gets a 409,
+//! and a key with other parameters gets a 400.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -8,8 +8,9 @@ use axum::{
     Json,
     extract::State,
     http::{self, HeaderMap, StatusCode, Uri, header},
+    response::{IntoResponse as _, Response},
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     World,
@@ -60,13 +61,14 @@ pub(super) async fn handle(
     uri: Uri,
     headers: HeaderMap,
     form: String,
-) -> (StatusCode, Json<Value>) {
+) -> Response {
     let text = |name| Some(headers.get(name)?.to_str().unwrap().to_owned());
     if text(header::AUTHORIZATION.as_str()).as_deref() != Some("Bearer sk_test_shop") {
-        return (StatusCode::UNAUTHORIZED, Json(Value::Null));
+        return StatusCode::UNAUTHORIZED.into_response();
     }
     let request = Request::new(&method, uri.to_string(), form);
     let key = text("idempotency-key");
+    let stored = (key.as_ref()).and_then(|key| world.keys.lock().entries.get(key)?.1.clone());
     // The task continues when the client is killed.
     let (sender, answer) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
@@ -74,16 +76,22 @@ pub(super) async fn handle(
         world.faults.latency().await;
         world.keys.lock().interrupted += usize::from(sender.send(answer).is_err());
     });
-    let (status, body) = answer.await.unwrap();
-    (status, Json(body))
+    let answer = answer.await.unwrap();
+    let mark = (stored.as_ref() == Some(&answer)).then_some([("Idempotent-Replayed", "true")]);
+    (answer.0, mark, Json(answer.1)).into_response()
 }
 
 async fn answer_with_faults(world: &World, request: &Request, key: Option<String>) -> Answer {
     let is_known = |key| world.keys.lock().entries.contains_key(key);
     let is_repeat = key.as_ref().is_some_and(is_known);
     let fault = world.faults.next(request.call, is_repeat);
-    if let Some(Fault::Rejected(status)) = fault {
-        return error(status, "rejected");
+    match fault {
+        Some(Fault::Rejected(status)) => return error(status, "rejected"),
+        Some(Fault::FailedRefund) => {
+            let refund = json!({ "id": "re_1", "status": "failed", "metadata": {} });
+            return (StatusCode::OK, refund);
+        }
+        _ => {}
     }
     let answer = match key {
         Some(key) => run_once(world, request, key, fault).await,
@@ -133,6 +141,7 @@ async fn run(world: &World, request: &Request, fault: Option<Fault>) -> Answer {
     let answer = world.execute(request).await;
     match fault {
         Some(Fault::Stored500WithEffect) => error(500, "api_error"),
+        Some(Fault::Stored503WithEffect) => error(503, "api_error"),
         _ => answer,
     }
 }
