@@ -40,7 +40,7 @@ pub enum KeyLifetime {
     /// one payment, and a write to your own database that is safe to repeat.
     ///
     /// Use it only if the provider or the database itself prevents a second effect. **It is never
-    /// for a partial refund, or for a call that both creates and charges a payment.** Return the
+    /// for a refund, or for a call that both creates and charges a payment.** Return the
     /// state of a row, not whether this try has changed it, because a repeat changes nothing.
     NotNeeded,
 }
