@@ -39,7 +39,7 @@ pub(crate) struct Options {
 pub(crate) const PATIENT: Options = Options {
     payment_timeout_seconds: 3600,
     worker_interval: "200ms",
-    call_grace_period: "60s",
+    call_grace_period: "1ms",
 };
 
 /// For customers who never pass 3-D Secure in time.

@@ -129,6 +129,20 @@ async fn no_crash_restarts_the_patience() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_keeps_the_patience_of_its_first_attempt() {
+    let expiry = Instant::now() + PATIENCE;
+    let shop = Shop::paused().with_script(async move |attempt| {
+        checkout(attempt, expiry.saturating_duration_since(Instant::now())).await
+    });
+    let replica = shop.worker();
+    replica.begin("a").await;
+    sleep_until(expiry - SECOND).await;
+    assert_eq!(shop.provider.calls("late"), 0);
+    sleep(MINUTE).await;
+    assert_eq!(replica.finished("a").await, NOT_PAID);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_check_ends_a_wait() {
     let shop = Shop::paused();
     let replica = shop.worker();
