@@ -1,7 +1,6 @@
 //! Workflows. The tests use the shop and the provider of `idempotent_tests`.
 
 #![expect(
-    clippy::expect_used,
     clippy::indexing_slicing,
     clippy::panic,
     clippy::unwrap_used,

@@ -219,8 +219,8 @@ pub(crate) async fn waiting_journals_are_shown_found_and_counted(shop: Shop) {
     assert!(status.next_attempt.unwrap() > wait.first_try);
     assert_eq!(status.last_error, None);
     assert_eq!(front.journal("failed").await.waiting_step(), None);
-    let stats = operator.journal_stats().await.unwrap();
-    assert_eq!([stats.open, stats.waiting, stats.in_doubt], [3, 2, 1]);
+    let counts = operator.journal_stats().await.unwrap();
+    assert_eq!([counts.open, counts.waiting, counts.in_doubt], [3, 2, 1]);
 
     operator.pause(front.id("b").await).await.unwrap();
     let all = || JournalFilter::new().page_size(1);
