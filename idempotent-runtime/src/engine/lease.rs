@@ -1,7 +1,7 @@
 //! The claim of one request, from the first attempt to claim the key until the claim is released or
 //! replaced by a record.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use bytes::Bytes;
@@ -227,11 +227,12 @@ impl Lease {
         let request = &*self.request;
         let sent = last_write.send(request, Duration::ZERO);
         let stored = if request.is_leased() {
-            let no_answer = |_| Err(StoreError::unavailable("no answer yet"));
+            let no_answer = || Err(StoreError::unavailable("no answer yet"));
             let stored = if last_write.needs_confirmation(request) {
                 sent.await
             } else {
-                timeout(LAST_WRITE_TIMEOUT, sent)
+                // After a freeze, the answer may be the record of a duplicate.
+                clock::within(LAST_WRITE_TIMEOUT, pin!(sent))
                     .await
                     .unwrap_or_else(no_answer)
             };

@@ -15,7 +15,7 @@ use idempotent_tests::{
 };
 use tokio::{
     task::unconstrained,
-    time::{sleep, timeout},
+    time::{advance, sleep, timeout},
 };
 
 use super::millis;
@@ -32,6 +32,22 @@ async fn draining_waits_until_all_responses_are_stored() {
     one.runtime.drain(Duration::from_secs(5)).await.unwrap();
     let reply = service.replica().send("/", "x").await;
     reply.assert_replayed(201);
+}
+
+/// Otherwise its clients would get a response that a duplicate has overtaken during the freeze.
+#[tokio::test(start_paused = true)]
+async fn a_replica_that_froze_during_its_last_write_still_waits_for_the_store() {
+    let service = Service::default();
+    let one = service.replica();
+    one.link
+        .next(Operation::Complete, Fault::Delay(millis(700)));
+    let freeze = async {
+        until(|| one.link.seen(Operation::Complete) == 1).await;
+        advance(millis(600)).await;
+    };
+    tokio::join!(one.send("/", "x"), freeze).0.assert_fresh(201);
+    one.runtime.drain(Duration::ZERO).await.unwrap();
+    assert_eq!(one.link.seen(Operation::Complete), 1);
 }
 
 #[tokio::test(start_paused = true)]
