@@ -24,9 +24,9 @@ pub(crate) struct StoredInput {
     is_reported_as_new: bool,
 }
 
-/// What the store had when a `start` began.
+/// What the store has under the id of the job, before or after a `start`.
 #[derive(Clone, Copy)]
-pub(crate) struct BeforeStart {
+pub(crate) struct IdState {
     journals: usize,
     is_taken: bool,
 }
@@ -98,8 +98,8 @@ impl Inputs {
         Ok(())
     }
 
-    pub(crate) fn before_start(&self, has_record: bool) -> BeforeStart {
-        BeforeStart {
+    pub(crate) fn id_state(&self, has_record: bool) -> IdState {
+        IdState {
             journals: self.stored.len(),
             is_taken: self.is_open || has_record,
         }
@@ -108,11 +108,14 @@ impl Inputs {
     /// The result of a `start` must be true of a workflow that the store had during that call.
     pub(crate) fn check_start(
         &mut self,
-        before: BeforeStart,
+        before: IdState,
+        after: IdState,
         id: &str,
         result: Started,
     ) -> Result<(), &'static str> {
-        let met = &self.stored[before.journals - usize::from(before.is_taken)..];
+        // An attempt that was frozen for a week can store the record of an old workflow again.
+        let has_old = before.is_taken || (after.is_taken && after.journals == before.journals);
+        let met = &self.stored[before.journals - usize::from(has_old)..];
         match result {
             Started::New => {
                 let mut opened = self.stored[before.journals..].iter_mut();

@@ -142,7 +142,7 @@ impl Replica {
     async fn run_job(&self, quantity: i64) {
         let Self { process, .. } = self;
         let world = &process.world;
-        let before = world.before_start().await;
+        let before = world.id_state().await;
         let purchase = world.providers().ledger.current_purchase();
         let id = world.inputs().job_id(purchase, quantity);
         process.log(format_args!("calls `start` with {id}"));
@@ -152,8 +152,9 @@ impl Replica {
         process.log(format_args!(
             "has started: {result:?} in purchase {purchase}"
         ));
+        let after = world.id_state().await;
         if let Ok(started) = result
-            && let Err(violation) = world.inputs().check_start(before, &id, started)
+            && let Err(violation) = world.inputs().check_start(before, after, &id, started)
         {
             world.log.report(violation);
         }

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use crate::{
-    input::{BeforeStart, Inputs},
+    input::{IdState, Inputs},
     ledger::WEEK,
     log::Log,
     provider::Providers,
@@ -99,9 +99,9 @@ impl World {
         inputs.open().is_some_and(|input| input.waits.is_waiting())
     }
 
-    pub(crate) async fn before_start(&self) -> BeforeStart {
+    pub(crate) async fn id_state(&self) -> IdState {
         self.watch_entry().await;
-        self.inputs().before_start(self.has_record.load(Relaxed))
+        self.inputs().id_state(self.has_record.load(Relaxed))
     }
 
     pub(crate) async fn is_in_doubt(&self) -> bool {
