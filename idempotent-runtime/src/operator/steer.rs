@@ -4,8 +4,7 @@ use super::OperatorHandle;
 use crate::{
     error::{Error, ErrorKind},
     storage_key::StorageKey,
-    store::{Entry, Swap},
-    workflow::journal::{Journal, MAX_CONFLICTS, too_many_conflicts},
+    workflow::journal::Journal,
 };
 
 /// These methods need no version, so no attempt can keep an operator from steering. Each call is
@@ -59,8 +58,17 @@ impl OperatorHandle<'_> {
         action: &str,
         change: fn(&mut Journal) -> bool,
     ) -> Result<(), Error> {
+        // A failure is logged with the reference too, if the journal was read.
         let mut reference = None;
-        let result = self.change_journal(id, change, &mut reference).await;
+        let updated = Journal::update(self.runtime.engine.store(), &id, |journal| {
+            reference.clone_from(&journal.content.label.reference);
+            change(journal)
+        });
+        let result = match updated.await {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => Err(not_open(id)),
+            Err(error) => Err(error.into()),
+        };
         match &result {
             Ok(()) => tracing::info!(key = %id, reference, "an operator has {action} a workflow"),
             Err(error) => {
@@ -74,42 +82,11 @@ impl OperatorHandle<'_> {
         }
         result
     }
-
-    /// Sets `reference` as soon as it is known, so that a failure is logged with it.
-    async fn change_journal(
-        self,
-        id: StorageKey,
-        change: fn(&mut Journal) -> bool,
-        reference: &mut Option<String>,
-    ) -> Result<(), Error> {
-        let store = self.runtime.engine.store();
-        let mut stored = store.get(&id).await?;
-        for _ in 0..MAX_CONFLICTS {
-            let mut journal = open_workflow(id, stored)?;
-            reference.clone_from(&journal.content.label.reference);
-            let expected = journal.entry_version();
-            if change(&mut journal)
-                && let Swap::Rejected { stored: newer } =
-                    journal.replace(store, &id, expected).await?
-            {
-                stored = newer;
-                continue;
-            }
-            return Ok(());
-        }
-        Err(too_many_conflicts().into())
-    }
 }
 
-fn open_workflow(id: StorageKey, stored: Option<Entry>) -> Result<Journal, Error> {
-    match stored {
-        Some(Entry::Journal(stored)) if stored.state.is_open() => Ok(Journal::read(&stored)?),
-        _ => {
-            let message = format!(
-                "the request {id} has no unfinished workflow: check the id, and whether it has \
-                 finished"
-            );
-            Err(Error::new(ErrorKind::Conflict, message))
-        }
-    }
+fn not_open(id: StorageKey) -> Error {
+    let message = format!(
+        "the request {id} has no unfinished workflow: check the id, and whether it has finished"
+    );
+    Error::new(ErrorKind::Conflict, message)
 }

@@ -334,7 +334,7 @@ impl KeyHolder for Attempt {
                 }
                 return Ok(CompleteOutcome::Stored);
             };
-            // A workflow is cancelled only once, so this repeats the write at most once.
+            // Each flag is set only once, so this repeats the write at most twice.
             if !journal.adopt_flags(*token, stored.as_ref()) {
                 // This finds out whose entry it is. If the store has lost the journal, the record
                 // still keeps a retry from running.

@@ -1,11 +1,7 @@
 //! Makes a wait check now.
 
-use super::{
-    id,
-    journal::{Journal, MAX_CONFLICTS, too_many_conflicts},
-    registry::Registry,
-};
-use crate::store::{self, Entry, Store, Swap};
+use super::{id, journal::Journal, registry::Registry};
+use crate::store::{self, Store};
 
 impl Registry {
     /// See [`IdempotencyRuntime::wake`](crate::IdempotencyRuntime::wake).
@@ -13,27 +9,13 @@ impl Registry {
         let Some(key) = id::key_of(id) else {
             return Ok(());
         };
-        let mut stored = store.get(&key).await?;
-        for _ in 0..MAX_CONFLICTS {
-            let Some(Entry::Journal(entry)) = &stored else {
-                tracing::debug!(id, "a wake-up has found no open workflow with its id");
-                return Ok(());
-            };
-            let mut journal = Journal::read(entry)?;
-            if journal.waiting_step().is_none() {
-                return Ok(());
-            }
-            let expected = journal.entry_version();
-            if journal.wake()
-                && let Swap::Rejected { stored: newer } =
-                    journal.replace(store, &key, expected).await?
-            {
-                stored = newer;
-                continue;
-            }
-            self.continue_if_due(key, &journal);
-            return Ok(());
+        let is_waiting = |journal: &Journal| journal.waiting_step().is_some();
+        let wake = |journal: &mut Journal| is_waiting(journal) && journal.wake();
+        match Journal::update(store, &key, wake).await? {
+            Some(journal) if is_waiting(&journal) => self.continue_if_due(key, &journal),
+            Some(_) => {}
+            None => tracing::debug!(id, "a wake-up has found no open workflow with its id"),
         }
-        Err(too_many_conflicts())
+        Ok(())
     }
 }

@@ -455,6 +455,10 @@ impl Journal {
 
     /// The JSON, after its summary if it needs one. There, the input and the results are empty.
     fn to_lines(&self) -> Vec<u8> {
+        let json = self.to_json();
+        if json.len() <= MAX_LISTED_DATA_BYTES {
+            return json;
+        }
         let mut summary = self.content.clone();
         let input = summary
             .workflow
@@ -469,13 +473,9 @@ impl Journal {
             });
         let omitted: usize = input.chain(results).map(|json| mem::take(json).len()).sum();
         if omitted <= MAX_LISTED_DATA_BYTES {
-            return self.to_json();
+            return json;
         }
-        [
-            serde_json::to_vec(&summary).unwrap_or_default(),
-            self.to_json(),
-        ]
-        .join(&b'\n')
+        [serde_json::to_vec(&summary).unwrap_or_default(), json].join(&b'\n')
     }
 
     pub(crate) fn to_json(&self) -> Vec<u8> {
@@ -526,6 +526,32 @@ impl Journal {
         Ok(Swap::Written {
             at: self.written_at,
         })
+    }
+
+    /// Applies `change` to the open journal under `key`, and writes it if `change` returns true.
+    /// Begins again if another write came first. Returns `None` if there is no open journal.
+    pub(crate) async fn update(
+        store: &dyn Store,
+        key: &StorageKey,
+        mut change: impl FnMut(&mut Self) -> bool,
+    ) -> Result<Option<Self>, StoreError> {
+        let mut stored = store.get(key).await?;
+        for _ in 0..MAX_CONFLICTS {
+            let mut journal = match &stored {
+                Some(Entry::Journal(entry)) if entry.state.is_open() => Self::read(entry)?,
+                _ => return Ok(None),
+            };
+            let expected = journal.entry_version();
+            if change(&mut journal)
+                && let Swap::Rejected { stored: newer } =
+                    journal.replace(store, key, expected).await?
+            {
+                stored = newer;
+                continue;
+            }
+            return Ok(Some(journal));
+        }
+        Err(too_many_conflicts())
     }
 
     /// Writes this journal and keeps its version.
