@@ -243,6 +243,22 @@ async fn one_script_finds_out_that_no_journal_is_due() {
 }
 
 #[tokio::test]
+async fn one_script_counts_the_journals_of_all_indexes() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let payments = Payments::on(store.clone());
+    for key in 0..10 {
+        payments.leave_open(&key.to_string()).await;
+    }
+
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    let stats = store.stats().await.unwrap();
+    assert_eq!((stats.open, stats.in_doubt), (10, 10));
+    let commands = server.cli(&["INFO", "commandstats"]);
+    assert!(commands.contains("cmdstat_evalsha:calls=1,"), "{commands}");
+}
+
+#[tokio::test]
 async fn a_damaged_member_of_an_index_hides_no_journal() {
     let server = RedisServer::start();
     let store = store(&server).await;

@@ -16,7 +16,7 @@
 //! paused <id>                    only a paused workflow
 //! ```
 
-use std::{any::Any, collections::BTreeMap, time::Duration};
+use std::{any::Any, collections::BTreeMap, slice, time::Duration};
 
 use async_trait::async_trait;
 use const_hex::encode;
@@ -74,6 +74,9 @@ enum List<'a> {
     Due { workflow: &'a str },
 }
 
+/// The counts and the ages that `stats.lua` returns for an index.
+type IndexStats = ([usize; 6], [i64; 2]);
+
 fn parse_position(member: &str, prefix: &str) -> Option<ListPosition> {
     let mut fields = member.strip_prefix(prefix)?.split(' ').skip(1);
     let time = fields.next()?.parse().ok()?;
@@ -118,6 +121,34 @@ impl RedisStore {
                 not_due.await.ok() != Some(count)
             }
         }
+    }
+
+    /// Reads these indexes with one command.
+    async fn read_stats(&self, indexes: &[String]) -> RedisResult<Vec<IndexStats>> {
+        let keys: Vec<_> = indexes.iter().map(String::as_str).collect();
+        self.connection.run(&STATS, &keys, &[], None).await
+    }
+
+    /// On one server, this needs two commands instead of one for each index.
+    async fn stats_of_each_index(&self) -> store::Result<Vec<IndexStats>> {
+        let indexes = self.indexes();
+        match (self.count_indexes().await, &self.connection.server) {
+            (Some(0), _) => return Ok(Vec::new()),
+            (None, _) | (_, Server::Cluster(_)) => {}
+            // Behind a proxy that spreads the keys, the script fails or sees too few indexes.
+            (Some(count), _) => {
+                if let Ok(all) = self.read_stats(&indexes).await
+                    && all.len() == count
+                {
+                    return Ok(all);
+                }
+            }
+        }
+        let parts = indexes.iter().map(|index| async move {
+            let part = self.read_stats(slice::from_ref(index)).await;
+            part.map_err(|error| explain(index, error))
+        });
+        Ok(try_join_all(parts).await?.concat())
     }
 
     /// Like [`Journals::swap`]. If `expected` is `None`, the key must be free.
@@ -380,18 +411,7 @@ impl Journals for RedisStore {
 
     async fn stats(&self) -> store::Result<JournalStats> {
         let mut stats = JournalStats::default();
-        if self.count_indexes().await == Some(0) {
-            return Ok(stats);
-        }
-        let parts = (0..HASH_TAGS).map(|tag| async move {
-            let index = self.index(tag);
-            let part = self
-                .connection
-                .run::<([usize; 6], [i64; 2])>(&STATS, &[&index], &[], None)
-                .await;
-            part.map_err(|error| explain(&index, error))
-        });
-        for (counts, ages) in try_join_all(parts).await? {
+        for (counts, ages) in self.stats_of_each_index().await? {
             let [open, waiting, in_doubt, crashing, parked, paused] = counts;
             stats.open += open;
             stats.waiting += waiting;
