@@ -210,15 +210,19 @@ async fn assert_only_the_fatal_message_is_a_dead_letter(mut broker: impl Broker)
 
     let dead = async || broker.len("billing.dead").await.unwrap() as usize;
     let is_finished = async || payments.handled().await + dead().await >= 4;
+    // The last process is not killed: between its copy and its acknowledgement, a kill would leave
+    // two dead letters of one message.
+    let mut running = arguments.start_consumer().await;
     while !is_finished().await {
         let deaths = fatal(&payments.pool).await;
         assert!(deaths <= 30, "the message is delivered for ever");
-        let running = arguments.start_consumer().await;
+        if running.has_ended() {
+            running = arguments.start_consumer().await;
+        }
         eventually("the process has ended, or no message is left", async || {
-            fatal(&payments.pool).await > deaths || is_finished().await
+            running.has_ended() || is_finished().await
         })
         .await;
-        drop(running);
     }
     assert_eq!(payments.items().await, [SLOW; 3]);
     assert_eq!(dead().await, 1);
