@@ -76,7 +76,7 @@ impl Payments {
     fn with(store: impl Store, settings: Settings) -> Self {
         let provider = Provider::default();
         // A busy machine is no outage.
-        let timeout = store.timeout().max(Duration::from_secs(2));
+        let timeout = store.timeout().max(Duration::from_secs(5));
         let runtime = IdempotencyRuntime::builder(Caller::shared())
             .settings(settings.store_timeout(timeout))
             .store(store)

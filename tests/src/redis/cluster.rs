@@ -10,6 +10,10 @@ pub struct RedisCluster {
 }
 
 impl RedisCluster {
+    /// With this line, a node has failed after one second without a reply, instead of 15 s. On a
+    /// busy machine, a healthy node can be that slow.
+    pub const SHORT_NODE_TIMEOUT: &str = "cluster-node-timeout 1000";
+
     /// Starts a cluster that can be used at once.
     ///
     /// # Panics
@@ -30,7 +34,7 @@ impl RedisCluster {
         let nodes: Vec<_> = (0..3)
             .map(|_| {
                 let bus = format!("cluster-port {}", free_port());
-                let own = ["cluster-enabled yes", "cluster-node-timeout 1000", &bus];
+                let own = ["cluster-enabled yes", &bus];
                 RedisServer::with(&[&own[..], config].concat())
             })
             .collect();
@@ -38,11 +42,13 @@ impl RedisCluster {
         for (node, (first, last)) in nodes.iter().zip(slots) {
             node.cli(&["CLUSTER", "ADDSLOTSRANGE", first, last]);
         }
-        for node in &nodes[1..] {
+        for (index, node) in nodes.iter().enumerate().skip(1) {
             let bus = node.cli(&["CONFIG", "GET", "cluster-port"]);
             let bus = bus.lines().last().expect("a port");
             let port = node.port().to_string();
-            nodes[0].cli(&["CLUSTER", "MEET", "127.0.0.1", &port, bus]);
+            for earlier in &nodes[..index] {
+                earlier.cli(&["CLUSTER", "MEET", "127.0.0.1", &port, bus]);
+            }
         }
         wait_until("three nodes form a cluster", || {
             nodes.iter().all(|node| {

@@ -41,10 +41,9 @@ impl RedisSentinel {
             info.contains("master_link_status:up")
         });
         let monitor = format!("sentinel monitor {MASTER} 127.0.0.1 {} 2", master.port());
-        let down = format!("sentinel down-after-milliseconds {MASTER} 500");
         let failover = format!("sentinel failover-timeout {MASTER} 3000");
         let sentinels: Vec<_> = (0..3)
-            .map(|_| RedisServer::sentinel(&[&monitor, &down, &failover]))
+            .map(|_| RedisServer::sentinel(&[&monitor, &failover]))
             .collect();
         wait_until("the sentinels know each other and the replica", || {
             sentinels.iter().all(|sentinel| {
@@ -133,6 +132,7 @@ impl RedisSentinel {
     ///
     /// The sentinels choose no other master.
     pub fn kill_master(&mut self) -> &mut RedisServer {
+        self.notice_failures_soon();
         let old = self.master().port();
         let mut servers = self.servers.iter();
         let at = servers.position(|server| server.port() == old);
@@ -140,6 +140,19 @@ impl RedisSentinel {
         self.servers[at].kill();
         self.wait_for_another_master(old);
         &mut self.servers[at]
+    }
+
+    /// Lets the sentinels replace a master after half a second without a reply, instead of 30 s.
+    /// From then on, a busy machine can cause a failover.
+    ///
+    /// # Panics
+    ///
+    /// A sentinel does not answer.
+    pub fn notice_failures_soon(&self) {
+        for sentinel in &self.sentinels {
+            let set = ["SENTINEL", "SET", MASTER, "down-after-milliseconds", "500"];
+            assert_eq!(sentinel.cli(&set), "OK");
+        }
     }
 
     fn wait_for_another_master(&self, old: u16) {

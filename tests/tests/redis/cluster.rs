@@ -24,6 +24,11 @@ use super::{
     lock::locks_and_caches_work,
 };
 
+const SURVIVES_A_NODE: [&str; 2] = [
+    "cluster-require-full-coverage no",
+    RedisCluster::SHORT_NODE_TIMEOUT,
+];
+
 async fn store(cluster: &RedisCluster) -> RedisStore {
     let store = RedisStore::connect_cluster(cluster.urls(), NAMESPACE).await;
     store.unwrap()
@@ -38,7 +43,7 @@ fn owned_by(cluster: &RedisCluster, node: usize) -> StorageKey {
 
 #[tokio::test]
 async fn the_keys_of_other_nodes_can_be_used_while_one_node_is_down() {
-    let mut cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
+    let mut cluster = RedisCluster::with(&SURVIVES_A_NODE);
     let store = store(&cluster).await;
     let client = |node| Client {
         store: &store,
@@ -181,7 +186,7 @@ async fn an_address_that_never_answers_does_not_hide_the_cluster() {
 
 #[tokio::test]
 async fn requests_go_to_the_new_master_while_the_old_one_hangs() {
-    let cluster = RedisCluster::with(&["cluster-require-full-coverage no"]);
+    let cluster = RedisCluster::with(&SURVIVES_A_NODE);
     let replica = Service::on([store(&cluster).await]).replica();
     let [old, new, other] = cluster.nodes() else {
         panic!("three nodes");

@@ -253,7 +253,7 @@ async fn a_paused_server_is_not_down() {
 
 #[tokio::test]
 async fn a_cluster_is_down_only_if_no_node_answers() {
-    let mut cluster = RedisCluster::start();
+    let mut cluster = RedisCluster::with(&[RedisCluster::SHORT_NODE_TIMEOUT]);
     let urls = cluster.urls();
     let connect = async || RedisStore::connect_cluster(&urls, NAMESPACE).await.unwrap();
     let replica = replica(connect().await);

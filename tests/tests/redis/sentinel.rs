@@ -87,6 +87,7 @@ async fn commands_go_to_the_new_master_when_the_old_one_hangs() {
         key: key(1),
     };
     client.claim(claim(Token::unique())).await.unwrap();
+    sentinel.notice_failures_soon();
     let frozen = sentinel.master();
     frozen.freeze();
     eventually("a probe finds the other", async || {
