@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use once_cell::sync::Lazy;
 use tokio::time;
 pub(crate) use tokio::time::Instant;
 
@@ -66,8 +67,17 @@ pub(crate) fn unix_millis() -> UnixMillis {
     reason = "compares the clock of Tokio with the real one"
 )]
 pub(crate) fn pausable_unix_millis() -> UnixMillis {
-    let skipped = now().saturating_duration_since(std::time::Instant::now().into());
-    unix_millis().saturating_add(to_millis(skipped))
+    // Adding the skipped time to the real one would let a paused clock go back now and then, because
+    // two clocks cannot be read at the same moment.
+    static PAUSED: Lazy<StoreClock> = Lazy::new(|| StoreClock {
+        started: std::time::Instant::now().into(),
+        started_at: unix_millis(),
+    });
+    if now() > std::time::Instant::now().into() {
+        PAUSED.now()
+    } else {
+        unix_millis()
+    }
 }
 
 /// The clock of a store in this process. It also advances with the paused time of a test.
@@ -126,6 +136,14 @@ pub(crate) fn jittered(delay: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_paused_clock_stands_still() {
+        time::advance(Duration::from_hours(1)).await;
+        let first = pausable_unix_millis();
+        assert!(first - unix_millis() > to_millis(Duration::from_mins(50)));
+        assert!((0..100_000).all(|_| pausable_unix_millis() == first));
+    }
 
     #[test]
     fn the_backoff_doubles_and_never_overflows() {
