@@ -72,9 +72,10 @@ async fn settle(
 async fn shop_with_seat(can_create: bool, is_paid: Option<bool>) -> Shop {
     let options = SqlitePoolOptions::new().max_connections(1);
     let db = options.connect("sqlite::memory:").await.unwrap();
-    let sql = "CREATE TABLE seats (id INTEGER, cents INTEGER, hold TEXT, customer INTEGER);
-        INSERT INTO seats (id, cents) VALUES (1, 500)";
-    query(sql).execute(&db).await.unwrap();
+    let seats = "CREATE TABLE seats (id INTEGER, cents INTEGER); INSERT INTO seats VALUES (1, 500)";
+    for sql in [seats, HOLDS] {
+        query(sql).execute(&db).await.unwrap();
+    }
     let provider = Arc::new(Provider {
         can_create,
         is_paid: Mutex::new(is_paid),
@@ -84,7 +85,7 @@ async fn shop_with_seat(can_create: bool, is_paid: Option<bool>) -> Shop {
 
 /// Returns whether the seat is taken, and who has bought it.
 async fn seat(shop: &Shop) -> (bool, Option<i64>) {
-    let seat = query_as("SELECT hold IS NOT NULL, customer FROM seats");
+    let seat = query_as("SELECT count(*) > 0, max(buyer) FROM holds WHERE is_active");
     seat.fetch_one(&shop.db).await.unwrap()
 }
 
@@ -132,4 +133,18 @@ async fn only_the_customer_who_holds_the_seat_gets_a_url() {
     *shop.provider.is_paid.lock().unwrap() = Some(true);
     assert_eq!(send(7).await.0, 201);
     assert_eq!(seat(&shop).await, (true, Some(7)));
+}
+
+#[tokio::test]
+async fn a_late_try_of_a_reservation_takes_no_seat() {
+    let shop = shop_with_seat(true, None).await;
+    let try_as = async |key: &str| reserve(&shop.db, key.to_owned(), 1).await.unwrap();
+    assert_eq!(try_as("released").await, Some(("released".to_owned(), 500)));
+    assert_eq!(try_as("rejected").await, None);
+    let release = query("UPDATE holds SET is_active = FALSE");
+    release.execute(&shop.db).await.unwrap();
+
+    assert_eq!(try_as("released").await, None);
+    assert_eq!(try_as("rejected").await, None);
+    assert!(try_as("new").await.is_some());
 }

@@ -41,7 +41,8 @@ pub enum KeyLifetime {
     ///
     /// Use it only if the provider or the database itself prevents a second effect. **It is never
     /// for a refund, or for a call that both creates and charges a payment.** Return the
-    /// state of a row, not whether this try has changed it, because a repeat changes nothing.
+    /// state of a row, not whether this try has changed it, because a repeat changes nothing. A try
+    /// can also arrive after later steps, and must then have no effect.
     NotNeeded,
 }
 
