@@ -24,7 +24,10 @@ use idempotent_tests::{
     wait::eventually,
 };
 use sqlx::{AssertSqlSafe, Executor as _, PgPool, postgres::PgPoolOptions};
-use tokio::time::{sleep, timeout};
+use tokio::{
+    select,
+    time::{sleep, timeout},
+};
 use tower::ServiceExt as _;
 
 use super::stores;
@@ -290,6 +293,26 @@ async fn batches_and_commands_take_turns_on_one_own_connection() {
         }
     });
     join_all(clients).await;
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_client_that_keeps_writing_leaves_the_only_own_connection_to_reads() {
+    let database = PostgresDatabase::new().await;
+    let store = limited(&database, 2).await;
+    let _only_connection = store.pool().acquire().await.unwrap();
+    let token = Token::unique();
+    let write = async {
+        loop {
+            store.renew(&key(0), claim(token)).await.unwrap();
+            sleep(Duration::from_millis(2)).await;
+        }
+    };
+    let read = join_all((0..100).map(async |n| store.get(&key(n)).await.unwrap()));
+    select! {
+        _ = read => {}
+        () = write => {}
+    }
 }
 
 #[tokio::test]

@@ -398,6 +398,19 @@ async fn a_connection_that_has_died_since_its_last_batch_is_replaced() {
     open_both_connections(&store).await;
 }
 
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_connection_that_dies_right_after_its_batch_gets_no_further_write() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 5);
+    let store = stores::postgres(pool).await;
+    open_both_connections(&store).await;
+    assert_claimed(&store, 0..1).await;
+    proxy.strand();
+    let next = assert_claimed(&store, 1..2);
+    timeout(SOON * 2, next).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_on_two_replicas_run_once_while_connections_die_in_batches() {

@@ -50,7 +50,7 @@ async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
 /// The pool pings a connection when it is taken, and again when it is given back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_write_takes_only_one_connection() {
+async fn writes_that_follow_each_other_keep_their_connection() {
     const WRITES: u64 = 500;
     static TAKEN: AtomicU64 = AtomicU64::new(0);
     let database = PostgresDatabase::new().await;
@@ -66,7 +66,7 @@ async fn a_write_takes_only_one_connection() {
         }
     });
     client.await.unwrap();
-    // On a busy machine, a few writes wait so long that they are sent alone.
+    // On a busy machine, some writes come too late, or wait so long that they are sent alone.
     let taken = TAKEN.load(Relaxed);
-    assert!(taken <= WRITES + 5, "{taken}");
+    assert!(taken <= WRITES / 2, "{taken}");
 }

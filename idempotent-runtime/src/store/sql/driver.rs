@@ -77,6 +77,12 @@ pub(crate) trait SqlPool<DB: Database>: Debug + Send + Sync + 'static {
         ready(Ok(()))
     }
 
+    /// Called when no write waits for the connection of a batch. True if `next_write` has arrived soon
+    /// and may use this connection. An error means that the connection has failed.
+    fn linger(&self, _: &mut DB::Connection, _next_write: impl Future + Send) -> impl Reply<bool> {
+        ready(Ok(false))
+    }
+
     /// Begins a transaction on a connection of the application's pool.
     ///
     /// It sets a mark that disappears when the transaction ends. So the commit notices if a handler

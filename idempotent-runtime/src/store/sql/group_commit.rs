@@ -1,7 +1,7 @@
 //! Group commit: the writes that wait at the same time share one statement and one commit.
 //!
 //! A write joins a queue. A task takes a connection, sends all that is in the queue, and repeats
-//! this until the queue is empty. It never waits for more writes, so a write that is alone is sent
+//! this until the queue stays empty. It never waits to fill a batch, so a write that is alone is sent
 //! at once.
 //!
 //! The writes of running requests go first, so a backlog of new keys costs no request its lease.
@@ -69,9 +69,11 @@ struct State {
     urgent: VecDeque<Write>,
     /// How many more tasks may be started.
     idle_tasks: u32,
+    /// Wakes the tasks that wait for a write with their connection. The latest is at the end.
+    lingering: Vec<oneshot::Sender<()>>,
     /// How many batches have been taken from the queue.
     batches: u64,
-    /// True from a `STALL_TIMEOUT` until the next batch.
+    /// True from a `STALL_TIMEOUT` until a task is ready for the next batch.
     is_stalled: bool,
 }
 
@@ -85,14 +87,6 @@ struct Write {
 
 type Reply = Result<EntryRow, Arc<sqlx::Error>>;
 
-/// What a task does after it has used a connection.
-enum Next {
-    /// It takes another connection if writes are waiting.
-    Acquire,
-    /// It ends, and already counts as idle.
-    End,
-}
-
 impl WriteQueue {
     pub(super) fn new(idle_tasks: u32) -> Self {
         Self {
@@ -102,6 +96,7 @@ impl WriteQueue {
                 new: VecDeque::new(),
                 urgent: VecDeque::new(),
                 idle_tasks,
+                lingering: Vec::new(),
                 batches: 0,
                 is_stalled: false,
             }),
@@ -153,11 +148,30 @@ impl State {
             .collect()
     }
 
+    fn is_empty(&self) -> bool {
+        self.urgent.is_empty() && self.new.is_empty()
+    }
+
     /// If no write is waiting, counts the calling task as idle and returns true.
     fn end_task_if_empty(&mut self) -> bool {
-        let is_empty = self.urgent.is_empty() && self.new.is_empty();
+        let is_empty = self.is_empty();
         self.idle_tasks += u32::from(is_empty);
         is_empty
+    }
+
+    /// If no write is waiting, returns a future that ends when the next one arrives.
+    fn linger_if_empty(&mut self) -> Option<oneshot::Receiver<()>> {
+        self.is_empty().then(|| {
+            let (wake, next_write) = oneshot::channel();
+            self.lingering.push(wake);
+            self.is_stalled = false;
+            next_write
+        })
+    }
+
+    /// False if no task lingers.
+    fn wake_lingering_task(&mut self) -> bool {
+        iter::from_fn(|| self.lingering.pop()).any(|task| task.send(()).is_ok())
     }
 
     fn is_waiting(&self, turn: &Arc<Turn>) -> bool {
@@ -220,8 +234,10 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             };
             writes.push_back(write);
         }
-        drop(state);
-        self.start_idle_task();
+        if !state.wake_lingering_task() {
+            drop(state);
+            self.start_idle_task();
+        }
         batches
     }
 
@@ -245,23 +261,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             "the idempotency store is slower, because it has no connection for its batches";
         while !self.queue.state.lock().end_task_if_empty() {
             let sent = self.queue.task.attempt(consequence, self.send_batches());
-            match sent.await {
-                Some(Next::Acquire) => {}
-                Some(Next::End) => return,
-                // If no task sends the waiting writes, their callers get the error when they try
-                // alone.
-                None => {
-                    self.start_idle_task();
-                    sleep(CONNECT_BACKOFF).await;
-                    return self.queue.state.lock().idle_tasks += 1;
-                }
+            // If no task sends the waiting writes, their callers get the error when they try alone.
+            if sent.await.is_none() {
+                self.start_idle_task();
+                sleep(CONNECT_BACKOFF).await;
+                return self.queue.state.lock().idle_tasks += 1;
             }
         }
     }
 
-    /// Sends batches on one connection while writes are waiting. The pool tests the connection
-    /// first. After that, each reply shows that the connection still works.
-    async fn send_batches(&self) -> Result<Next, StoreError> {
+    /// Sends batches on one connection while writes arrive. The connection is tested before the first
+    /// batch and after each pause. Otherwise the last reply shows that it works.
+    async fn send_batches(&self) -> Result<(), StoreError> {
         let (mut connection, _permit) = self.pool.batch_writer().await?;
         let acquired_at = clock::now();
         loop {
@@ -272,22 +283,27 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             let sent_at = clock::now();
             match self.commit_batch(connection, batch).await {
                 Some(working) => connection = working,
-                None => return Ok(Next::Acquire),
+                None => return Ok(()),
             }
             let waited = sent_at.elapsed() * writes;
             let is_working = self.pool.after_batch(&mut connection, waited).await.is_ok();
             if !is_working {
-                return Ok(Next::Acquire);
+                return Ok(());
             }
             if acquired_at.elapsed() >= DB::Pool::MAX_CONNECTION_USE {
                 break;
             }
+            let Some(next_write) = self.queue.state.lock().linger_if_empty() else {
+                continue;
+            };
+            match self.pool.linger(&mut connection, next_write).await {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(_) => return Ok(()),
+            }
         }
-        // The release wakes another thread, and the next write often arrives meanwhile. If this task
-        // ended later, both tasks would take a connection for that write.
-        let has_ended = self.queue.state.lock().end_task_if_empty();
         connection.release();
-        Ok(if has_ended { Next::End } else { Next::Acquire })
+        Ok(())
     }
 
     /// Sends a batch and replies to its callers. Returns the connection unless the batch has failed.

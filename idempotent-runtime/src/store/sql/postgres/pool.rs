@@ -10,7 +10,9 @@ use std::{
 
 use parking_lot::Mutex;
 use scopeguard::guard;
-use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
+use sqlx::{
+    AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, PgTransaction, Postgres,
+};
 use tokio::{
     select,
     sync::Semaphore,
@@ -21,7 +23,7 @@ use super::{
     inspection,
     own_pool::OwnPool,
     probe::probe,
-    supervision::{identify_tls_error, is_full, return_if_alive, supervise},
+    supervision::{PROBE_AFTER, identify_tls_error, is_full, return_if_alive, supervise},
 };
 use crate::{
     clock::{self, Instant},
@@ -40,6 +42,9 @@ use crate::{
 const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
 /// If no spare connection can be opened, a command tries again after this time.
 const SPARE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The connection of a batch waits this long for another write. The pool would hand out its
+/// connections in turn and test each twice, which makes a single client about a sixth slower.
+const LINGER: Duration = Duration::from_millis(10);
 /// A plan from a time when the table was small reads the whole table for each write, and would stay
 /// until the next `ANALYZE`. So each time the writes have waited this long in all, the connection of
 /// the last batch discards its plans. That is most likely a connection with a slow plan.
@@ -120,6 +125,22 @@ impl SqlPool<Postgres> for PostgresPool {
         within(TIMEOUT, connection.execute("DISCARD PLANS"))
             .await
             .map(drop)
+    }
+
+    async fn linger(
+        &self,
+        connection: &mut PgConnection,
+        next_write: impl Future + Send,
+    ) -> sqlx::Result<bool> {
+        // The server may allow only one own connection, so a command may be waiting for this one.
+        let is_spare_needed = self.spare_permits.available_permits() < self.limits.spare as usize;
+        if is_spare_needed || timeout(LINGER, next_write).await.is_err() {
+            return Ok(false);
+        }
+        if self.application.options().get_test_before_acquire() {
+            within(PROBE_AFTER, connection.ping()).await?;
+        }
+        Ok(true)
     }
 
     async fn begin(
