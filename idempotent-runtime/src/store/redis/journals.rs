@@ -16,13 +16,13 @@
 //! paused <id>                    only a paused workflow
 //! ```
 
-use std::{any::Any, collections::BTreeMap, slice, time::Duration};
+use std::{any::Any, collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use async_trait::async_trait;
 use const_hex::encode;
 use futures_util::future::try_join_all;
 use once_cell::sync::Lazy;
-use redis::{Cmd, RedisResult, cmd};
+use redis::{Cmd, FromRedisValue, RedisResult, cmd};
 
 use super::{
     RedisStore, Stored, connection::Script, errors::explain, milliseconds, read, server::Server,
@@ -50,7 +50,7 @@ static GET_LISTED: Lazy<Script> = Lazy::new(|| {
     ))
 });
 static LIST_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("list_due.lua")));
-static COUNT_NOT_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("count_not_due.lua")));
+static HAS_DUE: Lazy<Script> = Lazy::new(|| Script::new(include_str!("has_due.lua")));
 static CHECK_MEMBER: Lazy<Script> = Lazy::new(|| {
     Script::new(concat!(
         include_str!("index_members.lua"),
@@ -106,47 +106,48 @@ impl RedisStore {
             .ok()
     }
 
-    /// False if no journal of this workflow is due. On one server, this needs two commands instead
-    /// of one for each index.
-    async fn may_have_due(&self, workflow: &str) -> bool {
-        match (self.count_indexes().await, &self.connection.server) {
-            (Some(0), _) => false,
-            (None, _) | (_, Server::Cluster(_)) => true,
-            // Behind a proxy that spreads the keys, the script fails or sees too few indexes.
-            (Some(count), _) => {
-                let indexes = self.indexes();
-                let keys: Vec<_> = indexes.iter().map(String::as_str).collect();
-                let values = [workflow.as_bytes()];
-                let not_due = self.connection.run(&COUNT_NOT_DUE, &keys, &values, None);
-                not_due.await.ok() != Some(count)
-            }
-        }
-    }
-
-    /// Reads these indexes with one command.
-    async fn read_stats(&self, indexes: &[String]) -> RedisResult<Vec<IndexStats>> {
-        let keys: Vec<_> = indexes.iter().map(String::as_str).collect();
-        self.connection.run(&STATS, &keys, &[], None).await
-    }
-
-    /// On one server, this needs two commands instead of one for each index.
-    async fn stats_of_each_index(&self) -> store::Result<Vec<IndexStats>> {
+    /// Runs a script that returns a value for each index that exists, once for all indexes. `None`
+    /// if that is not possible, for example in a cluster.
+    async fn read_all_indexes<T: FromRedisValue>(
+        &self,
+        script: &Script,
+        values: &[&[u8]],
+    ) -> Option<Vec<T>> {
         let indexes = self.indexes();
-        match (self.count_indexes().await, &self.connection.server) {
-            (Some(0), _) => return Ok(Vec::new()),
-            (None, _) | (_, Server::Cluster(_)) => {}
-            // Behind a proxy that spreads the keys, the script fails or sees too few indexes.
-            (Some(count), _) => {
-                if let Ok(all) = self.read_stats(&indexes).await
-                    && all.len() == count
-                {
-                    return Ok(all);
-                }
-            }
+        // A script that sees all indexes cannot have missed one, so they need not be counted.
+        let expected = if self.has_all_indexes.load(Relaxed) {
+            indexes.len()
+        } else {
+            self.count_indexes().await?
+        };
+        if expected == 0 {
+            return Some(Vec::new());
         }
-        let parts = indexes.iter().map(|index| async move {
-            let part = self.read_stats(slice::from_ref(index)).await;
-            part.map_err(|error| explain(index, error))
+        if let Server::Cluster(_) = self.connection.server {
+            return None;
+        }
+        let keys: Vec<_> = indexes.iter().map(String::as_str).collect();
+        let found: Option<Vec<T>> = self.connection.run(script, &keys, values, None).await.ok();
+        let count = found.as_ref().map_or(0, Vec::len);
+        self.has_all_indexes.store(count == indexes.len(), Relaxed);
+        // Behind a proxy that spreads the keys, the script fails or sees too few indexes.
+        found.filter(|_| count == expected)
+    }
+
+    async fn may_have_due(&self, workflow: &str) -> bool {
+        let has_due = self
+            .read_all_indexes(&HAS_DUE, &[workflow.as_bytes()])
+            .await;
+        has_due.is_none_or(|has_due| has_due.contains(&true))
+    }
+
+    async fn stats_of_each_index(&self) -> store::Result<Vec<IndexStats>> {
+        if let Some(all) = self.read_all_indexes(&STATS, &[]).await {
+            return Ok(all);
+        }
+        let parts = self.indexes().into_iter().map(|index| async move {
+            let part: RedisResult<Vec<_>> = self.connection.run(&STATS, &[&index], &[], None).await;
+            part.map_err(|error| explain(&index, error))
         });
         Ok(try_join_all(parts).await?.concat())
     }

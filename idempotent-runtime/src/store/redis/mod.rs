@@ -11,7 +11,11 @@ mod startup_check;
 mod wake_waiters;
 mod errors;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -147,6 +151,8 @@ type Stored = (Option<Vec<u8>>, i64);
 pub struct RedisStore {
     connection: Arc<Connection>,
     namespace: Namespace,
+    /// True if each index listed a journal when all were last read.
+    has_all_indexes: Arc<AtomicBool>,
 }
 
 impl RedisStore {
@@ -240,6 +246,7 @@ impl RedisStore {
         Ok(Self {
             connection: Arc::new(connection),
             namespace,
+            has_all_indexes: Arc::default(),
         })
     }
 
