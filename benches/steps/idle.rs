@@ -19,7 +19,7 @@ use idempotent_runtime::store::{
     Entry, Put, Store,
     unstable::{JournalEntry, ListPosition},
 };
-use sqlx::sqlite::SqlitePoolOptions;
+use sqlx::{Executor as _, sqlite::SqlitePoolOptions};
 use tokio::time::sleep;
 
 use super::{
@@ -44,9 +44,9 @@ const VARIANTS: [(&str, usize); 4] = [
 pub(crate) async fn report() {
     let journal = waiting_journal().await;
     let mut backends = Vec::new();
-    for store in ["sqlite", "redis", "postgres"] {
+    for store in ["sqlite", "sqlite_small_cache", "redis", "postgres"] {
         for (variant, journals) in VARIANTS {
-            let backend = Backend::start(store).await;
+            let backend = Backend::start(store.trim_end_matches("_small_cache")).await;
             fill(&backend, &journal, journals).await;
             backends.push((format!("{variant} {store} {}", address(&backend)), backend));
         }
@@ -104,9 +104,13 @@ pub(crate) async fn run_replica(replica: &str) {
     let name = &format!("{store}_idle/{variant}");
     let print = |unit: &str, count: u32| println!("{unit} {name} {count}");
     match store {
-        "sqlite" => {
+        "sqlite" | "sqlite_small_cache" => {
             let commands = Arc::default();
-            let pool = sqlite_pool(counting_pool(Arc::clone(&commands)), Path::new(address)).await;
+            let mut options = counting_pool(Arc::clone(&commands));
+            if store == "sqlite_small_cache" {
+                options = with_small_cache(options);
+            }
+            let pool = sqlite_pool(options, Path::new(address)).await;
             let take_counts = || commands.swap(0, Ordering::Relaxed);
             print(
                 "COMMANDS",
@@ -155,6 +159,18 @@ fn counting_pool(commands: Arc<AtomicU32>) -> SqlitePoolOptions {
     SqlitePoolOptions::new().after_release(move |_, _| {
         commands.fetch_add(1, Ordering::Relaxed);
         Box::pin(async { Ok(true) })
+    })
+}
+
+/// Limits the page cache to 64 KiB, which shows how much of the memory is only this cache.
+fn with_small_cache(options: SqlitePoolOptions) -> SqlitePoolOptions {
+    options.after_connect(|connection, _| {
+        Box::pin(async {
+            connection
+                .execute("PRAGMA cache_size = -64")
+                .await
+                .map(drop)
+        })
     })
 }
 
