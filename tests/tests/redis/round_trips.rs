@@ -87,20 +87,19 @@ async fn duplicates_on_two_replicas_need_few_round_trips() {
     let mut service = Service::on([store_at(&one.1).await, store_at(&two.1).await]);
     service.settings = service.settings.store_timeout(Duration::from_secs(1));
     let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(200)));
-    let round_trips = || one.0.round_trips() + two.0.round_trips();
-    let mut needed = Vec::new();
-    // The first round opens connections. A round that a busy machine delays needs further polls.
-    for key in ["a", "b", "c", "d", "e"] {
-        let before = round_trips();
+    let mut before = 0;
+    // The first round opens the connections on which waiting requests are woken.
+    for key in ["a", "b"] {
+        before = one.0.round_trips() + two.0.round_trips();
         let sent: Vec<_> = (0..8)
             .map(|n| replicas[n % 2].spawn_with("/", key, "x"))
             .collect();
         for reply in sent {
             assert_eq!(reply.await.unwrap().status, 201);
         }
-        needed.push(round_trips() - before);
     }
-    assert!(needed.iter().any(|trips| *trips <= 10), "{needed:?}");
+    let needed = one.0.round_trips() + two.0.round_trips() - before;
+    assert!(needed <= 10, "{needed} round trips");
 }
 
 #[tokio::test]
