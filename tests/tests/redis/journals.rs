@@ -251,35 +251,27 @@ async fn beside_many_journals_one_command_finds_out_that_none_is_due() {
         let in_2200 = format!("due {WORKFLOW} 007258118400000 {id}");
         server.cli(&["ZADD", &index(*id), "0", &in_2200]);
     }
-    let due = async || {
+    let due = async |store: &RedisStore| {
         let due = store.list_due(WORKFLOW, ListPosition::START, 10).await;
         due.unwrap().len()
     };
-    assert_eq!(due().await, 0);
+    assert_eq!(due(&store).await, 0);
 
     server.cli(&["CONFIG", "RESETSTAT"]);
-    assert_eq!(due().await, 0);
+    assert_eq!(due(&store).await, 0);
     let commands = server.cli(&["INFO", "commandstats"]);
     assert!(commands.contains("cmdstat_evalsha:calls=1,"), "{commands}");
     assert!(!commands.contains("cmdstat_exists:"), "{commands}");
 
     let id = Payments::on(store.clone()).leave_open("k").await;
     let other = self::store(&server).await;
-    let is_due = async || {
-        other
-            .list_due(WORKFLOW, ListPosition::START, 10)
-            .await
-            .unwrap()
-            .len()
-            == 1
-    };
-    eventually("the journal is due", is_due).await;
-    assert_eq!(due().await, 1);
+    eventually("the journal is due", async || due(&other).await == 1).await;
+    assert_eq!(due(&store).await, 1);
 
     for emptied in ids.iter().filter(|it| index(**it) != index(id)) {
         server.cli(&["DEL", &index(*emptied)]);
     }
-    assert_eq!(due().await, 1);
+    assert_eq!(due(&store).await, 1);
 }
 
 #[tokio::test]
