@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The first backoff before a key is claimed again, if another request has it. It doubles with each
-/// attempt.
+/// attempt. It needs no jitter, because only one request of each process waits for a key.
 const MIN_CLAIM_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_CLAIM_BACKOFF: Duration = Duration::from_millis(250);
 
@@ -81,7 +81,7 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
             return Admission::Reject(Rejection::InFlight);
         }
         claims += 1;
-        let backoff = clock::backoff(MIN_CLAIM_BACKOFF, MAX_CLAIM_BACKOFF, claims);
+        let backoff = clock::backoff_without_jitter(MIN_CLAIM_BACKOFF, MAX_CLAIM_BACKOFF, claims);
         let next_claim = deadline.min(now + backoff);
         if was_woken {
             // `changed` ends the backoff early if the store reports a change of the key. This has
