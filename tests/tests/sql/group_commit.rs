@@ -3,6 +3,7 @@
 //! With one thread, the writes of a `join_all` are all in the queue before a batch begins.
 
 use std::{
+    cell::Cell,
     ops::Range,
     sync::{
         Arc,
@@ -28,7 +29,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     postgres::{PostgresDatabase, proxied},
-    proxy::Then,
+    proxy::{Proxy, Then},
     service::Service,
     sqlite::SqliteFile,
     store::{Answer, Commands as _, HOUR, claim, key, record},
@@ -360,25 +361,85 @@ async fn a_lost_reply_is_an_unknown_outcome_for_each_write_of_its_batch() {
     assert_claimed(&store, 0..10).await;
 }
 
+/// Writes the keys 0 and 1. No further batch is sent until these writes are dropped.
+async fn hang_both_batches(
+    database: &PostgresDatabase,
+    store: &PostgresStore,
+    proxy: &Proxy,
+) -> Vec<impl Future> {
+    open_both_connections(store).await;
+    let watcher = stores::postgres(database.pool(1)).await;
+    let mut unanswered = Vec::new();
+    for n in 0..2 {
+        proxy.lose_reply_to(BATCH_VALUES, Then::Hang);
+        let mut write = Box::pin(complete(store, n, 1));
+        assert!(write.as_mut().now_or_never().is_none());
+        unanswered.push(write);
+        let is_stored = async || watcher.get(&key(n)).await.unwrap().is_some();
+        eventually("the batch has arrived", is_stored).await;
+    }
+    unanswered
+}
+
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn writes_go_on_while_both_batches_wait_for_dead_connections() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
-    open_both_connections(&store).await;
-    let watcher = stores::postgres(database.pool(1)).await;
-    let mut unanswered = Vec::new();
-    for n in 0..2 {
-        proxy.lose_reply_to(BATCH_VALUES, Then::Hang);
-        let store = store.clone();
-        let mut write = Box::pin(async move { complete(&store, n, 1).await });
-        assert!(write.as_mut().now_or_never().is_none());
-        unanswered.push(write);
-        let is_stored = async || watcher.get(&key(n)).await.unwrap().is_some();
-        eventually("the batch has arrived", is_stored).await;
-    }
+    let _unanswered = hang_both_batches(&database, &store, &proxy).await;
     timeout(SOON, assert_claimed(&store, 2..10)).await.unwrap();
+}
+
+/// Starts a backlog of new keys, and then the `write` of a running request.
+async fn assert_overtakes_new_keys(store: &impl Store, write: impl Future<Output = ()>) {
+    let ended = Cell::new(0);
+    let backlog = join_all((2000..3000).map(async |n| {
+        drop(store.claim(&key(n), claim(token(n))).await);
+        ended.set(ended.get() + 1);
+    }));
+    let running = async {
+        sleep(Duration::from_millis(500)).await;
+        let before = ended.get();
+        write.await;
+        ended.get() - before
+    };
+    tokio::select! {
+        _ = backlog => panic!("the running request has waited for the whole backlog"),
+        earlier = running => assert!(earlier < 200, "it has waited for {earlier} new keys"),
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_renewal_overtakes_new_keys_while_both_batches_wait_for_dead_connections() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 1);
+    let store = stores::postgres(pool).await;
+    assert_claimed(&store, 2..3).await;
+    let _unanswered = hang_both_batches(&database, &store, &proxy).await;
+    let _only_connection = store.pool().acquire().await.unwrap();
+    proxy.delay(Duration::from_millis(10));
+    assert_overtakes_new_keys(&store, async {
+        let renewed = store.renew(&key(2), claim(token(2))).await;
+        assert_eq!(renewed.unwrap(), RenewOutcome::Renewed);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_record_overtakes_new_keys_after_a_long_transaction_in_sqlite() {
+    let file = SqliteFile::new();
+    let store = stores::sqlite(&file).await;
+    let long = store.pool().begin_with("BEGIN IMMEDIATE").await.unwrap();
+    let commit = async {
+        sleep(Duration::from_secs(1)).await;
+        long.commit().await.unwrap();
+    };
+    // The only task for batches waits for the transaction.
+    let first = assert_completed(&store, 0..1, 1);
+    let record = assert_overtakes_new_keys(&store, assert_completed(&store, 1..2, 1));
+    tokio::join!(biased; first, record, commit);
 }
 
 #[tokio::test]

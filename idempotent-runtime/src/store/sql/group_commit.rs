@@ -4,9 +4,10 @@
 //! this until the queue stays empty. It never waits to fill a batch, so a write that is alone is sent
 //! at once.
 //!
-//! The writes of running requests go first, so a backlog of new keys costs no request its lease.
-//!
 //! A batch handles only the usual cases. In every other case the caller sends its write alone.
+//!
+//! The writes of running requests go first, also when writes are sent alone. So a backlog of new keys
+//! costs no request its lease.
 
 use std::{
     collections::VecDeque,
@@ -20,7 +21,7 @@ use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use tokio::{
     select,
-    sync::oneshot,
+    sync::{Semaphore, oneshot},
     time::{sleep, timeout},
 };
 
@@ -28,11 +29,12 @@ use super::{
     SqlStore,
     batch::{self, Condition},
     connection_guard::ConnectionGuard,
-    driver::SqlPool as _,
+    driver::{SqlPool as _, WritePermit},
     entry_row::EntryRow,
     errors::{SqlErrorKind, is_file_locked, store_error},
     key_queue::{KeyQueues, Turn},
     queries::SqlDatabase,
+    timeout::COMMAND_QUEUE_TIMEOUT,
 };
 use crate::{
     background::BackgroundTask,
@@ -51,6 +53,9 @@ const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
 /// A batch whose callers have all left is awaited for this time. Meanwhile no later write for their
 /// keys can overtake it.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
+/// Of the writes for new keys that are sent alone, only so many wait for a connection at a time. A
+/// renewal never waits behind more of them.
+const MAX_NEW_WAITERS: usize = 32;
 
 /// The writes that wait for their key or for a batch.
 pub(super) struct WriteQueue {
@@ -58,6 +63,7 @@ pub(super) struct WriteQueue {
     /// The claims that this store has written, with the ends of their leases. Nothing else tells a
     /// renewal from a new claim.
     claims: Mutex<HashMap<Token, Instant>>,
+    new_waiters: Semaphore,
     state: Mutex<State>,
     task: BackgroundTask,
 }
@@ -92,6 +98,7 @@ impl WriteQueue {
         Self {
             keys: Arc::default(),
             claims: Mutex::default(),
+            new_waiters: Semaphore::new(MAX_NEW_WAITERS),
             state: Mutex::new(State {
                 new: VecDeque::new(),
                 urgent: VecDeque::new(),
@@ -220,6 +227,21 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         let reply = reply.ok().transpose();
         reply.map_err(|error| store_error(&error).explaining(error))
+    }
+
+    /// A connection to write `entry` without a batch.
+    pub(super) async fn writer_for(
+        &self,
+        entry: &Entry,
+    ) -> sqlx::Result<(ConnectionGuard<DB>, WritePermit)> {
+        if !self.queue.is_new(entry) {
+            return self.writer().await;
+        }
+        self.table.locate(&*self.pool).await?;
+        let deadline = clock::after(COMMAND_QUEUE_TIMEOUT);
+        // This needs no timeout, because the writes before this one have earlier deadlines.
+        let _permit = self.queue.new_waiters.acquire().await;
+        self.pool.writer(deadline - clock::now()).await
     }
 
     /// Returns how many batches have been taken so far.

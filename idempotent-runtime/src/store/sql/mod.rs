@@ -349,7 +349,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         if let Some(rejection) = self.reject_early(key, entry).await? {
             return Ok(Some(rejection));
         }
-        let (mut connection, _permit) = self.writer().await?;
+        let (mut connection, _permit) = self.writer_for(entry).await?;
         match self.write(&mut connection, key, entry, lifetime).await {
             // After a failover, an old connection may lead to a server that is now a read-only
             // replica. A record or a claim that is stored there still answers this request. Then
