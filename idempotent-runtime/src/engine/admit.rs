@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The first backoff before a key is claimed again, if another request has it. It doubles with each
-/// attempt. It needs no jitter, because only one request of each process waits for a key.
+/// attempt. It needs no jitter, because only the leader of each process polls the store.
 const MIN_CLAIM_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_CLAIM_BACKOFF: Duration = Duration::from_millis(250);
 

@@ -65,6 +65,11 @@ async fn assert_claimed(store: &impl Store, keys: Range<u64>) {
     }
 }
 
+async fn assert_renewed(store: &impl Store, n: u64) {
+    let renewed = store.renew(&key(n), claim(token(n))).await;
+    assert_eq!(renewed.unwrap(), RenewOutcome::Renewed);
+}
+
 async fn assert_completed(store: &impl Store, keys: Range<u64>, bytes: usize) {
     for completed in join_all(keys.map(|n| complete(store, n, bytes))).await {
         assert_eq!(completed.unwrap(), CompleteOutcome::Stored);
@@ -391,11 +396,14 @@ async fn writes_go_on_while_both_batches_wait_for_dead_connections() {
     timeout(SOON, assert_claimed(&store, 2..10)).await.unwrap();
 }
 
-/// Starts a backlog of new keys, and then the `write` of a running request.
-async fn assert_overtakes_new_keys(store: &impl Store, write: impl Future<Output = ()>) {
+const BACKLOG: Range<u64> = 2000..3000;
+
+/// Claims the keys of the `BACKLOG`. When the store has noticed any stall of its batches, starts the
+/// `write` of a running request. That may wait for a few batches, but not for the backlog.
+async fn assert_overtakes_backlog(store: &impl Store, write: impl Future<Output = ()>) {
     let ended = Cell::new(0);
-    let backlog = join_all((2000..3000).map(async |n| {
-        drop(store.claim(&key(n), claim(token(n))).await);
+    let backlog = join_all(BACKLOG.map(async |n| {
+        store.claim(&key(n), claim(token(n))).await.unwrap();
         ended.set(ended.get() + 1);
     }));
     let running = async {
@@ -406,7 +414,7 @@ async fn assert_overtakes_new_keys(store: &impl Store, write: impl Future<Output
     };
     tokio::select! {
         _ = backlog => panic!("the running request has waited for the whole backlog"),
-        earlier = running => assert!(earlier < 200, "it has waited for {earlier} new keys"),
+        earlier = running => assert!(earlier < 4 * 64, "it has waited for {earlier} claims"),
     }
 }
 
@@ -420,11 +428,7 @@ async fn a_renewal_overtakes_new_keys_while_both_batches_wait_for_dead_connectio
     let _unanswered = hang_both_batches(&database, &store, &proxy).await;
     let _only_connection = store.pool().acquire().await.unwrap();
     proxy.delay(Duration::from_millis(10));
-    assert_overtakes_new_keys(&store, async {
-        let renewed = store.renew(&key(2), claim(token(2))).await;
-        assert_eq!(renewed.unwrap(), RenewOutcome::Renewed);
-    })
-    .await;
+    assert_overtakes_backlog(&store, assert_renewed(&store, 2)).await;
 }
 
 #[tokio::test]
@@ -438,8 +442,27 @@ async fn a_record_overtakes_new_keys_after_a_long_transaction_in_sqlite() {
     };
     // The only task for batches waits for the transaction.
     let first = assert_completed(&store, 0..1, 1);
-    let record = assert_overtakes_new_keys(&store, assert_completed(&store, 1..2, 1));
+    let record = assert_overtakes_backlog(&store, assert_completed(&store, 1..2, 1));
     tokio::join!(biased; first, record, commit);
+}
+
+#[tokio::test]
+async fn a_renewal_overtakes_replays_that_wait_for_the_pool_in_sqlite() {
+    let file = SqliteFile::new();
+    let writer = stores::sqlite(&file).await;
+    for first in BACKLOG.step_by(50) {
+        assert_completed(&writer, first..first + 50, 1).await;
+    }
+    let pool = SqlitePoolOptions::new().after_release(|_, _| {
+        Box::pin(async {
+            sleep(Duration::from_millis(5)).await;
+            Ok(true)
+        })
+    });
+    let pool = pool.max_connections(2).connect_lazy_with(file.options());
+    let store = SqliteStore::new(pool, "tests").await.unwrap();
+    assert_claimed(&store, 0..1).await;
+    assert_overtakes_backlog(&store, assert_renewed(&store, 0)).await;
 }
 
 #[tokio::test]

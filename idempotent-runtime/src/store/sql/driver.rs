@@ -69,6 +69,9 @@ pub(crate) trait SqlPool<DB: Database>: Debug + Send + Sync + 'static {
     /// the connection.
     fn writer(&self, limit: Duration) -> impl Reply<(ConnectionGuard<DB>, WritePermit)>;
 
+    /// The error for a command that has got no connection in time.
+    fn timeout_error(&self) -> sqlx::Error;
+
     /// A connection for batches.
     fn batch_writer(&self) -> impl Reply<(ConnectionGuard<DB>, WritePermit)>;
 

@@ -6,8 +6,8 @@
 //!
 //! A batch handles only the usual cases. In every other case the caller sends its write alone.
 //!
-//! The writes of running requests go first, also when writes are sent alone. So a backlog of new keys
-//! costs no request its lease.
+//! The writes of requests that have a claim go first, also when writes are sent alone. So a backlog of
+//! new keys costs no request its lease.
 
 use std::{
     collections::VecDeque,
@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 use tokio::{
     select,
-    sync::{Semaphore, oneshot},
-    time::{sleep, timeout},
+    sync::{Semaphore, SemaphorePermit, oneshot},
+    time::{sleep, timeout, timeout_at},
 };
 
 use super::{
@@ -53,8 +53,8 @@ const CONNECT_BACKOFF: Duration = Duration::from_secs(5);
 /// A batch whose callers have all left is awaited for this time. Meanwhile no later write for their
 /// keys can overtake it.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
-/// Of the writes for new keys that are sent alone, only so many wait for a connection at a time. A
-/// renewal never waits behind more of them.
+/// At most this many writes for new keys wait for a connection, and as many reads. The others wait
+/// for a permit, so that renewals and records overtake them.
 const MAX_NEW_WAITERS: usize = 32;
 
 /// The writes that wait for their key or for a batch.
@@ -63,7 +63,9 @@ pub(super) struct WriteQueue {
     /// The claims that this store has written, with the ends of their leases. Nothing else tells a
     /// renewal from a new claim.
     claims: Mutex<HashMap<Token, Instant>>,
-    new_waiters: Semaphore,
+    new_writer_permits: Semaphore,
+    /// Separate, so that a replay does not wait for the writers of an SQLite file.
+    new_reader_permits: Semaphore,
     state: Mutex<State>,
     task: BackgroundTask,
 }
@@ -98,7 +100,8 @@ impl WriteQueue {
         Self {
             keys: Arc::default(),
             claims: Mutex::default(),
-            new_waiters: Semaphore::new(MAX_NEW_WAITERS),
+            new_writer_permits: Semaphore::new(MAX_NEW_WAITERS),
+            new_reader_permits: Semaphore::new(MAX_NEW_WAITERS),
             state: Mutex::new(State {
                 new: VecDeque::new(),
                 urgent: VecDeque::new(),
@@ -111,8 +114,8 @@ impl WriteQueue {
         }
     }
 
-    /// True if `entry` is neither a record nor a renewal.
-    fn is_new(&self, entry: &Entry) -> bool {
+    /// True if `entry` is neither a record nor the renewal of a claim that this store has written.
+    pub(super) fn is_new(&self, entry: &Entry) -> bool {
         !matches!(entry, Entry::Record { .. }) && !self.claims.lock().contains_key(&entry.token())
     }
 
@@ -229,7 +232,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         reply.map_err(|error| store_error(&error).explaining(error))
     }
 
-    /// A connection to write `entry` without a batch.
+    /// A connection to write `entry` alone. A write for a new key first waits for a permit.
     pub(super) async fn writer_for(
         &self,
         entry: &Entry,
@@ -237,11 +240,26 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         if !self.queue.is_new(entry) {
             return self.writer().await;
         }
+        let (_permit, time_left) = self.permit(&self.queue.new_writer_permits).await?;
+        self.pool.writer(time_left).await
+    }
+
+    pub(super) async fn reader_for_new_key(&self) -> sqlx::Result<ConnectionGuard<DB>> {
+        let (_permit, time_left) = self.permit(&self.queue.new_reader_permits).await?;
+        self.pool.reader(time_left).await
+    }
+
+    /// Also returns how long the caller may still wait for its connection.
+    async fn permit<'a>(
+        &self,
+        permits: &'a Semaphore,
+    ) -> sqlx::Result<(SemaphorePermit<'a>, Duration)> {
         self.table.locate(&*self.pool).await?;
         let deadline = clock::after(COMMAND_QUEUE_TIMEOUT);
-        // This needs no timeout, because the writes before this one have earlier deadlines.
-        let _permit = self.queue.new_waiters.acquire().await;
-        self.pool.writer(deadline - clock::now()).await
+        match timeout_at(deadline, permits.acquire()).await {
+            Ok(Ok(permit)) => Ok((permit, deadline - clock::now())),
+            _ => Err(self.pool.timeout_error()),
+        }
     }
 
     /// Returns how many batches have been taken so far.

@@ -307,12 +307,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// On SQLite, a request whose key is taken need not wait for the writers of the file. So it
-    /// reads first.
+    /// reads first. A renewal or a record is rarely rejected, and must not wait for these reads.
     async fn reject_early(&self, key: &StorageKey, entry: &Entry) -> store::Result<Option<Put>> {
-        if DB::DIALECT == Dialect::Postgres {
+        if DB::DIALECT == Dialect::Postgres || !self.queue.is_new(entry) {
             return Ok(None);
         }
-        let mut connection = self.reader().await?;
+        let mut connection = self.reader_for_new_key().await?;
         self.find_rejection(&mut connection, key, entry).await
     }
 

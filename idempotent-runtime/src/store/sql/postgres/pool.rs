@@ -102,6 +102,15 @@ impl SqlPool<Postgres> for PostgresPool {
         Ok((self.reader(limit).await?, None))
     }
 
+    /// If another command got a connection in the last second, the pool is only busy. Otherwise the
+    /// database may be down, which is another error.
+    fn timeout_error(&self) -> sqlx::Error {
+        match *self.last_acquired.lock() {
+            Some(acquired) if acquired.elapsed() < Duration::from_secs(1) => busy(),
+            _ => sqlx::Error::PoolTimedOut,
+        }
+    }
+
     async fn batch_writer(&self) -> sqlx::Result<(Guard, WritePermit)> {
         let connection = self
             .queue(COMMAND_QUEUE_TIMEOUT, self.own.acquire())
@@ -233,25 +242,15 @@ impl PostgresPool {
         acquired: impl Future<Output = sqlx::Result<T>>,
     ) -> sqlx::Result<T> {
         match timeout(limit, acquired).await {
-            Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => {}
-            Ok(Err(error)) => {
-                return Err(identify_tls_error(
-                    &self.application.connect_options(),
-                    error,
-                ));
-            }
+            Ok(Err(sqlx::Error::PoolTimedOut)) | Err(_) => Err(self.timeout_error()),
+            Ok(Err(error)) => Err(identify_tls_error(
+                &self.application.connect_options(),
+                error,
+            )),
             Ok(Ok(connection)) => {
                 *self.last_acquired.lock() = Some(clock::now());
-                return Ok(connection);
+                Ok(connection)
             }
         }
-        // This command got no connection in time. If another one got a connection in the last
-        // second, the pool is only busy. Otherwise the database may be down, which is another
-        // error.
-        let is_recent = |acquired: Instant| acquired.elapsed() < Duration::from_secs(1);
-        if self.last_acquired.lock().is_some_and(is_recent) {
-            return Err(busy());
-        }
-        Err(sqlx::Error::PoolTimedOut)
     }
 }

@@ -73,6 +73,10 @@ impl SqlPool<Sqlite> for FilePool {
         Ok((self.reader(limit).await?, permit))
     }
 
+    fn timeout_error(&self) -> sqlx::Error {
+        busy()
+    }
+
     async fn batch_writer(&self) -> sqlx::Result<(Guard, WritePermit)> {
         self.writer(COMMAND_QUEUE_TIMEOUT).await
     }
