@@ -32,3 +32,6 @@ jobs:
           CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS: allow
       - run: cargo check --workspace --all-targets --all-features
       - run: cargo test
+      # Transactions use a part of `sqlx-core` that is exempt from semver. The tests start their own servers.
+      - run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends postgresql
+      - run: cargo test --workspace --all-features --no-fail-fast --test transaction --test orm --test messages

@@ -8,9 +8,11 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use idempotent_runtime::{BoxError, KeyLifetime, Steps, Tx, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, IdempotencyContext, KeyLifetime, PreparedRecord, Steps, Tx, Workflow, idempotent,
+};
 use serde::{Deserialize, Serialize};
-use sqlx::{PgConnection, PgPool, Postgres};
+use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
 
 #[derive(Deserialize)]
 pub(crate) struct CreateOrder {
@@ -41,6 +43,25 @@ pub(crate) async fn guarded(pool: State<PgPool>, order: Json<CreateOrder>) -> Cr
 pub(crate) async fn transactional(mut tx: Tx<Postgres>, Json(order): Json<CreateOrder>) -> Created {
     let order = insert(&mut tx, order.item).await;
     (StatusCode::CREATED, Json(order))
+}
+
+#[idempotent]
+pub(crate) async fn in_own_transaction(
+    State(pool): State<PgPool>,
+    context: IdempotencyContext,
+    Json(order): Json<CreateOrder>,
+) -> PreparedRecord {
+    let mut tx = pool.begin().await.expect("a transaction");
+    let order = insert(&mut tx, order.item).await;
+    let record = context.prepare_record((StatusCode::CREATED, Json(order)));
+    let record = record.expect("a statement");
+    sqlx::query(AssertSqlSafe(record.sql()))
+        .bind(record.value())
+        .execute(&mut *tx)
+        .await
+        .expect("a record");
+    tx.commit().await.expect("a commit");
+    record
 }
 
 #[idempotent(workflow, subject = "customer")]

@@ -18,7 +18,7 @@ use sqlx::{
 };
 use tokio::net::TcpListener;
 
-use super::handler::{Payment, bare, by_hand, guarded, pay, transactional};
+use super::handler::{Payment, bare, by_hand, guarded, in_own_transaction, pay, transactional};
 
 const POOL_SIZE: u32 = 20;
 
@@ -89,6 +89,7 @@ pub(crate) async fn serve_on_postgres(pool: &PgPool) -> Vec<Variant> {
     for (name, route) in [
         ("postgres", post(guarded)),
         ("transaction", post(transactional)),
+        ("own_transaction", post(in_own_transaction)),
         ("payment", post(pay)),
     ] {
         let store = PostgresStore::new(pool.clone(), name).await;

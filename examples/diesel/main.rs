@@ -1,76 +1,103 @@
-//! A shop whose Diesel queries commit together with the record of the response.
+//! A shop that records each response in its own Diesel transaction, together with the order.
 //!
 //! Run it with an empty database:
 //! `DATABASE_URL=postgres://USER@HOST/DATABASE cargo run -p diesel-orders`.
 
 #[cfg(test)]
 mod tests;
-mod schema;
 
-use axum::{BoxError, Extension, Json, Router, http::StatusCode, routing::post};
-use diesel::{ExpressionMethods as _, Insertable, QueryDsl as _, Queryable};
-use diesel_async::RunQueryDsl as _;
-use diesel_orders::bridge::DieselTx;
+use axum::{BoxError, Extension, Json, Router, extract::State, http::StatusCode, routing::post};
+use diesel::{Insertable, Queryable, sql_types::Text};
+use diesel_async::{
+    AsyncConnection as _, AsyncPgConnection, RunQueryDsl as _,
+    pooled_connection::{AsyncDieselConnectionManager, deadpool},
+};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, PostgresStore, Tx, idempotent,
-    sqlx::{Executor as _, Postgres},
+    Caller, IdempotencyContext, IdempotencyRuntime, PostgresStore, PreparedRecord, idempotent,
 };
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use crate::schema::{orders, stock};
+use self::schema::orders;
+
+type Pool = deadpool::Pool<AsyncPgConnection>;
+
+const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS orders (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    item text NOT NULL)";
+
+mod schema {
+    diesel::table! {
+        orders (id) {
+            id -> BigInt,
+            item -> Text,
+        }
+    }
+}
 
 #[derive(Deserialize, Insertable)]
 #[diesel(table_name = orders)]
 struct NewOrder {
     item: String,
-    note: Option<String>,
 }
 
 #[derive(Serialize, Queryable)]
 struct Order {
     id: i64,
     item: String,
-    note: Option<String>,
 }
 
-#[idempotent(transaction)]
+#[idempotent(on_store_failure = "closed")]
 async fn create_order(
-    mut tx: Tx<Postgres>,
+    State(pool): State<Pool>,
+    context: IdempotencyContext,
     Json(new): Json<NewOrder>,
-) -> Result<(StatusCode, Json<Order>), StatusCode> {
-    let db = &mut DieselTx::new(&mut tx);
-    let internal_error = |error| {
-        tracing::error!(%error, "a query has failed, so the order is rolled back");
+) -> Result<PreparedRecord, StatusCode> {
+    place_order(&pool, &context, &new).await.map_err(|error| {
+        tracing::error!(%error, "an order has failed");
         StatusCode::INTERNAL_SERVER_ERROR
-    };
-    let order = diesel::insert_into(orders::table)
-        .values(&new)
-        .get_result(db)
+    })
+}
+
+async fn place_order(
+    pool: &Pool,
+    context: &IdempotencyContext,
+    new: &NewOrder,
+) -> Result<PreparedRecord, BoxError> {
+    let mut connection = pool.get().await?;
+    connection
+        .transaction(async |db| {
+            let order: Order = diesel::insert_into(orders::table)
+                .values(new)
+                .get_result(db)
+                .await?;
+
+            // The last statement of the transaction stores the response.
+            let record = context.prepare_record((StatusCode::CREATED, Json(order)))?;
+            diesel::sql_query(record.sql())
+                .bind::<Text, _>(record.value())
+                .execute(db)
+                .await?;
+            Ok(record)
+        })
         .await
-        .map_err(internal_error)?;
-    let reserved = diesel::update(stock::table.find(&new.item))
-        .filter(stock::quantity.gt(0))
-        .set(stock::quantity.eq(stock::quantity - 1))
-        .execute(db)
-        .await
-        .map_err(internal_error)?;
-    if reserved == 0 {
-        return Err(StatusCode::CONFLICT); // rolls the order back
-    }
-    Ok((StatusCode::CREATED, Json(order)))
 }
 
 async fn app(url: &str) -> Result<Router, BoxError> {
+    let pool = Pool::builder(AsyncDieselConnectionManager::new(url)).build()?;
+    let mut connection = pool.get().await?;
+    diesel::sql_query(SCHEMA).execute(&mut connection).await?;
+
+    // The store must be in the same database. It opens its own connections.
     let store = PostgresStore::connect(url, "diesel-orders").await?;
-    store.pool().execute(include_str!("schema.sql")).await?;
+    // This example has no authentication. A real service needs `Caller::subject()`.
     let runtime = IdempotencyRuntime::builder(Caller::shared())
-        // This example has no authentication. A real service needs `Caller::subject()`.
         .store(store)
         .build()?;
     Ok(Router::new()
         .route("/orders", post(create_order))
-        .layer(Extension(runtime)))
+        .layer(Extension(runtime))
+        .with_state(pool))
 }
 
 #[tokio::main]

@@ -84,8 +84,8 @@
 //! |---|---|
 //! | `redis` | `RedisStore`, `RedisLock` and `RedisCache`: Redis or Valkey, on one server, with Sentinel or in a cluster |
 //! | `redis-rustls` | [TLS](guide::servers#tls) for Redis |
-//! | `postgres` | `PostgresStore`, and transactional handlers |
-//! | `postgres-rustls-ring` | [TLS](guide::servers#tls) for PostgreSQL, with the provider ring |
+//! | `postgres` | `PostgresStore`, transactional handlers, and records in [your own transaction](guide::own_transaction) |
+//! | `postgres-rustls-aws-lc-rs`, `postgres-rustls-ring` | [TLS](guide::servers#tls) for PostgreSQL, with the provider aws-lc-rs or ring |
 //! | `sqlite` | `SqliteStore`, and transactional handlers. SQLite itself is compiled into the program |
 //! | `sea-orm-postgres`, `sea-orm-sqlite` | `Tx::sea_orm`: [SeaORM 2](guide::sea_orm) in the transaction of a handler, a step or a consumer |
 //! | `messages` | the module `messages`: [outbox, relay, inbox and consumer](guide::messages). Needs `postgres` or `sqlite` |
@@ -153,7 +153,7 @@ mod background;
 mod metrics;
 #[cfg(any(
     feature = "nats",
-    feature = "postgres-rustls-ring",
+    feature = "_postgres-rustls",
     feature = "rabbitmq-rustls",
     feature = "redis-rustls"
 ))]
@@ -184,8 +184,6 @@ pub use redis;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use sqlx;
 
-#[cfg(feature = "postgres")]
-pub use self::store::PostgresStore;
 #[cfg(feature = "redis")]
 pub use self::store::RedisStore;
 #[cfg(feature = "sqlite")]
@@ -204,6 +202,8 @@ pub use self::{
     verdict::Verdict,
     workflow::{KeyLifetime, Started, StepError, Steps, Workflow},
 };
+#[cfg(feature = "postgres")]
+pub use self::{http::PreparedRecord, store::PostgresStore};
 
 /// Only for the code that the attributes generate. Every release may change these items.
 #[doc(hidden)]

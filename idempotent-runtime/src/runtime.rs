@@ -356,6 +356,12 @@ pub(crate) fn of(extensions: &Extensions) -> Option<&Arc<Runtime>> {
     or_installed(extensions.get())
 }
 
+/// Returns the name of the header with the key. Without a runtime, this is the default name.
+pub(crate) fn key_header(runtime: Option<&Arc<Runtime>>) -> &HeaderName {
+    static DEFAULT: HeaderName = HeaderName::from_static("idempotency-key");
+    runtime.map_or(&DEFAULT, |runtime| &runtime.settings.header)
+}
+
 /// Returns `runtime`, or the installed one if `runtime` is `None`.
 pub(crate) fn or_installed(runtime: Option<&IdempotencyRuntime>) -> Option<&Arc<Runtime>> {
     runtime

@@ -25,6 +25,7 @@ pub mod store;
 pub mod database;
 pub mod postgres;
 pub mod sqlite;
+pub mod mariadb;
 pub mod redis;
 #[cfg(feature = "servers")]
 pub mod rabbitmq;
@@ -49,6 +50,11 @@ struct Readme;
 #[cfg(all(doctest, feature = "servers"))]
 #[doc = include_str!("../../idempotent-runtime/src/guide/sea_orm.md")]
 struct SeaOrm;
+
+/// Compiles the examples of the guide's page about the application's own transaction.
+#[cfg(all(doctest, feature = "servers"))]
+#[doc = include_str!("../../idempotent-runtime/src/guide/own_transaction.md")]
+struct OwnTransaction;
 
 /// Runs the checkout of the guide, with the tests that `build.rs` has added.
 #[cfg(doctest)]

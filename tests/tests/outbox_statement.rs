@@ -83,7 +83,7 @@ async fn place<'a>(
     let insert = "INSERT INTO orders VALUES ($1)";
     transaction.execute(insert, &[&message.id]).await.unwrap();
     let statement = outbox.statement(message).unwrap();
-    let stored = transaction.execute_raw(statement.sql(), statement.values());
+    let stored = transaction.execute_raw(statement.sql(), [statement.value()]);
     stored.await.unwrap();
     transaction
 }
@@ -114,10 +114,7 @@ async fn sqlite_publishes_only_committed_messages_unchanged_and_in_order() {
     let store = async |message| {
         let mut transaction = pool.begin().await.unwrap();
         let statement = outbox.statement(&message).unwrap();
-        let mut query = sqlx::query(sqlx::AssertSqlSafe(statement.sql()));
-        for value in statement.values() {
-            query = query.bind(value);
-        }
+        let query = sqlx::query(sqlx::AssertSqlSafe(statement.sql())).bind(statement.value());
         query.execute(&mut *transaction).await.unwrap();
         transaction
     };

@@ -149,13 +149,15 @@ impl Lease {
 
     /// Stores the response after a [success](Self::record_success).
     ///
-    /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded
-    /// first. Both clients then get the response of the duplicate.
+    /// Returns a record if the client must get it instead of the handler's response:
+    ///
+    /// - This request had lost its claim, and a duplicate ran and succeeded first.
+    /// - The handler has committed its own record, and has then returned a different response.
     ///
     /// # Errors
     ///
-    /// The holder is [fenced](super::KeyHolder::is_fenced), and the store has not confirmed the
-    /// record. So the response is not final.
+    /// The holder is [fenced](super::KeyHolder::is_fenced) or the handler writes the record itself,
+    /// and the store has not confirmed the record. So the response is not final.
     pub(crate) async fn complete(
         &mut self,
         body: Option<Bytes>,
@@ -181,23 +183,23 @@ impl Lease {
             Ok(Some(stored)) if Arc::ptr_eq(&own, &stored) => Ok(None),
             Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
             _ if !needs_confirmation => Ok(None),
-            Ok(_) => Err(Rejection::InFlight),
+            Ok(_) if !self.request.is_record_delegated() => Err(Rejection::InFlight),
+            Ok(Some(stored)) if stored.response().is_none() => Err(Rejection::TransactionFailed),
             Err(error) if error.kind() == StoreErrorKind::RolledBack => {
                 Err(Rejection::TransactionFailed)
             }
             // The record may have been stored. After a 503 the client retries, and finds out.
-            Err(_) => Err(Rejection::StoreUnavailable),
+            _ => Err(Rejection::StoreUnavailable),
         }
     }
 
     /// Frees the key after a failure, so that a retry can run.
     ///
-    /// Returns a record only if this request had lost its claim, and a duplicate ran and succeeded.
-    /// This client then gets the response of the duplicate.
+    /// Returns a record in the same two cases as [`complete`](Self::complete).
     pub(crate) async fn release(&mut self) -> Option<Arc<Record>> {
         let mut is_stopped = true;
         if let Some(renewal) = &self.renewal {
-            is_stopped = timeout(LAST_WRITE_TIMEOUT, renewal.stop()).await.is_ok();
+            is_stopped = timeout(self.write_timeout(), renewal.stop()).await.is_ok();
         }
         if self.renewal.as_ref().is_some_and(LeaseRenewal::was_sent) {
             // The handler may have begun without a claim, because the store was down. Then a
@@ -212,6 +214,16 @@ impl Lease {
         self.renewal = None;
         let released = self.send_last_write().await.ok().flatten();
         released.filter(|record| self.is_answer(record))
+    }
+
+    /// A handler that writes its own record may have committed it before it failed. So its client
+    /// waits until the store answers, or until the command's own timeout.
+    fn write_timeout(&self) -> Duration {
+        if self.request.is_record_delegated() {
+            clock::FOREVER
+        } else {
+            LAST_WRITE_TIMEOUT
+        }
     }
 
     /// True if the record of another request can be replayed to the client of this one.
@@ -232,7 +244,7 @@ impl Lease {
                 sent.await
             } else {
                 // After a freeze, the answer may be the record of a duplicate.
-                clock::within(LAST_WRITE_TIMEOUT, pin!(sent))
+                clock::within(self.write_timeout(), pin!(sent))
                     .await
                     .unwrap_or_else(no_answer)
             };

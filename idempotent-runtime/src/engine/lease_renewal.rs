@@ -145,11 +145,15 @@ impl Drop for LeaseRenewal {
 impl RunningClaim {
     /// True if the claim is lost, so that a duplicate may be running at the same time.
     pub(crate) fn is_lost(&self) -> bool {
-        let is_over = |lease_end: Instant| !self.has_ended() && lease_end <= clock::now();
+        // A handler that writes its own record needs no lease for it. While that write is not
+        // committed, it also delays the renewals.
+        let needs_lease = !self.has_ended() && !self.request.is_record_delegated();
+        let is_over = |lease_end: Instant| needs_lease && lease_end <= clock::now();
         self.is_lost.load(Ordering::Relaxed) || self.lease_end.lock().is_some_and(is_over)
     }
 
-    fn has_ended(&self) -> bool {
+    /// True after the handler has ended.
+    pub(crate) fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Relaxed)
     }
 
@@ -238,7 +242,7 @@ async fn renew(renewal: Arc<RunningClaim>) {
             }
             // The renewals continue. If the other request releases its claim, this request gets the
             // claim back.
-            Ok(RenewOutcome::Lost) => {
+            Ok(RenewOutcome::Lost | RenewOutcome::Locked) => {
                 renewal.lose("another request with the same idempotency key has the claim now");
             }
             Ok(RenewOutcome::Completed(_)) => {

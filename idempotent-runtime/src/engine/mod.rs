@@ -35,7 +35,10 @@ mod events;
 mod detached;
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -46,6 +49,8 @@ use tokio_util::task::TaskTracker;
 use tracing::Span;
 
 pub use self::health::{Health, StoreHealth};
+#[cfg(feature = "postgres")]
+pub(crate) use self::response::read_ready_body;
 pub(crate) use self::{
     activity::Activity,
     admit::{admit, try_admit},
@@ -118,6 +123,8 @@ pub(crate) struct Request {
     pub(crate) token: Token,
     pub(crate) policy: Policy,
     holder: Arc<dyn KeyHolder>,
+    /// True if the handler writes the record itself, in a transaction of the application.
+    is_record_delegated: AtomicBool,
     /// Set only until the request has its response.
     span: Mutex<Span>,
 }
@@ -280,6 +287,7 @@ impl Request {
             policy,
             scope,
             holder,
+            is_record_delegated: AtomicBool::new(false),
             span: Mutex::new(Span::none()),
         })
     }
@@ -310,6 +318,21 @@ impl Request {
             fingerprint: self.fingerprint,
             lease: self.policy.lease,
         }
+    }
+
+    /// Leaves the record of a success to the handler. From now on, the engine only reads it.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn delegate_record(&self) {
+        self.is_record_delegated.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_record_delegated(&self) -> bool {
+        self.is_record_delegated.load(Ordering::Relaxed)
+    }
+
+    /// True if a transaction or a workflow holds the key.
+    pub(crate) fn has_fenced_holder(&self) -> bool {
+        self.holder.is_fenced()
     }
 
     /// The store, if the claim of this request has a lease there.

@@ -28,14 +28,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_millis(100);
 /// `None` if the body cannot be recorded.
 pub(crate) async fn read_body(response: &mut Response, request: &Request) -> Option<Bytes> {
     let limit = request.engine.settings.max_response_bytes;
-    let mut body = mem::take(response.body_mut());
-    if matches!(
-        response.status(),
-        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
-    ) {
-        // HTTP allows no body in these responses, so the client never gets one.
-        body = Body::empty();
-    }
+    let mut body = take_body(response);
     let size = body.size_hint();
     if size.lower() > limit as u64 {
         *response.body_mut() = body;
@@ -66,6 +59,29 @@ pub(crate) async fn read_body(response: &mut Response, request: &Request) -> Opt
     };
     *response.body_mut() = continue_body(bytes, end, body);
     unreplayable(reason, request)
+}
+
+/// Like [`read_body`], for a body that is in memory and has at most `limit` bytes. Any other body is
+/// lost, and the result is `None`.
+#[cfg(feature = "postgres")]
+pub(crate) fn read_ready_body(response: &mut Response, limit: usize) -> Option<Bytes> {
+    let mut body = take_body(response);
+    let mut buffer = Buffer::new(limit, &body);
+    let Some(End::Complete(None)) = buffer.read(&mut body).now_or_never() else {
+        return None;
+    };
+    let bytes = buffer.into_bytes();
+    *response.body_mut() = Body::from(bytes.clone());
+    Some(bytes)
+}
+
+fn take_body(response: &mut Response) -> Body {
+    let body = mem::take(response.body_mut());
+    match response.status() {
+        // HTTP allows no body in these responses, so the client never gets one.
+        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Body::empty(),
+        _ => body,
+    }
 }
 
 /// Joins the part of a body that was read, `bytes`, with the rest.

@@ -88,6 +88,11 @@ impl LastWrite {
 
     pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
         let (operation, consequence) = match self {
+            Self::Complete(_) if request.is_record_delegated() => (
+                "complete",
+                "it is not known yet whether a handler has committed its record, so the request \
+                 gets a 503. If its transaction is still open, commit before the handler returns",
+            ),
             Self::Complete(_) => (
                 "complete",
                 "the record of a request is not stored yet, and is sent to the store again",
@@ -104,7 +109,7 @@ impl LastWrite {
 
 /// True if no client may get this response before the store has accepted it.
 pub(super) fn needs_confirmation(request: &Request, record: &Record) -> bool {
-    request.holder.is_fenced() && record.response().is_some()
+    request.is_record_delegated() || (request.has_fenced_holder() && record.response().is_some())
 }
 
 pub(super) struct PendingWrite {

@@ -4,7 +4,7 @@
 //
 // All pages are always shown. If the examples of a page need a feature, they are tested only with
 // this feature. The pages with `not(doctest)` alone need more dependencies, so the package
-// `idempotent-tests` tests them, or `diesel-orders`.
+// `idempotent-tests` tests them.
 
 #![doc = include_str!("rustdoc_links.txt")]
 #![doc = include_str!("README.md")]
@@ -46,6 +46,19 @@ pub mod settings {}
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("transactions.md"))]
 pub mod transactions {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("own_transaction.md"))]
+pub mod own_transaction {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("receipts.md")]
+///
+/// ## The file to copy
+/// ```rust,ignore
+#[doc = include_str!("../../recipes/receipt.rs")]
+/// ```
+pub mod receipts {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(not(doctest), doc = include_str!("workflows.md"))]
@@ -99,10 +112,6 @@ pub mod layers {}
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(not(doctest), doc = include_str!("sea_orm.md"))]
 pub mod sea_orm {}
-
-#[doc = include_str!("rustdoc_links.txt")]
-#[cfg_attr(not(doctest), doc = include_str!("diesel.md"))]
-pub mod diesel {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("tenants.md")]

@@ -14,9 +14,15 @@ use axum::{
     http::{Extensions, request::Parts},
 };
 
-use crate::{engine::RunningClaim, idempotency_key::IdempotencyKey};
+use super::VerdictRule;
+use crate::{
+    engine::{Request, RunningClaim},
+    idempotency_key::IdempotencyKey,
+    runtime::{self, Runtime},
+};
 
-/// The idempotency key of the request, as an extractor for handlers.
+/// The idempotency key of the request, as an extractor for handlers. With the feature `postgres`, it
+/// also lets a handler record its response in [its own transaction](crate::guide::own_transaction).
 ///
 /// Make the context an argument of the handler. If the handler extracts the context from a
 /// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
@@ -31,6 +37,9 @@ use crate::{engine::RunningClaim, idempotency_key::IdempotencyKey};
 ///     if context.is_guarded() { "a retry is safe" } else { "a retry may run again" }
 /// }
 /// ```
+///
+/// `IdempotencyContext::default()` is the context of a request without a key. Pass it to your own
+/// functions if a unit test or a job calls them.
 #[derive(Clone, Default)]
 pub struct IdempotencyContext(Arc<RunContext>);
 
@@ -42,6 +51,10 @@ pub(super) struct BelowLayer;
 
 /// The data that all clones of a context share.
 #[derive(Default)]
+#[cfg_attr(
+    not(feature = "postgres"),
+    expect(dead_code, reason = "only `prepare_record` reads some fields")
+)]
 struct RunContext {
     /// Set when the handler begins, which is after all extractors. `None` if the request has no
     /// key.
@@ -49,13 +62,26 @@ struct RunContext {
     /// True if the request has met an attribute or a second layer below the layer. The response
     /// cannot carry this mark, because a layer in between may replace the response.
     is_guarded_twice: AtomicBool,
+    /// True if the request showed a key when this context was extracted. A context that is the last
+    /// argument does not begin without a key, so only this tells `prepare_record` whether the
+    /// attribute is missing.
+    has_seen_key: bool,
+    /// True if the handler has failed open, and then could not prepare its record.
+    has_missed_store: AtomicBool,
 }
 
 /// The key and the claim of a running request.
+#[cfg_attr(
+    not(feature = "postgres"),
+    expect(dead_code, reason = "only `prepare_record` reads some fields")
+)]
 pub(super) struct KeyedRun {
     pub(super) key: IdempotencyKey,
     pub(super) is_guarded: bool,
     pub(super) claim: Option<Arc<RunningClaim>>,
+    pub(super) request: Arc<Request>,
+    pub(super) runtime: Arc<Runtime>,
+    pub(super) verdict_rule: VerdictRule,
 }
 
 impl IdempotencyContext {
@@ -80,7 +106,8 @@ impl IdempotencyContext {
     /// if the lease expires because the store cannot be reached or the process was suspended. Check
     /// this before you do something that cannot be undone.
     ///
-    /// With a [`MemoryStore`](crate::MemoryStore) this is always false.
+    /// With a [`MemoryStore`](crate::MemoryStore) this is always false. After `prepare_record`, it
+    /// can miss a loss, and only the statement of the record is reliable.
     #[must_use]
     pub fn lease_lost(&self) -> bool {
         let claim = self.keyed_run().and_then(|run| run.claim.as_ref());
@@ -95,7 +122,24 @@ impl IdempotencyContext {
         self.0.is_guarded_twice.load(Ordering::Relaxed)
     }
 
-    fn keyed_run(&self) -> Option<&KeyedRun> {
+    #[cfg(feature = "postgres")]
+    pub(super) fn mark_missed_store(&self) {
+        self.0.has_missed_store.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_missed_store(&self) -> bool {
+        self.0.has_missed_store.load(Ordering::Relaxed)
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(super) fn is_without_key(&self) -> bool {
+        self.0
+            .run
+            .get()
+            .map_or(!self.0.has_seen_key, Option::is_none)
+    }
+
+    pub(super) fn keyed_run(&self) -> Option<&KeyedRun> {
         self.0.run.get()?.as_ref()
     }
 
@@ -109,10 +153,16 @@ impl IdempotencyContext {
 
     /// Returns the context in the extensions. If there is none, this adds a new one for the
     /// arguments that follow.
-    pub(super) fn of(extensions: &mut Extensions) -> Self {
-        Self::requested(extensions).unwrap_or_else(|| {
-            let context = Self::default();
-            extensions.insert(context.clone());
+    pub(super) fn of(parts: &mut Parts) -> Self {
+        Self::requested(&parts.extensions).unwrap_or_else(|| {
+            let header = runtime::key_header(runtime::of(&parts.extensions));
+            let has_header = !parts.method.is_safe() && parts.headers.contains_key(header);
+            let running = parts.extensions.get::<Self>().and_then(Self::keyed_run);
+            let context = Self(Arc::new(RunContext {
+                has_seen_key: has_header || running.is_some(),
+                ..RunContext::default()
+            }));
+            parts.extensions.insert(context.clone());
             context
         })
     }
@@ -138,6 +188,6 @@ impl<S: Sync> FromRequestParts<S> for IdempotencyContext {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::of(&mut parts.extensions))
+        Ok(Self::of(parts))
     }
 }

@@ -6,7 +6,7 @@ use std::{fmt, future::ready, marker::PhantomData, ops::Deref, pin::pin};
 use axum::{
     body::Body,
     extract::{FromRequest, Request},
-    http::{HeaderName, Method, request::Parts},
+    http::{Method, request::Parts},
     response::{IntoResponse, Response},
 };
 use futures_util::{
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     body::{BodySender, Buffer, End, Limits, has_content_type, is_over_limit},
     idempotency_key::KeySource,
-    runtime::{self, IdempotencyRuntime},
+    runtime::{self, IdempotencyRuntime, key_header},
 };
 
 /// Finding out the limit of Axum's extractors takes time, so it is done only for a body that is
@@ -182,9 +182,7 @@ fn with_requested_timeout(request: Request) -> Request {
 /// Returns the reason why a request has no key for this handler, such as its method. Returns `None`
 /// if the request may have a key.
 fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
-    static DEFAULT_HEADER: HeaderName = HeaderName::from_static("idempotency-key");
     let runtime = runtime::of(request.extensions());
-    let header = runtime.map_or(&DEFAULT_HEADER, |runtime| &runtime.settings.header);
     if runtime.is_none() {
         warn_of_missing_runtime();
     }
@@ -203,7 +201,7 @@ fn without_key(request: &Request, key_source: KeySource) -> Option<Key> {
     if request.method().is_safe() || request.method() == Method::CONNECT {
         return Some(Key::NotNeeded(context()));
     }
-    if request.headers().contains_key(header) {
+    if request.headers().contains_key(key_header(runtime)) {
         return None;
     }
     Some(Key::Absent {
@@ -225,7 +223,7 @@ fn read_head(
         return Err(reject_grpc(&parts.extensions, &runtime));
     }
     let max_request_bytes = runtime.settings.max_request_bytes;
-    let context = IdempotencyContext::of(&mut parts.extensions);
+    let context = IdempotencyContext::of(parts);
     let mut keyed = KeyedRequest::read(runtime, parts, context, key_source)?;
     if key_source == KeySource::Argument {
         // With the option `key`, such as `key = event.id`, the body is not compared. So the

@@ -18,6 +18,8 @@ mod request;
 mod target;
 mod upload;
 mod replay;
+#[cfg(feature = "postgres")]
+mod prepared_record;
 mod context;
 #[cfg(feature = "testing")]
 mod observer;
@@ -30,6 +32,8 @@ mod problem;
 
 #[cfg(feature = "testing")]
 pub(crate) use self::observer::RouteObserver;
+#[cfg(feature = "postgres")]
+pub use self::prepared_record::PreparedRecord;
 #[cfg(feature = "_sql")]
 pub use self::transaction::{IsTx, PendingTx};
 pub use self::{

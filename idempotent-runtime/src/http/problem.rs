@@ -372,7 +372,7 @@ fn describe_rejection(rejection: Rejection) -> Description {
             status: StatusCode::INTERNAL_SERVER_ERROR,
             name: "transaction-failed",
             title: "Transaction failed",
-            detail: "The changes of this request were probably not saved. Send it again with the \
+            detail: "The changes of this request may not have been saved. Send it again with the \
                 same key to find out. If it has no key, look up whether it has taken effect."
                 .to_owned(),
         },

@@ -10,7 +10,8 @@ use axum::{
 use bytes::Bytes;
 
 use super::{
-    IdempotencyContext, Options, problem::Problem, replay::AcceptEncoding, target::Target,
+    IdempotencyContext, Options, VerdictRule, problem::Problem, replay::AcceptEncoding,
+    target::Target,
 };
 use crate::{
     body::has_content_type,
@@ -29,6 +30,8 @@ pub(super) struct KeyedRequest {
     pub(super) metrics: &'static RouteMetrics,
     pub(super) context: IdempotencyContext,
     pub(super) accept_encoding: AcceptEncoding,
+    /// Set by [`identify`](Self::identify).
+    pub(super) verdict_rule: VerdictRule,
     pub(super) body: Bytes,
     pub(super) body_limit: usize,
     /// True if the body may be too large for the extractor of the handler. Then the extractor reads
@@ -100,6 +103,7 @@ impl KeyedRequest {
             runtime,
             metrics,
             accept_encoding: AcceptEncoding::of(&parts.headers),
+            verdict_rule: VerdictRule::Attribute(None),
             body: Bytes::new(),
             body_limit: 0,
             is_large: false,
@@ -175,6 +179,7 @@ impl KeyedRequest {
         holder: Arc<dyn KeyHolder>,
     ) -> Result<Arc<Request>, Response> {
         self.set_caller(options, subject)?;
+        self.verdict_rule = options.verdict.clone();
         let key = self.scope.digest(options.name);
         let multipart = self.multipart.as_ref().map(HeaderValue::as_bytes);
         let body = mem::take(&mut self.body);

@@ -121,7 +121,6 @@ enum Start {
     Keyed {
         request: Arc<engine::Request>,
         keyed: Box<KeyedRequest>,
-        verdict_rule: VerdictRule,
     },
     /// The request has no key, but the handler needs a transaction.
     Transaction {
@@ -257,11 +256,7 @@ impl Start {
             None => Arc::new(StoreClaim),
         };
         let request = keyed.identify(options, subject.as_ref(), holder)?;
-        Ok(Some(Self::Keyed {
-            request,
-            keyed,
-            verdict_rule: options.verdict.clone(),
-        }))
+        Ok(Some(Self::Keyed { request, keyed }))
     }
 }
 
@@ -361,17 +356,13 @@ where
                 panic!("`HandlerFuture` was polled after it had completed");
             };
             let response: BoxFuture<'static, Response> = match start {
-                Start::Keyed {
-                    request,
-                    keyed,
-                    verdict_rule,
-                } => Box::pin(run_with_key(
+                Start::Keyed { request, keyed } => Box::pin(run_with_key(
                     request,
                     keyed,
                     || None,
                     async |request, lease, keyed| {
                         let response = handler.await.into_response();
-                        finish(&request, lease, keyed, verdict_rule, response).await
+                        finish(&request, lease, keyed, response).await
                     },
                 )),
                 Start::Transaction {
@@ -437,6 +428,9 @@ where
                 key,
                 is_guarded: lease.is_guarded(),
                 claim: lease.running_claim(),
+                request: Arc::clone(&request),
+                runtime: Arc::clone(&keyed.runtime),
+                verdict_rule: keyed.verdict_rule.clone(),
             }));
             let run = async move {
                 let _guards = (attached, span);
@@ -468,10 +462,10 @@ async fn finish(
     request: &engine::Request,
     mut lease: Lease,
     keyed: Box<KeyedRequest>,
-    verdict_rule: VerdictRule,
     mut response: Response,
 ) -> Response {
     let runtime = &*keyed.runtime;
+    let verdict_rule = &keyed.verdict_rule;
     let metrics = keyed.metrics;
     remove_own_headers(response.headers_mut(), &runtime.settings);
     let (mut parts, body) = response.into_parts();
@@ -489,13 +483,19 @@ async fn finish(
     parts.extensions.remove::<Verdict>();
     let mut response = Response::from_parts(parts, body);
     let completed = match verdict {
-        Verdict::Release => Ok(lease.release().await),
+        Verdict::Release => match lease.release().await {
+            None if keyed.context.has_missed_store() => Err(Rejection::StoreUnavailable),
+            record => Ok(record),
+        },
         Verdict::Withhold => {
             response
                 .headers_mut()
                 .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
             lease.record_unknown();
-            lease.complete(None).await.map(|_| None)
+            // Only the record of a transaction shows what has happened.
+            let is_known = |_: &_| request.is_record_delegated();
+            let stored = lease.complete(None).await;
+            stored.map(|record| record.filter(is_known))
         }
         Verdict::Store => {
             lease.record_success(response.status(), recorded_headers(response.headers()));

@@ -33,7 +33,7 @@ const CHECK: &str = include_str!("sql/outbox_check.sql");
 const INSERT: &str = include_str!("sql/outbox_insert.sql");
 const PREPARE_INSERT: &str = include_str!("sql/postgres/prepare_insert.sql");
 const INSERT_AS_SERVICE: &str = include_str!("sql/postgres/insert_as_service.sql");
-/// Like [`INSERT`], but with the body in hex, so that all parameters have one type.
+/// Like [`INSERT`], with one JSON object as its only parameter, which any driver can bind.
 const INSERT_FROM_TEXT: Statement = statement!("insert_from_text.sql" in "sql");
 /// A relay must renew its leases while handlers use the whole pool. Otherwise another relay would
 /// publish the same messages. It needs one connection for that, and one for its maintenance.
@@ -267,18 +267,18 @@ impl<DB: SqlDatabase> Outbox<DB> {
                 database was down at start-up: try again. The relay logs why a check fails";
             return Err(Error::new(ErrorKind::Store, message));
         }
-        let values = vec![
-            Some(self.namespace.as_str().to_owned()),
-            Some(message.id.clone()),
-            Some(message.event_type.clone()),
-            Some(const_hex::encode(&message.body)),
-            Some(stored_headers(message)),
-            message.ordering_key.clone(),
-        ];
+        let value = serde_json::json!({
+            "namespace": self.namespace.as_str(),
+            "message_id": message.id,
+            "event_type": message.event_type,
+            "body": const_hex::encode(&message.body),
+            "headers": stored_headers(message),
+            "ordering_key": message.ordering_key,
+        });
         self.stored.notify_one();
         Ok(OutboxStatement {
             sql: self.database.table.statement(INSERT_FROM_TEXT.sql::<DB>()),
-            values,
+            value: value.to_string(),
         })
     }
 }
@@ -315,31 +315,30 @@ fn stored_headers(message: &Message) -> String {
     serde_json::json!(headers).to_string()
 }
 
-/// The SQL and the values that store one message: see [`Outbox::statement`].
+/// The SQL and the value that store one message: see [`Outbox::statement`].
 #[derive(Clone)]
 #[must_use = "the message is only stored if you execute this statement"]
 pub struct OutboxStatement {
     sql: SqlStr,
-    values: Vec<Option<String>>,
+    value: String,
 }
 
 impl OutboxStatement {
-    /// One statement with numbered parameters. It is the same for all messages, so a driver can
-    /// prepare it once.
+    /// One statement with one parameter. It is the same for all messages, so a driver can prepare
+    /// it once.
     #[must_use]
     pub fn sql(&self) -> &str {
         self.sql.as_str()
     }
 
-    /// The parameters, in order. Bind each one as text, and `None` as NULL. Their number and their
-    /// meaning may change in any release.
+    /// The parameter of the statement. Bind it as text. Its content may change in any release.
     #[must_use]
-    pub fn values(&self) -> &[Option<String>] {
-        &self.values
+    pub fn value(&self) -> &str {
+        &self.value
     }
 }
 
-/// Does not show the values, because they may contain personal data.
+/// Does not show the value, because it may contain personal data.
 impl fmt::Debug for OutboxStatement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OutboxStatement")

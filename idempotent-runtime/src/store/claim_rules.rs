@@ -39,12 +39,14 @@ pub enum ClaimOutcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RenewOutcome {
-    /// The lease was renewed.
+    /// The lease was renewed, or the request needs none because its own record is stored.
     Renewed,
     /// The store had no entry for this key any more, so the claim was written again.
     Restored,
     /// Another request or a workflow has the key.
     Lost,
+    /// An open transaction has written the key, so the lease was not renewed.
+    Locked,
     /// Another request has succeeded. This is its record.
     Completed(Arc<Record>),
 }
@@ -117,8 +119,12 @@ pub async fn renew(
     key: &StorageKey,
     claim: Claim,
 ) -> Result<RenewOutcome, StoreError> {
-    let put = store.put(key, Entry::Claim(claim), claim.lease).await?;
-    Ok(renew_outcome(put))
+    match store.put(key, Entry::Claim(claim), claim.lease).await? {
+        Put::Rejected {
+            stored: Entry::Record { token, .. },
+        } if token == claim.token => Ok(RenewOutcome::Renewed),
+        put => Ok(renew_outcome(put)),
+    }
 }
 
 pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {
@@ -128,7 +134,8 @@ pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {
         Put::Rejected {
             stored: Entry::Record { record, .. },
         } => RenewOutcome::Completed(record),
-        Put::Rejected { .. } | Put::Locked => RenewOutcome::Lost,
+        Put::Rejected { .. } => RenewOutcome::Lost,
+        Put::Locked => RenewOutcome::Locked,
     }
 }
 

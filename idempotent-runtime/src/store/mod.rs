@@ -404,6 +404,6 @@ pub enum Put {
         stored: Entry,
     },
     /// Nothing was written, and the stored entry cannot be read. Another request is writing this
-    /// key at the moment, or has claimed the key in a transaction that is still open.
+    /// key at the moment, or a transaction that is still open has written it.
     Locked,
 }

@@ -283,3 +283,20 @@ pub fn proxied(url: &str, connections: u32) -> (Proxy, PgPool) {
         .expect("the address has a host");
     (proxy, pool(&url, connections))
 }
+
+/// From now on, an insert into `table` gives all claims to another request. So a handler loses its
+/// claim between its write and its record.
+///
+/// # Panics
+///
+/// The table does not exist.
+pub async fn steal_claims_on_insert(database: &PostgresDatabase, table: &str) {
+    let trigger = format!(
+        "CREATE FUNCTION steal_claims() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            UPDATE idempotency_records SET token = uuid_send(gen_random_uuid()) WHERE record IS NULL;
+            RETURN NULL;
+        END $$;
+        CREATE TRIGGER steal_claims AFTER INSERT ON {table} EXECUTE FUNCTION steal_claims();"
+    );
+    run(&database.pool(1), trigger).await.expect("a trigger");
+}

@@ -5,6 +5,6 @@ mod database;
 mod server;
 
 pub use self::{
-    database::{PARTITIONS, PostgresDatabase, proxied},
+    database::{PARTITIONS, PostgresDatabase, proxied, steal_claims_on_insert},
     server::PostgresServer,
 };

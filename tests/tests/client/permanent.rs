@@ -10,7 +10,10 @@ use std::{
 };
 
 use idempotent_runtime::client::{ClientExt, Intent, Retry};
-use idempotent_tests::log::Log;
+use idempotent_tests::{
+    log::Log,
+    tls::{client_config, server_config},
+};
 use reqwest::{
     Client,
     dns::{Name, Resolve, Resolving},
@@ -23,7 +26,7 @@ use tokio::{
 use tokio_rustls::{
     TlsAcceptor, TlsConnector,
     rustls::{
-        ClientConfig, RootCertStore, ServerConfig,
+        ClientConfig, RootCertStore,
         pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
         time_provider::TimeProvider,
     },
@@ -116,11 +119,10 @@ async fn a_name_that_is_unknown_is_tried_again_unless_it_cannot_exist() {
 }
 
 /// A server for `localhost`, which speaks TLS and nothing else.
-#[expect(deprecated, reason = "ring is the only provider in this workspace")]
 async fn tls_server() -> SocketAddr {
     let certificate = include_bytes!("../../certificates/server.pem");
     let key = include_bytes!("../../certificates/server-key.pem");
-    let config = ServerConfig::builder()
+    let config = server_config()
         .with_no_client_auth()
         .with_single_cert(
             vec![CertificateDer::from_pem_slice(certificate).unwrap()],
@@ -164,9 +166,8 @@ async fn connect_after<C>(
     connecting.await
 }
 
-#[expect(deprecated, reason = "ring is the only provider in this workspace")]
 fn trusting(roots: RootCertStore) -> ClientConfig {
-    let config = ClientConfig::builder().with_root_certificates(roots);
+    let config = client_config().with_root_certificates(roots);
     config.with_no_client_auth()
 }
 

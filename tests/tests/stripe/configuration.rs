@@ -2,17 +2,14 @@
 
 use std::{process::Stdio, sync::Arc};
 
-use idempotent_tests::tls::file;
+use idempotent_tests::tls::{file, server_config};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},
 };
 use tokio_rustls::{
     TlsAcceptor,
-    rustls::{
-        ServerConfig,
-        pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
-    },
+    rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
 };
 
 use crate::{
@@ -64,11 +61,10 @@ async fn the_shop_reaches_stripe_over_tls_only_with_a_trusted_certificate() {
 }
 
 /// Returns an `https` address that forwards to this `http` address.
-#[expect(deprecated, reason = "ring is the only provider in this workspace")]
 async fn serve_tls(url: &str) -> String {
     let chain = vec![CertificateDer::from_pem_file(file("server.pem")).unwrap()];
     let key = PrivateKeyDer::from_pem_file(file("server-key.pem")).unwrap();
-    let config = ServerConfig::builder().with_no_client_auth();
+    let config = server_config().with_no_client_auth();
     let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let own_url = format!("https://{}", listener.local_addr().unwrap());

@@ -26,12 +26,14 @@ fn only_a_feature_that_names_a_provider_enables_one() {
     let manifest = fs::read_to_string(workspace().join("idempotent-runtime/Cargo.toml"));
     let manifest = manifest.expect("the manifest can be read");
     let lines = manifest.lines().skip_while(|line| *line != "[features]");
-    let (with_ring, others): (Vec<_>, Vec<_>) = lines
+    let others: Vec<_> = lines
         .take_while(|line| *line != "[dependencies]")
         .filter_map(|line| Some(line.split_once(" = [")?.0))
-        .partition(|feature| feature.ends_with("-ring"));
+        .filter(|feature| !feature.ends_with("-ring") && !feature.ends_with("-aws-lc-rs"))
+        .collect();
     assert!(others.contains(&"nats"), "{others:?}");
     // Features only add dependencies, so this also holds for each feature alone.
     assert_eq!(providers(&others), [""; 0]);
-    assert_eq!(providers(&with_ring), ["ring"]);
+    assert_eq!(providers(&["postgres-rustls-ring"]), ["ring"]);
+    assert_eq!(providers(&["postgres-rustls-aws-lc-rs"]), ["aws-lc-rs"]);
 }

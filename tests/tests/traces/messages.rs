@@ -87,10 +87,7 @@ impl Shop {
 
     async fn execute_statement(&self, message: &Message) {
         let insert = self.outbox.statement(message).unwrap();
-        let mut query = sqlx::query(sqlx::AssertSqlSafe(insert.sql()));
-        for value in insert.values() {
-            query = query.bind(value);
-        }
+        let query = sqlx::query(sqlx::AssertSqlSafe(insert.sql())).bind(insert.value());
         query.execute(&self.pool).await.unwrap();
     }
 

@@ -198,11 +198,7 @@ async fn the_statement_for_another_driver_reaches_the_same_table() {
     let statement = service.outbox.statement(&event()).unwrap();
     let mut transaction = service.pool.begin().await.unwrap();
     transaction.execute(SEARCH_PATH).await.unwrap();
-    let query = sqlx::query(AssertSqlSafe(statement.sql()));
-    let query = statement
-        .values()
-        .iter()
-        .fold(query, sqlx::query::Query::bind);
+    let query = sqlx::query(AssertSqlSafe(statement.sql())).bind(statement.value());
     query.execute(&mut *transaction).await.unwrap();
     transaction.commit().await.unwrap();
     assert_eq!(

@@ -141,7 +141,7 @@ pub(super) fn kind_and_token(version: EntryVersion) -> (&'static str, Token) {
 pub(super) enum Removal {
     /// The claim is no longer stored. `previous` is the entry that the key had before.
     Done { previous: Option<Entry> },
-    /// A concurrent write changed the row, so the caller must retry.
+    /// A concurrent write has changed or locked the row, so the caller must retry.
     Conflict,
 }
 
@@ -185,7 +185,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// Writes `entry` if it may replace the stored entry. Returns `None` if another request has
-    /// just written under this key, or has claimed the key in an open transaction.
+    /// just written under this key, or if an open transaction has written it.
     pub(crate) async fn write(
         &self,
         connection: &mut DB::Connection,
@@ -223,7 +223,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         token: Token,
     ) -> Result<Removal, StoreError> {
         let [namespace, key_value] = self.primary_key(key);
-        let values = [namespace, key_value, Value::Bytes(token.as_bytes())];
+        let lock = Value::Number(advisory_lock(key));
+        let values = [namespace, key_value, Value::Bytes(token.as_bytes()), lock];
         let Some(reply) = self.send(connection, REMOVE, key, &values).await? else {
             return Ok(Removal::Conflict);
         };

@@ -239,11 +239,11 @@ pub(super) fn store_error(error: &sqlx::Error) -> StoreError {
 /// and for an outage, so only its message tells them apart.
 pub(super) fn login_advice(error: &sqlx::Error) -> Option<&'static str> {
     if let sqlx::Error::Tls(_) = error {
-        return Some(if cfg!(feature = "postgres-rustls-ring") {
+        return Some(if cfg!(feature = "_postgres-rustls") {
             "Check `sslmode`, the name of the host, and the certificate files such as `sslrootcert`"
         } else {
-            "Check `sslmode`. For TLS, turn on the feature `postgres-rustls-ring` of \
-             `idempotent-runtime`"
+            "Check `sslmode`. For TLS, turn on the feature `postgres-rustls-aws-lc-rs` or \
+             `postgres-rustls-ring` of `idempotent-runtime`"
         });
     }
     let reason = reason(error);

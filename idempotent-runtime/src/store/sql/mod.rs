@@ -2,7 +2,8 @@
 //!
 //! The SQL statements decide which entry may be written. `batch.sql` does the usual writes of many
 //! requests at once. A write that it leaves out is sent alone: `put.sql` claims, renews and
-//! completes, and `swap.sql` changes journals. `remove.sql` releases.
+//! completes, and `swap.sql` changes journals. `remove.sql` releases. The application itself
+//! executes `record.sql`, if it completes a request in its own transaction.
 //!
 //! The folders `postgres` and `sqlite` have these statements, and implement the traits of `driver`.
 
@@ -11,6 +12,8 @@
     allow(dead_code, reason = "some items serve only one of the databases")
 )]
 
+#[cfg(feature = "postgres")]
+mod record_statement;
 mod group_commit;
 mod key_queue;
 mod batch;
@@ -39,6 +42,8 @@ use std::{any::Any, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 
+#[cfg(feature = "postgres")]
+pub(crate) use self::record_statement::RecordStatement;
 #[cfg(feature = "messages")]
 pub(crate) use self::values::{Columns, FromColumns, Value};
 use self::{
@@ -418,6 +423,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 impl PostgresStore {
     /// Sets the idle timeout of a handler's transaction. The server aborts a transaction that is
     /// idle for longer, so a hung process does not block its key forever. Default: one minute.
+    ///
+    /// The statement of a [`PreparedRecord`](crate::PreparedRecord) sets this timeout for the rest
+    /// of the application's transaction, unless that has an `idle_in_transaction_session_timeout`.
     ///
     /// # Errors
     ///

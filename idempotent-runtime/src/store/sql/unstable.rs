@@ -1,5 +1,5 @@
-//! The two things for which `sqlx` has no documented API. Because of them, `Cargo.toml` pins
-//! `sqlx-core` to an exact version. Check both before you change that version.
+//! The two things for which `sqlx` has no documented API. Even a patch release of `sqlx-core` may
+//! change them, so the weekly job tests transactions with the newest one.
 //!
 //! Both follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass this
 //! `Transaction` to their own functions, so it must own its connection, and `sqlx` then hides the

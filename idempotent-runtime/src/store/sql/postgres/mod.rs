@@ -40,8 +40,8 @@ impl Driver for Postgres {
         let options = options
             .flatten()
             .ok_or_else(|| database_url::malformed(EXAMPLE))?;
-        // sqlx uses ring directly. Only for `verify-ca` it asks for the provider of the process.
-        #[cfg(feature = "postgres-rustls-ring")]
+        // sqlx uses the provider of its feature. Only for `verify-ca` it asks for that of the process.
+        #[cfg(feature = "_postgres-rustls")]
         if let sqlx::postgres::PgSslMode::VerifyCa = options.get_ssl_mode() {
             crate::tls::require_provider("PostgreSQL with `verify-ca`")?;
         }

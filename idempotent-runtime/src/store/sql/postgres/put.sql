@@ -1,8 +1,8 @@
 -- Claims, renews and completes. `found` is the entry that was stored before. Returns a row if the
 -- new entry was written, with the token of the claim of another request if it has replaced one.
 --
--- An insert would wait for an open transaction that has claimed the same key. So each insert takes
--- a lock first, and does not wait for it. The transaction holds this lock until it ends.
+-- A write would wait for an open transaction that has written the same key. So each write takes a
+-- lock first, and does not wait for it. The transaction holds this lock until it ends.
 INSERT INTO idempotency_records AS stored
     (namespace, key, token, fingerprint, leased_until, expires_at, record, lease, replaced_token,
         journal, journal_state, caller, opened_at, written_at, workflow, due_at, stuck_since)
@@ -19,9 +19,8 @@ SELECT
     CASE WHEN $9 IS NOT NULL
         THEN coalesce($15, FLOOR(EXTRACT(EPOCH FROM statement_timestamp()) * 1000)::bigint) END
 WHERE CASE
-    WHEN EXISTS (SELECT FROM found)
-        THEN (SELECT record IS NULL AND journal IS NULL AND $9 IS NULL
-            AND ($7 IS NOT NULL OR token = $3) FROM found)
+    WHEN (SELECT NOT (record IS NULL AND journal IS NULL AND $9 IS NULL
+        AND ($7 IS NOT NULL OR token = $3)) FROM found) THEN false
     ELSE pg_try_advisory_xact_lock(hashtextextended($1, $8))
 END
 ON CONFLICT (namespace, key) DO UPDATE SET

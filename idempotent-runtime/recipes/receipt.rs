@@ -1,0 +1,1 @@
+../../examples/receipt/receipt.rs

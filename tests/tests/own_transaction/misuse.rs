@@ -1,0 +1,294 @@
+//! Each way to use `prepare_record` wrongly gives an error that names its cure.
+
+use std::{convert::Infallible, time::Duration};
+
+use axum::{
+    BoxError, Extension, RequestExt as _, Router,
+    body::Body,
+    extract::{FromRequestParts, Request},
+    http::{StatusCode, request::Parts, response},
+    response::{IntoResponse, Response},
+    routing::{MethodRouter, post},
+};
+use futures_util::stream;
+use idempotent_runtime::{
+    Caller, ErrorKind, IdempotencyContext, IdempotencyRuntime, MemoryStore, PostgresStore,
+    Settings, Steps, Tx, Verdict, Workflow, idempotent,
+};
+use idempotent_tests::{
+    http::{self, keyed, send},
+    log::Log,
+    postgres::{PARTITIONS, PostgresDatabase, proxied},
+};
+use serde::{Deserialize, Serialize};
+use sqlx::{AssertSqlSafe, Postgres};
+
+use crate::shop::{Attempt, Outcome, Replica, Shop, created, execute, runtime};
+
+/// A 502 with the kind and the message of the error.
+fn error_of(context: &IdempotencyContext, response: impl IntoResponse) -> Response {
+    let error = context.prepare_record(response).unwrap_err();
+    let text = format!("{:?}: {error}", error.kind());
+    (StatusCode::BAD_GATEWAY, text).into_response()
+}
+
+async fn assert_fails(
+    runtime: &IdempotencyRuntime,
+    route: MethodRouter,
+    kind: ErrorKind,
+    cure: &str,
+) {
+    let (log, _guard) = Log::begin();
+    let app = Router::new().route("/", route);
+    let app = app.layer(Extension(runtime.clone()));
+    let text = send(&app, keyed("/", "k", "")).await.text();
+    assert!(text.starts_with(&format!("{kind:?}: ")), "{text}");
+    assert!(text.contains(cure), "{text}");
+    assert_eq!(log.with(cure).len(), 1, "{cure}");
+}
+
+#[tokio::test]
+async fn it_needs_a_running_handler_with_the_attribute() {
+    struct Early;
+    impl<S: Sync> FromRequestParts<S> for Early {
+        type Rejection = Response;
+
+        async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
+            let Ok(context) = IdempotencyContext::from_request_parts(parts, state).await;
+            Err(error_of(&context, ()))
+        }
+    }
+    #[idempotent]
+    async fn in_extractor(_: Early) {}
+    #[idempotent]
+    async fn from_request(mut request: Request) -> Response {
+        let Ok(context) = request.extract_parts::<IdempotencyContext>().await;
+        error_of(&context, ())
+    }
+    #[idempotent(key = request.uri().path())]
+    async fn from_request_without_header(mut request: Request) -> Response {
+        request.headers_mut().clear();
+        let Ok(context) = request.extract_parts::<IdempotencyContext>().await;
+        error_of(&context, ())
+    }
+    let shop = Shop::new().await;
+    let runtime = shop.runtime().await;
+    let without_attribute = post(async |context| error_of(&context, ()));
+    for (route, cure) in [
+        (without_attribute, "add the attribute"),
+        (post(in_extractor), "do not call the method in an extractor"),
+        (post(from_request), "make the context an argument"),
+        (
+            post(from_request_without_header),
+            "make the context an argument",
+        ),
+    ] {
+        assert_fails(&runtime, route, ErrorKind::Configuration, cure).await;
+    }
+}
+
+#[tokio::test]
+async fn it_fails_after_the_handler_has_returned() {
+    let shop = Shop::new().await;
+    let (sender, mut contexts) = tokio::sync::mpsc::unbounded_channel();
+    let replica = shop.replica(move |attempt| {
+        sender.send(attempt.context).unwrap();
+        async { Ok(StatusCode::ACCEPTED) }
+    });
+    replica.await.order().await.assert_fresh(202);
+    let context = contexts.recv().await.unwrap();
+    let error = context.prepare_record(()).unwrap_err().to_string();
+    assert!(error.contains("commit before it returns"), "{error}");
+}
+
+#[tokio::test]
+async fn it_needs_postgres_as_the_main_store() {
+    #[idempotent]
+    async fn create(context: IdempotencyContext) -> Response {
+        error_of(&context, ())
+    }
+    let shop = Shop::new().await;
+    let postgres = PostgresStore::new(shop.pool.clone(), "orders").await;
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(MemoryStore::new())
+        .transactions(postgres.unwrap());
+    let runtime = runtime.build().unwrap();
+    let cure = "pass one in the database of your tables to `RuntimeBuilder::store`";
+    assert_fails(&runtime, post(create), ErrorKind::Configuration, cure).await;
+}
+
+#[tokio::test]
+async fn it_fails_beside_a_transaction_or_a_workflow() {
+    #[derive(Serialize, Deserialize)]
+    struct Nothing;
+    impl Workflow for Nothing {
+        const NAME: &str = "nothing";
+        type State = ();
+        type Response = ();
+
+        async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> {
+            Ok(())
+        }
+    }
+    #[idempotent(transaction)]
+    async fn transactional(context: IdempotencyContext, _tx: Tx<Postgres>) -> Response {
+        error_of(&context, ())
+    }
+    #[idempotent(workflow, subject = "ada")]
+    async fn with_workflow(context: IdempotencyContext) -> Result<Nothing, Response> {
+        Err(error_of(&context, ()))
+    }
+    let shop = Shop::new().await;
+    let store = PostgresStore::new(shop.pool.clone(), "orders").await;
+    let runtime = IdempotencyRuntime::builder(Caller::shared())
+        .store(store.unwrap())
+        .workflow::<Nothing>(());
+    let runtime = runtime.build().unwrap();
+    for route in [post(transactional), post(with_workflow)] {
+        let cure = "remove the call or the option";
+        assert_fails(&runtime, route, ErrorKind::Configuration, cure).await;
+    }
+}
+
+#[tokio::test]
+async fn it_rejects_a_response_that_would_not_be_recorded() {
+    #[idempotent]
+    async fn error_status(context: IdempotencyContext) -> Response {
+        error_of(&context, StatusCode::PAYMENT_REQUIRED)
+    }
+    fn release(_: &response::Parts) -> Verdict {
+        Verdict::Release
+    }
+    #[idempotent(verdict = release)]
+    async fn released(context: IdempotencyContext) -> Response {
+        error_of(&context, ())
+    }
+    #[idempotent]
+    async fn too_large(context: IdempotencyContext) -> Response {
+        error_of(&context, vec![0; 64 << 20])
+    }
+    #[idempotent]
+    async fn endless(context: IdempotencyContext) -> Response {
+        let body = Body::from_stream(stream::pending::<Result<String, Infallible>>());
+        error_of(&context, body)
+    }
+    let shop = Shop::new().await;
+    let runtime = shop.runtime().await;
+    for (route, cure) in [
+        (post(error_status), "add `Verdict::Store`"),
+        (post(released), "add `Verdict::Store`"),
+        (post(too_large), "raise `max_response_bytes`"),
+        (post(endless), "pass a complete body"),
+    ] {
+        assert_fails(&runtime, route, ErrorKind::InvalidArgument, cure).await;
+    }
+}
+
+#[tokio::test]
+async fn an_error_with_the_verdict_store_is_recorded() {
+    let shop = Shop::new().await;
+    let replica = shop.replica(async |attempt: Attempt| {
+        let (mut tx, _) = attempt.insert().await?;
+        let declined = (StatusCode::PAYMENT_REQUIRED, Verdict::Store, "declined");
+        let record = attempt.context.prepare_record(declined)?;
+        execute(&mut tx, &record).await?;
+        tx.commit().await?;
+        Ok(record)
+    });
+    let replica = replica.await;
+    replica.order().await.assert_fresh(402);
+    replica.order().await.assert_replayed(402);
+}
+
+#[tokio::test]
+async fn a_handler_that_fails_open_writes_nothing_and_its_client_gets_a_503() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::new().await;
+    let (proxy, pool) = proxied(shop.database.url(), 4);
+    let store = PostgresStore::new(pool, "orders").await.unwrap();
+    let settings = Settings::default().store_grace_period(Duration::from_secs(1));
+    let replica = Replica::new(runtime(store, settings), shop.pool.clone(), Attempt::place);
+    proxy.cut();
+    let reply = replica.order().await;
+    assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
+    assert_eq!(log.with("set `on_store_failure = \"closed\"`").len(), 1);
+    assert_eq!(shop.order_ids().await, [0; 0]);
+}
+
+#[tokio::test]
+async fn the_statement_fails_in_another_database() {
+    let (shop, other) = (Shop::new().await, Shop::new().await);
+    let replica = Replica::new(shop.runtime().await, other.pool.clone(), Attempt::place);
+    replica.order().await.assert_fresh(502);
+    assert_eq!(other.order_ids().await, [0; 0]);
+}
+
+/// Runs the statements of the body on one connection, and then the statement of the record.
+async fn record_after_statements(attempt: Attempt) -> Outcome {
+    let mut connection = attempt.pool.acquire().await?;
+    connection.close_on_drop();
+    for statement in attempt.item.split(';') {
+        let statement = sqlx::raw_sql(AssertSqlSafe(statement));
+        statement.execute(&mut *connection).await?;
+    }
+    let record = attempt.record(&mut connection, 1).await?;
+    sqlx::raw_sql("COMMIT").execute(&mut *connection).await?;
+    Ok(record)
+}
+
+#[tokio::test]
+async fn the_statement_needs_a_transaction_that_has_read_or_written() {
+    const CASES: [(&str, u16); 7] = [
+        ("INSERT INTO orders (item) VALUES ('tea')", 502),
+        ("SELECT FROM orders", 502),
+        (
+            "BEGIN; INSERT INTO orders (item) VALUES ('tea'); COMMIT",
+            502,
+        ),
+        ("BEGIN", 502),
+        ("BEGIN; SELECT FROM orders", 201),
+        ("BEGIN; DELETE FROM orders WHERE id = 0", 201),
+        ("BEGIN; INSERT INTO orders (item) VALUES ('tea')", 201),
+    ];
+    let partitioned = PostgresDatabase::partitioned(PARTITIONS[1]).await;
+    for database in [PostgresDatabase::new().await, partitioned] {
+        let shop = Shop::on(database).await;
+        let replica = shop.replica(record_after_statements).await;
+        for (key, (statements, status)) in CASES.into_iter().enumerate() {
+            let with_key = replica.send(&key.to_string(), statements).await;
+            let without_key = http::post("/").body(Body::from(statements)).unwrap();
+            for reply in [with_key, send(&replica.app, without_key).await] {
+                assert_eq!(reply.status, status, "{statements}: {}", reply.text());
+                let has_cure = reply.text().contains("in your transaction, after");
+                assert_eq!(has_cure, status == 502, "{statements}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_statement_of_a_request_without_a_key_rejects_the_value_of_another_request() {
+    let shop = Shop::new().await;
+    let replica = shop.replica(async |attempt: Attempt| {
+        let (mut tx, id) = attempt.insert().await?;
+        let cached = IdempotencyContext::default().prepare_record(())?;
+        let record = attempt.context.prepare_record(created(id))?;
+        let statement = sqlx::query(AssertSqlSafe(cached.sql())).bind(record.value());
+        statement.execute(&mut *tx).await?;
+        Ok(record)
+    });
+    let reply = replica.await.order().await.text();
+    assert!(reply.contains("execute the statement of this record"));
+}
+
+#[tokio::test]
+async fn debug_output_shows_no_response() {
+    let shop = Shop::new().await;
+    let replica = shop.replica(async |attempt: Attempt| {
+        let record = attempt.place().await?;
+        let debug = format!("{record:?}").replace('\\', "");
+        assert!(!debug.contains(record.value()) && !debug.contains("/orders/1"));
+        Ok(record)
+    });
+    replica.await.order().await.assert_fresh(201);
+}
