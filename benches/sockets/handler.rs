@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use idempotent_runtime::{
-    BoxError, IdempotencyContext, KeyLifetime, PreparedRecord, Steps, Tx, Workflow, idempotent,
+    BoxError, CallSafety, IdempotencyContext, PreparedRecord, Steps, Tx, Workflow, idempotent,
 };
 use serde::{Deserialize, Serialize};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};
@@ -81,7 +81,7 @@ impl Workflow for Payment {
     type Response = Created;
 
     async fn run(self, (): &(), steps: &mut Steps) -> Result<Created, BoxError> {
-        const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+        const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(24));
         let item = self.item;
         let reserve =
             async |tx: &mut Tx<Postgres>| Ok::<_, Infallible>(insert(tx, item.clone()).await.id);

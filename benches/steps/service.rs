@@ -18,7 +18,7 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, Started, Steps, Subject, Workflow,
+    BoxError, CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Subject, Workflow,
     idempotent, store::Store,
 };
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ use tower::ServiceExt as _;
 /// As many as the attempts that the worker runs at once by default.
 pub(crate) const CLIENTS: usize = 8;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
-const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(24));
 
 #[idempotent(required)]
 async fn no_steps() {}
@@ -189,7 +189,7 @@ impl Service {
 
     pub(crate) async fn start(&self, id: &str, workflow: impl Workflow) {
         let started = self.runtime.start(id, workflow).await;
-        assert_eq!(started.expect("a stored journal"), Started::New);
+        started.expect("a stored journal");
     }
 
     pub(crate) async fn wait_for_checks(&self, checks: usize) {

@@ -10,7 +10,7 @@ use idempotent_runtime::store::Store;
 use super::service::{Checkout, Service};
 
 pub(crate) const CHECKOUTS: u16 = 40;
-/// After this time the second check is due, and `wake` would write nothing.
+/// After this time the second check is due, and `wake` would not be its cause.
 const FIRST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the name of each phase, and what `take_counts` has returned at its end.

@@ -1,11 +1,9 @@
-//! A service on PostgreSQL, as it runs in production. Customers create orders and pay them, and
-//! operators see unfinished payments at `/admin`. `examples/README.md` has the commands.
+//! A service on PostgreSQL, as it runs in production. Customers create orders, and operators look
+//! up requests at `/admin`. `examples/README.md` has the commands.
 
 #![expect(clippy::print_stdout, reason = "prints its address, and new passwords")]
 
 mod orders;
-mod payment;
-mod provider;
 mod login;
 mod database;
 
@@ -26,14 +24,11 @@ use tokio::{
     time::timeout,
 };
 
-use self::{payment::Payment, provider::Provider};
-
 /// All replicas and all releases of the service must use the same namespace.
 const NAMESPACE: &str = "shop";
 
-/// How long the service waits for its clients, and then again for its own work. This is longer than
-/// the `call_timeout` of 30 s, so that a running charge can store its result. Allow 90 s between
-/// SIGTERM and SIGKILL.
+/// How long the service waits for its clients, and then again for its own work. Keep this above
+/// your slowest handler, and allow 90 s between SIGTERM and SIGKILL.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A shop on PostgreSQL. Each command needs the environment variable `DATABASE_URL`.
@@ -47,7 +42,7 @@ enum Command {
         #[arg(value_parser = ["customer", "reader", "decider"])]
         role: String,
     },
-    /// Serves requests until SIGTERM. Needs `LISTEN`, `PROVIDER_URL` and `PROVIDER_TOKEN`.
+    /// Serves requests until SIGTERM. Needs the environment variable `LISTEN`.
     Serve,
 }
 
@@ -69,7 +64,6 @@ async fn main() -> Result<(), BoxError> {
 }
 
 async fn serve(pool: PgPool) -> Result<(), BoxError> {
-    let provider = Provider::new(&variable("PROVIDER_URL")?, variable("PROVIDER_TOKEN")?)?;
     let listener = TcpListener::bind(variable("LISTEN")?).await?;
     // Docker, Kubernetes and systemd send SIGTERM, and Ctrl-C sends SIGINT.
     let mut terminate = signal(SignalKind::terminate())?;
@@ -78,8 +72,6 @@ async fn serve(pool: PgPool) -> Result<(), BoxError> {
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         // This fails if the migrations are missing.
         .store(PostgresStore::new(pool.clone(), NAMESPACE).await?)
-        // The worker starts here, and continues the payments that other processes have left.
-        .workflow::<Payment>(provider)
         .build()?;
 
     println!("Listening on http://{}", listener.local_addr()?);
@@ -96,7 +88,7 @@ async fn serve(pool: PgPool) -> Result<(), BoxError> {
     if timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
         tracing::warn!("some clients are still connected");
     }
-    // The server does not wait for the worker, or for a handler whose client has disconnected.
+    // The server does not wait for a handler whose client has disconnected.
     Ok(runtime.drain(SHUTDOWN_TIMEOUT).await?)
 }
 
@@ -108,7 +100,6 @@ fn router(pool: PgPool, runtime: IdempotencyRuntime) -> Router {
     Router::new()
         .route("/orders", post(orders::create))
         .route("/orders/{id}", get(orders::show))
-        .route("/orders/{id}/payment", post(payment::pay))
         .route("/ready", get(ready))
         .nest_service("/admin", admin.into_router())
         .layer(Extension(runtime))

@@ -1,4 +1,4 @@
-//! Creates an order in a transaction, and shows its state.
+//! Creates an order in a transaction, and shows it to its customer.
 
 use axum::{
     Json,
@@ -20,7 +20,6 @@ pub(crate) struct NewOrder {
 pub(crate) struct Order {
     id: i64,
     cents: i64,
-    state: String,
 }
 
 /// The price comes from the database, never from the client.
@@ -37,29 +36,28 @@ pub(crate) async fn create(
     let row = sqlx::query_as(
         "INSERT INTO orders (customer, item, cents)
          SELECT $1, item, cents FROM products WHERE item = $2
-         RETURNING id, cents, state",
+         RETURNING id, cents",
     )
     .bind(customer.id)
     .bind(order.item)
     .fetch_optional(&mut *tx)
     .await
     .map_err(query_failed)?;
-    let (id, cents, state) = row.ok_or(StatusCode::NOT_FOUND)?;
-    Ok((StatusCode::CREATED, Json(Order { id, cents, state })))
+    let (id, cents) = row.ok_or(StatusCode::NOT_FOUND)?;
+    Ok((StatusCode::CREATED, Json(Order { id, cents })))
 }
 
-/// A customer who has left during a payment finds its outcome here.
 pub(crate) async fn show(
     customer: Customer,
     State(pool): State<PgPool>,
     Path(id): Path<i64>,
 ) -> Result<Json<Order>, StatusCode> {
-    let row = sqlx::query_as("SELECT cents, state FROM orders WHERE id = $1 AND customer = $2")
+    let row = sqlx::query_scalar("SELECT cents FROM orders WHERE id = $1 AND customer = $2")
         .bind(id)
         .bind(customer.id)
         .fetch_optional(&pool)
         .await
         .map_err(query_failed)?;
-    let (cents, state) = row.ok_or(StatusCode::NOT_FOUND)?;
-    Ok(Json(Order { id, cents, state }))
+    let cents = row.ok_or(StatusCode::NOT_FOUND)?;
+    Ok(Json(Order { id, cents }))
 }

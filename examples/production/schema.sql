@@ -15,9 +15,7 @@ CREATE TABLE IF NOT EXISTS orders (
     id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     customer BIGINT NOT NULL REFERENCES accounts,
     item TEXT NOT NULL REFERENCES products,
-    cents BIGINT NOT NULL,
-    -- Deliver an order only when it is 'paid'.
-    state TEXT NOT NULL DEFAULT 'open' CHECK (state IN ('open', 'paying', 'paid'))
+    cents BIGINT NOT NULL
 );
 
 -- A product for a first try.

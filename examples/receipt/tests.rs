@@ -2,7 +2,7 @@
 
 use axum::extract::Request;
 use futures_util::future::join_all;
-use idempotent_runtime::{KeyLifetime, MemoryStore, Steps, Workflow, testing::crash_test};
+use idempotent_runtime::{CallSafety, MemoryStore, Steps, Workflow, testing::crash_test};
 use idempotent_tests::{
     http::{Reply, keyed, send},
     mariadb::MariaDatabase,
@@ -363,9 +363,9 @@ impl Workflow for Payout {
 
     async fn run(self, pool: &MySqlPool, steps: &mut Steps) -> Result<Self::Response, BoxError> {
         // The table of receipts remembers the key of the step for this long.
-        let lifetime = KeyLifetime::AtLeast(receipt::RETENTION);
+        let safety = CallSafety::KeyValidFor(receipt::RETENTION);
         let outcome = steps
-            .call("book", &self, lifetime, |key| self.book(pool, key))
+            .call("book", &self, safety, |key| self.book(pool, key))
             .await?;
         Ok(Json(outcome))
     }

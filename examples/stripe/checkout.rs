@@ -54,7 +54,6 @@ pub(crate) async fn checkout(
         customer: customer.id,
         item: form.item,
         payment_method,
-        invoice: None,
     })
 }
 

@@ -1,22 +1,32 @@
 //! The environment variables. No secret has a default.
 
-use std::{env, time::Duration};
+use std::{env, num::NonZeroU32, time::Duration};
 
 use idempotent_runtime::{BoxError, Settings, messages::Outbox};
 use reqwest::{Client, redirect::Policy};
 use sqlx::PgPool;
 
-use crate::{shop::Shop, stripe::Stripe, warehouse::Warehouse};
+use crate::{
+    billing::Billing, invoices::InvoiceTables, shop::Shop, stripe::Stripe, stripe_http::StripeHttp,
+    warehouse::Warehouse,
+};
 
 /// All replicas and all releases of the shop must use the same namespace.
 pub(crate) const NAMESPACE: &str = "shop";
 
 /// An open order holds its item, for days if it is a debit. The library's default of 100 would let
-/// one customer hold the whole stock. This also limits the open refunds of each agent.
+/// one customer hold the whole stock. This also limits the open refunds of an agent
+/// for one order.
 const MAX_OPEN_ORDERS_PER_CUSTOMER: usize = 5;
 
-const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
+/// A call sends up to three requests. If it ran into its `call_timeout` of 30 s, it would be in
+/// doubt, and the workflow could no longer skip it.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(8);
+/// Unlike the timeout above, this one proves that nothing was sent.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
 const DEFAULT_PAYMENT_TIMEOUT: Duration = Duration::from_mins(30);
+const DEFAULT_REPLICAS: &str = "2";
 
 /// For a remote database, add `?sslmode=verify-full` to the URL.
 pub(crate) async fn database() -> Result<PgPool, BoxError> {
@@ -24,10 +34,6 @@ pub(crate) async fn database() -> Result<PgPool, BoxError> {
 }
 
 pub(crate) async fn shop() -> Result<Shop, BoxError> {
-    // Without redirects, a failed connection proves that nothing was sent.
-    let client = Client::builder().redirect(Policy::none());
-    let client = client.timeout(HTTP_TIMEOUT).build()?;
-    let stripe_url = optional("STRIPE_URL").unwrap_or_else(|| "https://api.stripe.com".to_owned());
     let payment_timeout = match optional("PAYMENT_TIMEOUT_SECONDS") {
         Some(seconds) => (seconds.parse().map(Duration::from_secs))
             .map_err(|_| "set PAYMENT_TIMEOUT_SECONDS to a whole number")?,
@@ -40,13 +46,41 @@ pub(crate) async fn shop() -> Result<Shop, BoxError> {
     }
     let pool = database().await?;
     Ok(Shop {
-        stripe: Stripe::new(client.clone(), stripe_url, required("STRIPE_SECRET_KEY")?),
-        warehouse: Warehouse::new(client, required("WAREHOUSE_URL")?),
+        stripe: Stripe::new(stripe_http()?),
+        warehouse: Warehouse::new(http_client()?, required("WAREHOUSE_URL")?),
         outbox: Outbox::new(pool.clone(), NAMESPACE).await?,
         pool,
         publishable_key,
         payment_timeout,
     })
+}
+
+pub(crate) fn billing(pool: PgPool) -> Result<Billing, BoxError> {
+    let replicas: NonZeroU32 = optional("REPLICAS")
+        .as_deref()
+        .unwrap_or(DEFAULT_REPLICAS)
+        .parse()
+        .map_err(|_| "set REPLICAS to a whole number above 0")?;
+    Ok(Billing::new(
+        stripe_http()?,
+        InvoiceTables::new(pool),
+        replicas,
+    ))
+}
+
+fn stripe_http() -> Result<StripeHttp, BoxError> {
+    let url = optional("STRIPE_URL").unwrap_or_else(|| "https://api.stripe.com".to_owned());
+    let secret_key = required("STRIPE_SECRET_KEY")?;
+    Ok(StripeHttp::new(http_client()?, url, secret_key))
+}
+
+/// Without redirects, a failed connection proves that nothing was sent.
+fn http_client() -> reqwest::Result<Client> {
+    Client::builder()
+        .redirect(Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(HTTP_TIMEOUT)
+        .build()
 }
 
 pub(crate) fn settings() -> Result<Settings, BoxError> {

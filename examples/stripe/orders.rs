@@ -1,4 +1,5 @@
 //! The writes of an order's workflow. Each is committed together with its step, so it happens once.
+//! An update uses `fetch_one`, so that a missing row is an error.
 
 use idempotent_runtime::Tx;
 use serde::{Deserialize, Serialize};
@@ -11,22 +12,19 @@ pub(crate) struct Order {
 }
 
 /// Creates an order at the current price, and takes its item from the stock. Returns `None` if the
-/// item is sold out, or if the invoice has an order already.
+/// item is sold out.
 pub(crate) async fn reserve(
     tx: &mut Tx<Postgres>,
     customer: i64,
     item: &str,
-    invoice: Option<&str>,
 ) -> sqlx::Result<Option<Order>> {
     let row = sqlx::query_as(
-        "INSERT INTO orders (customer, item, cents, invoice)
-         SELECT $1, item, cents, $3 FROM products WHERE item = $2 AND stock > 0 FOR NO KEY UPDATE
-         ON CONFLICT (invoice) DO NOTHING
+        "INSERT INTO orders (customer, item, cents)
+         SELECT $1, item, cents FROM products WHERE item = $2 AND stock > 0 FOR NO KEY UPDATE
          RETURNING id, cents",
     )
     .bind(customer)
     .bind(item)
-    .bind(invoice)
     .fetch_optional(&mut **tx)
     .await?;
     let Some((id, cents)) = row else {
@@ -41,19 +39,19 @@ pub(crate) async fn reserve(
 
 impl Order {
     pub(crate) async fn link(self, tx: &mut Tx<Postgres>, intent: &str) -> sqlx::Result<()> {
-        sqlx::query("UPDATE orders SET payment_intent = $2 WHERE id = $1")
+        sqlx::query("UPDATE orders SET payment_intent = $2 WHERE id = $1 RETURNING id")
             .bind(self.id)
             .bind(intent)
-            .execute(&mut **tx)
+            .fetch_one(&mut **tx)
             .await?;
         Ok(())
     }
 
     pub(crate) async fn set_state(self, tx: &mut Tx<Postgres>, state: &str) -> sqlx::Result<()> {
-        sqlx::query("UPDATE orders SET state = $2 WHERE id = $1")
+        sqlx::query("UPDATE orders SET state = $2 WHERE id = $1 RETURNING id")
             .bind(self.id)
             .bind(state)
-            .execute(&mut **tx)
+            .fetch_one(&mut **tx)
             .await?;
         Ok(())
     }
@@ -72,12 +70,13 @@ impl Order {
             "WITH ended AS (
                  UPDATE orders SET state = $2, refunded_cents = $3 WHERE id = $1 RETURNING item
              )
-             UPDATE products SET stock = stock + 1 FROM ended WHERE products.item = ended.item",
+             UPDATE products SET stock = stock + 1 FROM ended WHERE products.item = ended.item
+             RETURNING stock",
         )
         .bind(self.id)
         .bind(state)
         .bind(refunded)
-        .execute(&mut **tx)
+        .fetch_one(&mut **tx)
         .await?;
         Ok(())
     }

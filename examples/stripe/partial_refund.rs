@@ -10,7 +10,7 @@ use sqlx::Postgres;
 use crate::{
     login::SupportAgent,
     shop::Shop,
-    stripe::{STRIPE_KEYS, StripeError},
+    stripe::{MAX_REFUND_TIME, STRIPE_KEYS, StripeError},
 };
 
 #[derive(Deserialize)]
@@ -18,7 +18,9 @@ pub(crate) struct Form {
     cents: NonZeroU32,
 }
 
-#[idempotent(workflow, subject = format!("support:{}", agent.id))]
+// A refund can stay open for days, and a subject may have only five open workflows. So the subject
+// includes the order, and the pending refunds of other orders do not block an agent.
+#[idempotent(workflow, subject = format!("support:{}:order:{}", agent.id, order))]
 pub(crate) async fn refund(
     agent: SupportAgent,
     Path(order): Path<i64>,
@@ -44,16 +46,25 @@ impl Workflow for PartialRefund {
         let Some(intent) = taken.await? else {
             return Ok(StatusCode::UNPROCESSABLE_ENTITY);
         };
-        steps.reference(format!("order {}", self.order));
+        steps.set_reference(format!("order {}", self.order));
 
-        // Stripe accepts a second partial refund, so only the key prevents it. If a 500 has left
+        // Stripe accepts a second partial refund, so only the key prevents it. If a 5xx has left
         // this call in doubt, an operator must decide it.
-        steps
+        let unfinished = steps
             .call("refund", &(&intent, self.cents), STRIPE_KEYS, |key| {
                 shop.stripe.refund_part(key, &intent, self.cents)
             })
             .no_effect_if(StripeError::had_no_effect)
             .await?;
+        if let Some(key) = unfinished {
+            // A refund can be pending for days, and then fail. An error keeps the workflow open,
+            // and the alert for stuck workflows tells an operator.
+            steps
+                .wait("refund-result", MAX_REFUND_TIME, |is_late| {
+                    shop.stripe.check_partial_refund(&intent, &key, is_late)
+                })
+                .await?;
+        }
 
         steps
             .transaction("record", async |tx| self.record(tx).await)
@@ -81,11 +92,11 @@ impl PartialRefund {
         sqlx::query(
             "UPDATE orders
              SET refunding_cents = refunding_cents - $2, refunded_cents = refunded_cents + $2
-             WHERE id = $1",
+             WHERE id = $1 RETURNING id",
         )
         .bind(self.order)
         .bind(self.cents)
-        .execute(&mut **tx)
+        .fetch_one(&mut **tx)
         .await?;
         Ok(())
     }

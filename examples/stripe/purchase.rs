@@ -12,8 +12,8 @@ use crate::{
     orders::{self, Order},
     payment,
     shop::Shop,
-    stripe::{PaymentMethod, STRIPE_KEYS, StripeError},
-    warehouse::{Parcel, Shipment, WAREHOUSE_KEYS, is_unreachable},
+    stripe::{MAX_REFUND_TIME, PaymentMethod, RefundStatus, STRIPE_KEYS, StripeError},
+    warehouse::{self, Parcel, Shipment, WAREHOUSE_KEYS},
 };
 
 #[derive(Serialize, Deserialize)]
@@ -21,25 +21,24 @@ pub(crate) struct Purchase {
     pub(crate) customer: i64,
     pub(crate) item: String,
     pub(crate) payment_method: PaymentMethod,
-    /// Only a monthly charge has an invoice. Each invoice gets at most one order.
-    pub(crate) invoice: Option<String>,
 }
 
 type Response = (StatusCode, Json<Value>);
 
 impl Workflow for Purchase {
+    // Any change of the steps, the input or the results needs a new name.
     const NAME: &str = "purchase";
     type State = Shop;
     type Response = Response;
 
     async fn run(self, shop: &Shop, steps: &mut Steps) -> Result<Response, BoxError> {
         let reserved = steps.transaction("reserve", async |tx| {
-            orders::reserve(tx, self.customer, &self.item, self.invoice.as_deref()).await
+            orders::reserve(tx, self.customer, &self.item).await
         });
         let Some(order) = reserved.await? else {
             return Ok((StatusCode::GONE, Json(json!({ "state": "unavailable" }))));
         };
-        steps.reference(format!("order {}", order.id));
+        steps.set_reference(format!("order {}", order.id));
 
         let Some(intent) = payment::collect(shop, steps, order, &self.payment_method).await? else {
             steps
@@ -56,12 +55,17 @@ impl Workflow for Purchase {
             customer: self.customer,
             item: self.item,
         };
-        let shipment = steps.call("ship", &parcel, WAREHOUSE_KEYS, |key| {
-            shop.warehouse.ship(key, &parcel)
-        });
-        match shipment.no_effect_if(is_unreachable).await? {
-            Shipment::Sent => announce(shop, steps, order).await,
-            Shipment::Refused => refund(shop, steps, order, &intent).await,
+        let shipment = steps
+            .call("ship", &parcel, WAREHOUSE_KEYS, |key| {
+                shop.warehouse.ship(key, &parcel)
+            })
+            .no_effect_if(warehouse::had_no_effect)
+            // After an operator's Cancel, the customer gets the money back instead.
+            .skip_if_cancelled()
+            .await?;
+        match shipment {
+            Some(Shipment::Sent) => announce(shop, steps, order).await,
+            Some(Shipment::Refused) | None => refund(shop, steps, order, &intent).await,
         }
     }
 }
@@ -86,12 +90,22 @@ async fn refund(
 ) -> Result<Response, BoxError> {
     // Stripe accepts a second full refund if the first has failed. By then a person may have
     // refunded by hand, so this call must stop before Stripe forgets its key.
-    steps
+    let status = steps
         .call("refund", intent, STRIPE_KEYS, |key| {
             shop.stripe.refund_in_full(key, intent)
         })
         .no_effect_if(StripeError::had_no_effect)
         .await?;
+    if status != RefundStatus::Succeeded {
+        // A refund can be pending for days, and then fail. An error keeps the workflow open, and
+        // the alert for stuck workflows tells an operator.
+        steps
+            .wait("refund-result", MAX_REFUND_TIME, |is_late| {
+                shop.stripe.check_full_refund(intent, order.cents, is_late)
+            })
+            .pending_response(response(StatusCode::ACCEPTED, order, "pending"))
+            .await?;
+    }
     steps
         .transaction("release", async |tx| order.release_refunded(tx).await)
         .await?;

@@ -21,9 +21,10 @@ CREATE TABLE IF NOT EXISTS orders (
     -- The last three states are final. In the others, the order has an open workflow.
     state TEXT NOT NULL DEFAULT 'pending'
         CHECK (state IN ('pending', 'authenticating', 'paid', 'shipped', 'unpaid', 'refunded')),
-    invoice TEXT UNIQUE,
     payment_intent TEXT UNIQUE,
-    -- The partial refunds that have begun, and that Stripe has not accepted yet.
+    -- How often the customer has asked for the client secret.
+    secret_requests BIGINT NOT NULL DEFAULT 0,
+    -- The partial refunds that have begun, and have not succeeded yet.
     refunding_cents BIGINT NOT NULL DEFAULT 0,
     refunded_cents BIGINT NOT NULL DEFAULT 0
 );
@@ -33,11 +34,47 @@ CREATE INDEX IF NOT EXISTS orders_of_customer ON orders (customer, id);
 CREATE TABLE IF NOT EXISTS subscriptions (
     id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     customer BIGINT NOT NULL REFERENCES accounts,
-    item TEXT NOT NULL REFERENCES products,
+    -- The fee for a month.
+    cents BIGINT NOT NULL CHECK (cents >= 50),
     -- Such as 'cus_123', and a card that is saved for this customer, such as 'pm_123'.
     stripe_customer TEXT NOT NULL,
     stripe_card TEXT NOT NULL
 );
+
+CREATE INDEX IF NOT EXISTS subscriptions_of_customer ON subscriptions (customer);
+
+CREATE TABLE IF NOT EXISTS invoices (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    subscription BIGINT NOT NULL REFERENCES subscriptions,
+    -- Such as '2030-01'.
+    month TEXT NOT NULL,
+    cents BIGINT NOT NULL,
+    -- NULL if no attempt is planned: one is open, the invoice is paid, or the shop has given up.
+    next_attempt_at TIMESTAMPTZ DEFAULT now(),
+    UNIQUE (subscription, month)
+);
+
+CREATE INDEX IF NOT EXISTS due_invoices ON invoices (next_attempt_at)
+    WHERE next_attempt_at IS NOT NULL;
+
+CREATE TABLE IF NOT EXISTS invoice_attempts (
+    id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+    invoice BIGINT NOT NULL REFERENCES invoices,
+    -- Copied from the subscription, so that a new card does not change the input of a workflow.
+    stripe_customer TEXT NOT NULL,
+    stripe_card TEXT NOT NULL,
+    payment_intent TEXT UNIQUE,
+    -- True if the payment had no outcome right after its confirmation.
+    is_waiting BOOLEAN NOT NULL DEFAULT false,
+    -- Only the workflow of the attempt changes this.
+    state TEXT NOT NULL DEFAULT 'open' CHECK (state IN ('open', 'paid', 'declined', 'failed'))
+);
+
+-- This index is what prevents a second charge for an invoice.
+CREATE UNIQUE INDEX IF NOT EXISTS one_open_or_paid_attempt ON invoice_attempts (invoice)
+    WHERE state IN ('open', 'paid');
+CREATE INDEX IF NOT EXISTS attempts_of_invoice ON invoice_attempts (invoice);
+CREATE INDEX IF NOT EXISTS open_attempts ON invoice_attempts (id) WHERE state = 'open';
 
 -- The consumer of the event `order.shipped` writes here.
 CREATE TABLE IF NOT EXISTS notifications (

@@ -15,11 +15,13 @@ use tokio::{
 };
 
 use crate::{
-    checkout, config, events, login, page,
+    billing::{self, InvoiceAttempt},
+    checkout, config, events, invoices, login, page,
     partial_refund::{self, PartialRefund},
+    payment,
     purchase::Purchase,
     shop::Shop,
-    status, subscriptions, webhook,
+    status, webhook,
 };
 
 /// How long the shop waits for its clients, and then again for its own work. This is longer than
@@ -28,21 +30,25 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) async fn serve() -> Result<(), BoxError> {
     let shop = config::shop().await?;
+    let billing = config::billing(shop.pool.clone())?;
     let webhook = webhook::route(&config::required("STRIPE_WEBHOOK_SECRET")?)?;
     let listener = TcpListener::bind(config::required("LISTEN")?).await?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
 
+    // Prometheus sees the first increase only if it has seen the zero.
+    metrics::counter!(payment::LOST_SALES).increment(0);
     // The worker starts here, and continues the orders that other processes have left.
     let runtime = IdempotencyRuntime::builder(Caller::subject())
         .settings(config::settings()?)
         .store(PostgresStore::new(shop.pool.clone(), config::NAMESPACE).await?)
         .workflow::<Purchase>(shop.clone())
         .workflow::<PartialRefund>(shop.clone())
+        .workflow::<InvoiceAttempt>(billing.clone())
         .build()?;
     let (stop_relay, relay_stopped) = oneshot::channel::<()>();
     let relay = tokio::spawn(events::relay(&shop).await?.run(relay_stopped));
-    let billing = tokio::spawn(subscriptions::run_job(shop.pool.clone(), runtime.clone()));
+    let billing_job = tokio::spawn(billing::run_job(billing, runtime.clone()));
 
     println!("Listening on http://{}", listener.local_addr()?);
     let app = router(shop, runtime.clone(), webhook);
@@ -56,7 +62,7 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
         _ = interrupt.recv() => {}
     }
 
-    billing.abort();
+    billing_job.abort();
     drop(stop_server);
     if timeout(SHUTDOWN_TIMEOUT, server).await.is_err() {
         tracing::warn!("some clients are still connected");
@@ -80,6 +86,8 @@ fn router(shop: Shop, runtime: IdempotencyRuntime, webhook: MethodRouter<Shop>) 
         .route("/orders/{id}", get(status::show))
         .route("/orders/{id}/client-secret", get(status::client_secret))
         .route("/orders/{id}/refunds", post(partial_refund::refund))
+        .route("/invoices", get(invoices::list))
+        .route("/invoices/{id}/pay", post(invoices::pay_now))
         .route("/stripe/webhook", webhook)
         .nest_service("/admin", admin.into_router())
         .layer(Extension(runtime))

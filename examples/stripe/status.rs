@@ -1,5 +1,4 @@
-//! A customer reads their own orders. The page polls these routes, and does not repeat the checkout,
-//! because each retry of a waiting workflow costs a read at Stripe.
+//! A customer reads their own orders. The page polls these routes.
 
 use axum::{
     Json,
@@ -11,6 +10,9 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::{database::query_failed, login::Customer, shop::Shop, stripe::Status};
+
+/// Each request for a client secret is a read at Stripe, whose rate limit all customers share.
+const MAX_SECRET_REQUESTS_PER_ORDER: i64 = 20;
 
 #[derive(Serialize)]
 pub(crate) struct OrderStatus {
@@ -44,16 +46,20 @@ pub(crate) async fn client_secret(
     State(shop): State<Shop>,
     Path(id): Path<i64>,
 ) -> Result<impl IntoResponse, StatusCode> {
-    let intent: Option<String> = sqlx::query_scalar(
-        "SELECT payment_intent FROM orders
-         WHERE id = $1 AND customer = $2 AND state = 'authenticating'",
+    let row: Option<(String, i64)> = sqlx::query_as(
+        "UPDATE orders SET secret_requests = secret_requests + 1
+         WHERE id = $1 AND customer = $2 AND state = 'authenticating'
+         RETURNING payment_intent, secret_requests",
     )
     .bind(id)
     .bind(customer.id)
     .fetch_optional(&shop.pool)
     .await
     .map_err(query_failed)?;
-    let intent = intent.ok_or(StatusCode::NOT_FOUND)?;
+    let (intent, requests) = row.ok_or(StatusCode::NOT_FOUND)?;
+    if requests > MAX_SECRET_REQUESTS_PER_ORDER {
+        return Err(StatusCode::TOO_MANY_REQUESTS);
+    }
     let intent = shop.stripe.read(&intent).await.map_err(|error| {
         tracing::warn!(%error, "a payment cannot be read");
         StatusCode::BAD_GATEWAY

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use axum::{Json, Router, routing::post};
-use idempotent_runtime::{BoxError, KeyLifetime};
+use idempotent_runtime::{BoxError, CallSafety};
 use reqwest::{Client, StatusCode};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-/// How long the warehouse remembers a key. Look this up: a wrong value can ship twice.
-pub(crate) const WAREHOUSE_KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+/// How long the warehouse remembers a key. Look this up: a wrong value can ship twice. This one
+/// remembers it for 24 hours, and the last hour is a margin.
+pub(crate) const WAREHOUSE_KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(23));
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Parcel {
@@ -39,16 +40,23 @@ impl Warehouse {
     pub(crate) async fn ship(&self, key: String, parcel: &Parcel) -> Result<Shipment, BoxError> {
         let request = self.client.post(format!("{}/shipments", self.url));
         let request = request.header("Idempotency-Key", key).json(parcel);
-        match request.send().await?.status() {
+        let response = request.send().await?;
+        if response.status() == StatusCode::GONE {
+            return Ok(Shipment::Refused);
+        }
+        match response.error_for_status()?.status() {
             StatusCode::CREATED => Ok(Shipment::Sent),
-            StatusCode::GONE => Ok(Shipment::Refused),
             status => Err(format!("the warehouse answered {status}").into()),
         }
     }
 }
 
-pub(crate) fn is_unreachable(error: &BoxError) -> bool {
-    error.downcast_ref().is_some_and(reqwest::Error::is_connect)
+/// True if the warehouse has not run the request.
+pub(crate) fn had_no_effect(error: &BoxError) -> bool {
+    error.downcast_ref().is_some_and(|error: &reqwest::Error| {
+        let status = error.status().map(u16::from);
+        error.is_connect() || matches!(status, Some(401 | 403 | 429))
+    })
 }
 
 /// Answers as a warehouse does, so that you can try the shop without one.

@@ -1,131 +1,130 @@
-//! A top-up that finishes without its client, and charges once: `cargo run -p workflow`.
+//! A checkout that finishes without its client, and charges once: `cargo run -p workflow`.
 //!
-//! This provider answers within the call. The example `stripe` waits for payments that end later.
+//! Read `checkout.rs` first. Its provider accepts or declines a card within the call. If a payment
+//! can end later, as on a hosted page or with 3-D Secure, see the examples `checkout` and `stripe`.
 
 #![expect(clippy::print_stdout, reason = "the example prints what happens")]
 
-use std::{collections::HashSet, io, time::Duration};
+mod checkout;
+mod services;
+mod fake;
+#[cfg(test)]
+mod tests;
+
+use std::{io, time::Duration};
 
 use axum::{
-    Extension, Json, Router,
-    body::Body,
+    Extension, Router,
+    body::{Body, to_bytes},
     http::{Request, StatusCode},
     routing::post,
 };
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, SqliteStore, Steps, Workflow,
-    idempotent, operator::JournalFilter,
+    BoxError, Caller, IdempotencyRuntime, Settings, SqliteStore, operator::JournalFilter,
 };
-use serde::{Deserialize, Serialize};
-use tokio::{sync::Mutex, time::sleep};
+use tokio::time::sleep;
 use tower::ServiceExt;
 
-/// How long the other services remember a key. Look this up: a wrong value can charge twice.
-const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+use self::{
+    checkout::{Checkout, User},
+    fake::{FakeApi, Fault},
+    services::Services,
+};
 
-/// Your authentication middleware inserts this value, after it has verified a credential.
-#[derive(Clone)]
-struct User {
-    id: u64,
-}
-
-/// The handler has no effects. Each new key is a new top-up.
-#[idempotent(workflow, subject = user.id)]
-async fn top_up(Extension(user): Extension<User>, Json(cents): Json<u32>) -> TopUp {
-    let user = user.id;
-    TopUp { user, cents }
-}
-
-#[derive(Serialize, Deserialize)]
-struct TopUp {
-    user: u64,
-    cents: u32,
-}
-
-impl Workflow for TopUp {
-    const NAME: &str = "top-up";
-    type State = Services;
-    type Response = StatusCode;
-
-    /// Every effect is a step. An `Ok` is final, and after an `Err` the library tries again.
-    async fn run(self, services: &Services, steps: &mut Steps) -> Result<StatusCode, BoxError> {
-        let is_paid = steps
-            .call("charge", &self, KEYS, |key| services.charge(key, &self))
-            .await?;
-        if !is_paid {
-            return Ok(StatusCode::PAYMENT_REQUIRED);
-        }
-        steps
-            .call("credit", &self, KEYS, |key| services.credit(key, &self))
-            .await?;
-        Ok(StatusCode::CREATED)
-    }
-}
-
-/// Stands in for a payment provider and a wallet. Send `key` to the real ones as their idempotency
-/// key: a step can run again, and only this key prevents a second effect.
-#[derive(Default)]
-struct Services {
-    known_keys: Mutex<HashSet<String>>,
-}
-
-impl Services {
-    /// A declined card is `Ok(false)`. A timeout or a 400 is an `Err`, because this try or an
-    /// earlier one may have moved money.
-    async fn charge(&self, key: String, top_up: &TopUp) -> io::Result<bool> {
-        if self.known_keys.lock().await.insert(key) {
-            println!("provider: charges {}, but the reply is lost", top_up.cents);
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        println!("provider: knows the key, and confirms the first charge");
-        Ok(true)
-    }
-
-    async fn credit(&self, key: String, top_up: &TopUp) -> io::Result<()> {
-        if self.known_keys.lock().await.insert(key) {
-            println!("wallet: credits {} to user {}", top_up.cents, top_up.user);
-        }
-        Ok(())
-    }
-}
+const SCHEMA: &str = "
+    CREATE TABLE orders (
+        id INTEGER PRIMARY KEY,
+        customer INTEGER NOT NULL,
+        cents INTEGER NOT NULL,
+        state TEXT NOT NULL DEFAULT 'open'
+    );
+    INSERT INTO orders (id, customer, cents) VALUES (1, 1, 500), (2, 1, 900);";
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
+    // The library logs each failed attempt.
     tracing_subscriber::fmt().with_writer(io::stderr).init();
-    // A real payment must survive a restart: use a file (`sqlite://app.db?mode=rwc`) or PostgreSQL.
-    let store = SqliteStore::connect("sqlite::memory:", "workflow-example").await?;
-    let runtime = IdempotencyRuntime::builder(Caller::subject())
-        .settings(
-            Settings::default()
-                .workflows(|workflows| workflows.worker_interval(Duration::from_millis(200))),
-        ) // for the demo
-        .store(store)
-        .workflow::<TopUp>(Services::default()) // also starts the worker
-        .build()?;
-    let app = Router::new()
-        .route("/top-ups", post(top_up))
-        .layer(Extension(runtime.clone()));
+    let api = FakeApi::default();
+    let (app, runtime) = build_app(api.clone()).await?;
 
-    send_top_up(&app).await?;
-    println!("client: leaves, and the worker continues");
-    let all = JournalFilter::new();
-    while !runtime.operator().journals(&all).await?.journals.is_empty() {
-        sleep(Duration::from_millis(100)).await;
-    }
-    send_top_up(&app).await // a late retry
+    println!("Order 1: the provider's reply is lost");
+    api.set_faults("/charges", [Fault::LoseReply]).await;
+    pay_and_leave(&app, &runtime, 1).await?;
+
+    println!("Order 2: the provider answers 500, and the warehouse is down, busy and sold out");
+    let server_error = Fault::StoreAfterEffect(StatusCode::INTERNAL_SERVER_ERROR);
+    api.set_faults("/charges", [server_error]).await;
+    let busy = Fault::Reject(StatusCode::TOO_MANY_REQUESTS);
+    let sold_out = Fault::Store(StatusCode::GONE);
+    api.set_faults("/shipments", [Fault::RefuseConnection, busy, sold_out])
+        .await;
+    pay_and_leave(&app, &runtime, 2).await?;
+
+    // On shutdown, this lets running calls store their results.
+    Ok(runtime.drain(Duration::from_secs(40)).await?)
 }
 
-/// Calls the router without a socket, and prints the status.
-async fn send_top_up(app: &Router) -> Result<(), BoxError> {
-    let request = Request::post("/top-ups")
-        .header("Idempotency-Key", "key-1")
+/// `steps.transaction` needs the store in the same database as your tables.
+async fn open_database() -> Result<SqliteStore, BoxError> {
+    // A real payment must survive a restart: use a file (`sqlite://app.db?mode=rwc`) or PostgreSQL.
+    let store = SqliteStore::connect("sqlite::memory:", "workflow-example").await?;
+    sqlx::raw_sql(SCHEMA).execute(store.pool()).await?;
+    Ok(store)
+}
+
+async fn build_app(api: FakeApi) -> Result<(Router, IdempotencyRuntime), BoxError> {
+    let store = open_database().await?;
+    let pool = store.pool().clone();
+    // These short times only make the demo fast. Keep the defaults in a real service.
+    let settings = Settings::default().workflows(|workflows| {
+        workflows
+            .worker_interval(Duration::from_millis(100))
+            .max_backoff(Duration::from_millis(200))
+    });
+    let runtime = IdempotencyRuntime::builder(Caller::subject())
+        .settings(settings)
+        .store(store)
+        // This also starts the worker, which continues the workflows that have no client.
+        .workflow::<Checkout>(Services::new(api))
+        .build()?;
+    let app = Router::new()
+        .route("/orders/{id}/payment", post(checkout::pay))
+        .layer(Extension(runtime.clone()))
+        .with_state(pool);
+    Ok((app, runtime))
+}
+
+/// Plays a customer who gets an error, closes the page, and retries much later.
+async fn pay_and_leave(
+    app: &Router,
+    runtime: &IdempotencyRuntime,
+    order: i64,
+) -> Result<(), BoxError> {
+    let key = format!("key-{order}");
+    let (status, _) = send_payment(app, order, &key).await?;
+    println!("  client: gets {status}, and leaves");
+
+    while runtime.operator().count(&JournalFilter::new()).await? > 0 {
+        sleep(Duration::from_millis(50)).await;
+    }
+    let (status, body) = send_payment(app, order, &key).await?;
+    println!("  client: retries, and gets {status} {body}");
+    Ok(())
+}
+
+/// Calls the router without a socket.
+async fn send_payment(
+    app: &Router,
+    order: i64,
+    key: &str,
+) -> Result<(StatusCode, String), BoxError> {
+    let request = Request::post(format!("/orders/{order}/payment"))
+        .header("Idempotency-Key", key)
         .header("Content-Type", "application/json")
         .extension(User { id: 1 })
-        .body(Body::from("500"))?;
+        .body(Body::from(r#"{"card_token":"tok_1"}"#))?;
     let response = app.clone().oneshot(request).await?;
-
-    let is_replay = response.headers().contains_key("x-idempotent-replay");
-    let note = if is_replay { " (replay)" } else { "" };
-    println!("client: gets {}{note}", response.status());
-    Ok(())
+    let status = response.status();
+    let body = to_bytes(response.into_body(), usize::MAX).await?;
+    Ok((status, String::from_utf8(body.to_vec())?))
 }

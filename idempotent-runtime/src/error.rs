@@ -56,6 +56,9 @@ pub enum ErrorKind {
     /// The entry has changed since the operator read it, or a request is using it. Nothing was
     /// changed: read the entry again.
     Conflict,
+    /// [`start`](crate::IdempotencyRuntime::start) has found a workflow with another name or another
+    /// input under its id. Nothing was changed, and repeating the call does not help.
+    WorkflowIdTaken,
 }
 
 impl Error {

@@ -63,8 +63,9 @@
 //!   or without the client. Each run of a workflow is an **attempt**.
 //! - **Step**: a part of a workflow, such as a call to a payment provider. Later attempts get its
 //!   stored result, and the step does not run again. A call without a result is **in doubt**.
-//! - **Wait**: a step that repeats a **check** until it has a result, such as a
-//!   [payment](guide::payments). A **wake-up** makes it check now.
+//! - **Wait**: a step that repeats a **check** until it has a result, such as an approval. A
+//!   **wake-up** makes it check now. The wait for a [payment](guide::payments) ends when the payment
+//!   is **paid**, or **closed** so that nobody can pay it.
 //! - **Journal**: the entry that records the input and the steps of a workflow. It is open until
 //!   the workflow has a final response, and does not expire before.
 //! - **Worker**: the task in each replica that continues open journals. It does not run a
@@ -200,7 +201,7 @@ pub use self::{
     settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,
     verdict::Verdict,
-    workflow::{KeyLifetime, Started, StepError, Steps, Workflow},
+    workflow::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow},
 };
 #[cfg(feature = "postgres")]
 pub use self::{http::PreparedRecord, store::PostgresStore};

@@ -33,7 +33,7 @@ pub enum RecordedOutcome {
     /// Retries get this response.
     Response(RecordedResponse),
     /// The request may have taken effect, so retries are rejected until the record expires. This
-    /// follows `Verdict::Withhold`, a timeout below the layer, or a success whose prepared record
+    /// follows `Verdict::OutcomeUnknown`, a timeout below the layer, or a success whose prepared record
     /// was not committed.
     Unknown,
 }

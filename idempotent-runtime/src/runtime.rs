@@ -25,7 +25,7 @@ use crate::{
     settings::Settings,
     store::{MemoryStore, Store},
     verdict::Verdict,
-    workflow::{Registry, Started, Workflow},
+    workflow::{Registry, Workflow},
 };
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
@@ -138,12 +138,12 @@ impl IdempotencyRuntime {
         })
     }
 
-    /// Starts a workflow without a request, unless one with this `id` exists. This stores the
-    /// input, and the worker runs the workflow. It waits for no attempt, and nobody gets the
-    /// response.
+    /// Starts a workflow without a request. This stores the input, and the worker runs the
+    /// workflow. It waits for no attempt, and nobody gets the response. If the same workflow with the
+    /// same input has this `id` already, the call succeeds and changes nothing.
     ///
     /// ```
-    /// # use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, Started, Steps, Workflow};
+    /// # use idempotent_runtime::{BoxError, Caller, ErrorKind, IdempotencyRuntime, Steps, Workflow};
     /// # #[derive(serde::Serialize, serde::Deserialize)]
     /// # struct Renewal { invoice: u64 }
     /// # impl Workflow for Renewal {
@@ -155,8 +155,11 @@ impl IdempotencyRuntime {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), BoxError> {
     /// let runtime = IdempotencyRuntime::builder(Caller::shared()).workflow::<Renewal>(()).build()?;
-    /// assert_eq!(runtime.start("invoice-17", Renewal { invoice: 17 }).await?, Started::New);
-    /// assert_eq!(runtime.start("invoice-17", Renewal { invoice: 17 }).await?, Started::Exists);
+    /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
+    /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
+    ///
+    /// let other = runtime.start("invoice-17", Renewal { invoice: 18 }).await;
+    /// assert_eq!(other.unwrap_err().kind(), ErrorKind::WorkflowIdTaken);
     /// # Ok(())
     /// # }
     /// ```
@@ -166,21 +169,23 @@ impl IdempotencyRuntime {
     /// for a week after its workflow has ended.** If your job may repeat an id later, let the first
     /// step check your own table.
     ///
-    /// The write is not part of your transaction. Call this after your commit, or from a job that
-    /// lists the pending rows. Inside a write transaction on SQLite, it cannot get the lock. The
-    /// limit for each caller does not apply.
+    /// The write is not part of your transaction, so the workflow can begin before you commit. If
+    /// its first step does not find your row, return an error: then the step is tried again. Better,
+    /// call this after your commit, or from a job that lists the pending rows. Inside a write
+    /// transaction on SQLite, it cannot get the lock. The limit for each caller does not apply.
     ///
     /// # Errors
     ///
-    /// A taken id is no error: see [`Started`].
-    ///
+    /// - [`WorkflowIdTaken`](ErrorKind::WorkflowIdTaken): a workflow with another name or input has
+    ///   this id. That is expected after a release with a new [name](Workflow::NAME), so a job
+    ///   should log this error and go on with its next row.
     /// - [`Store`](ErrorKind::Store): the store cannot be used. The workflow may still have been
     ///   started, so repeat the call with the same id.
     /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the id is malformed, or the input is too
     ///   large or does not round-trip through JSON.
     /// - [`Configuration`](ErrorKind::Configuration): `W` is not
     ///   [registered](RuntimeBuilder::workflow).
-    pub async fn start<W: Workflow>(&self, id: &str, workflow: W) -> Result<Started, Error> {
+    pub async fn start<W: Workflow>(&self, id: &str, workflow: W) -> Result<(), Error> {
         let Runtime {
             engine, workflows, ..
         } = &*self.inner;
@@ -192,9 +197,13 @@ impl IdempotencyRuntime {
     /// This call does not wait for the check. The worker of this replica begins it at once, if it
     /// runs and has no backlog. Otherwise the next pass of any worker does.
     ///
+    /// If that check has no result, up to three more follow, within a minute at the default
+    /// [`worker_interval`](crate::WorkflowSettings::worker_interval). So a wake-up may come
+    /// shortly before its change can be read, such as before your commit.
+    ///
     /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
     /// malformed or finished id is no error, because a provider also reports payments that are not
-    /// yours. A wake-up ends neither a pause nor a backoff after crashes. Each one can cost a check,
+    /// yours. A wake-up ends neither a pause nor a backoff after crashes. Each one can cost checks,
     /// so verify the signature of a webhook first, or limit its rate.
     ///
     /// ```
@@ -561,8 +570,7 @@ impl RuntimeBuilder {
             .is_some_and(|store| store.journals().is_none())
         {
             problems.push(
-                "a workflow needs a store with journals: use `PostgresStore`, `SqliteStore` or \
-                 `RedisStore`"
+                "a workflow needs a store with journals: use `PostgresStore` or `SqliteStore`"
                     .to_owned(),
             );
         }
@@ -579,12 +587,12 @@ impl RuntimeBuilder {
     fn assemble(self) -> IdempotencyRuntime {
         let store = self.store.unwrap_or_else(|| Arc::new(MemoryStore::new()));
         if store.is_in_process() {
-            warn_of_process_local();
-            if !self.workflows.is_empty() {
+            if self.workflows.is_empty() {
+                warn_of_process_local();
+            } else {
                 tracing::warn!(
                     "workflows are kept in the memory of this process, so a restart loses the \
-                     unfinished ones: outside of tests, use `PostgresStore`, `SqliteStore` or \
-                     `RedisStore`"
+                     unfinished ones: outside of tests, use `PostgresStore` or `SqliteStore`"
                 );
             }
         } else {

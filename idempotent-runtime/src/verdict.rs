@@ -38,5 +38,5 @@ pub enum Verdict {
     /// **A retry runs the handler again** after the week, after the store has evicted the record,
     /// after a crash in the handler, and while the store is down, unless the handler
     /// [fails closed](crate::OnStoreFailure::Closed). A workflow has none of these gaps.
-    Withhold,
+    OutcomeUnknown,
 }

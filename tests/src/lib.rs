@@ -56,14 +56,14 @@ struct SeaOrm;
 #[doc = include_str!("../../idempotent-runtime/src/guide/own_transaction.md")]
 struct OwnTransaction;
 
-/// Runs the checkout of the guide, with the tests that `build.rs` has added.
+/// Compiles the examples of the guide's page about workflows.
 #[cfg(doctest)]
-#[doc = include_str!(concat!(env!("OUT_DIR"), "/workflows.md"))]
+#[doc = include_str!("../../idempotent-runtime/src/guide/workflows.md")]
 struct Workflows;
 
-/// Runs the payments of the guide, with the tests that `build.rs` has added.
+/// Compiles the examples of the guide's page about payments.
 #[cfg(doctest)]
-#[doc = include_str!(concat!(env!("OUT_DIR"), "/payments.md"))]
+#[doc = include_str!("../../idempotent-runtime/src/guide/payments.md")]
 struct Payments;
 
 /// Compiles the recipes of the guide.

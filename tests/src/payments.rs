@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::{BoxError, Extension, Router, extract::Path, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, KeyLifetime, Settings, Steps, Subject, Workflow, idempotent,
+    CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Subject, Workflow, idempotent,
     operator::{JournalFilter, KeyState},
     store::{StorageKey, Store},
 };
@@ -34,7 +34,7 @@ impl Workflow for Payment {
         for number in 0..self.calls {
             let (name, charge) = (format!("charge-{number}"), |key| provider.charge(Some(key)));
             steps
-                .call(&name, &(), KeyLifetime::AtLeast(HOUR), charge)
+                .call(&name, &(), CallSafety::KeyValidFor(HOUR), charge)
                 .await?;
         }
         Ok(())

@@ -7,7 +7,7 @@ const STATES = {
   paid: "paid",
   shipped: "shipped",
   unpaid: "not paid",
-  refunded: "cannot be shipped",
+  refunded: "not shipped",
 };
 
 const element = (id) => document.getElementById(id);

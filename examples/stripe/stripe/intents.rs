@@ -2,10 +2,10 @@
 
 use std::net::IpAddr;
 
-use reqwest::RequestBuilder;
-use serde::{Deserialize, Serialize, de::IgnoredAny};
+use axum::http::Method;
+use serde::{Deserialize, Serialize};
 
-use super::{Stripe, error::StripeError};
+use super::{Request, Stripe, error::StripeError};
 
 /// This is stored with the workflow. It has Stripe's ids, and no card number or IBAN.
 #[derive(Serialize, Deserialize)]
@@ -24,39 +24,18 @@ pub(crate) enum PaymentMethod {
 
 #[derive(Serialize)]
 pub(crate) struct NewIntent<'a> {
-    amount: i64,
-    currency: &'a str,
-    payment_method: &'a str,
-    #[serde(rename = "payment_method_types[]")]
-    payment_type: &'a str,
-    customer: Option<&'a String>,
-    #[serde(rename = "metadata[order]")]
-    order: i64,
+    pub(crate) cents: i64,
+    pub(crate) method: &'a PaymentMethod,
+    pub(crate) purpose: Purpose,
     /// Each event of the intent has this id, and the webhook wakes it.
-    #[serde(rename = "metadata[workflow]")]
-    workflow: String,
+    pub(crate) workflow: String,
 }
 
-impl<'a> NewIntent<'a> {
-    pub(crate) fn new(cents: i64, method: &'a PaymentMethod, order: i64, workflow: String) -> Self {
-        let (payment_method, payment_type, customer) = match method {
-            PaymentMethod::Card { id } => (id, "card", None),
-            PaymentMethod::SepaDebit { id, .. } => (id, "sepa_debit", None),
-            PaymentMethod::SavedCard {
-                id,
-                stripe_customer,
-            } => (id, "card", Some(stripe_customer)),
-        };
-        Self {
-            amount: cents,
-            currency: "eur",
-            payment_method,
-            payment_type,
-            customer,
-            order,
-            workflow,
-        }
-    }
+/// What a payment is for. Stripe's dashboard shows it.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(crate) enum Purpose {
+    Order(i64),
+    Invoice(i64),
 }
 
 /// This is not `Serialize`, so no step can store the client secret.
@@ -67,7 +46,7 @@ pub(crate) struct Intent {
     pub(crate) client_secret: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Status {
     RequiresConfirmation,
@@ -80,72 +59,121 @@ pub(crate) enum Status {
     Canceled,
 }
 
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Creation {
+    /// Contains the id of the unconfirmed intent.
+    Created(String),
+    Declined,
+    /// Stripe rejects a parameter, such as an unknown payment method.
+    Invalid,
+}
+
+/// What a confirmation has shown. No variant says that the customer has paid, or never will.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Confirmation {
+    Declined,
+    RequiresAction,
+    /// The intent is processing, or Stripe has refused to confirm it.
+    Pending,
+    Other,
+}
+
 impl Stripe {
-    /// Returns the id of an unconfirmed intent, or `None` after a refusal or a 500. Stripe may have
-    /// created an intent even then, but nobody will confirm it.
-    pub(crate) async fn create(
-        &self,
-        key: String,
-        new: &NewIntent<'_>,
-    ) -> Result<Option<String>, StripeError> {
-        let request = self.post("payment_intents", Some(&key)).form(new);
-        match self.send::<Intent>(request).await {
-            Ok(intent) => Ok(Some(intent.id)),
-            Err(error) if error.is_final() || error.status() == Some(404) => {
-                tracing::warn!(%error, order = new.order, "the payment was not created");
-                Ok(None)
+    /// This moves no money, so it has no idempotency key, and no stored 5xx can block the next try.
+    /// At worst, an earlier try has left an intent that nobody confirms.
+    pub(crate) async fn create(&self, new: &NewIntent<'_>) -> Result<Creation, StripeError> {
+        match self.send::<Intent>(creation(new)).await {
+            Ok(intent) => Ok(Creation::Created(intent.id)),
+            Err(error) if error.is_decline() => Ok(Creation::Declined),
+            Err(error) if error.is_invalid() => {
+                tracing::warn!(%error, purpose = ?new.purpose, "the payment was not created");
+                Ok(Creation::Invalid)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// `Ok` does not mean that the customer has paid. Read the intent afterwards.
+    /// An intent succeeds at most once. So this needs no idempotency key either, and a repeat is
+    /// safe even if Stripe still completes an earlier try.
     pub(crate) async fn confirm(
         &self,
-        key: String,
         intent: &str,
         method: &PaymentMethod,
-    ) -> Result<(), StripeError> {
-        let request = self.post(&format!("payment_intents/{intent}/confirm"), Some(&key));
-        let request = match method {
-            PaymentMethod::Card { .. } => request.form(&[("use_stripe_sdk", "true")]),
-            PaymentMethod::SavedCard { .. } => request.form(&[("off_session", "true")]),
-            PaymentMethod::SepaDebit {
-                ip_address,
-                user_agent,
-                ..
-            } => {
-                let field = |name| format!("mandate_data[customer_acceptance]{name}");
-                request.form(&[
-                    (field("[type]"), "online"),
-                    (field("[online][ip_address]"), &ip_address.to_string()),
-                    (field("[online][user_agent]"), user_agent),
-                ])
-            }
+    ) -> Result<Confirmation, StripeError> {
+        let status = match self.send::<Intent>(confirmation(intent, method)).await {
+            Ok(confirmed) => confirmed.status,
+            Err(error) if error.is_decline() => return Ok(Confirmation::Declined),
+            Err(error) if error.had_no_effect() => return Err(error),
+            // This try, or an earlier one, may have had its effect. Read the intent to find out.
+            Err(error) => match self.read(intent).await {
+                Ok(read) if read.status != Status::RequiresConfirmation => read.status,
+                Ok(read) if error.is_invalid() => {
+                    tracing::warn!(%error, intent, "the payment was not confirmed");
+                    read.status
+                }
+                // A 429 of the read must not say that the confirmation had no effect.
+                _ => return Err(error),
+            },
         };
-        self.try_change(intent, request).await
+        Ok(match status {
+            Status::RequiresAction => Confirmation::RequiresAction,
+            Status::Processing | Status::RequiresConfirmation => Confirmation::Pending,
+            _ => Confirmation::Other,
+        })
     }
 
-    /// `Ok` does not mean that the payment is cancelled. Read the intent afterwards.
+    /// Stripe refuses to cancel an intent that has succeeded.
     pub(crate) async fn cancel(&self, key: String, intent: &str) -> Result<(), StripeError> {
-        let request = self.post(&format!("payment_intents/{intent}/cancel"), Some(&key));
-        self.try_change(intent, request).await
+        let request = Request::new(Method::POST, format!("payment_intents/{intent}/cancel"));
+        self.send::<Intent>(request.key(key)).await?;
+        Ok(())
     }
 
     pub(crate) async fn read(&self, intent: &str) -> Result<Intent, StripeError> {
-        self.send(self.get(&format!("payment_intents/{intent}")))
-            .await
+        let request = Request::new(Method::GET, format!("payment_intents/{intent}"));
+        self.send(request).await
     }
+}
 
-    /// A refusal or a 500 ends the call, because a repeat with this key would get the same answer.
-    async fn try_change(&self, intent: &str, request: RequestBuilder) -> Result<(), StripeError> {
-        match self.send::<IgnoredAny>(request).await {
-            Ok(_) => Ok(()),
-            Err(error) if error.is_final() => {
-                tracing::info!(%error, intent, "the next read shows the state of the payment");
-                Ok(())
-            }
-            Err(error) => Err(error),
+fn creation(new: &NewIntent<'_>) -> Request {
+    let request = Request::new(Method::POST, "payment_intents")
+        .parameter("amount", new.cents.to_string())
+        .parameter("currency", "eur")
+        .parameter("metadata[workflow]", &new.workflow);
+    let request = match new.purpose {
+        Purpose::Order(id) => request.parameter("metadata[order]", id.to_string()),
+        Purpose::Invoice(id) => request.parameter("metadata[invoice]", id.to_string()),
+    };
+    let (request, id, payment_type) = match new.method {
+        PaymentMethod::Card { id } => (request, id, "card"),
+        PaymentMethod::SepaDebit { id, .. } => (request, id, "sepa_debit"),
+        PaymentMethod::SavedCard {
+            id,
+            stripe_customer,
+        } => (request.parameter("customer", stripe_customer), id, "card"),
+    };
+    request
+        .parameter("payment_method", id)
+        .parameter("payment_method_types[]", payment_type)
+}
+
+fn confirmation(intent: &str, method: &PaymentMethod) -> Request {
+    let request = Request::new(Method::POST, format!("payment_intents/{intent}/confirm"));
+    match method {
+        PaymentMethod::Card { .. } => request.parameter("use_stripe_sdk", "true"),
+        PaymentMethod::SavedCard { .. } => request.parameter("off_session", "true"),
+        PaymentMethod::SepaDebit {
+            ip_address,
+            user_agent,
+            ..
+        } => {
+            let field = |name| format!("mandate_data[customer_acceptance]{name}");
+            request
+                .parameter(field("[type]"), "online")
+                .parameter(field("[online][ip_address]"), ip_address.to_string())
+                .parameter(field("[online][user_agent]"), user_agent)
         }
     }
 }

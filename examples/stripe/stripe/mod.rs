@@ -1,63 +1,79 @@
-//! The client of Stripe's API.
+//! The client of Stripe's API. It decides which answers are a result, and which are an error.
 //!
-//! Stripe stores its answer under the idempotency key, also a 500, and repeats it for a day. A 500
-//! says nothing about the effect, and asking again with the same key does not help.
+//! Stripe stores its answer under the idempotency key, also a 5xx, and repeats it for a day. A 5xx
+//! says nothing about the effect, and asking again with the same key does not help. So a request
+//! that is safe to repeat has no lasting key, and a read follows a 5xx.
 
 mod intents;
 mod refunds;
 mod error;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use idempotent_runtime::KeyLifetime;
-use reqwest::{Client, RequestBuilder};
+use async_trait::async_trait;
+use axum::http::Method;
+use idempotent_runtime::CallSafety;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 pub(crate) use self::{
     error::StripeError,
-    intents::{NewIntent, PaymentMethod, Status},
+    intents::{Confirmation, Creation, NewIntent, PaymentMethod, Purpose, Status},
+    refunds::{MAX_REFUND_TIME, RefundStatus},
 };
 
-/// How long Stripe remembers a key.
-pub(crate) const STRIPE_KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+/// Stripe remembers a key for 24 hours. The last hour is a margin for slow requests and clocks.
+pub(crate) const STRIPE_KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(23));
 
-/// Without this header, a setting of the account decides the format of the answers.
-const API_VERSION: &str = "2025-03-31.basil";
+/// Carries a request to Stripe. Billing adds a rate limit here, and tests use a model of Stripe.
+#[async_trait]
+pub(crate) trait Transport: Send + Sync {
+    /// Returns the body of a 2xx.
+    async fn send(&self, request: Request) -> Result<Value, StripeError>;
+}
+
+pub(crate) struct Request {
+    pub(crate) method: Method,
+    /// The part of the path after `/v1/`.
+    pub(crate) path: String,
+    pub(crate) key: Option<String>,
+    pub(crate) parameters: Vec<(String, String)>,
+}
+
+impl Request {
+    fn new(method: Method, path: impl Into<String>) -> Self {
+        Self {
+            method,
+            path: path.into(),
+            key: None,
+            parameters: Vec::new(),
+        }
+    }
+
+    fn key(mut self, key: impl Into<String>) -> Self {
+        self.key = Some(key.into());
+        self
+    }
+
+    fn parameter(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.parameters.push((name.into(), value.into()));
+        self
+    }
+}
 
 #[derive(Clone)]
 pub(crate) struct Stripe {
-    client: Client,
-    url: String,
-    secret_key: String,
+    transport: Arc<dyn Transport>,
 }
 
 impl Stripe {
-    pub(crate) fn new(client: Client, url: String, secret_key: String) -> Self {
-        Self {
-            client,
-            url,
-            secret_key,
-        }
+    pub(crate) fn new(transport: impl Transport + 'static) -> Self {
+        let transport = Arc::new(transport);
+        Self { transport }
     }
 
-    fn get(&self, path: &str) -> RequestBuilder {
-        self.client.get(format!("{}/v1/{path}", self.url))
-    }
-
-    fn post(&self, path: &str, key: Option<&str>) -> RequestBuilder {
-        let request = self.client.post(format!("{}/v1/{path}", self.url));
-        match key {
-            Some(key) => request.header("Idempotency-Key", key),
-            None => request,
-        }
-    }
-
-    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, StripeError> {
-        let request = request.bearer_auth(&self.secret_key);
-        let response = request.header("Stripe-Version", API_VERSION).send().await?;
-        if !response.status().is_success() {
-            return Err(StripeError::from_response(response).await);
-        }
-        Ok(response.json().await?)
+    async fn send<T: DeserializeOwned>(&self, request: Request) -> Result<T, StripeError> {
+        let body = self.transport.send(request).await?;
+        serde_json::from_value(body).map_err(|error| StripeError::NoAnswer(error.into()))
     }
 }

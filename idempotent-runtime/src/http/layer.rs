@@ -167,7 +167,7 @@ impl IdempotencyLayer {
     /// let layer = IdempotencyLayer::new(runtime);
     /// let layer = layer.verdict(|response| match response.status.as_u16() {
     ///     200..=299 | 303 => Verdict::Store,
-    ///     408 | 504 => Verdict::Withhold,
+    ///     408 | 504 => Verdict::OutcomeUnknown,
     ///     _ => Verdict::Release,
     /// });
     /// # drop(layer);

@@ -487,7 +487,7 @@ async fn finish(
             None if keyed.context.has_missed_store() => Err(Rejection::StoreUnavailable),
             record => Ok(record),
         },
-        Verdict::Withhold => {
+        Verdict::OutcomeUnknown => {
             response
                 .headers_mut()
                 .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));

@@ -32,7 +32,7 @@ impl VerdictRule {
             Self::Layer(Some(verdict)) => verdict(response),
             // A timeout below the layer may have cancelled the handler. The function of the runtime
             // would take it for an ordinary error, and free the key.
-            _ if self.is_layer() && is_timeout(response.status) => Verdict::Withhold,
+            _ if self.is_layer() && is_timeout(response.status) => Verdict::OutcomeUnknown,
             _ => runtime.verdict(response),
         }
     }

@@ -207,8 +207,8 @@ async fn run<F: Future<Output: IntoWorkflow>>(
     match attempt.run(&request, lease).await {
         Ok(Finished::Response(response)) => response,
         Ok(Finished::Replay(record)) => replay(&record),
-        Err(failure) => unfinished(match attempt.take_meanwhile() {
-            Some(response) => meanwhile(response, &request, &keyed.runtime),
+        Err(failure) => unfinished(match attempt.take_pending_response() {
+            Some(response) => pending(response, &request, &keyed.runtime),
             None => problem(problem_of(failure.kind)),
         }),
     }
@@ -221,10 +221,10 @@ fn unfinished(mut response: Response) -> Response {
 }
 
 /// Checks the response that the workflow has set for a wait.
-fn meanwhile(mut response: Response, request: &Request, runtime: &Runtime) -> Response {
+fn pending(mut response: Response, request: &Request, runtime: &Runtime) -> Response {
     if !response.status().is_success() {
         let mistake = format!(
-            "the response of `meanwhile` has the status {}: use a 2xx, such as 202",
+            "the response of `pending_response` has the status {}: use a 2xx, such as 202",
             response.status()
         );
         return misconfigured(request.policy.handler, Some(runtime), &mistake);
@@ -271,7 +271,6 @@ fn problem_of(failure: FailureKind) -> Problem<'static> {
         StepErrorKind::Diverged => Problem::StepsDiverged,
         StepErrorKind::LeaseLost => Problem::Rejected(Rejection::InFlight),
         StepErrorKind::StoreUnavailable => Problem::Rejected(Rejection::StoreUnavailable),
-        StepErrorKind::UnknownField => Problem::Rejected(Rejection::WorkflowUnavailable),
         StepErrorKind::JournalFull => Problem::Rejected(Rejection::WorkflowParked),
         StepErrorKind::InvalidResult | StepErrorKind::Misuse => Problem::Misconfigured,
     }

@@ -105,7 +105,7 @@ pub fn workflow_responses<T: DeserializeOwned>() -> T {
     convert(responses.into())
 }
 
-/// The Response Object of the default of [`meanwhile`](crate::workflow::Wait::meanwhile).
+/// The Response Object of the default [pending response](crate::workflow::Wait::pending_response).
 pub(crate) fn pending<T: DeserializeOwned>() -> T {
     convert(json!({
         "description": PENDING.1,

@@ -68,7 +68,7 @@ impl JournalFilter {
         self
     }
 
-    /// Selects only journals with this [reference](crate::Steps::reference).
+    /// Selects only journals with this [reference](crate::Steps::set_reference).
     pub fn reference(mut self, reference: impl fmt::Display) -> Self {
         self.reference = Some(JournalLabel::text(&reference.to_string()));
         self

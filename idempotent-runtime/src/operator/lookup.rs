@@ -66,8 +66,9 @@ impl OperatorHandle<'_> {
     /// no effect.
     ///
     /// This also finds the unknown outcome of a request without a workflow, which is in no list:
-    /// after `Verdict::Withhold`, a timeout below the layer, a prepared record that was not
-    /// committed, or a `COMMIT` by hand. Its label is empty, and after a `COMMIT` its times are those of this call.
+    /// after `Verdict::OutcomeUnknown`, a timeout below the layer, a prepared record that was not
+    /// committed, or a `COMMIT` by hand. Its label is empty, and after a `COMMIT` its times are
+    /// those of this call.
     ///
     /// # Errors
     ///

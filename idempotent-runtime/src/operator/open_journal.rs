@@ -94,7 +94,7 @@ pub enum StepOutcome {
     #[non_exhaustive]
     InDoubt {
         /// Until this time, the call is sent again. After it, only a decision helps. `None` for a
-        /// call whose key is [not needed](crate::KeyLifetime::NotNeeded): it is sent until it ends.
+        /// call that is [safe to repeat](crate::CallSafety::SafeToRepeat): it is sent until it ends.
         retry_deadline: Option<SystemTime>,
         /// Until this time the last try can still reach the provider, so no decision is accepted.
         decidable_at: SystemTime,
@@ -215,7 +215,7 @@ pub(super) fn recorded_steps(
             last_try: time(step.last_try),
             outcome: match &step.state {
                 StepState::InDoubt => StepOutcome::InDoubt {
-                    retry_deadline: (step.key_lifetime_ms != Step::KEY_NOT_NEEDED)
+                    retry_deadline: (step.key_lifetime_ms != Step::SAFE_TO_REPEAT)
                         .then(|| time(Some(step.retry_deadline()))),
                     decidable_at: time(decidable_at),
                 },

@@ -34,16 +34,18 @@ impl OperatorHandle<'_> {
         self.steer(id, "resumed", Journal::resume).await
     }
 
-    /// Skips every further call with [`skip_after`](crate::workflow::Call::skip_after), so that the
-    /// workflow's own code refunds and releases. This cannot be undone.
+    /// Skips every further call with [`skip_after`](crate::workflow::Call::skip_after) or
+    /// [`skip_if_cancelled`](crate::workflow::Call::skip_if_cancelled), so that the workflow's own
+    /// code refunds and releases. This cannot be undone.
     ///
     /// Recorded results stay, a running call stores its result, and all other steps still run. So
-    /// the workflow may still succeed. A call with `skip_after` that is in doubt is not sent again,
-    /// and needs a [decision](Self::decide). A paused or parked workflow stays so, and a backoff
-    /// after crashes continues.
+    /// the workflow may still succeed. If a call with one of these options is in doubt, it is not
+    /// sent again, and needs a [decision](Self::decide). A paused or parked workflow stays so, and a
+    /// backoff after crashes continues.
     ///
-    /// **This does not end a [wait](crate::Steps::wait)**, because the customer can still pay. End
-    /// the payment at the provider, so that the check ends the wait.
+    /// [`wait_for_payment`](crate::Steps::wait_for_payment) cancels an open payment at its provider,
+    /// and ends when the payment is paid or closed. It waits for a payment that is processing. Any
+    /// other [wait](crate::Steps::wait) goes on.
     ///
     /// # Errors
     ///

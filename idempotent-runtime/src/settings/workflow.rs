@@ -42,12 +42,14 @@ settings! {
 
         /// The longest time between a failed attempt and the next one of the worker. The backoff
         /// starts at one second and doubles, and jitter takes up to half of it. A client's retry
-        /// need not wait for it. While a provider is down, each [wait](crate::Steps::wait) checks at
-        /// this interval, so raise it if that would exceed the provider's rate limit.
+        /// waits for it only after a failed check of a wait, or after ten failures in a row. While a
+        /// provider is down, each [wait](crate::Steps::wait) checks at this interval, so raise it if
+        /// that would exceed the provider's rate limit.
         max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
 
-        /// How many attempts the worker of this replica runs at the same time. Their transaction
-        /// steps use at most half of the connections of the pool.
+        /// How many attempts of each registered workflow the worker of this replica runs at the same
+        /// time. So a workflow whose provider hangs leaves the others their slots. The transaction
+        /// steps of all workflows together use at most half of the connections of the pool.
         ///
         /// 0 turns the worker off. At least one replica must have a worker, or a workflow continues
         /// only when its client retries.
@@ -56,6 +58,7 @@ settings! {
         /// How long the worker waits before it looks for due journals again. For each registered
         /// workflow, this takes one query in a database, or 64 commands in Redis. A value below 5
         /// seconds is also the shortest time between two checks of a [wait](crate::Steps::wait).
+        /// A longer value delays the checks that follow a wake-up.
         worker_interval: Duration = 5 * SECOND, MILLISECOND..=HOUR;
     }
 }

@@ -238,10 +238,7 @@ pub trait Store: Any + Send + Sync {
 /// Like [`Store::journals`], for a command that needs them.
 pub(crate) fn journals_of(store: &(impl Store + ?Sized)) -> Result<&dyn Journals> {
     store.journals().ok_or_else(|| {
-        StoreError::unsupported(
-            "the store has no journals: use `PostgresStore`, `SqliteStore`, `RedisStore` or \
-             `MemoryStore`",
-        )
+        StoreError::unsupported("the store has no journals: use `PostgresStore` or `SqliteStore`")
     })
 }
 

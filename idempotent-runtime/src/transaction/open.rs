@@ -113,7 +113,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
 
     /// Commits the transaction with the record of an unknown outcome, so that the database shows
     /// what was tried. The record is stored even if the commit fails.
-    async fn withhold(
+    async fn commit_unknown_outcome(
         &self,
         request: &Request,
         record: &Arc<Record>,
@@ -170,7 +170,7 @@ impl<DB: SqlDatabase> KeyHolder for OpenTransaction<DB> {
         lifetime: Duration,
     ) -> store::Result<CompleteOutcome> {
         if record.response().is_none() {
-            return self.withhold(request, record, lifetime).await;
+            return self.commit_unknown_outcome(request, record, lifetime).await;
         }
         let record = record_entry(request, record);
         let changes_role = self.options.lock().changes_role;

@@ -59,9 +59,12 @@ pub(super) struct State {
     pub(super) listed: Option<Entry>,
     pub(super) unconfirmed: Option<KnownOutcome>,
     /// The response for the client, while the last step is a stored wait without a result.
-    pub(super) meanwhile: Option<Response>,
-    /// The end of the patience of that wait, unless its check was late already.
+    pub(super) pending_response: Option<Response>,
+    /// When that wait becomes late, unless its check was late already.
     pub(super) late_at: Option<UnixMillis>,
+    /// Set if a client's retry has come before the next check of a wait is due. The attempt then
+    /// only finds the pending response, so that no client can cause reads at a provider.
+    pub(super) next_check: Option<UnixMillis>,
     /// Counts a new workflow towards the limit of its caller.
     reservation: Option<Reservation>,
     reference: Option<String>,
@@ -116,8 +119,8 @@ impl Attempt {
     }
 
     /// Returns the response for the client if this attempt has ended in a wait.
-    pub(crate) fn take_meanwhile(&self) -> Option<Response> {
-        self.state.lock().meanwhile.take()
+    pub(crate) fn take_pending_response(&self) -> Option<Response> {
+        self.state.lock().pending_response.take()
     }
 
     /// True if an earlier attempt has failed or was lost.
@@ -151,6 +154,7 @@ impl Attempt {
     ) -> store::Result<ClaimResult> {
         let mut journal = Journal::read(stored)?;
         let expected = journal.entry_version();
+        let next_check = journal.next_check();
         let is_same_payload = request.compare_unfinished(&journal.fingerprint);
         if is_same_payload.is_ok() {
             self.set_reference(journal.content.label.reference.clone());
@@ -185,6 +189,7 @@ impl Attempt {
         report_crashes(request, &journal);
         let mut state = self.state.lock();
         state.is_continued = journal.is_open();
+        state.next_check = next_check.filter(|_| self.origin == Origin::Request);
         state.confirmed = Some(journal.clone());
         let version = journal.entry_version();
         state.journal = Some((journal, version));
@@ -200,7 +205,8 @@ impl Attempt {
         if workflow.is_paused {
             return Err(Rejection::WorkflowParked);
         }
-        if journal.waits_after_crashes() && !journal.needs_decision() {
+        let is_early_retry = self.origin == Origin::Request && journal.waits_after_failures();
+        if (is_early_retry || journal.waits_after_crashes()) && !journal.needs_decision() {
             return Err(Rejection::InFlight);
         }
         if let Err(reason) = self.registry.check(workflow) {
@@ -360,12 +366,13 @@ impl KeyHolder for Attempt {
                     _ => None,
                 });
             };
-            let (failure, unconfirmed, late_at) = {
+            let (failure, unconfirmed, late_at, next_check) = {
                 let state = self.state.lock();
                 (
                     state.failure.clone(),
                     state.unconfirmed.clone(),
                     state.late_at,
+                    state.next_check,
                 )
             };
             if let Some(KnownOutcome { position, step }) = unconfirmed
@@ -378,10 +385,12 @@ impl KeyHolder for Attempt {
                 journal.set_last_step(position, step);
             }
             let (settings, is_woken) = (&engine.settings.workflows, journal.is_woken());
-            if failure.as_ref().is_some_and(Failure::is_waiting) {
-                journal.keep_waiting(late_at, settings.worker_interval);
-            } else {
-                journal.end_attempt(failure.as_ref(), settings.max_backoff);
+            let is_waiting = failure.as_ref().is_some_and(Failure::is_waiting);
+            match next_check {
+                // Without a failure, the client has disconnected before the workflow ran.
+                Some(due_at) if is_waiting || failure.is_none() => journal.keep_next_check(due_at),
+                _ if is_waiting => journal.keep_waiting(late_at, settings.worker_interval),
+                _ => journal.end_attempt(failure.as_ref(), settings.max_backoff),
             }
             if journal.is_open() {
                 let label = &mut journal.content.label;

@@ -21,29 +21,31 @@ use crate::{
     store::namespace_of,
 };
 
-/// How long a provider remembers an idempotency key. Look it up in the documentation of the
-/// provider: with a wrong guess, each crash can repeat the effect.
+/// What makes it safe to send a [call](Steps::call) again after an error or a crash. Look it up in
+/// the documentation of the provider: with a wrong guess, each crash can repeat the effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum KeyLifetime {
-    /// The provider promises this time, such as 24 hours for Stripe.
+pub enum CallSafety {
+    /// The provider remembers an idempotency key for at least this time. Leave a margin for clocks
+    /// that differ: Stripe promises 24 hours, so use 23.
     ///
     /// A call in doubt is sent again only within this time after its first try, minus
     /// [`call_timeout`](crate::WorkflowSettings::call_timeout) and
     /// [`call_grace_period`](crate::WorkflowSettings::call_grace_period). After that, the workflow is
     /// parked until an [operator](crate::operator) decides.
-    AtLeast(Duration),
+    KeyValidFor(Duration),
     /// The provider has no idempotency keys. A call in doubt is never sent again, and parks the
     /// workflow at once.
-    NoKeys,
-    /// The call is idempotent by itself, so it is sent again at any time. Examples are cancelling
+    AtMostOnce,
+    /// The call is idempotent by itself, so it is sent again at any time. Examples are confirming
     /// one payment, and a write to your own database that is safe to repeat.
     ///
-    /// Use it only if the provider or the database itself prevents a second effect. **It is never
+    /// Use it only if the provider or the database itself prevents a second effect, or if a second
+    /// effect is harmless, such as an unconfirmed payment whose id nobody gets. **It is never
     /// for a refund, or for a call that both creates and charges a payment.** Return the
     /// state of a row, not whether this try has changed it, because a repeat changes nothing. A try
     /// can also arrive after later steps, and must then have no effect.
-    NotNeeded,
+    SafeToRepeat,
 }
 
 impl Steps {
@@ -51,7 +53,7 @@ impl Steps {
     ///
     /// **Send the key to the provider.** `call` gets a UUID that is the same in every try of this
     /// step. After an error or a crash the call runs again, and only this key prevents a second
-    /// effect. `keys` says for how long it does so.
+    /// effect. `safety` says for how long it does so.
     ///
     /// `input` is everything that the call sends, such as the amount. An attempt with a different
     /// input has diverged, so do not use a `HashSet`, whose order changes. The result is stored as
@@ -66,7 +68,7 @@ impl Steps {
         &'a mut self,
         name: &str,
         input: &(impl Serialize + ?Sized),
-        keys: KeyLifetime,
+        safety: CallSafety,
         call: impl FnOnce(String) -> Fut + Send + 'a,
     ) -> Call<'a, T, E>
     where
@@ -83,7 +85,7 @@ impl Steps {
             steps: self,
             step,
             input_error: json.err(),
-            keys,
+            safety,
             send: Box::new(|key| Box::pin(call(key))),
             had_no_effect: Box::new(|_| false),
             fallbacks: Vec::new(),
@@ -95,8 +97,8 @@ impl Steps {
 /// A call to another service, with its options. Returned by [`Steps::call`].
 ///
 /// `HAS_NO_EFFECT_IF` is true after [`no_effect_if`](Self::no_effect_if), which
-/// [`or_result`](Self::or_result) needs. `MAY_SKIP` is true after [`skip_after`](Self::skip_after),
-/// which makes the result an `Option`.
+/// [`or_result`](Self::or_result) needs. `MAY_SKIP` is true after [`skip_after`](Self::skip_after)
+/// or [`skip_if_cancelled`](Self::skip_if_cancelled), which make the result an `Option`.
 #[must_use = "the call begins when you `.await` it"]
 pub struct Call<'a, T, E, const HAS_NO_EFFECT_IF: bool = false, const MAY_SKIP: bool = false>(
     PendingCall<'a, T, E>,
@@ -109,7 +111,7 @@ struct PendingCall<'a, T, E> {
     steps: &'a mut Steps,
     step: Step,
     input_error: Option<serde_json::Error>,
-    keys: KeyLifetime,
+    safety: CallSafety,
     send: Sender<'a, T, E>,
     had_no_effect: Predicate<'a, E>,
     fallbacks: Vec<(Predicate<'a, E>, T)>,
@@ -141,12 +143,12 @@ impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, true, MAY_SKIP> {
     ///
     /// ```
     /// # use std::io::{self, ErrorKind};
-    /// # use idempotent_runtime::{KeyLifetime, StepError, Steps};
+    /// # use idempotent_runtime::{CallSafety, StepError, Steps};
     /// # async fn charge(_: String, _: u64) -> io::Result<Option<String>> { Ok(None) }
-    /// # async fn pay(steps: &mut Steps, amount: u64, keys: KeyLifetime)
+    /// # async fn pay(steps: &mut Steps, amount: u64, safety: CallSafety)
     /// # -> Result<Option<String>, StepError> {
     /// let charge_id = steps
-    ///     .call("charge", &amount, keys, |key| charge(key, amount))
+    ///     .call("charge", &amount, safety, |key| charge(key, amount))
     ///     .no_effect_if(|error| error.kind() == ErrorKind::InvalidInput)
     ///     .or_result(None)
     ///     .no_effect_if(|error| error.kind() == ErrorKind::ConnectionRefused)
@@ -175,6 +177,13 @@ impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, fa
         self.0.skip_after = Some(limit);
         Call(self.0)
     }
+
+    /// Like [`skip_after`](Self::skip_after) without a time limit: skips the call and returns `None`
+    /// only if an operator has cancelled the workflow. Use it for a shipment, so that a cancelled
+    /// order is refunded instead. If the call is in doubt at that time, it needs a decision.
+    pub fn skip_if_cancelled(self) -> Call<'a, T, E, HAS_NO_EFFECT_IF, true> {
+        self.skip_after(Duration::MAX)
+    }
 }
 
 impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, E> {
@@ -196,7 +205,7 @@ impl<'a, T: Serialize + DeserializeOwned, E: Into<BoxError>> PendingCall<'a, T, 
         // Only the reply to the write has the current time of the store, and shows a cancellation.
         // So the check is repeated after it.
         if may_send(&mut step, was_in_doubt, self.skip_after)? {
-            write_ahead(&mut step, was_in_doubt, self.keys).await?;
+            write_ahead(&mut step, was_in_doubt, self.safety).await?;
         }
         if !may_send(&mut step, was_in_doubt, self.skip_after)? {
             step.step.state = StepState::Skipped;
@@ -271,12 +280,12 @@ fn may_send(
 async fn write_ahead(
     current: &mut CurrentStep<'_>,
     was_in_doubt: bool,
-    keys: KeyLifetime,
+    safety: CallSafety,
 ) -> Result<(), StepError> {
-    let key_lifetime = match keys {
-        KeyLifetime::AtLeast(lifetime) => clock::to_millis(lifetime),
-        KeyLifetime::NoKeys => 0,
-        KeyLifetime::NotNeeded => Step::KEY_NOT_NEEDED,
+    let key_lifetime = match safety {
+        CallSafety::KeyValidFor(lifetime) => clock::to_millis(lifetime),
+        CallSafety::AtMostOnce => 0,
+        CallSafety::SafeToRepeat => Step::SAFE_TO_REPEAT,
     };
     let margin = clock::to_millis(
         current
@@ -365,7 +374,7 @@ impl<T, E, const HAS_NO_EFFECT_IF: bool, const MAY_SKIP: bool> fmt::Debug
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Call")
             .field("name", &self.0.step.name)
-            .field("keys", &self.0.keys)
+            .field("safety", &self.0.safety)
             .field("skip_after", &self.0.skip_after)
             .finish_non_exhaustive()
     }

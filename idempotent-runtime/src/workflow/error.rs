@@ -22,8 +22,8 @@ pub struct StepError {
 #[non_exhaustive]
 pub enum StepErrorKind {
     /// The check of a [wait](super::Steps::wait) has no result yet. This is no failure, and the
-    /// client gets the response of [`meanwhile`](super::Wait::meanwhile). The client also gets
-    /// that response after a check has failed or timed out.
+    /// client gets the [pending response](super::Wait::pending_response). The client also gets that
+    /// response after a check has failed or timed out.
     Waiting,
     /// Your function has returned an error, which is the [source](std::error::Error::source). 502.
     Failed,
@@ -48,11 +48,9 @@ pub enum StepErrorKind {
     /// [drained](crate::IdempotencyRuntime::drain). Another replica continues.
     ShuttingDown,
     /// The result is larger than [`max_response_bytes`](crate::Settings::max_response_bytes), or
-    /// does not round-trip through JSON. A call whose result cannot be stored stays in doubt. 500.
+    /// does not round-trip through JSON. Or the stored result has another type or a further field,
+    /// because a release has changed it. A call whose result cannot be stored stays in doubt. 500.
     InvalidResult,
-    /// The stored result has a field that this release does not know, so a newer release must
-    /// continue the workflow. 503.
-    UnknownField,
     /// The service uses the API incorrectly. The message says what to change. 500.
     Misuse,
 }

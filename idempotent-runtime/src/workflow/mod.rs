@@ -20,6 +20,7 @@ mod wake;
 mod worker;
 mod run;
 mod call;
+mod payment;
 mod wait;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
@@ -51,9 +52,9 @@ pub(crate) use self::{
     run::{Finished, OpenError},
 };
 pub use self::{
-    call::{Call, KeyLifetime},
+    call::{Call, CallSafety},
     error::{StepError, StepErrorKind},
-    start::Started,
+    payment::{PaymentOutcome, PaymentStatus},
     wait::Wait,
 };
 #[cfg(feature = "testing")]
@@ -73,7 +74,7 @@ use crate::{engine::Request, store::EntryVersion};
 /// ```
 /// use std::time::Duration;
 /// use axum::{Extension, Json, http::StatusCode};
-/// use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, KeyLifetime, Steps, Workflow};
+/// use idempotent_runtime::{BoxError, CallSafety, Caller, IdempotencyRuntime, Steps, Workflow};
 /// use idempotent_runtime::idempotent;
 /// use serde::{Deserialize, Serialize};
 ///
@@ -85,7 +86,7 @@ use crate::{engine::Request, store::EntryVersion};
 /// #     -> std::io::Result<Option<String>> { Ok(None) }
 /// #     async fn credit(&self, _: String, _: (u64, u64)) -> std::io::Result<()> { Ok(()) }
 /// # }
-/// const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+/// const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(23));
 ///
 /// #[idempotent(workflow, subject = user.id)]
 /// async fn top_up(
@@ -112,7 +113,7 @@ use crate::{engine::Request, store::EntryVersion};
 ///         let Some(charge_id) = charge.await? else {
 ///             return Ok(StatusCode::PAYMENT_REQUIRED);
 ///         };
-///         steps.reference(charge_id);
+///         steps.set_reference(charge_id);
 ///         steps.call("credit", &sent, KEYS, |key| shop.credit(key, sent)).await?;
 ///         Ok(StatusCode::CREATED)
 ///     }
@@ -135,13 +136,15 @@ use crate::{engine::Request, store::EntryVersion};
 ///
 /// # Releases
 ///
-/// An attempt must reach the recorded steps in the same order, with the same names and inputs. A
-/// release may append steps, and add optional fields to the input or to a result. An older release
-/// stops at such a field, and leaves the workflow to a newer one. For any other change, such as a
-/// removed field, register a new [name](Self::NAME), and keep the old one until its journals have
-/// ended.
+/// A journal can outlive a release, and an old replica can continue a journal that a new one has
+/// begun. So **any change of the steps, the input or the results needs a new [name](Self::NAME)**:
 ///
-/// The [guide](crate::guide::workflows) has a complete checkout with a refund.
+/// 1. Register the new workflow beside the old one, and deploy.
+/// 2. In the next release, let your handlers and jobs use the new workflow. Now every replica can
+///    continue it, also after a rollback.
+/// 3. Remove the old workflow when its journals have ended.
+///
+/// The [guide](crate::guide::workflows) explains each kind of step.
 pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
     /// The name by which a journal finds its workflow: 1 to 64 ASCII letters, digits, `.`, `_` or
     /// `-`. It must not change while journals with this name are open.
@@ -225,7 +228,8 @@ impl<W: Workflow, E: IntoResponse> IntoWorkflow for Result<W, E> {
 /// | [`call`](Self::call) | a call to another service |
 /// | `transaction` | writes to the database of the store |
 /// | [`value`](Self::value) | a value that can change between attempts, such as the time |
-/// | [`wait`](Self::wait) | something that happens later, such as a customer's payment |
+/// | [`wait_for_payment`](Self::wait_for_payment) | a payment that is made later, or expires |
+/// | [`wait`](Self::wait) | anything else that happens later, such as a timer or an approval |
 ///
 /// Steps run one after another. After a step has failed, only the same step may run again in this
 /// attempt, so return its error with `?`.
@@ -262,7 +266,7 @@ impl Steps {
     /// with the next write, and is cut off after 256 characters.
     ///
     /// The client sees it in problems, and log lines show it, so do not put secrets here.
-    pub fn reference(&mut self, reference: impl fmt::Display) {
+    pub fn set_reference(&mut self, reference: impl fmt::Display) {
         let reference = Some(JournalLabel::text(&reference.to_string()));
         self.attempt.set_reference(reference.clone());
         self.journal.content.label.reference = reference;

@@ -49,9 +49,30 @@ pub(super) struct Registered {
     type_id: TypeId,
     type_name: &'static str,
     pub(super) runner: Box<dyn Runner>,
-    due_sender: mpsc::Sender<StorageKey>,
-    /// The journals that this process has made due. The running worker holds the lock.
-    pub(super) due_keys: AsyncMutex<mpsc::Receiver<StorageKey>>,
+    pub(super) started: DueKeys,
+    /// Separate from `started`, so that a paid order does not wait behind the backlog of a job.
+    pub(super) woken: DueKeys,
+}
+
+/// Journals that this process has made due.
+pub(super) struct DueKeys {
+    sender: mpsc::Sender<StorageKey>,
+    /// The running worker holds the lock.
+    pub(super) receiver: AsyncMutex<mpsc::Receiver<StorageKey>>,
+}
+
+impl DueKeys {
+    fn new() -> Self {
+        let (sender, receiver) = mpsc::channel(MAX_DUE_KEYS);
+        Self {
+            sender,
+            receiver: AsyncMutex::new(receiver),
+        }
+    }
+
+    fn push(&self, key: StorageKey) {
+        let _ = self.sender.try_send(key);
+    }
 }
 
 /// Gets the name of a step, and the point that it has reached.
@@ -113,14 +134,13 @@ impl<W: Workflow> Runner for WithState<W> {
 
 impl Registry {
     pub(crate) fn add<W: Workflow>(&mut self, state: Arc<W::State>) {
-        let (due_sender, due_keys) = mpsc::channel(MAX_DUE_KEYS);
         self.workflows.push(Registered {
             name: W::NAME,
             type_id: TypeId::of::<W>(),
             type_name: type_name::<W>(),
             runner: Box::new(WithState::<W>(state)),
-            due_sender,
-            due_keys: AsyncMutex::new(due_keys),
+            started: DueKeys::new(),
+            woken: DueKeys::new(),
         });
     }
 
@@ -140,13 +160,20 @@ impl Registry {
         }
     }
 
-    /// Lets the worker of this process continue `journal` now, and not only with its next pass.
+    /// Lets the worker of this process begin a new workflow now, and not only with its next pass.
+    pub(super) fn continue_started(&self, name: &str, key: StorageKey) {
+        if let Some(workflow) = self.find(name) {
+            workflow.started.push(key);
+        }
+    }
+
+    /// The same for a `journal` that was woken.
     pub(super) fn continue_if_due(&self, key: StorageKey, journal: &Journal) {
         let stored = journal.content.workflow.as_ref();
         if let Some(workflow) = stored.and_then(|stored| self.find(&stored.name))
             && journal.is_due()
         {
-            let _ = workflow.due_sender.try_send(key);
+            workflow.woken.push(key);
         }
     }
 

@@ -24,18 +24,12 @@ use crate::{
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// What [`IdempotencyRuntime::start`](crate::IdempotencyRuntime::start) has found under its id.
-///
-/// Use it for logs and counts. No effect may depend on `New`, because a lost reply of the store can
-/// turn it into `Exists`. The enum is exhaustive, because `start` compares nothing else.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Started {
-    /// The id was free, and the workflow is stored now.
-    New,
-    /// This workflow was started before, and may have ended. Nothing was changed.
-    Exists,
-    /// A workflow with another name or another input has this id. Nothing was changed.
-    Different,
+/// What `start` has found under its id.
+enum Found {
+    /// The workflow is stored now.
+    Nothing,
+    SameWorkflow,
+    OtherWorkflow,
 }
 
 impl Registry {
@@ -45,7 +39,7 @@ impl Registry {
         engine: &Engine,
         id: &str,
         workflow: W,
-    ) -> Result<Started, Error> {
+    ) -> Result<(), Error> {
         let not_started = |kind, reason: String| {
             let message = format!(
                 "the workflow `{}` was not started, because {reason}",
@@ -61,18 +55,18 @@ impl Registry {
             .map_err(|error| invalid(error.to_string()))?;
         drop(workflow);
 
-        let started = write_if_free(engine.store(), &key, &mut journal).await?;
-        match started {
-            Started::New => self.continue_if_due(key, &journal),
-            Started::Exists => {}
-            Started::Different => tracing::warn!(
-                %key,
-                workflow = W::NAME,
-                id,
-                "a workflow was not started, because one with another name or input has its id"
-            ),
+        match write_if_free(engine.store(), &key, &mut journal).await? {
+            Found::Nothing => self.continue_started(W::NAME, key),
+            Found::SameWorkflow => {}
+            Found::OtherWorkflow => {
+                let reason = format!(
+                    "a workflow with another name or input has the id {id:?}: for other work, \
+                     choose another id"
+                );
+                return Err(not_started(ErrorKind::WorkflowIdTaken, reason));
+            }
         }
-        Ok(started)
+        Ok(())
     }
 }
 
@@ -96,13 +90,13 @@ async fn write_if_free(
     store: &dyn Store,
     key: &StorageKey,
     journal: &mut Journal,
-) -> store::Result<Started> {
+) -> store::Result<Found> {
     for conflicts in (1..).take(MAX_CONFLICTS) {
         let stored = match store
             .put(key, journal.to_entry(), journal.lifetime())
             .await?
         {
-            Put::Written { .. } => return Ok(Started::New),
+            Put::Written { .. } => return Ok(Found::Nothing),
             Put::Rejected { stored } => stored,
             Put::Locked => {
                 sleep(clock::backoff(MIN_BACKOFF, MAX_BACKOFF, conflicts)).await;
@@ -111,18 +105,18 @@ async fn write_if_free(
         };
         match &stored {
             // The command was sent twice, because the first reply was lost.
-            _ if stored.token() == journal.version => return Ok(Started::New),
+            _ if stored.token() == journal.version => return Ok(Found::Nothing),
             // An operator has forgotten a workflow, whose provider keys must not come back.
             Entry::Journal(empty) if !empty.state.is_open() => {
                 journal.content.salt = Journal::read(empty)?.content.salt;
                 if let Swap::Written { .. } = journal.replace(store, key, stored.version()).await? {
-                    return Ok(Started::New);
+                    return Ok(Found::Nothing);
                 }
             }
             _ if stored.fingerprint().compare(&journal.fingerprint) == Payloads::Different => {
-                return Ok(Started::Different);
+                return Ok(Found::OtherWorkflow);
             }
-            _ => return Ok(Started::Exists),
+            _ => return Ok(Found::SameWorkflow),
         }
     }
     Err(too_many_conflicts())

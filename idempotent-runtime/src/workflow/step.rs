@@ -141,8 +141,8 @@ impl<'a> CurrentStep<'a> {
             Ok((false, result)) => Ok(result),
             Ok((true, _)) => {
                 let message = "has a result with a field that this release does not know: keep \
-                    running a release that knows it, or correct the result with a decision";
-                Err(self.error(StepErrorKind::UnknownField, message))
+                    running a release that knows it, and give each changed workflow a new `NAME`";
+                Err(self.error(StepErrorKind::InvalidResult, message))
             }
             Err(error) => {
                 let message = "has a result that cannot be read back from its JSON: change its \
@@ -295,7 +295,8 @@ impl<'a> CurrentStep<'a> {
         };
         let message = format!(
             "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll \
-             back a release that has changed the steps, or read what can change in `steps.value`"
+             back a release that has changed the steps without a new `NAME`, or read what can change \
+             in `steps.value`"
         );
         self.error(StepErrorKind::Diverged, &message)
     }

@@ -1,4 +1,4 @@
-//! A step that waits, such as for a payment.
+//! A step that waits, such as for an approval or a timer.
 
 use std::{fmt, time::Duration};
 
@@ -7,7 +7,7 @@ use axum::{
     http::{StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tracing::Instrument as _;
@@ -23,58 +23,40 @@ use crate::clock;
 
 impl Steps {
     /// Waits until `check` returns `Some`, or returns the result that an earlier attempt has
-    /// stored. [`wake`](crate::IdempotencyRuntime::wake) makes the wait check now.
+    /// stored. [`wake`](crate::IdempotencyRuntime::wake) makes the wait check now. For a payment, use
+    /// [`wait_for_payment`](Self::wait_for_payment).
     ///
-    /// `check` reads the truth, such as the status of a payment, and must have no effect. After
+    /// `check` reads the truth, such as a row of your database, and must have no effect. After
     /// `Ok(None)` the attempt ends, and the workflow holds no task, connection or lease until its
     /// next check. After an `Err`, the check is repeated with the usual backoff. A check is
     /// cancelled after the [`call_timeout`](crate::WorkflowSettings::call_timeout).
     ///
-    /// **Only the check ends a wait. `patience` is not a timeout**, because a customer can pay
-    /// after any timeout. The argument of `check` is `is_late`: it is true once `patience` has
-    /// passed since this wait began, on the store's clock. The workflow can then cancel the payment
-    /// at the provider, and wait again to learn whether that has worked.
+    /// Only the check ends a wait, so `late_after` is not a timeout. The argument of `check` is
+    /// `is_late`: it is true once `late_after` has passed since this wait began, on the store's
+    /// clock. An operator's [cancel](crate::operator::OperatorHandle::cancel) does not end the wait.
     ///
     /// ```
     /// # use std::{io, time::Duration};
-    /// # use idempotent_runtime::{KeyLifetime, StepError, Steps};
-    /// # use serde::{Deserialize, Serialize};
-    /// # enum Status { Open, Succeeded, Cancelled }
-    /// # async fn status(_: &str) -> io::Result<Status> { Ok(Status::Open) }
-    /// # async fn cancel(_: String, _: &str) -> io::Result<()> { Ok(()) }
-    /// #[derive(Serialize, Deserialize)]
-    /// enum Payment { Paid, Cancelled, Abandoned }
-    ///
-    /// async fn check(id: &str, is_late: bool) -> io::Result<Option<Payment>> {
-    ///     Ok(match status(id).await? {
-    ///         Status::Succeeded => Some(Payment::Paid),
-    ///         Status::Cancelled => Some(Payment::Cancelled),
-    ///         Status::Open => is_late.then_some(Payment::Abandoned),
-    ///     })
-    /// }
-    ///
-    /// async fn is_paid(steps: &mut Steps, id: &str) -> Result<bool, StepError> {
-    ///     let mut patience = Duration::from_mins(30);
-    ///     loop {
-    ///         match steps.wait("payment", patience, |is_late| check(id, is_late)).await? {
-    ///             Payment::Paid => return Ok(true),
-    ///             Payment::Cancelled => return Ok(false),
-    ///             Payment::Abandoned => {
-    ///                 steps.call("cancel", id, KeyLifetime::NotNeeded, |key| cancel(key, id)).await?;
-    ///             }
-    ///         }
-    ///         patience *= 2;
-    ///     }
+    /// # use idempotent_runtime::{StepError, Steps};
+    /// # async fn read_decision(_: u64) -> io::Result<Option<bool>> { Ok(None) }
+    /// /// A request that nobody has approved within three days counts as rejected.
+    /// async fn is_approved(steps: &mut Steps, request: u64) -> Result<bool, StepError> {
+    ///     let check = async move |is_late: bool| {
+    ///         let decision = read_decision(request).await?;
+    ///         Ok::<_, io::Error>(decision.or(is_late.then_some(false)))
+    ///     };
+    ///     steps.wait("approval", Duration::from_hours(72), check).await
     /// }
     /// ```
     ///
     /// The first check is made at once. The next one follows after about half of the time waited so
-    /// far: at least 5 seconds, and at most an hour. One check falls on the end of `patience`. So a
-    /// day of waiting costs about 40 checks. For tests, a
+    /// far: at least 5 seconds, and at most an hour. One check falls on the end of `late_after`. So a
+    /// day of waiting costs about 40 checks. A wake-up adds one check, and up to three more within a
+    /// minute. A client's retry adds no check. For tests, a
     /// [`worker_interval`](crate::WorkflowSettings::worker_interval) below 5 seconds becomes the
     /// minimum.
     ///
-    /// A wait is one step of the journal, however often it checks. It keeps the `patience` of its
+    /// A wait is one step of the journal, however often it checks. It keeps the `late_after` of its
     /// first attempt. Two waits may have the same name.
     ///
     /// # Errors
@@ -84,7 +66,7 @@ impl Steps {
     pub fn wait<'a, T, E, Fut>(
         &'a mut self,
         name: &str,
-        patience: Duration,
+        late_after: Duration,
         check: impl FnOnce(bool) -> Fut + Send + 'a,
     ) -> Wait<'a, T, E>
     where
@@ -92,41 +74,59 @@ impl Steps {
         E: Into<BoxError>,
         Fut: Future<Output = Result<Option<T>, E>> + Send + 'a,
     {
-        Wait {
-            steps: self,
-            step: Step {
-                patience_ms: clock::to_millis(patience),
-                state: StepState::Waiting,
-                ..Step::new(StepKind::Wait, name)
-            },
-            check: Box::new(|is_late| Box::pin(check(is_late))),
-            meanwhile: None,
-        }
+        let check = |moment: Moment| check(moment.is_late).boxed();
+        Wait::new(self, name, late_after, Box::new(check))
     }
 }
 
-/// A wait, with its options. Returned by [`Steps::wait`].
+/// A wait, with its options. Returned by [`Steps::wait`] and [`Steps::wait_for_payment`].
 #[must_use = "the wait begins when you `.await` it"]
 pub struct Wait<'a, T, E> {
     steps: &'a mut Steps,
     step: Step,
     check: Check<'a, T, E>,
-    meanwhile: Option<Response>,
+    pending_response: Option<Response>,
 }
 
-type Check<'a, T, E> = Box<dyn FnOnce(bool) -> BoxFuture<'a, Result<Option<T>, E>> + Send + 'a>;
+type Check<'a, T, E> = Box<dyn FnOnce(Moment) -> BoxFuture<'a, Result<Option<T>, E>> + Send + 'a>;
 
-impl<T, E> Wait<'_, T, E> {
+/// What is known about a workflow when a check begins.
+#[derive(Clone, Copy)]
+pub(super) struct Moment {
+    pub(super) is_late: bool,
+    pub(super) is_cancelled: bool,
+}
+
+impl<'a, T, E> Wait<'a, T, E> {
+    pub(super) fn new(
+        steps: &'a mut Steps,
+        name: &str,
+        late_after: Duration,
+        check: Check<'a, T, E>,
+    ) -> Self {
+        Self {
+            steps,
+            step: Step {
+                late_after_ms: clock::to_millis(late_after),
+                state: StepState::Waiting,
+                ..Step::new(StepKind::Wait, name)
+            },
+            check,
+            pending_response: None,
+        }
+    }
+
     /// Sets the response that a client gets while this wait has no result, also after an error of
-    /// the check. Default: a 202 with the [reference](Steps::reference), such as
+    /// the check. Default: a 202 with the [reference](Steps::set_reference), such as
     /// `{"reference":"order 17","status":"pending"}`.
     ///
-    /// The response gets the header `X-Idempotent-Unfinished`, and is not stored. A retry checks
-    /// again, and gets this response or the final one.
+    /// The response gets the header `X-Idempotent-Unfinished`, and is not stored. A retry gets it
+    /// again until the wait has a result. A retry checks only if a check is due, so call
+    /// [`wake`](crate::IdempotencyRuntime::wake) when the customer returns from the provider's page.
     ///
     /// The status must be 2xx. With another status the client gets a 500, and the wait goes on.
-    pub fn meanwhile(mut self, response: impl IntoResponse) -> Self {
-        self.meanwhile = Some(response.into_response());
+    pub fn pending_response(mut self, response: impl IntoResponse) -> Self {
+        self.pending_response = Some(response.into_response());
         self
     }
 }
@@ -143,18 +143,26 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
             step.write().await?;
         }
         let began_at = step.step.first_try.unwrap_or_default();
-        let late_at = began_at.saturating_add(step.step.patience_ms);
+        let late_at = began_at.saturating_add(step.step.late_after_ms);
         let is_late = step.steps.journal.read_at >= late_at;
-        let meanwhile = self.meanwhile.unwrap_or_else(|| pending(step.steps));
-        {
+        let moment = Moment {
+            is_late,
+            is_cancelled: step.steps.journal.is_cancelled(),
+        };
+        let response = self.pending_response.unwrap_or_else(|| pending(step.steps));
+        let is_check_due = {
             let mut state = step.steps.attempt.state.lock();
-            state.meanwhile = Some(meanwhile);
+            state.pending_response = Some(response);
             state.late_at = (!is_late).then_some(late_at);
+            state.next_check.is_none()
+        };
+        if !is_check_due {
+            return Err(step.error(StepErrorKind::Waiting, "has no result yet"));
         }
 
         step.notify(Point::BeforeEffect);
         let limit = step.steps.request.engine.settings.workflows.call_timeout;
-        let check = async { (self.check)(is_late).await }.instrument(step.span.handle());
+        let check = async { (self.check)(moment).await }.instrument(step.span.handle());
         match timeout(limit, check).await {
             Ok(Ok(Some(result))) => step.set_result(&result)?,
             Ok(Ok(None)) => {
@@ -167,7 +175,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
                 return Err(step.error(StepErrorKind::Timeout, message));
             }
         }
-        step.steps.attempt.state.lock().meanwhile = None;
+        step.steps.attempt.state.lock().pending_response = None;
         step.read_result::<T>()?;
         step.notify_result();
         step.step.last_try = None;
@@ -176,7 +184,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
     }
 }
 
-/// The default of [`Wait::meanwhile`].
+/// The default of [`Wait::pending_response`].
 fn pending(steps: &Steps) -> Response {
     let reference = &steps.journal.content.label.reference;
     let body = serde_json::json!({ "reference": reference, "status": "pending" });
@@ -201,7 +209,7 @@ impl<T, E> fmt::Debug for Wait<'_, T, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Wait")
             .field("name", &self.step.name)
-            .field("patience", &clock::from_millis(self.step.patience_ms))
+            .field("late_after", &clock::from_millis(self.step.late_after_ms))
             .finish_non_exhaustive()
     }
 }

@@ -9,10 +9,10 @@ impl Registry {
         let Some(key) = id::key_of(id) else {
             return Ok(());
         };
-        let is_waiting = |journal: &Journal| journal.waiting_step().is_some();
-        let wake = |journal: &mut Journal| is_waiting(journal) && journal.wake();
-        match Journal::update(store, &key, wake).await? {
-            Some(journal) if is_waiting(&journal) => self.continue_if_due(key, &journal),
+        match Journal::update(store, &key, Journal::wake).await? {
+            Some(journal) if journal.waiting_step().is_some() => {
+                self.continue_if_due(key, &journal);
+            }
             Some(_) => {}
             None => tracing::debug!(id, "a wake-up has found no open workflow with its id"),
         }

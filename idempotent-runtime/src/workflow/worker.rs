@@ -9,7 +9,7 @@ use std::{
 };
 
 use axum::BoxError;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use tokio::{runtime::Handle, sync::Semaphore, task::JoinHandle, time::sleep};
 use tracing::Instrument as _;
 
@@ -18,7 +18,7 @@ use super::{
     error::Failure,
     gauges::update_gauges,
     journal::Journal,
-    registry::{Registered, Registry},
+    registry::{DueKeys, Registered, Registry},
 };
 use crate::{
     background::BackgroundTask,
@@ -46,7 +46,6 @@ impl Registry {
             let worker = Arc::new(Worker {
                 engine: Arc::clone(engine),
                 registry: Arc::clone(self),
-                slots: Arc::new(Semaphore::new(engine.settings.workflows.worker_concurrency)),
                 takeovers: BackgroundTask::new("worker"),
             });
             *task = Some(runtime.spawn(async {
@@ -64,10 +63,16 @@ impl Registry {
 struct Worker {
     engine: Arc<Engine>,
     registry: Arc<Registry>,
-    /// One permit for each running attempt. The semaphore is fair, so workflows take turns.
-    slots: Arc<Semaphore>,
     /// Separate from the listing task, so that damaged journals do not use up its log limit.
     takeovers: BackgroundTask,
+}
+
+/// The slots of one workflow. A provider that hangs delays only the workflows that call it.
+struct Lane {
+    workflow: &'static str,
+    /// One permit for each running attempt. The semaphore is fair, so the journals that were listed,
+    /// started and woken take turns.
+    slots: Arc<Semaphore>,
 }
 
 impl Worker {
@@ -83,24 +88,33 @@ impl Worker {
     }
 
     async fn work_on(self: &Arc<Self>, workflow: &Registered) {
-        if self.engine.settings.workflows.has_worker() {
-            join(self.poll(workflow.name), self.receive(workflow)).await;
+        let settings = &self.engine.settings.workflows;
+        if !settings.has_worker() {
+            return;
         }
+        let lane = Lane {
+            workflow: workflow.name,
+            slots: Arc::new(Semaphore::new(settings.worker_concurrency)),
+        };
+        let started = self.receive(&lane, &workflow.started);
+        let woken = self.receive(&lane, &workflow.woken);
+        join3(self.poll(&lane), started, woken).await;
     }
 
     /// Continues the journals that this process has started or woken.
-    async fn receive(self: &Arc<Self>, workflow: &Registered) {
-        let mut due_keys = workflow.due_keys.lock().await;
+    async fn receive(self: &Arc<Self>, lane: &Lane, due_keys: &DueKeys) {
+        let mut due_keys = due_keys.receiver.lock().await;
         while let Some(key) = due_keys.recv().await {
-            self.spawn_attempt(workflow.name, key, Arc::default()).await;
+            self.spawn_attempt(lane, key, Arc::default()).await;
         }
     }
 
-    async fn poll(self: &Arc<Self>, workflow: &'static str) {
+    async fn poll(self: &Arc<Self>, lane: &Lane) {
+        let workflow = lane.workflow;
         let task = BackgroundTask::new("worker");
         let consequence = format!("the worker cannot list the due journals of `{workflow}`");
         loop {
-            task.attempt(&consequence, self.start_due(workflow)).await;
+            task.attempt(&consequence, self.start_due(lane)).await;
             sleep(self.engine.settings.workflows.worker_interval).await;
         }
     }
@@ -108,18 +122,18 @@ impl Worker {
     /// Starts an attempt for each journal that is due now. Journals that become due meanwhile wait
     /// for the next pass, so that a pass ends and the worker comes back to all that it has missed.
     /// The cursor moves past journals that stay due, such as unreadable ones.
-    async fn start_due(self: &Arc<Self>, workflow: &'static str) -> store::Result<()> {
+    async fn start_due(self: &Arc<Self>, lane: &Lane) -> store::Result<()> {
         let journals = journals_of(self.engine.store())?;
         // The first read of this pass tells the time on the clock of the store.
         let began_at = Arc::new(OnceLock::new());
         let mut after = ListPosition::START;
         loop {
-            let page = journals.list_due(workflow, after, PAGE_SIZE).await?;
+            let page = journals.list_due(lane.workflow, after, PAGE_SIZE).await?;
             for due in &page {
                 if began_at.get().is_some_and(|began_at| due.time > *began_at) {
                     return Ok(());
                 }
-                self.spawn_attempt(workflow, due.key, Arc::clone(&began_at))
+                self.spawn_attempt(lane, due.key, Arc::clone(&began_at))
                     .await;
             }
             match page.last() {
@@ -132,11 +146,12 @@ impl Worker {
     /// Waits for a free slot first.
     async fn spawn_attempt(
         self: &Arc<Self>,
-        workflow: &'static str,
+        lane: &Lane,
         key: StorageKey,
         began_at: Arc<OnceLock<UnixMillis>>,
     ) {
-        let slot = Arc::clone(&self.slots).acquire_owned().await;
+        let slot = Arc::clone(&lane.slots).acquire_owned().await;
+        let workflow = lane.workflow;
         let worker = Arc::clone(self);
         drop(self.engine.uncounted_runs.spawn(async move {
             let consequence =

@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::KeyLifetime;
+use idempotent_runtime::CallSafety;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::Instant};
@@ -36,8 +36,8 @@ use crate::{http::until, wait::eventually};
 
 /// How long the provider remembers a key.
 pub const DAY: Duration = Duration::from_hours(24);
-/// The key lifetime of a call to the provider.
-pub const KEYS: KeyLifetime = KeyLifetime::AtLeast(DAY);
+/// What makes a call to the provider safe to repeat.
+pub const KEYS: CallSafety = CallSafety::KeyValidFor(DAY);
 
 /// The amount that the provider has accepted. `None` means declined, and is stored as `null`.
 pub type Answer = Option<u32>;

@@ -83,7 +83,7 @@ pub async fn delay_and_ship(mut attempt: Attempt<'_>) -> Outcome {
 
 async fn run(order: &Order, shop: &Shop, steps: &mut Steps) -> Result<StatusCode, BoxError> {
     if shop.sets_reference {
-        steps.reference(&order.number);
+        steps.set_reference(&order.number);
     }
     let attempt = Attempt {
         order,

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use idempotent_runtime::{KeyLifetime, StepError, workflow::Wait};
+use idempotent_runtime::{CallSafety, PaymentOutcome, PaymentStatus, StepError, workflow::Wait};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -12,7 +12,7 @@ use super::{
 use crate::provider::{Order, Provider, is_refused, order};
 
 /// How long the customer has to pay.
-pub const PATIENCE: Duration = Duration::from_mins(30);
+pub const EXPIRY: Duration = Duration::from_mins(30);
 
 /// The history of an order that has shipped.
 pub const PAID_AND_SHIPPED: &str = "reserve, pay, ship";
@@ -28,41 +28,41 @@ pub enum Payment {
     Paid,
     /// The customer can no longer pay.
     Cancelled,
-    /// The payment is still open after the patience.
+    /// The payment is still open after the expiry.
     Abandoned,
 }
 
-#[derive(PartialEq, Eq)]
-enum Status {
-    Open,
-    /// A debit takes days, and cannot be cancelled.
-    Processing,
-    Succeeded,
-    Cancelled,
-}
-
 impl Provider {
-    /// The customer tries to `pay` or to begin a `debit`, or the bank lets a debit `bounce`.
+    /// The customer tries to `pay` or to begin a `debit`. Or the bank lets a debit `bounce`, or
+    /// decides to `decline` the card.
     pub async fn customer(&self, action: &str, number: &str) {
-        if self.status(number) != Status::Cancelled {
+        if self.status(number) != PaymentStatus::Closed {
             self.send(action, None, &order(number)).await.unwrap();
         }
     }
 
-    fn status(&self, number: &str) -> Status {
+    fn status(&self, number: &str) -> PaymentStatus {
         let history = self.history(number);
         let last = history.rsplit(", ").find_map(|effect| match effect {
-            "pay" => Some(Status::Succeeded),
-            "debit" => Some(Status::Processing),
-            "bounce" => Some(Status::Open),
-            "cancel" => Some(Status::Cancelled),
+            "pay" => Some(PaymentStatus::Paid),
+            "debit" => Some(PaymentStatus::Processing),
+            "bounce" => Some(PaymentStatus::Open),
+            "decline" => Some(PaymentStatus::CancelNow),
+            "cancel" => Some(PaymentStatus::Closed),
             _ => None,
         });
-        last.unwrap_or(Status::Open)
+        last.unwrap_or(PaymentStatus::Open)
     }
 
-    /// Reads the status, and then passes the point `check`. So a check that waits there has an old
-    /// answer. A late check passes the point `late` first.
+    /// Reads the status, and then passes the point `check`. So a read that waits there has an old
+    /// answer.
+    async fn read(&self, order: &Order) -> io::Result<PaymentStatus> {
+        let status = self.status(&order.number);
+        self.pass("check", order).await?;
+        Ok(status)
+    }
+
+    /// Like [`read`](Self::read). A late check passes the point `late` before the point `check`.
     async fn check(&self, order: &Order, is_late: bool) -> io::Result<Option<Payment>> {
         let status = self.status(&order.number);
         if is_late {
@@ -70,29 +70,29 @@ impl Provider {
         }
         self.pass("check", order).await?;
         Ok(match status {
-            Status::Succeeded => Some(Payment::Paid),
-            Status::Cancelled => Some(Payment::Cancelled),
-            Status::Processing => None,
-            Status::Open => is_late.then_some(Payment::Abandoned),
+            PaymentStatus::Paid => Some(Payment::Paid),
+            PaymentStatus::Closed => Some(Payment::Cancelled),
+            PaymentStatus::Processing => None,
+            PaymentStatus::Open | PaymentStatus::CancelNow => is_late.then_some(Payment::Abandoned),
         })
     }
 
     /// Passes the point `cancelling`, and then cancels the payment if it is open.
-    async fn cancel(&self, order: &Order) -> io::Result<()> {
+    async fn cancel(&self, key: String, order: &Order) -> io::Result<()> {
         self.pass("cancelling", order).await?;
-        if self.status(&order.number) == Status::Open {
-            self.send("cancel", None, order).await?;
+        if let PaymentStatus::Open | PaymentStatus::CancelNow = self.status(&order.number) {
+            self.send("cancel", Some(key), order).await?;
         }
         Ok(())
     }
 }
 
 impl Attempt<'_> {
-    /// Waits until the payment has succeeded, is cancelled, or is still open after the patience.
-    pub fn payment(&mut self, patience: Duration) -> Wait<'_, Payment, io::Error> {
+    /// Waits until the payment has succeeded, is cancelled, or is still open after the expiry.
+    pub fn payment(&mut self, expiry: Duration) -> Wait<'_, Payment, io::Error> {
         let (provider, order) = (self.provider, self.order);
         let check = move |is_late| provider.check(order, is_late);
-        self.steps.wait("payment", patience, check)
+        self.steps.wait("payment", expiry, check)
     }
 
     /// Passes the point `paid`. Refunds the payment if the shipment is skipped.
@@ -108,19 +108,40 @@ impl Attempt<'_> {
 
     async fn cancel(&mut self) -> Result<(), StepError> {
         let (provider, order) = (self.provider, self.order);
-        let cancel = move |_key| provider.cancel(order);
+        let cancel = move |key| provider.cancel(key, order);
         self.steps
-            .call("cancel", order, KeyLifetime::NotNeeded, cancel)
+            .call("cancel", order, CallSafety::SafeToRepeat, cancel)
             .await
     }
 }
 
-/// The script of most tests of waits. Each attempt passes the point `start`.
-pub async fn checkout(mut attempt: Attempt<'_>, mut patience: Duration) -> Outcome {
+/// The script of the tests of `wait_for_payment`.
+pub async fn ship_if_paid(mut attempt: Attempt<'_>, expiry: Duration) -> Outcome {
+    let (provider, order) = (attempt.provider, attempt.order);
+    attempt.call("reserve").await?;
+    let read = || provider.read(order);
+    let cancel = |key| provider.cancel(key, order);
+    let payment = attempt
+        .steps
+        .wait_for_payment("payment", expiry, read, cancel);
+    if payment.await? == PaymentOutcome::Closed {
+        attempt.call("release").await?;
+        return Ok(NOT_PAID);
+    }
+    let shipment = attempt.call("ship").no_effect_if(is_refused);
+    if shipment.skip_if_cancelled().await?.is_some() {
+        return Ok(SHIPPED);
+    }
+    attempt.call("refund").await?;
+    Ok(REFUNDED)
+}
+
+/// The script of most tests of `wait`. Each attempt passes the point `start`.
+pub async fn checkout(mut attempt: Attempt<'_>, mut expiry: Duration) -> Outcome {
     attempt.provider.pass("start", attempt.order).await?;
     attempt.call("reserve").await?;
     loop {
-        match attempt.payment(patience).await? {
+        match attempt.payment(expiry).await? {
             Payment::Paid => return attempt.ship_or_refund().await,
             Payment::Cancelled => {
                 attempt.call("release").await?;
@@ -128,7 +149,7 @@ pub async fn checkout(mut attempt: Attempt<'_>, mut patience: Duration) -> Outco
             }
             Payment::Abandoned => attempt.cancel().await?,
         }
-        patience *= 2;
+        expiry *= 2;
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, io, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use idempotent_runtime::{BoxError, KeyLifetime, StepError, Steps, workflow::Call};
+use idempotent_runtime::{BoxError, CallSafety, StepError, Steps, workflow::Call};
 use parking_lot::Mutex;
 
 use crate::provider::{Answer, KEYS, Order, Provider};
@@ -31,11 +31,11 @@ impl Attempt<'_> {
         self.call_with(name, KEYS)
     }
 
-    /// Like [`call`](Self::call), with another key lifetime. The provider still gets the key.
+    /// Like [`call`](Self::call), with another `CallSafety`. The provider still gets the key.
     pub fn call_with(
         &mut self,
         name: &'static str,
-        keys: KeyLifetime,
+        safety: CallSafety,
     ) -> Call<'_, Answer, io::Error> {
         let input = Order {
             number: self.order.number.clone(),
@@ -43,7 +43,7 @@ impl Attempt<'_> {
         };
         let (provider, order) = (self.provider, input.clone());
         let send = move |key| async move { provider.send(name, Some(key), &order).await };
-        self.steps.call(name, &input, keys, send)
+        self.steps.call(name, &input, safety, send)
     }
 
     /// A step that replaces the amount with the total of the cart.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    Error, Settings, Started,
+    Error, Settings,
     operator::{OpenJournal, OperatorHandle},
     store::StorageKey,
     testing::{Fault, Operation},
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{
     Replica, Shop,
     checkout::Checkout,
-    pending::{PATIENCE, checkout},
+    pending::{EXPIRY, checkout},
 };
 use crate::{
     provider::{Plan, order},
@@ -33,7 +33,7 @@ pub const WORKER_INTERVAL: Duration = Duration::from_secs(5);
 impl Shop {
     /// The shop runs [`checkout`]. No lease or timeout ends because the machine is busy.
     pub fn waiting(&self) -> Self {
-        self.with_script(async |attempt| checkout(attempt, PATIENCE).await)
+        self.with_script(async |attempt| checkout(attempt, EXPIRY).await)
             .with_settings(|settings| settings.lease(10 * MINUTE).store_timeout(20 * SECOND))
             .with_settings(|settings| settings.workflows(|it| it.call_timeout(2 * MINUTE)))
     }
@@ -85,15 +85,26 @@ impl Replica {
         self.runtime.wake(id).await.unwrap();
     }
 
+    /// Wakes the workflow of the request for this order.
+    pub async fn webhook(&self, order: &str) {
+        self.wake(&self.workflow_id(order).await).await;
+    }
+
+    /// Makes the wait of this order check, in a retry after a wake-up. The wait must go on.
+    pub async fn check_again(&self, order: &str) {
+        self.webhook(order).await;
+        self.begin(order).await;
+    }
+
     /// Starts a checkout. The number of the order is also the id.
-    pub async fn try_start(&self, number: &str) -> Result<Started, Error> {
+    pub async fn try_start(&self, number: &str) -> Result<(), Error> {
         let order = order(number);
         self.runtime.start(number, Checkout { order }).await
     }
 
     /// Like [`try_start`](Self::try_start), but must succeed.
-    pub async fn start(&self, number: &str) -> Started {
-        self.try_start(number).await.unwrap()
+    pub async fn start(&self, number: &str) {
+        self.try_start(number).await.unwrap();
     }
 
     /// The open journal of the workflow with this id.

@@ -4,7 +4,7 @@ use std::{future::pending, time::Duration};
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, SqliteStore, Steps, Workflow,
+    BoxError, CallSafety, Caller, IdempotencyRuntime, Settings, SqliteStore, Steps, Workflow,
     admin::{Admin, Operator},
     idempotent,
 };
@@ -37,7 +37,7 @@ impl Workflow for Payment {
 
     /// The table `charges` stands for a provider that charges for every call.
     async fn run(self, pool: &SqlitePool, steps: &mut Steps) -> Result<String, BoxError> {
-        steps.reference("order 17");
+        steps.set_reference("order 17");
         let charge = async |key: String| {
             sqlx::query("INSERT INTO charges VALUES ($1)")
                 .bind(key)
@@ -47,7 +47,7 @@ impl Workflow for Payment {
             pending::<sqlx::Result<String>>().await
         };
         Ok(steps
-            .call("charge", &(), KeyLifetime::NoKeys, charge)
+            .call("charge", &(), CallSafety::AtMostOnce, charge)
             .await?)
     }
 }

@@ -150,13 +150,13 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_withheld_request_can_be_closed_but_not_steered() {
+async fn a_request_with_an_unknown_outcome_can_be_closed_but_not_steered() {
     let moment = Duration::from_millis(100);
     let settings = Settings::default()
         .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
     let replica = Service::default().replica_with(settings);
-    let withhold = post(async || (Verdict::Withhold, ()));
-    let app = Router::new().route("/unknown", withhold);
+    let unknown_outcome = post(async || (Verdict::OutcomeUnknown, ()));
+    let app = Router::new().route("/unknown", unknown_outcome);
     let app = app.layer(IdempotencyLayer::new(replica.runtime.clone()));
     send(&app, keyed("/unknown", "k", ""))
         .await
@@ -320,8 +320,8 @@ async fn a_request_is_found_by_id_by_key_or_by_job() {
 #[tokio::test]
 async fn a_store_without_journals_offers_no_decision() {
     #[idempotent]
-    async fn withhold() -> (Verdict, ()) {
-        (Verdict::Withhold, ())
+    async fn unknown_outcome() -> (Verdict, ()) {
+        (Verdict::OutcomeUnknown, ())
     }
 
     let server = RedisServer::start();
@@ -332,7 +332,7 @@ async fn a_store_without_journals_offers_no_decision() {
         .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
     let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
     let runtime = builder.store(Arc::clone(&store)).build().unwrap();
-    let app = Router::new().route("/", post(withhold));
+    let app = Router::new().route("/", post(unknown_outcome));
     send(&app.layer(Extension(runtime.clone())), keyed("/", "k", "")).await;
     let olga = async |_: Parts| Ok::<_, ()>(Operator::decider("olga"));
     let site = Site {

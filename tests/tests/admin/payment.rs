@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{BoxError, KeyLifetime, Steps, Workflow, idempotent};
+use idempotent_runtime::{BoxError, CallSafety, PaymentStatus, Steps, Workflow, idempotent};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -19,6 +19,8 @@ pub(crate) const ENDLESS: &str = "endless";
 
 /// The workflow waits for an approval instead of the charge, and its check never has a result.
 pub(crate) const UNAPPROVED: &str = "unapproved";
+/// The workflow waits for a payment that is open, and whose cancel always gets a 403.
+pub(crate) const UNCANCELLABLE: &str = "uncancellable";
 /// The charge is idempotent by itself.
 pub(crate) const REPEATABLE: &str = "repeatable";
 
@@ -54,7 +56,7 @@ impl Workflow for Payment {
 
     async fn run(self, (): &(), steps: &mut Steps) -> Result<String, BoxError> {
         let customer = self.customer.as_str();
-        steps.reference(format!("order of {customer}"));
+        steps.set_reference(format!("order of {customer}"));
         let reservations = match customer {
             UNRESERVED => 0,
             ENDLESS => usize::MAX,
@@ -63,7 +65,7 @@ impl Workflow for Payment {
         for _ in 0..reservations {
             let reserve = async |_| Ok::<_, String>(format!("stock for {customer}"));
             steps
-                .call("reserve", &(), KeyLifetime::AtLeast(DAY), reserve)
+                .call("reserve", &(), CallSafety::KeyValidFor(DAY), reserve)
                 .await?;
         }
 
@@ -72,10 +74,17 @@ impl Workflow for Payment {
             return Ok(steps.wait("approval", DAY, check).await?);
         }
 
-        let keys = match customer {
-            REPEATABLE => KeyLifetime::NotNeeded,
-            KEYLESS => KeyLifetime::NoKeys,
-            _ => KeyLifetime::AtLeast(DAY),
+        if customer == UNCANCELLABLE {
+            let read = || async { Ok::<_, BoxError>(PaymentStatus::Open) };
+            let cancel = async |_| Err("403 Forbidden");
+            let outcome = steps.wait_for_payment("payment", DAY, read, cancel).await?;
+            return Ok(format!("{outcome:?}"));
+        }
+
+        let safety = match customer {
+            REPEATABLE => CallSafety::SafeToRepeat,
+            KEYLESS => CallSafety::AtMostOnce,
+            _ => CallSafety::KeyValidFor(DAY),
         };
         let charge = async |_| {
             if customer == SLOW {
@@ -85,7 +94,7 @@ impl Workflow for Payment {
         };
         let is_refused = customer == REFUSED;
         let charge_id = steps
-            .call("charge", &self.card, keys, charge)
+            .call("charge", &self.card, safety, charge)
             .no_effect_if(move |_| is_refused)
             .skip_after(DAY)
             .await?;

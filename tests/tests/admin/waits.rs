@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::{advance, sleep};
 
 use crate::{
-    payment::{Payment, REPEATABLE, UNAPPROVED},
+    payment::{Payment, REPEATABLE, UNAPPROVED, UNCANCELLABLE},
     site::{SCRIPT, Site, Stuck, assert_escaped, assert_shows, json_of, next_page},
 };
 
@@ -110,18 +110,30 @@ async fn the_pages_say_what_a_workflow_waits_for_since_when_and_its_next_check()
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_page_says_that_cancel_does_not_end_a_wait() {
+async fn the_page_says_what_cancel_does_to_a_wait() {
     let site = Site::new();
     site.pay(UNAPPROVED).await;
     let page = site.stuck(UNAPPROVED).await.page();
     assert_shows(
         &site.get(&page).await,
         200,
-        &["Cancel does not end the wait"],
+        &["it cancels an open payment", "Any other wait goes on"],
     );
     assert_eq!(site.steer(UNAPPROVED, "cancel").await.status, 204);
     assert_eq!(site.pay(UNAPPROVED).await.status, 202);
     assert_shows(&site.get(&page).await, 200, &["Its wait goes on"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_payment_that_cannot_be_cancelled_is_stuck_and_its_page_shows_the_reason() {
+    let site = Site::with_worker();
+    site.pay(UNCANCELLABLE).await;
+    assert_eq!(site.steer(UNCANCELLABLE, "cancel").await.status, 204);
+    sleep(Duration::from_mins(6)).await;
+    assert_eq!(subjects(&site, "stuck_for=5m").await, [UNCANCELLABLE]);
+    let page = site.get(&site.stuck(UNCANCELLABLE).await.page()).await;
+    let reason = "the payment is still open: 403 Forbidden";
+    assert_shows(&page, 200, &["Its last attempt has failed", reason]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,7 +200,7 @@ async fn the_id_of_start_is_escaped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_needs_no_key_has_no_retry_deadline() {
+async fn a_call_that_is_safe_to_repeat_has_no_retry_deadline() {
     let site = Site::new();
     for (customer, has_deadline) in [("ada", true), (REPEATABLE, false)] {
         let page = site.get(&site.fail_payment(customer).await.page()).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::{Extension, Router, extract::Request, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, RuntimeBuilder, Settings, Steps, Workflow,
+    BoxError, CallSafety, Caller, IdempotencyRuntime, RuntimeBuilder, Settings, Steps, Workflow,
     client::{ClientExt, Intent, ResponseExt},
     idempotent,
     operator::JournalFilter,
@@ -18,7 +18,7 @@ use tower::ServiceExt as _;
 
 use crate::{client, quick, server::run};
 
-const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(24));
 
 #[idempotent(workflow)]
 async fn pay() -> Payment {

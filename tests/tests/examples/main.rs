@@ -7,7 +7,7 @@
 )]
 
 mod hello;
-mod one_file;
+mod demos;
 mod production;
 mod orders;
 mod databases;

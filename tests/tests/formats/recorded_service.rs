@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use axum::{BoxError, Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, KeyLifetime, Settings, Steps, Tx, Workflow, idempotent,
+    CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Tx, Workflow, idempotent,
     store::{Entry, Store},
 };
 use idempotent_tests::{
@@ -61,8 +61,8 @@ impl Workflow for Payment {
     type Response = String;
 
     async fn run(self, world: &World, steps: &mut Steps) -> Result<String, BoxError> {
-        let keys = KeyLifetime::AtLeast(DECADES);
-        steps.reference("order-7");
+        let safety = CallSafety::KeyValidFor(DECADES);
+        steps.set_reference("order-7");
         let read_rate = async || {
             world.effects.lock().push("rate".to_owned());
             Ok::<_, BoxError>(2)
@@ -75,12 +75,12 @@ impl Workflow for Payment {
         };
         let order: u64 = steps.transaction("order", insert).await?;
         let charge = steps
-            .call("charge", &self, keys, |key| world.call("charge", key))
+            .call("charge", &self, safety, |key| world.call("charge", key))
             .await?;
-        let coupon = steps.call("coupon", &(), keys, |key| world.call("coupon", key));
+        let coupon = steps.call("coupon", &(), safety, |key| world.call("coupon", key));
         let coupon = coupon.skip_after(Duration::ZERO).await?;
         let ship = steps
-            .call("ship", &self.item, keys, |key| world.call("ship", key))
+            .call("ship", &self.item, safety, |key| world.call("ship", key))
             .await?;
         Ok(format!(
             "rate {rate}, order {order}, {charge}, coupon {coupon:?}, {ship}"

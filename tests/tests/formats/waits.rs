@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, Started, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime, Steps, Workflow,
     operator::KeyState,
     store::{Entry, StorageKey, Store},
 };
@@ -18,12 +18,14 @@ use crate::{
 on_stores! { [redis, postgres, sqlite]
     the_worker_ends_a_stored_wait
     a_new_wait_writes_what_the_fixture_has
+    a_woken_wait_writes_what_the_fixture_has
 }
 
 const ID: &str = "invoice-7";
 /// With another storage key, `start` would run a workflow again, and `wake` would not find it.
 const KEY: &str = "7bff3bb9d12afe00a8855c222fe3ec5d256f8a18890432b25f2e705a81a8e0d2";
 const FIXTURE: &str = "entries/started_and_waiting.txt";
+const WOKEN_FIXTURE: &str = "entries/woken_and_waiting.txt";
 
 #[derive(Serialize, Deserialize)]
 struct Renewal {
@@ -57,8 +59,7 @@ async fn the_worker_ends_a_stored_wait(raw: impl RawStore) {
     let entry = Entry::from_bytes(fixture::text(FIXTURE), Duration::ZERO, 0).unwrap();
     store.put(&key(), entry, Duration::MAX).await.unwrap();
     let runtime = runtime(&store);
-    let started = runtime.start(ID, Renewal { invoice: 7 }).await;
-    assert_eq!(started.unwrap(), Started::Exists);
+    runtime.start(ID, Renewal { invoice: 7 }).await.unwrap();
     runtime.wake(ID).await.unwrap();
     eventually("the check is late, and ends the wait", async || {
         let state = runtime.operator().find(key()).await;
@@ -79,4 +80,20 @@ async fn a_new_wait_writes_what_the_fixture_has(raw: impl RawStore) {
     .await;
     // The milliseconds until the next check depend on the speed of the store.
     assert_eq!(masked(&stored, 4), masked(&fixture::text(FIXTURE), 4));
+}
+
+async fn a_woken_wait_writes_what_the_fixture_has(raw: impl RawStore) {
+    let store = raw.open().await;
+    let runtime = runtime(&store);
+    runtime.start(ID, Renewal { invoice: 7 }).await.unwrap();
+    let mut stored = String::new();
+    eventually("a woken check has said \"not yet\"", async || {
+        stored = encoded(&store.get(&key()).await.unwrap().unwrap());
+        if !stored.contains("early_checks") {
+            runtime.wake(ID).await.unwrap();
+        }
+        stored.contains(r#""early_checks":2"#) && !stored.contains("owner")
+    })
+    .await;
+    assert_eq!(masked(&stored, 4), masked(&fixture::text(WOKEN_FIXTURE), 4));
 }

@@ -107,40 +107,51 @@ impl<'a> Try<'a> {
         if Process::actor() == Actor::Worker && world.fault(3) {
             process.shutdown.notify_one();
         }
-        if action == Action::Cancel && world.fault(30) {
-            customer::act(world, "while the cancel is on its way");
-        }
-        let mut call = Call {
-            purchase: world.providers().ledger.current_purchase(),
-            action,
-            amount: self.amount,
-            key,
-            arrival: Instant::now(),
-        };
-        if world.fault(15) {
-            process.log(format_args!("calls {action:?}: connection refused"));
-            return Err(ErrorKind::ConnectionRefused.into());
-        }
-        if world.fault(12) {
-            let delay = world.time_below(CALL_GRACE_PERIOD);
-            process.log(format_args!("calls {action:?}, which arrives in {delay:?}"));
-            call.arrival += delay;
-            world.providers().delay(call);
-            return no_answer(process).await;
-        }
-        process.log(format_args!("calls {action:?}"));
-        let answer = world.providers().receive(&call);
-        process.interruption_point("after a call").await;
-        if world.fault(10) {
-            return no_answer(process).await;
-        }
-        if world.fault(5) {
-            sleep(world.time_below(Duration::from_secs(25))).await;
-        }
-        match answer {
-            Answer::Error => Err(io::Error::other("500")),
-            answer => Ok(answer == Answer::Done),
-        }
+        deliver(process, action, self.amount, key).await
+    }
+}
+
+/// Takes a call to its provider, and the answer back. Either can be late or lost.
+pub(crate) async fn deliver(
+    process: &Process,
+    action: Action,
+    amount: i64,
+    key: String,
+) -> io::Result<bool> {
+    let world = &process.world;
+    if action == Action::Cancel && world.fault(30) {
+        customer::act(world, "while the cancel is on its way");
+    }
+    let mut call = Call {
+        purchase: world.providers().ledger.current_purchase(),
+        action,
+        amount,
+        key,
+        arrival: Instant::now(),
+    };
+    if world.fault(15) {
+        process.log(format_args!("calls {action:?}: connection refused"));
+        return Err(ErrorKind::ConnectionRefused.into());
+    }
+    if world.fault(12) {
+        let delay = world.time_below(CALL_GRACE_PERIOD);
+        process.log(format_args!("calls {action:?}, which arrives in {delay:?}"));
+        call.arrival += delay;
+        world.providers().delay(call);
+        return no_answer(process).await;
+    }
+    process.log(format_args!("calls {action:?}"));
+    let answer = world.providers().receive(&call);
+    process.interruption_point("after a call").await;
+    if world.fault(10) {
+        return no_answer(process).await;
+    }
+    if world.fault(5) {
+        sleep(world.time_below(Duration::from_secs(25))).await;
+    }
+    match answer {
+        Answer::Error => Err(io::Error::other("500")),
+        answer => Ok(answer == Answer::Done),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::{future::pending, io, time::Duration};
 
+use idempotent_runtime::PaymentStatus as Reported;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -52,7 +53,32 @@ pub(crate) async fn read_payment(process: &Process, is_late: bool) -> io::Result
     };
     let actor = Process::actor();
     process.log(format_args!("{actor} checks: {ending:?}"));
-    if let (None, Some(input)) = (ending, world.inputs().open()) {
+    answer(process, ending.is_some()).await?;
+    Ok(ending)
+}
+
+/// The read of `wait_for_payment`. Sometimes the last card of an open payment was declined.
+pub(crate) async fn read_status(process: &Process) -> io::Result<Reported> {
+    let world = &process.world;
+    world.wake_ups().begin_check();
+    let status = world.providers().ledger.payment();
+    let status = match status {
+        Some(PaymentStatus::Paid) => Reported::Paid,
+        Some(PaymentStatus::Cancelled) => Reported::Closed,
+        Some(PaymentStatus::Open) if world.fault(5) => Reported::CancelNow,
+        Some(PaymentStatus::Open) => Reported::Open,
+        _ => Reported::Processing,
+    };
+    let actor = Process::actor();
+    process.log(format_args!("{actor} reads the payment: {status:?}"));
+    answer(process, matches!(status, Reported::Paid | Reported::Closed)).await?;
+    Ok(status)
+}
+
+/// The way of an answer from the provider to the check.
+async fn answer(process: &Process, ends_wait: bool) -> io::Result<()> {
+    let world = &process.world;
+    if let (false, Some(input)) = (ends_wait, world.inputs().open()) {
         input.waits.say_not_yet();
     }
     if world.fault(15) {
@@ -68,5 +94,5 @@ pub(crate) async fn read_payment(process: &Process, is_late: bool) -> io::Result
         process.log("gets an error from its check");
         return Err(io::Error::other("500"));
     }
-    Ok(ending)
+    Ok(())
 }

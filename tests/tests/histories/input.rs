@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use idempotent_runtime::{Started, store::unstable::JournalEntry};
+use idempotent_runtime::{ErrorKind, store::unstable::JournalEntry};
 use tokio::time::Instant;
 
 use crate::wait::Waits;
@@ -20,8 +20,6 @@ pub(crate) struct StoredInput {
     pub(crate) cancelled_at: Option<Instant>,
     /// Also true if the operator got an error.
     pub(crate) may_be_cancelled: bool,
-    /// True after a `start` has returned `New` for this journal.
-    is_reported_as_new: bool,
 }
 
 /// What the store has under the id of the job, before or after a `start`.
@@ -93,7 +91,6 @@ impl Inputs {
             paused_at: None,
             cancelled_at: None,
             may_be_cancelled: false,
-            is_reported_as_new: false,
         });
         Ok(())
     }
@@ -107,25 +104,19 @@ impl Inputs {
 
     /// The result of a `start` must be true of a workflow that the store had during that call.
     pub(crate) fn check_start(
-        &mut self,
+        &self,
         before: IdState,
         after: IdState,
         id: &str,
-        result: Started,
+        result: Result<(), ErrorKind>,
     ) -> Result<(), &'static str> {
         // An attempt that was frozen for a week can store the record of an old workflow again.
         let has_old = before.is_taken || (after.is_taken && after.journals == before.journals);
         let met = &self.stored[before.journals - usize::from(has_old)..];
         match result {
-            Started::New => {
-                let mut opened = self.stored[before.journals..].iter_mut();
-                let new = opened.find(|input| input.id == id && !input.is_reported_as_new);
-                let new = new.ok_or("`start` returns `New`, but has opened no journal")?;
-                new.is_reported_as_new = true;
-                Ok(())
-            }
-            Started::Exists if met.iter().any(|input| input.id == id) => Ok(()),
-            Started::Different if met.iter().any(|input| input.id != id) => Ok(()),
+            Ok(()) if met.iter().any(|input| input.id == id) => Ok(()),
+            Err(ErrorKind::WorkflowIdTaken) if met.iter().any(|input| input.id != id) => Ok(()),
+            Err(ErrorKind::Store) => Ok(()),
             _ => Err("`start` reports a workflow that the store does not have"),
         }
     }

@@ -7,9 +7,9 @@
 //!
 //! The promises: a purchase has at most one charge, nothing is shipped unpaid, and every charge is
 //! finished or listed. Only a request or the job begins a purchase, and `start` tells the truth.
-//! Nothing is released while the customer can pay. A check follows each wake-up, no wake-up
-//! shortens the backoff after crashes, and waiting causes no skip. Once the faults have ended, the
-//! worker finishes every stored input, and the books balance.
+//! Nothing is released while the customer can pay, and no payment is cancelled without a reason. A
+//! check follows each wake-up, no wake-up shortens the backoff after crashes, and waiting causes no
+//! skip. Once the faults have ended, the worker finishes every stored input, and the books balance.
 //!
 //! `HISTORY_SEED=n` runs and prints one history. `HISTORIES=1000000` runs more of them.
 
@@ -132,6 +132,14 @@ const SITUATIONS: &[&str] = &[
     "books Release",
     "step Cancel fails",
     "is not late, because it has waited",
+    // Waits for a payment
+    "reads the payment: Paid",
+    "reads the payment: Closed",
+    "reads the payment: Processing",
+    "cancels a payment that was declined",
+    "cancels a payment that has expired",
+    "cancels a payment for an operator",
+    "the payment is still open",
     // Wake-ups
     "the webhook is lost",
     "the webhook is doubled",
@@ -145,10 +153,9 @@ const SITUATIONS: &[&str] = &[
     "wake-up comes during the backoff after crashes",
     "late wake-up",
     // Starts
-    "has started: Ok(New) in purchase 1",
-    "has started: Ok(New) in purchase 2",
-    "has started: Ok(Exists)",
-    "has started: Ok(Different)",
+    "has started: Ok(()) in purchase 1",
+    "has started: Ok(()) in purchase 2",
+    "has started: Err(WorkflowIdTaken)",
     "has started: Err(Store)",
     "two replicas get the purchase at once",
 ];

@@ -45,8 +45,9 @@ impl Service {
     pub(crate) fn random(world: &World) -> Self {
         let limits = [Duration::from_secs(20), Duration::from_mins(10), 2 * DAY];
         Self {
-            program: if world.percent(30) {
-                Program::Checkout(Duration::from_secs(world.choose(&[20, 600, 7200])))
+            program: if world.percent(40) {
+                let expiry = Duration::from_secs(world.choose(&[20, 600, 7200]));
+                world.choose(&[Program::Checkout(expiry), Program::HostedCheckout(expiry)])
             } else {
                 world.choose(&Program::WITHOUT_WAITS)
             },
@@ -59,7 +60,10 @@ impl Service {
     }
 
     pub(crate) fn has_waits(self) -> bool {
-        matches!(self.program, Program::Checkout(_))
+        matches!(
+            self.program,
+            Program::Checkout(_) | Program::HostedCheckout(_)
+        )
     }
 
     fn payment(self, id: String, quantity: i64, price: i64) -> Payment {
@@ -153,9 +157,7 @@ impl Replica {
             "has started: {result:?} in purchase {purchase}"
         ));
         let after = world.id_state().await;
-        if let Ok(started) = result
-            && let Err(violation) = world.inputs().check_start(before, after, &id, started)
-        {
+        if let Err(violation) = world.inputs().check_start(before, after, &id, result) {
             world.log.report(violation);
         }
     }

@@ -4,6 +4,7 @@
 
 use std::{
     convert::Infallible,
+    error::Error as _,
     io::ErrorKind,
     panic::resume_unwind,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -11,13 +12,16 @@ use std::{
 };
 
 use axum::http::StatusCode;
-use idempotent_runtime::{BoxError, KeyLifetime, StepError, Steps, Workflow};
+use idempotent_runtime::{
+    BoxError, CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::{
-    call::Try,
-    customer::{Ending, read_payment},
+    call::{Try, deliver},
+    customer::{Ending, read_payment, read_status},
     ledger::Action,
     process::Process,
     provider::{DAY, Keys},
@@ -35,8 +39,10 @@ pub(crate) enum Program {
     Loop,
     /// Reads the cart outside a step.
     Careless,
-    /// Waits for the customer with this patience. Then it ships, or cancels and releases.
+    /// Waits for the customer with this expiry. Then it ships, or cancels and releases.
     Checkout(Duration),
+    /// The same with `wait_for_payment`.
+    HostedCheckout(Duration),
 }
 
 impl Program {
@@ -107,7 +113,8 @@ impl Attempt<'_> {
             Program::Impatient => self.impatient(total).await,
             Program::Loop => self.instalments().await,
             Program::Careless => self.charge_and_ship(world.cart.load(Relaxed)).await,
-            Program::Checkout(patience) => self.checkout(total, patience).await,
+            Program::Checkout(expiry) => self.checkout(total, expiry).await,
+            Program::HostedCheckout(expiry) => self.hosted_checkout(total, expiry).await,
         };
         match result {
             Err(error) if error.is::<StepError>() && world.fault(30) => {
@@ -171,19 +178,54 @@ impl Attempt<'_> {
         self.ship(2).await
     }
 
-    async fn checkout(
-        &mut self,
-        total: i64,
-        mut patience: Duration,
-    ) -> Result<StatusCode, BoxError> {
+    async fn checkout(&mut self, total: i64, mut expiry: Duration) -> Result<StatusCode, BoxError> {
         self.call(Action::Checkout, total).await?;
         let status = loop {
-            match self.wait(patience).await? {
+            match self.wait(expiry).await? {
                 Ending::Paid => break self.ship(total).await?,
                 Ending::Cancelled => break StatusCode::PAYMENT_REQUIRED,
                 Ending::Abandoned => self.call(Action::Cancel, total).await?,
             };
-            patience *= 2;
+            expiry *= 2;
+        };
+        if status != StatusCode::CREATED {
+            self.call(Action::Release, total).await?;
+        }
+        Ok(status)
+    }
+
+    async fn hosted_checkout(
+        &mut self,
+        total: i64,
+        expiry: Duration,
+    ) -> Result<StatusCode, BoxError> {
+        self.call(Action::Checkout, total).await?;
+        self.maybe_fail_between_steps()?;
+        let (process, id) = (self.process, &self.payment.id);
+        let last_read = Mutex::new(None);
+        let read = || async {
+            let status = read_status(process).await?;
+            *last_read.lock() = Some(status);
+            Ok::<_, BoxError>(status)
+        };
+        let cancel = async |key| {
+            check_cancel(process, id, expiry, *last_read.lock());
+            deliver(process, Action::Cancel, total, key).await.map(drop)
+        };
+        let outcome = self
+            .steps
+            .wait_for_payment("payment", expiry, read, cancel)
+            .await;
+        let outcome = outcome.inspect_err(|error| {
+            let cause = error.source().map(ToString::to_string);
+            process.log(format_args!(
+                "the payment step returns {:?}: {cause:?}",
+                error.kind()
+            ));
+        });
+        let status = match outcome? {
+            PaymentOutcome::Paid => self.ship(total).await?,
+            PaymentOutcome::Closed => StatusCode::PAYMENT_REQUIRED,
         };
         if status != StatusCode::CREATED {
             self.call(Action::Release, total).await?;
@@ -192,12 +234,12 @@ impl Attempt<'_> {
     }
 
     /// Sometimes repeats the wait in the same attempt, or releases although it has not ended.
-    async fn wait(&mut self, patience: Duration) -> Result<Ending, BoxError> {
+    async fn wait(&mut self, expiry: Duration) -> Result<Ending, BoxError> {
         let Self { process, .. } = *self;
         self.maybe_fail_between_steps()?;
         loop {
             let check = |is_late| read_payment(process, is_late);
-            let error = match self.steps.wait("payment", patience, check).await {
+            let error = match self.steps.wait("payment", expiry, check).await {
                 Ok(ending) => return Ok(ending),
                 Err(error) => error,
             };
@@ -266,17 +308,17 @@ impl Attempt<'_> {
         if_refused: IfRefused,
     ) -> Result<bool, StepError> {
         let Self { process, .. } = *self;
-        let key_lifetime = match process.world.providers().keys(action) {
-            _ if action.is_safe_to_repeat() => KeyLifetime::NotNeeded,
-            Keys::Ignored => KeyLifetime::NoKeys,
-            _ => KeyLifetime::AtLeast(DAY),
+        let safety = match process.world.providers().keys(action) {
+            _ if action.is_safe_to_repeat() => CallSafety::SafeToRepeat,
+            Keys::Ignored => CallSafety::AtMostOnce,
+            _ => CallSafety::KeyValidFor(DAY),
         };
         let skip_after = self.payment.skip_after.filter(|_| action.may_be_skipped());
         let this_try = Try::begin(process, &self.payment.id, action, amount, skip_after).await;
         let name = format!("{action:?}");
         let call = self
             .steps
-            .call(&name, &amount, key_lifetime, |key| this_try.send(key))
+            .call(&name, &amount, safety, |key| this_try.send(key))
             .no_effect_if(|error| error.kind() == ErrorKind::ConnectionRefused);
         let result = match (if_refused, skip_after) {
             (IfRefused::Fail, None) => call.await.map(Some),
@@ -291,4 +333,23 @@ impl Attempt<'_> {
         }
         result.map(|is_done| is_done == Some(true))
     }
+}
+
+/// `wait_for_payment` needs a reason to cancel the payment of the input with this id.
+fn check_cancel(process: &Process, id: &str, expiry: Duration, last_read: Option<PaymentStatus>) {
+    let inputs = process.world.inputs().find(id);
+    let has_expired = inputs[0].waits.first_step_at.elapsed() >= expiry;
+    let is_cancelled = inputs.iter().any(|input| input.may_be_cancelled);
+    let reason = match last_read {
+        Some(PaymentStatus::CancelNow) => "that was declined",
+        Some(PaymentStatus::Open) if has_expired => "that has expired",
+        Some(PaymentStatus::Open) if is_cancelled => "for an operator",
+        _ => {
+            return process
+                .world
+                .log
+                .report("a payment is cancelled without a reason");
+        }
+    };
+    process.log(format_args!("cancels a payment {reason}"));
 }

@@ -6,7 +6,7 @@ use axum::{
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, OnStoreFailure, Settings, Steps, Workflow,
+    BoxError, CallSafety, Caller, IdempotencyRuntime, OnStoreFailure, Settings, Steps, Workflow,
     idempotent,
     operator::KeyState,
     protocol::Protocol,
@@ -64,7 +64,7 @@ impl Workflow for Charge {
     async fn run(self, (): &(), steps: &mut Steps) -> Result<Self::Response, BoxError> {
         let answer = (self.card == "declined").then_some(()).ok_or("no answer");
         steps
-            .call("charge", &(), KeyLifetime::NoKeys, async |_| answer)
+            .call("charge", &(), CallSafety::AtMostOnce, async |_| answer)
             .no_effect_if(|_| true)
             .await?;
         Ok((StatusCode::PAYMENT_REQUIRED, "{}"))

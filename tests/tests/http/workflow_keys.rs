@@ -9,7 +9,7 @@ use axum::{
     routing::{get, post as on_post},
 };
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, Settings, Steps, Workflow, idempotent,
+    BoxError, CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Workflow, idempotent,
     operator::KeyState, testing::LeasedStore,
 };
 use idempotent_tests::{
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(24));
 const GUEST_KEY: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
 
 #[derive(Deserialize)]

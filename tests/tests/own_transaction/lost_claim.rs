@@ -54,7 +54,7 @@ async fn a_success_after_a_lost_claim_gives_a_503_and_leaves_the_claim_of_the_re
 
 #[tokio::test]
 async fn an_error_with_a_verdict_leaves_the_claim_of_the_retry() {
-    for verdict in [Verdict::Store, Verdict::Withhold] {
+    for verdict in [Verdict::Store, Verdict::OutcomeUnknown] {
         let shop = Shop::new().await;
         let first = Paused::start(&shop, move |attempt, pause| async move {
             pause_before_statement(attempt, pause).await.unwrap_err();

@@ -192,7 +192,7 @@ async fn a_committed_record_stays_if_the_handler_then_panics() {
 
 #[tokio::test]
 async fn a_committed_record_wins_over_the_verdict_of_a_later_error() {
-    for verdict in [Verdict::Store, Verdict::Withhold] {
+    for verdict in [Verdict::Store, Verdict::OutcomeUnknown] {
         let shop = Shop::new().await;
         let first = Paused::start(&shop, move |attempt, pause| async move {
             drop(pause_after_commit(attempt, pause).await?);
@@ -207,7 +207,7 @@ async fn a_committed_record_wins_over_the_verdict_of_a_later_error() {
 
 #[tokio::test]
 async fn after_a_rollback_an_error_keeps_its_verdict() {
-    for (verdict, retry_status) in [(Verdict::Store, 404), (Verdict::Withhold, 409)] {
+    for (verdict, retry_status) in [(Verdict::Store, 404), (Verdict::OutcomeUnknown, 409)] {
         let shop = Shop::new().await;
         let replica = shop.replica(move |attempt: Attempt| async move {
             let (mut tx, id) = attempt.insert().await?;

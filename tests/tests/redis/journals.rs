@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{BoxError, Extension, Router, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, KeyLifetime, RedisStore, Steps, Workflow, idempotent,
+    CallSafety, Caller, IdempotencyRuntime, RedisStore, Steps, Workflow, idempotent,
     operator::{JournalFilter, StepOutcome},
     store::{
         StorageKey,
@@ -90,7 +90,7 @@ impl Workflow for Charge {
     async fn run(self, calls: &Runs, steps: &mut Steps) -> Result<(), BoxError> {
         let charge = |_| async { Ok::<_, &str>(calls.add()) };
         steps
-            .call("charge", &(), KeyLifetime::NoKeys, charge)
+            .call("charge", &(), CallSafety::AtMostOnce, charge)
             .await?;
         Ok(())
     }
@@ -318,7 +318,9 @@ impl Workflow for Report {
 
     async fn run(self, (): &(), steps: &mut Steps) -> Result<(), BoxError> {
         let fetch = async |_| Ok::<_, BoxError>("x".repeat(900_000));
-        steps.call("fetch", &(), KeyLifetime::NoKeys, fetch).await?;
+        steps
+            .call("fetch", &(), CallSafety::AtMostOnce, fetch)
+            .await?;
         Err("the printer is down".into())
     }
 }

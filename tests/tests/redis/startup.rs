@@ -9,7 +9,9 @@ use idempotent_tests::{
     log::Log,
     redis::RedisServer,
     service::Service,
+    shop::{Release, Shop, checkout::SHIPPED},
     store::{claim, key},
+    wait::eventually,
 };
 
 use super::{
@@ -128,6 +130,45 @@ async fn the_log_warns_of_a_server_that_may_remove_records() {
     for part in ["WARN", "allkeys-lru", "noeviction", "a second time"] {
         assert!(warned[0].contains(part), "{part}: {warned:?}");
     }
+}
+
+/// Returns after the worker has listed its due journals.
+async fn finish_a_payment(shop: &Shop, order: &str) {
+    shop.front().start(order).await;
+    assert_eq!(shop.worker().ended(order).await, SHIPPED);
+}
+
+#[tokio::test]
+async fn a_server_without_appendonly_gets_one_warning_if_a_workflow_is_registered() {
+    let (log, _guard) = Log::begin();
+    let durable = RedisServer::with(&["appendonly yes"]);
+    finish_a_payment(&Shop::on(store(&durable).await), "a").await;
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let shop = Shop::on(store.clone());
+    let without_workflows = shop.with_release(Release::NoWorkflows).worker();
+    assert_eq!(without_workflows.pay("a").await, "402");
+    assert_eq!(log.with("appendonly"), [""; 0]);
+
+    for order in ["b", "c"] {
+        finish_a_payment(&shop, order).await;
+        store.probe().await.unwrap();
+    }
+    let [warning] = log.with("`appendonly yes`").try_into().unwrap();
+    assert!(warning.starts_with("WARN"), "{warning}");
+}
+
+#[tokio::test]
+async fn a_server_without_appendonly_gets_its_warning_although_it_was_down_at_the_start() {
+    let (log, _guard) = Log::begin();
+    let mut server = RedisServer::start();
+    server.kill();
+    let _worker = Shop::on(store(&server).await).worker();
+    let has_failed = async || !log.with("cannot list the due journals").is_empty();
+    eventually("the worker finds no server", has_failed).await;
+    server.restart();
+    let has_warned = async || log.with("`appendonly yes`").len() == 1;
+    eventually("the store warns", has_warned).await;
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ const ROUTE: &str = "POST /payments/{payment}";
 
 fn timeout_is_unknown(response: &Parts) -> Verdict {
     match response.status {
-        StatusCode::GATEWAY_TIMEOUT => Verdict::Withhold,
+        StatusCode::GATEWAY_TIMEOUT => Verdict::OutcomeUnknown,
         status if status.is_success() => Verdict::Store,
         _ => Verdict::Release,
     }
@@ -90,10 +90,10 @@ pub(crate) async fn an_unknown_outcome_is_rejected_until_it_is_decided(service: 
     for _ in 0..2 {
         assert_eq!(pay(&two).await.problem(), "urn:idempotency:outcome-unknown");
     }
-    let withheld = find().await;
-    assert_eq!(withheld, Some(KeyState::OutcomeUnknown));
+    let unknown = find().await;
+    assert_eq!(unknown, Some(KeyState::OutcomeUnknown));
     let kept = two.runtime.forget_key(None, ROUTE, "k").await.unwrap();
-    assert_eq!(kept, withheld);
+    assert_eq!(kept, unknown);
 
     let paid = Decision::close(StatusCode::CREATED, json!({ "payment": 7 }));
     let journal = decide(&two, ROUTE, paid.clone()).await;

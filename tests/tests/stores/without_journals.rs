@@ -39,23 +39,23 @@ async fn forget_says_that_it_needs_journals_and_keeps_the_record() {
 }
 
 #[idempotent(retention = "1h")]
-async fn withhold(Extension(runs): Extension<Runs>) -> (Verdict, (StatusCode, String)) {
+async fn unknown_outcome(Extension(runs): Extension<Runs>) -> (Verdict, (StatusCode, String)) {
     (
-        Verdict::Withhold,
+        Verdict::OutcomeUnknown,
         (StatusCode::BAD_GATEWAY, format!("run {}", runs.add())),
     )
 }
 
 async fn pay(replica: &Replica, service: &Service) -> Reply {
     let app = Router::new()
-        .route("/", post(withhold))
+        .route("/", post(unknown_outcome))
         .layer(Extension(service.runs.clone()))
         .layer(Extension(replica.runtime.clone()));
     send(&app, keyed("/", "k", "")).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn withhold_logs_an_error_and_rejects_retries_for_a_week() {
+async fn an_unknown_outcome_logs_an_error_and_rejects_retries_for_a_week() {
     let (log, _guard) = Log::begin();
     let service = service();
     pay(&service.replica(), &service).await.assert_fresh(502);

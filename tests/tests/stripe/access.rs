@@ -6,8 +6,8 @@ use serde_json::json;
 use sqlx::AssertSqlSafe;
 
 use crate::{
-    shop::{PATIENT, Shop, reply},
-    world::{Method, WEBHOOK_SECRET, signature},
+    shop::{PATIENT, Shop, WEBHOOKS_ONLY, reply},
+    world::{Call, Delivery, Method, WEBHOOK_SECRET, signature},
 };
 
 #[tokio::test]
@@ -79,6 +79,19 @@ async fn a_customer_who_never_pays_cannot_hold_the_whole_stock() {
     let form = shop.form("tea", Method::Card).await;
     let (status, body) = reply(shop.post("ben", "/orders", "k").json(&form)).await;
     assert_eq!(status, 201, "{body}");
+}
+
+#[tokio::test]
+async fn a_customer_causes_only_a_few_reads_at_stripe_for_an_order() {
+    let shop = Shop::start(WEBHOOKS_ONLY).await;
+    shop.world.webhooks.deliver(&[Delivery::Lost]);
+    shop.buy("tea", Method::ThreeDSecure).await;
+    let before = shop.world.faults.arrived(Call::Read);
+    for request in 1..=25 {
+        let (status, _) = reply(shop.get("ada", "/orders/1/client-secret")).await;
+        assert_eq!(status, if request <= 20 { 200 } else { 429 });
+    }
+    assert_eq!(shop.world.faults.arrived(Call::Read), before + 20);
 }
 
 #[tokio::test]

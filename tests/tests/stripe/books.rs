@@ -1,4 +1,4 @@
-//! Compares the orders of the shop with the payments at Stripe and the parcels of the warehouse.
+//! Compares orders and invoices with the payments at Stripe and the parcels of the warehouse.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,9 +58,36 @@ impl Shop {
             }
             *states.entry(order.state.clone()).or_default() += 1;
         }
-        assert!(paid.is_empty(), "payments without an order: {paid:?}");
+        self.assert_invoices_balance(&statuses, &paid).await;
         self.assert_stock_and_events(&orders).await;
         states
+    }
+
+    /// `paid` has the payments that belong to no order.
+    async fn assert_invoices_balance(&self, statuses: &BTreeMap<String, String>, paid: &[Value]) {
+        let sql = "SELECT invoice::text, state, payment_intent FROM invoice_attempts";
+        let select = sqlx::query_as::<_, (String, String, Option<String>)>(sql);
+        let mut expected = Vec::new();
+        for (invoice, state, intent) in select.fetch_all(&self.pool).await.unwrap() {
+            match (state.as_str(), intent.map(|id| statuses[&id].as_str())) {
+                ("paid", Some("succeeded")) => expected.push(invoice),
+                ("declined" | "failed", None | Some("canceled")) => {}
+                facts => unreachable!("an attempt at invoice {invoice}: {facts:?}"),
+            }
+        }
+        let invoice = |intent: &Value| {
+            assert!(
+                intent["metadata"]["invoice"].is_string(),
+                "for nothing: {intent}"
+            );
+            assert_eq!(intent["amount"], 500);
+            text(&intent["metadata"]["invoice"])
+        };
+        let mut charged: Vec<_> = paid.iter().map(invoice).collect();
+        charged.sort();
+        expected.sort();
+        expected.dedup();
+        assert_eq!(charged, expected);
     }
 
     fn assert_order_balances(&self, order: &Order, payments: &[Value], refunds: &[Value]) {
@@ -75,6 +102,8 @@ impl Shop {
 
         let (expected_charges, expected_parcels) = match order.state.as_str() {
             "shipped" => (vec![price], vec![201]),
+            // An operator has cancelled this order, because the warehouse accepts tea.
+            "refunded" if order.item == "tea" => (vec![price], vec![]),
             "refunded" => (vec![price], vec![410]),
             state => {
                 assert_eq!(state, "unpaid", "{facts}");

@@ -9,13 +9,23 @@
 mod ways_to_pay;
 mod stripe_faults;
 mod refunds;
+mod operator_cancel;
+mod invoices;
+mod simulation;
 mod access;
 mod configuration;
 mod page;
 mod random_kills;
+mod checkout;
 mod books;
 mod shop;
 mod world;
 #[expect(dead_code, reason = "the tests of the admin pages use the rest")]
 #[path = "../admin/webdriver.rs"]
 mod webdriver;
+// The `simulation` runs these two modules of the example.
+#[path = "../../../examples/stripe/billing/mod.rs"]
+mod billing;
+#[expect(dead_code, unused_imports, reason = "billing needs no refund")]
+#[path = "../../../examples/stripe/stripe/mod.rs"]
+mod stripe;

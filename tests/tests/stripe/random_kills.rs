@@ -105,10 +105,11 @@ async fn run(deliveries: &[Delivery]) -> Shop {
     let (refunds, ()) = join!(buyers, run.kill_replicas(random));
 
     let is_billed = async || {
-        let count = sqlx::query_scalar::<_, i64>("SELECT count(invoice) FROM orders");
+        let count =
+            sqlx::query_scalar::<_, i64>("SELECT count(payment_intent) FROM invoice_attempts");
         usize::try_from(count.fetch_one(&shop.pool).await.unwrap()) == Ok(KILLS)
     };
-    eventually("each subscription has an order", is_billed).await;
+    eventually("each invoice has a payment", is_billed).await;
     let states = shop.assert_books_balance().await;
     assert_each_agent_refunded_once(&shop, refunds.into_iter().flatten().collect()).await;
 
@@ -122,7 +123,13 @@ async fn run(deliveries: &[Delivery]) -> Shop {
         world.webhooks.statuses(),
         world.webhooks.out_of_order(),
     );
-    assert_eq!(states.values().sum::<usize>(), PAYMENTS);
+    assert_eq!(states.values().sum::<usize>(), PAYMENTS - KILLS);
+    let paid = sqlx::query_scalar("SELECT count(*) FROM invoice_attempts WHERE state = 'paid'");
+    let paid: i64 = paid.fetch_one(&shop.pool).await.unwrap();
+    assert_eq!(usize::try_from(paid), Ok(KILLS * 2 / 3), "each good card");
+    let sql = "SELECT count(*) FROM orders WHERE item = 'tea' AND state = 'refunded'";
+    let refunded: i64 = sqlx::query_scalar(sql).fetch_one(&shop.pool).await.unwrap();
+    assert_eq!(refunded, 0, "no operator has cancelled an order");
     assert!(states["shipped"] >= 80 && states["refunded"] >= 10 && states["unpaid"] >= 50);
     assert!(world.interrupted() >= 5, "too few kills hit a request");
     assert!(paid_during_cancel > 0);
@@ -214,7 +221,6 @@ impl Run<'_> {
         }
         let cents = random.between(1, 200).cast_signed();
         let path = format!("/orders/{order}/refunds");
-        // The refunds in doubt would fill the limit of a single agent.
         let agent = format!("agent-{number}");
         shop.add_account(&agent, "support").await;
         let refund = || {

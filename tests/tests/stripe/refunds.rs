@@ -2,16 +2,21 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use idempotent_runtime::operator::Decision;
 use idempotent_tests::wait::eventually;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::{
     shop::{A_DAY_LATE, PATIENT, Shop, WEBHOOKS_ONLY},
+    stripe::{Request, Stripe, StripeError, Transport},
     world::{
         Call::{FullRefund, ListRefunds, PartialRefund, Ship},
-        Fault::{FailedRefund, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect},
+        Fault::{
+            FailedRefund, Held, LostAnswer, PendingRefund, Rejected, Stored500WithEffect,
+            Stored500WithoutEffect, Stored503WithEffect,
+        },
         Method,
     },
 };
@@ -20,6 +25,7 @@ use crate::{
 async fn an_order_that_the_warehouse_refuses_is_refunded_once_after_each_fault() {
     let shop = Shop::start(PATIENT).await;
     assert_eq!(shop.buy("vase", Method::Card).await.0, 410);
+    assert_eq!(shop.world.faults.arrived(ListRefunds), 0);
     for faults in [
         &[(FullRefund, Stored500WithEffect)][..],
         &[(FullRefund, Stored500WithoutEffect); 2],
@@ -27,7 +33,12 @@ async fn an_order_that_the_warehouse_refuses_is_refunded_once_after_each_fault()
             (FullRefund, Stored500WithEffect),
             (ListRefunds, Rejected(429)),
         ],
-        &[(FullRefund, LostAnswer), (FullRefund, Rejected(400))],
+        &[(FullRefund, Stored503WithEffect)],
+        &[
+            (FullRefund, LostAnswer),
+            (ListRefunds, Rejected(503)),
+            (FullRefund, Rejected(400)),
+        ],
         &[(FullRefund, Rejected(400))],
     ] {
         shop.world.faults.plan(faults);
@@ -38,17 +49,110 @@ async fn an_order_that_the_warehouse_refuses_is_refunded_once_after_each_fault()
 }
 
 #[tokio::test]
+async fn an_order_is_refunded_only_when_its_pending_refund_has_succeeded() {
+    let shop = Shop::start(PATIENT).await;
+    shop.world.faults.plan(&[(FullRefund, PendingRefund)]);
+    let (status, order) = shop.buy("vase", Method::Card).await;
+    assert_eq!(status, 202);
+    assert_eq!(shop.order(order).await["state"], "paid");
+    shop.world.end_pending_refund("succeeded");
+    shop.until(order, "refunded").await;
+    assert_eq!(shop.world.faults.arrived(FullRefund), 1);
+}
+
+#[tokio::test]
+async fn a_pending_refund_that_fails_is_an_error_until_a_person_refunds() {
+    let shop = Shop::start(PATIENT).await;
+    shop.world.faults.plan(&[(FullRefund, PendingRefund)]);
+    let (_, order) = shop.buy("vase", Method::Card).await;
+    shop.world.end_pending_refund("failed");
+    until_refund_has_failed(&shop).await;
+    assert_eq!(shop.order(order).await["state"], "paid");
+
+    let form = format!("payment_intent={}&amount=3000", shop.intent(order).await);
+    shop.world.emulator.create("/v1/refunds", &form).await;
+    shop.until(order, "refunded").await;
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn a_refund_that_is_pending_for_too_long_is_an_error() {
+    struct AlwaysPending;
+
+    #[async_trait]
+    impl Transport for AlwaysPending {
+        async fn send(&self, _: Request) -> Result<Value, StripeError> {
+            let refund = json!({ "id": "re_1", "amount": 500, "status": "pending", "metadata": { "key": "k" } });
+            Ok(json!({ "data": [refund] }))
+        }
+    }
+
+    let stripe = Stripe::new(AlwaysPending);
+    let check = |is_late| stripe.check_full_refund("pi_1", 500, is_late);
+    assert_eq!(check(false).await.unwrap(), None);
+    let error = check(true).await.unwrap_err().to_string();
+    assert!(error.contains("overdue"), "{error}");
+    let error = stripe
+        .check_partial_refund("pi_1", "k", true)
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("overdue"), "{error}");
+}
+
+async fn until_refund_has_failed(shop: &Shop) {
+    let says_why = async || {
+        let workflow = shop.open_journals().await.remove(0).workflow.unwrap();
+        (workflow.last_error).is_some_and(|error| error.contains("the refund has failed"))
+    };
+    eventually("the last error names the failed refund", says_why).await;
+}
+
+#[tokio::test]
 async fn a_failed_refund_that_a_person_must_make_is_not_sent_again_a_day_later() {
     let shop = Shop::start(A_DAY_LATE).await;
-    shop.world.faults.plan(&[(FullRefund, FailedRefund)]);
-    assert_eq!(shop.buy("vase", Method::Card).await.0, 502);
-    let has_stopped = async || {
-        let workflow = shop.open_journals().await.pop().and_then(|it| it.workflow);
-        workflow.is_none_or(|workflow| workflow.parked.is_some())
-    };
-    eventually("the workflow ends or is parked", has_stopped).await;
+    let faults = &shop.world.faults;
+    faults.plan(&[(FullRefund, FailedRefund)]);
+    assert_eq!(shop.buy("vase", Method::Card).await.0, 202);
+    eventually("another attempt", async || faults.arrived(ListRefunds) >= 2).await;
     let refunds = shop.world.emulator.list("/v1/refunds").await;
     assert!(refunds.is_empty(), "a second refund: {refunds:?}");
+}
+
+#[tokio::test]
+async fn a_refund_that_fails_after_a_500_is_not_sent_again_and_the_operator_reads_why() {
+    let shop = Shop::start(PATIENT).await;
+    let faults = &shop.world.faults;
+    faults.plan(&[
+        (FullRefund, Stored500WithoutEffect),
+        (FullRefund, FailedRefund),
+    ]);
+    assert_eq!(shop.buy("vase", Method::Card).await.0, 202);
+    eventually("two more attempts", async || {
+        faults.arrived(ListRefunds) >= 3
+    })
+    .await;
+    until_refund_has_failed(&shop).await;
+    let refunds = shop.world.emulator.list("/v1/refunds").await;
+    assert!(refunds.is_empty(), "a second refund: {refunds:?}");
+}
+
+#[tokio::test]
+async fn a_refund_that_outlives_its_replica_happens_once() {
+    let shop = Shop::start(PATIENT).await;
+    let world = &shop.world;
+    world.faults.plan(&[(FullRefund, Held)]);
+    let form = shop.form("vase", Method::Card).await;
+    let checkout = tokio::spawn(shop.post("ada", "/orders", "k").json(&form).send());
+    eventually("a refund", async || world.faults.planned().is_empty()).await;
+    shop.kill_replica(0).await;
+    checkout.await.unwrap().unwrap_err();
+
+    shop.start_replica().await;
+    eventually("a 409 for the repeat", async || world.conflicts() > 0).await;
+    assert_eq!(shop.order(1).await["state"], "paid");
+    world.faults.release();
+    shop.until(1, "refunded").await;
+    shop.assert_books_balance().await;
 }
 
 #[tokio::test]
@@ -93,7 +197,12 @@ async fn a_partial_refund_that_had_its_effect_ends_without_an_operator() {
             (PartialRefund, Stored500WithEffect),
             (ListRefunds, Rejected(429)),
         ],
-        &[(PartialRefund, LostAnswer), (PartialRefund, Rejected(400))],
+        &[
+            (PartialRefund, LostAnswer),
+            (ListRefunds, Rejected(401)),
+            (PartialRefund, Rejected(400)),
+        ],
+        &[401, 409, 429, 500, 503].map(|status| (PartialRefund, Rejected(status))),
     ] {
         shop.world.faults.plan(faults);
         refunded += 100;
@@ -101,6 +210,56 @@ async fn a_partial_refund_that_had_its_effect_ends_without_an_operator() {
         let has_ended = async || shop.order(order).await["refunded_cents"] == refunded;
         eventually("the refund ends", has_ended).await;
     }
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn pending_partial_refunds_are_recorded_when_they_succeed_and_do_not_block_their_agent() {
+    let shop = Shop::start(PATIENT).await;
+    let mut order = 0;
+    // One more than the limit of open workflows for a caller.
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        (_, order) = shop.buy("tea", Method::Card).await;
+        shop.world.faults.plan(&[(PartialRefund, PendingRefund)]);
+        assert_eq!(shop.refund(order, 100, key).await, 202);
+    }
+    assert_eq!(shop.order(order).await["refunded_cents"], 0);
+    shop.world.end_pending_refund("succeeded");
+    let has_ended = async || shop.order(order).await["refunded_cents"] == 100;
+    eventually("the refund ends", has_ended).await;
+    assert_eq!(shop.world.faults.arrived(PartialRefund), 6);
+}
+
+#[tokio::test]
+async fn a_pending_partial_refund_that_fails_is_an_error_until_an_operator_ends_its_wait() {
+    let shop = Shop::start(PATIENT).await;
+    let operator = shop.runtime.operator();
+    let (_, order) = shop.buy("tea", Method::Card).await;
+    // The wait must not take this refund for its own.
+    assert_eq!(shop.refund(order, 100, "earlier").await, 201);
+    shop.world.faults.plan(&[(PartialRefund, PendingRefund)]);
+    assert_eq!(shop.refund(order, 100, "k").await, 202);
+    shop.world.end_pending_refund("failed");
+    until_refund_has_failed(&shop).await;
+    assert_eq!(shop.order(order).await["refunded_cents"], 100);
+
+    let id = shop.open_journals().await.remove(0).id;
+    operator.pause(id).await.unwrap();
+    let form = format!("payment_intent={}&amount=100", shop.intent(order).await);
+    shop.world.emulator.create("/v1/refunds", &form).await;
+    // A check that was running at the pause can still change the version.
+    let is_decided = async || {
+        let version = operator.journal(id).await.unwrap().unwrap().version;
+        let Some(version) = version else { return false };
+        operator
+            .decide(id, version, Decision::step_result(Value::Null))
+            .await
+            .is_ok()
+    };
+    eventually("the operator ends the wait", is_decided).await;
+    operator.resume(id).await.unwrap();
+    let has_ended = async || shop.order(order).await["refunded_cents"] == 200;
+    eventually("the refund ends", has_ended).await;
     shop.assert_books_balance().await;
 }
 

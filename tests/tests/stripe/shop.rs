@@ -62,6 +62,8 @@ pub(crate) const A_DAY_LATE: Options = Options {
 
 pub(crate) struct Shop {
     processes: Mutex<Vec<(String, Child)>>,
+    /// The log of all replicas.
+    log: Arc<Mutex<String>>,
     pub(crate) world: Arc<World>,
     pub(crate) pool: PgPool,
     /// It has no workflows, and serves only to look at journals.
@@ -87,6 +89,7 @@ impl Shop {
             .store(PostgresStore::new(pool.clone(), "shop").await.unwrap());
         let shop = Self {
             processes: Mutex::default(),
+            log: Arc::default(),
             world: World::start().await,
             pool,
             runtime: runtime.build().unwrap(),
@@ -130,9 +133,11 @@ impl Shop {
         let command = command.arg("serve").stdout(Stdio::piped());
         let mut process = command.stderr(Stdio::piped()).spawn().unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
+        let kept = Arc::clone(&self.log);
         tokio::spawn(async move {
             while let Ok(Some(line)) = log.next_line().await {
                 eprintln!("{line}");
+                kept.lock().extend([&line, "\n"]);
             }
         });
         let url = address(&mut process).await;
@@ -177,13 +182,13 @@ impl Shop {
         inserted.await.unwrap()
     }
 
-    /// Subscribes the customer to tea, with a new saved card.
+    /// Gives the customer a subscription, with a new saved card.
     pub(crate) async fn subscribe(&self, customer: i64, method: Method) {
         let emulator = &self.world.emulator;
         let stripe_customer = emulator.create("/v1/customers", "").await;
         let card = emulator.payment_method(method).await;
-        let sql = "INSERT INTO subscriptions (customer, item, stripe_customer, stripe_card)
-            VALUES ($1, 'tea', $2, $3)";
+        let sql = "INSERT INTO subscriptions (customer, cents, stripe_customer, stripe_card)
+            VALUES ($1, 500, $2, $3)";
         let insert = sqlx::query(sql).bind(customer).bind(stripe_customer);
         insert.bind(card).execute(&self.pool).await.unwrap();
     }
@@ -234,6 +239,12 @@ impl Shop {
     pub(crate) async fn until(&self, order: i64, state: &str) {
         let what = format!("order {order} is {state}");
         eventually(&what, async || self.order(order).await["state"] == state).await;
+    }
+
+    /// The shop logs this line when it counts a lost sale.
+    pub(crate) fn is_lost_sale(&self, order: i64) -> bool {
+        let line = format!("order {order} ends unpaid without a decline");
+        self.log.lock().contains(&line)
     }
 
     pub(crate) async fn intent(&self, order: i64) -> String {

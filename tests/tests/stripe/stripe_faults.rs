@@ -5,22 +5,44 @@ use idempotent_tests::wait::eventually;
 use crate::{
     shop::{IMPATIENT, PATIENT, Shop, WEBHOOKS_ONLY},
     world::{
-        Call::{Cancel, Confirm, Create, Read},
+        Call::{Cancel, Confirm, Create, FullRefund, Read},
         Delivery,
         Fault::{
-            Held, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect,
-            Stored503WithEffect,
+            Held, IssuerNotAvailable, LostAnswer, Rejected, Stored500WithEffect,
+            Stored500WithoutEffect, Stored503WithEffect,
         },
         Method,
     },
 };
 
 #[tokio::test]
-async fn a_stored_500_of_the_creation_releases_the_stock() {
+async fn no_sale_is_lost_to_a_fault_of_the_creation() {
     let shop = Shop::start(PATIENT).await;
     for fault in [Stored500WithEffect, Stored500WithoutEffect] {
         shop.world.faults.plan(&[(Create, fault)]);
-        assert_eq!(shop.buy("tea", Method::Card).await.0, 402, "{fault:?}");
+        let (_, order) = shop.buy("tea", Method::Card).await;
+        shop.until(order, "shipped").await;
+    }
+    shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn each_request_of_an_order_can_get_each_status() {
+    let shop = Shop::start(PATIENT).await;
+    for call in [Create, Confirm, Read, Cancel, FullRefund] {
+        let rejections = [401, 409, 429, 500, 503].map(|status| (call, Rejected(status)));
+        shop.world.faults.plan(&rejections);
+    }
+    let mut orders = Vec::new();
+    for (item, method, state) in [
+        ("tea", Method::Card, "shipped"),
+        ("vase", Method::Card, "refunded"),
+        ("tea", Method::DeclinedCard, "unpaid"),
+    ] {
+        orders.push((shop.buy(item, method).await.1, state));
+    }
+    for (order, state) in orders {
+        shop.until(order, state).await;
     }
     shop.assert_books_balance().await;
 }
@@ -31,9 +53,14 @@ async fn a_card_is_charged_once_and_ships_after_each_fault_of_the_confirmation()
     shop.world.webhooks.deliver(&[Delivery::Lost]);
     for faults in [
         &[(Confirm, Stored500WithEffect)][..],
-        &[(Confirm, Stored500WithoutEffect)],
+        &[(Confirm, Stored500WithoutEffect); 3],
+        &[(Confirm, IssuerNotAvailable)],
         // The 400 rejects a repeat whose first try has charged.
-        &[(Confirm, LostAnswer), (Confirm, Rejected(400))],
+        &[
+            (Confirm, LostAnswer),
+            (Read, Rejected(429)),
+            (Confirm, Rejected(400)),
+        ],
         &[(Create, Rejected(401)), (Confirm, Rejected(429))],
         &[(Create, LostAnswer), (Read, Rejected(500))],
     ] {
@@ -45,7 +72,7 @@ async fn a_card_is_charged_once_and_ships_after_each_fault_of_the_confirmation()
 }
 
 #[tokio::test]
-async fn a_paid_order_ships_although_stripe_repeats_another_error_than_a_500() {
+async fn a_paid_order_ships_although_its_confirmation_got_a_503() {
     let shop = Shop::start(PATIENT).await;
     shop.world.faults.plan(&[(Confirm, Stored503WithEffect)]);
     let (_, order) = shop.buy("tea", Method::Card).await;
@@ -54,12 +81,25 @@ async fn a_paid_order_ships_although_stripe_repeats_another_error_than_a_500() {
 }
 
 #[tokio::test]
-async fn a_payment_that_stripe_never_confirms_is_cancelled() {
+async fn a_payment_that_stripe_refuses_to_confirm_is_cancelled() {
     let shop = Shop::start(PATIENT).await;
-    (shop.world.faults).plan(&[(Confirm, Stored500WithoutEffect); 3]);
+    shop.world.faults.plan(&[(Confirm, Rejected(400))]);
     let (_, order) = shop.buy("tea", Method::Card).await;
     shop.until(order, "unpaid").await;
     shop.assert_books_balance().await;
+}
+
+#[tokio::test]
+async fn an_order_that_ends_unpaid_without_a_decline_is_reported_as_a_lost_sale() {
+    let shop = Shop::start(PATIENT).await;
+    let (_, declined) = shop.buy("tea", Method::DeclinedCard).await;
+    shop.until(declined, "unpaid").await;
+    for call in [Create, Confirm] {
+        shop.world.faults.plan(&[(call, Rejected(400))]);
+        let (_, order) = shop.buy("tea", Method::Card).await;
+        eventually("a lost sale", async || shop.is_lost_sale(order)).await;
+    }
+    assert!(!shop.is_lost_sale(declined));
 }
 
 #[tokio::test]
@@ -101,22 +141,11 @@ async fn a_confirmation_that_outlives_its_replica_charges_once() {
     checkout.await.unwrap().unwrap_err();
 
     shop.start_replica().await;
-    eventually("a 409 for the repeat", async || world.conflicts() > 0).await;
-    assert_eq!(shop.order(1).await["state"], "pending");
-    world.faults.release();
     shop.until(1, "shipped").await;
-    shop.assert_books_balance().await;
-}
-
-#[tokio::test]
-async fn an_operator_can_cancel_an_order_whose_confirmation_stripe_keeps_rejecting() {
-    let shop = Shop::start(PATIENT).await;
-    shop.world.faults.plan(&[(Confirm, Rejected(429)); 1000]);
-    let (status, order) = shop.buy("tea", Method::Card).await;
-    assert_eq!(status, 502);
-    let journal = shop.open_journals().await.remove(0);
-    shop.runtime.operator().cancel(journal.id).await.unwrap();
-    shop.until(order, "unpaid").await;
-    shop.world.faults.clear_plan();
+    world.faults.release();
+    eventually("the first confirmation ends", async || {
+        world.interrupted() > 0
+    })
+    .await;
     shop.assert_books_balance().await;
 }

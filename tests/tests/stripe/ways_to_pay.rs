@@ -24,6 +24,9 @@ async fn a_card_ships_once_although_its_webhooks_and_a_retry_arrive_too() {
     assert!(is_replay(&checkout().send().await.unwrap()));
     let states = shop.assert_books_balance().await;
     assert_eq!(states, [("shipped".to_owned(), 1)].into());
+    let requests =
+        [Call::Create, Call::Confirm, Call::Read].map(|call| shop.world.faults.arrived(call));
+    assert_eq!(requests, [1, 1, 1]);
 }
 
 #[tokio::test]
@@ -133,30 +136,4 @@ async fn an_operator_sees_a_waiting_order_and_it_outlives_a_shutdown() {
     shop.start_replica().await;
     shop.until(order, "shipped").await;
     shop.assert_books_balance().await;
-}
-
-#[tokio::test]
-async fn the_jobs_of_all_replicas_charge_a_subscription_once_a_month() {
-    let shop = Shop::start(PATIENT).await;
-    shop.kill_replica(0).await;
-    for method in [Method::Card, Method::DeclinedCard] {
-        shop.subscribe(1, method).await;
-    }
-    tokio::join!(shop.start_replica(), shop.start_replica());
-    let has_orders = async |count| {
-        let (_, orders) = reply(shop.get("ada", "/orders")).await;
-        orders.as_array().unwrap().len() >= count
-    };
-    eventually("two orders", async || has_orders(2).await).await;
-    shop.assert_books_balance().await;
-
-    // After a week, the library has forgotten the ids.
-    let forget = sqlx::query("DELETE FROM idempotency_records");
-    forget.execute(&shop.pool).await.unwrap();
-    // The third subscription shows that the job of another replica has run.
-    shop.subscribe(1, Method::Card).await;
-    shop.start_replica().await;
-    eventually("three orders", async || has_orders(3).await).await;
-    let expected = [("shipped".to_owned(), 2), ("unpaid".to_owned(), 1)];
-    assert_eq!(shop.assert_books_balance().await, expected.into());
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, KeyLifetime, RuntimeBuilder, Settings, SqliteStore,
-    Steps, Tx, Workflow, idempotent, testing::LeasedStore,
+    BoxError, CallSafety, Caller, IdempotencyRuntime, RuntimeBuilder, Settings, SqliteStore, Steps,
+    Tx, Workflow, idempotent, testing::LeasedStore,
 };
 use idempotent_tests::{
     http::{Runs, keyed, send},
@@ -21,7 +21,7 @@ use crate::trace::{REQUEST, Trace, assert_child, field, outcome};
 
 const STEP: &str = "idempotency.step";
 const WORKFLOW: &str = "idempotency.workflow";
-const KEYS: KeyLifetime = KeyLifetime::AtLeast(Duration::from_hours(24));
+const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(24));
 
 /// The third run fails.
 async fn work(runs: &Runs) -> Result<String, String> {

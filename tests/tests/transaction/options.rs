@@ -32,7 +32,7 @@ on_both! {
 
 fn timeout_is_unknown(response: &Parts) -> Verdict {
     match response.status {
-        StatusCode::GATEWAY_TIMEOUT => Verdict::Withhold,
+        StatusCode::GATEWAY_TIMEOUT => Verdict::OutcomeUnknown,
         status if status.is_success() => Verdict::Store,
         _ => Verdict::Release,
     }

@@ -28,7 +28,7 @@ use tokio::{select, time::timeout};
 use super::{
     errors::{is_connection_lost, is_rejection, may_be_demoted, unusable},
     server::{Link, Server},
-    startup_check::WRITABLE_REPLICA,
+    startup_check::{PersistenceWarning, WRITABLE_REPLICA},
     wake_waiters::Waiters,
 };
 use crate::{
@@ -59,6 +59,7 @@ pub(super) struct Connection {
     /// True if the server rejected the last attempt to connect. Of several rejections in a row,
     /// only the first is logged.
     is_rejection_logged: AtomicBool,
+    persistence: PersistenceWarning,
 }
 
 impl Connection {
@@ -74,6 +75,14 @@ impl Connection {
             // If the server rejects the first connection, `RedisStore::connect` returns an error,
             // so this need not be logged.
             is_rejection_logged: AtomicBool::new(true),
+            persistence: PersistenceWarning::default(),
+        }
+    }
+
+    /// Logs one warning if the first connection has found a server without `appendonly`.
+    pub(super) fn warn_of_missing_persistence(&self) {
+        if self.link.lock().is_some() {
+            self.persistence.log_once(&self.server);
         }
     }
 
@@ -187,7 +196,7 @@ impl Connection {
         if let Some(newer) = self.link.lock().clone().filter(is_newer) {
             return Ok(newer);
         }
-        let mut opened = Box::pin(self.server.open(old.as_deref())).await;
+        let mut opened = Box::pin(self.server.open(old.as_deref(), &self.persistence)).await;
         if let (None, Ok(first)) = (&old, &opened) {
             let checks = try_join(check_replica_setting(first), self.check_permissions(first));
             opened = Box::pin(checks).await.and(opened);

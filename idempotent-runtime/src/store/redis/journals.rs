@@ -388,6 +388,8 @@ impl Journals for RedisStore {
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
+        // Only a runtime with a registered workflow lists due journals.
+        self.connection.warn_of_missing_persistence();
         if !self.may_have_due(workflow).await {
             return Ok(Vec::new());
         }

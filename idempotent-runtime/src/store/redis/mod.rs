@@ -96,6 +96,10 @@ type Stored = (Option<Vec<u8>>, i64);
 ///   `appendonly yes` with `appendfsync always`, and `min-replicas-to-write`, make this less
 ///   likely, but not impossible. If it must not happen, keep the record in the database that the
 ///   handler writes to.
+/// * **Workflows.** If Redis loses an open journal, nothing continues its workflow, although the
+///   customer may have paid. So workflows need all of the settings above, and a failover can still
+///   lose one. The store logs a warning if a workflow is registered and `appendonly` is off. For
+///   payments, prefer `PostgresStore`.
 /// * **Other settings.** See [Server settings](crate::guide::servers#redis).
 /// * **Leases.** The clock of the Redis server measures leases. Leases also expire while this
 ///   server hangs. If its clock is set back, claims and locks last longer by the same time.

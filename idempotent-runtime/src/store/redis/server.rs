@@ -20,7 +20,7 @@ use super::{
     errors::{busy, explain_handshake, is_rejection, unusable},
     given_connection::GivenConnection,
     handshake::{first_success, handshake, without_timeouts},
-    startup_check::{CheckReason, check},
+    startup_check::{CheckReason, PersistenceWarning, check},
     wake_waiters::Waiters,
 };
 use crate::{
@@ -103,8 +103,12 @@ async fn ask_masters(
 impl Server {
     /// Opens a connection that replaces `old`, and tells the server to close `old`. If this fails
     /// or hangs, keeps `old` if its server still answers: for example, only DNS may be down.
-    pub(super) async fn open(&self, old: Option<&Link>) -> RedisResult<Link> {
-        let new = pin!(self.open_new(old));
+    pub(super) async fn open(
+        &self,
+        old: Option<&Link>,
+        persistence: &PersistenceWarning,
+    ) -> RedisResult<Link> {
+        let new = pin!(self.open_new(old, persistence));
         let Some(old) = old else {
             return new.await;
         };
@@ -130,29 +134,43 @@ impl Server {
         opened
     }
 
-    async fn open_new(&self, old: Option<&Link>) -> RedisResult<Link> {
+    async fn open_new(
+        &self,
+        old: Option<&Link>,
+        persistence: &PersistenceWarning,
+    ) -> RedisResult<Link> {
         match self {
-            Self::Single(server) => self.open_single((**server).clone(), old).await,
+            Self::Single(server) => self.open_single((**server).clone(), old, persistence).await,
             Self::Sentinel { sentinels, master } => {
                 let masters = sentinels.iter().map(|sentinel| {
                     Box::pin(async move {
                         let server = find_master(sentinel, master).await?;
-                        self.open_single(server, old).await
+                        self.open_single(server, old, persistence).await
                     })
                 });
                 // All sentinels are asked at once, so that a sentinel that hangs does not delay the
                 // others. The first working master that a sentinel names is used.
                 first_success(masters.collect()).await
             }
-            Self::Cluster(nodes) => self.open_cluster(nodes, old).await,
+            Self::Cluster(nodes) => self.open_cluster(nodes, old, persistence).await,
             Self::Given(connection) => {
-                check(self, connection.info().await, check_reason(old))?;
+                check(
+                    self,
+                    connection.info().await,
+                    check_reason(old),
+                    persistence,
+                )?;
                 Ok(Link::Given(Arc::clone(connection)))
             }
         }
     }
 
-    async fn open_single(&self, server: ConnectionInfo, old: Option<&Link>) -> RedisResult<Link> {
+    async fn open_single(
+        &self,
+        server: ConnectionInfo,
+        old: Option<&Link>,
+        persistence: &PersistenceWarning,
+    ) -> RedisResult<Link> {
         let waiters = Arc::<Waiters>::default();
         let woken = Arc::clone(&waiters);
         let config =
@@ -193,7 +211,7 @@ impl Server {
             ))
         })?;
         let (server_info, info): (RedisResult<Value>, RedisResult<String>) = replies;
-        let role = check(self, server_info, check_reason(old))?;
+        let role = check(self, server_info, check_reason(old), persistence)?;
         if role.is_cluster_node {
             return Err(unusable(
                 "this server belongs to a cluster: use `connect_cluster`",
@@ -220,6 +238,7 @@ impl Server {
         &self,
         nodes: &[ConnectionInfo],
         old: Option<&Link>,
+        persistence: &PersistenceWarning,
     ) -> RedisResult<Link> {
         if let Some(Link::Cluster(cluster)) = old
             && let ping = ask_masters(cluster, "PING", ResponsePolicy::AllSucceeded)
@@ -254,7 +273,7 @@ impl Server {
             }
         };
         probe::mark_reachable();
-        check(self, link.info().await, check_reason(old))?;
+        check(self, link.info().await, check_reason(old), persistence)?;
         Ok(link)
     }
 }

@@ -1,6 +1,9 @@
 //! Checks the version and the settings of each server before the first command is sent to it.
 
-use std::fmt::Display;
+use std::{
+    fmt::Display,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use redis::{InfoDict, RedisResult, Value, from_redis_value};
 
@@ -26,11 +29,31 @@ pub(super) struct Role {
     pub(super) is_cluster_node: bool,
 }
 
+/// The warning for a server without `appendonly`. It matters only to a service with workflows, and
+/// a store usually connects before these are registered.
+#[derive(Default)]
+pub(super) struct PersistenceWarning {
+    is_pending: AtomicBool,
+}
+
+impl PersistenceWarning {
+    pub(super) fn log_once(&self, server: &impl Display) {
+        if self.is_pending.swap(false, Ordering::Relaxed) {
+            tracing::warn!(
+                "{server} has no append-only file, so a crash of Redis loses open workflows, and a \
+                 customer can pay for an order that never ships: set `appendonly yes` and \
+                 `appendfsync always`, or use `PostgresStore`"
+            );
+        }
+    }
+}
+
 /// Checks the reply to `INFO`. Skips each check whose value is missing in the reply.
 pub(super) fn check(
     server: &impl Display,
     info: RedisResult<Value>,
     reason: CheckReason,
+    persistence: &PersistenceWarning,
 ) -> RedisResult<Role> {
     let info = match info {
         // The Redis user may not run `INFO`, or the server does not know this command. So nothing
@@ -79,6 +102,9 @@ pub(super) fn check(
             "{server} deletes claims and records when its memory is full, so requests can run a \
              second time: change its setting `maxmemory-policy` from `{policy}` to `noeviction`"
         );
+    }
+    if field("aof_enabled").as_deref() == Some("0") && reason == CheckReason::FirstConnection {
+        persistence.is_pending.store(true, Ordering::Relaxed);
     }
     Ok(role)
 }

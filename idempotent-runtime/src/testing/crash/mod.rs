@@ -36,7 +36,7 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 ///
 /// ```
 /// use std::{collections::HashSet, convert::Infallible, sync::Mutex, time::Duration};
-/// use idempotent_runtime::{BoxError, KeyLifetime, MemoryStore, Steps, Workflow, testing};
+/// use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
 ///
 /// /// A fake provider, which charges once for each key.
 /// type Charges = Mutex<HashSet<String>>;
@@ -54,8 +54,8 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 ///             charges.lock().unwrap().insert(key);
 ///             Ok::<_, Infallible>(())
 ///         };
-///         let keys = KeyLifetime::AtLeast(Duration::from_hours(24));
-///         Ok(steps.call("charge", &self.cents, keys, charge).await?)
+///         let safety = CallSafety::KeyValidFor(Duration::from_hours(24));
+///         Ok(steps.call("charge", &self.cents, safety, charge).await?)
 ///     }
 /// }
 ///
@@ -76,8 +76,8 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 ///
 /// - `check` panics;
 /// - an attempt diverges or panics;
-/// - a call with [`NotNeeded`](crate::KeyLifetime::NotNeeded) returns a different result when it is
-///   repeated;
+/// - a call with [`SafeToRepeat`](crate::CallSafety::SafeToRepeat) returns a different result
+///   when it is repeated;
 /// - the workflow has not ended after 50 attempts, or has no step with an effect and no wait.
 pub fn crash_test<'a, W: Workflow, S: Store>(
     set_up: impl AsyncFnMut() -> (S, W::State, W) + 'a,
@@ -96,7 +96,7 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 ///
 /// ```
 /// use std::{convert::Infallible, sync::Mutex, time::Duration};
-/// use idempotent_runtime::{BoxError, KeyLifetime, MemoryStore, Steps, Workflow, testing};
+/// use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
 ///
 /// /// The row of an invoice.
 /// type Status = Mutex<&'static str>;
@@ -119,7 +119,7 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 ///             *status.lock().unwrap() = if is_paid { "settled" } else { "overdue" };
 ///             Ok::<_, Infallible>(())
 ///         };
-///         Ok(steps.call("close", &self.id, KeyLifetime::NotNeeded, close).await?)
+///         Ok(steps.call("close", &self.id, CallSafety::SafeToRepeat, close).await?)
 ///     }
 /// }
 ///
@@ -166,7 +166,7 @@ impl<'a, W: Workflow> CrashTest<'a, W> {
     ///
     /// `between_checks` gets the state and the name of the wait. It can change what the fake
     /// provider says next, and returns the time until the next check. These times add up towards
-    /// the `patience` of that wait, and no real time passes.
+    /// the `late_after` or the `expiry` of that wait, and no real time passes.
     ///
     /// All rounds share this closure, so keep what it must remember in the state.
     pub fn while_waiting(

@@ -16,8 +16,8 @@ use crate::{
     storage_key::{Part, Scope, StorageKey},
     store::{Entry, Store},
     workflow::{
-        Attempt, Failure, FailureKind, Point, Registry, Started, StepErrorKind, Workflow,
-        continue_journal, id,
+        Attempt, Failure, FailureKind, Point, Registry, StepErrorKind, Workflow, continue_journal,
+        id,
         journal::{Journal, Step},
     },
 };
@@ -111,11 +111,11 @@ impl Crash {
         let parse = |json| serde_json::from_str::<Value>(json).ok();
         match (&self.lost_result, &self.next_result) {
             (Some(first), Some(second))
-                if step.key_lifetime_ms == Step::KEY_NOT_NEEDED
+                if step.key_lifetime_ms == Step::SAFE_TO_REPEAT
                     && parse(first) != parse(second) =>
             {
                 Err(format!(
-                    "the call `{}` has `KeyLifetime::NotNeeded`, but it returned {first}, and \
+                    "the call `{}` has `CallSafety::SafeToRepeat`, but it returned {first}, and \
                      {second} when it was repeated: make its write safe to repeat, and return the \
                      state of the row, not whether this try has changed it",
                     step.name
@@ -231,12 +231,13 @@ impl<W: Workflow> Round<W> {
                 if is_crash {
                     interrupted_call = journal.step_in_doubt().cloned();
                 }
-                continue;
             } else if is_crash {
                 self.decide(&mut journal);
             } else {
                 return Err(format!("the workflow waits for a decision: {last_error}"));
             }
+            // A retry may have to wait for a backoff, and no real time passes in this test.
+            journal.end_backoff();
             let expected = journal.entry_version();
             let written = journal.replace(self.engine.store(), &self.key, expected);
             written.await.map_err(|error| error.to_string())?;
@@ -255,13 +256,13 @@ impl<W: Workflow> Round<W> {
     }
 
     async fn start(&self, id: &str, workflow: W) -> Result<(), String> {
-        match self.registry.start(&self.engine, id, workflow).await {
-            Ok(Started::New) => Ok(()),
-            Ok(_) => Err(format!(
+        if self.stored().await?.is_some() {
+            return Err(format!(
                 "the id {id:?} is taken: `set_up` must return an empty store"
-            )),
-            Err(error) => Err(error.to_string()),
+            ));
         }
+        let started = self.registry.start(&self.engine, id, workflow).await;
+        started.map_err(|error| error.to_string())
     }
 
     async fn stored(&self) -> Result<Option<Entry>, String> {

@@ -108,7 +108,7 @@ pub struct JournalLabel {
     /// The name of the caller, if it has a [`Subject`](crate::Subject).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// The value of [`Steps::reference`](crate::Steps::reference).
+    /// The value of [`Steps::set_reference`](crate::Steps::set_reference).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
     /// The id of [`start`](crate::IdempotencyRuntime::start). `None` for a request.
@@ -161,6 +161,10 @@ pub(crate) struct StoredWorkflow {
     /// True if a wake-up has found an owner, whose check may have begun too early to see the change.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_woken: bool,
+    /// How many more checks follow soon, because the last wake-up may have come before the change
+    /// that it reports could be read.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) early_checks: u32,
     /// How much of the time since the opening does not make the workflow late. In a wait, this
     /// reaches until the next check.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -213,7 +217,8 @@ pub enum StepKind {
     Transaction,
     /// A value that was read: [`Steps::value`](crate::Steps::value).
     Value,
-    /// A wait: [`Steps::wait`](crate::Steps::wait).
+    /// A wait: [`Steps::wait`](crate::Steps::wait) or
+    /// [`Steps::wait_for_payment`](crate::Steps::wait_for_payment).
     Wait,
     /// A handler without a workflow, whose outcome is unknown. Operators see it as one step with
     /// the name `run`.
@@ -244,7 +249,7 @@ pub(crate) struct Step {
     pub(crate) margin_ms: i64,
     /// The time from the first try of a wait until its checks are late.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) patience_ms: i64,
+    pub(crate) late_after_ms: i64,
     pub(crate) state: StepState,
 }
 
@@ -261,7 +266,7 @@ pub(crate) enum StepState {
 
 impl Step {
     /// The key lifetime of a call that is idempotent by itself.
-    pub(crate) const KEY_NOT_NEEDED: i64 = i64::MAX;
+    pub(crate) const SAFE_TO_REPEAT: i64 = i64::MAX;
 
     pub(crate) fn new(kind: StepKind, name: &str) -> Self {
         Self {
@@ -273,7 +278,7 @@ impl Step {
             last_try: None,
             key_lifetime_ms: 0,
             margin_ms: 0,
-            patience_ms: 0,
+            late_after_ms: 0,
             state: StepState::InDoubt,
         }
     }

@@ -20,9 +20,15 @@ const CRASH_THRESHOLD: u32 = 3;
 /// The first backoff after lost attempts. It doubles without a limit, so an input that kills its
 /// process does so at most 15 times on its first day.
 const MIN_CRASH_BACKOFF: Duration = Duration::from_secs(30);
+/// After this many failed attempts in a row, a client's retry waits for the backoff too. Otherwise one
+/// client could use up the rate limit of a provider that is failing.
+const MAX_IMMEDIATE_RETRIES: u32 = 10;
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_hours(1);
+/// If the check after a wake-up says "not yet", this many follow soon: after 5, 10 and 20 more
+/// seconds. With the default interval of the worker, they end within a minute.
+const EARLY_CHECKS: u32 = 3;
 const MAX_ERROR_CHARS: usize = 1000;
 
 impl Step {
@@ -41,7 +47,7 @@ impl Step {
     /// A first try in the future means that the clock was set back, so the age of the key is
     /// unknown.
     fn may_retry_at(&self, now: UnixMillis) -> bool {
-        self.key_lifetime_ms == Self::KEY_NOT_NEEDED
+        self.key_lifetime_ms == Self::SAFE_TO_REPEAT
             || self
                 .first_try
                 .is_some_and(|first| (first..self.retry_deadline()).contains(&now))
@@ -120,6 +126,15 @@ impl Journal {
         self.crash_backoff_left().is_some()
     }
 
+    /// True during the backoff after many failed attempts. A wait has its own rule:
+    /// [`next_check`](Self::next_check).
+    pub(crate) fn waits_after_failures(&self) -> bool {
+        let workflow = self.content.workflow.as_ref();
+        workflow.is_some_and(|workflow| workflow.failures >= MAX_IMMEDIATE_RETRIES)
+            && self.waiting_step().is_none()
+            && self.time_left(self.due_in().unwrap_or_default()).is_some()
+    }
+
     fn crash_backoff_left(&self) -> Option<Duration> {
         let is_lost = self.content.owner.is_some() && self.lease_left().is_none();
         self.time_left(self.due_in()?).filter(|_| is_lost)
@@ -127,7 +142,7 @@ impl Journal {
 
     /// Makes the journal due with the next write. A running attempt keeps the journal, and a backoff
     /// after crashes continues.
-    fn end_backoff(&mut self) {
+    pub(crate) fn end_backoff(&mut self) {
         if self.lease_left().is_some() {
             return;
         }
@@ -198,6 +213,7 @@ impl Journal {
             workflow.failures = 0;
             workflow.backoff_ms = 0;
             workflow.is_woken = false;
+            workflow.early_checks = 0;
         }
     }
 
@@ -216,7 +232,7 @@ impl Journal {
     /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run.
     pub(crate) fn end_attempt(&mut self, failure: Option<&Failure>, max_backoff: Duration) {
         use FailureKind::Step;
-        use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown, UnknownField};
+        use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown};
 
         self.content.owner = None;
         // If the reply to a write was lost, the store has a result that the attempt does not know.
@@ -236,13 +252,10 @@ impl Journal {
             failure.filter(|failure| failure.kind != Step(ShuttingDown))
         {
             workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
-            // An old release that stops at a new field changes nothing for the newer one.
-            if *kind != Step(UnknownField) {
-                workflow.lost_attempts = 0;
-                workflow.failures = workflow.failures.saturating_add(1);
-                workflow.backoff_ms =
-                    clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
-            }
+            workflow.lost_attempts = 0;
+            workflow.failures = workflow.failures.saturating_add(1);
+            workflow.backoff_ms =
+                clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
             workflow.parked = match kind {
                 Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
                 Step(JournalFull) => Some(ParkReason::JournalFull),
@@ -262,7 +275,7 @@ impl Journal {
         if let Some(step) = self.content.steps.last_mut()
             && step.is_in_doubt()
             && step.first_try > now
-            && step.key_lifetime_ms != Step::KEY_NOT_NEEDED
+            && step.key_lifetime_ms != Step::SAFE_TO_REPEAT
         {
             step.key_lifetime_ms = 0;
             step.first_try = None;
@@ -292,7 +305,13 @@ impl Journal {
     pub(crate) fn keep_waiting(&mut self, late_at: Option<UnixMillis>, worker_interval: Duration) {
         let now = self.read_at;
         let min_interval = MIN_CHECK_INTERVAL.min(worker_interval);
-        let interval = self.check_interval().max(min_interval);
+        let mut interval = self.check_interval().max(min_interval);
+        let mut early_checks = self.early_checks();
+        if early_checks > 0 && !self.is_woken() {
+            let doublings = EARLY_CHECKS.saturating_sub(early_checks);
+            interval = interval.min(min_interval * 2_u32.pow(doublings));
+            early_checks -= 1;
+        }
         let latest = if self.is_woken() { Some(now) } else { late_at };
         let backoff_ms =
             clock::to_millis(interval).min(latest.map_or(i64::MAX, |latest| (latest - now).max(0)));
@@ -300,26 +319,53 @@ impl Journal {
         self.make_due();
         if let Some(workflow) = &mut self.content.workflow {
             workflow.backoff_ms = backoff_ms;
+            workflow.early_checks = early_checks;
             workflow.last_error = None;
             workflow.idle_ms = clock::to_millis(age).saturating_add(backoff_ms);
             workflow.idle_until = Some(IdleUntil::EndOfWait);
         }
     }
 
-    /// Makes the wait in the last step check again. Returns false if it will do that anyway, or if
-    /// it waits for an operator.
+    /// When the wait in the last step checks again. `None` if there is no such wait, if its check is
+    /// due, or if an attempt may be checking.
+    pub(crate) fn next_check(&self) -> Option<UnixMillis> {
+        let is_idle = self.waiting_step().is_some() && self.content.owner.is_none();
+        self.due_at().filter(|_| is_idle && !self.is_due())
+    }
+
+    /// Ends the ownership of an attempt that has made no check, because the next one is `due_at`.
+    pub(crate) fn keep_next_check(&mut self, due_at: UnixMillis) {
+        self.content.owner = None;
+        if let Some(workflow) = &mut self.content.workflow {
+            let is_woken = mem::take(&mut workflow.is_woken);
+            let time_left = due_at.saturating_sub(self.read_at).max(0);
+            workflow.backoff_ms = if is_woken { 0 } else { time_left };
+        }
+    }
+
+    /// Makes the wait in the last step check again, now and a few more times. Returns false if it
+    /// will do that anyway, if there is no such wait, or if it waits for an operator.
     pub(crate) fn wake(&mut self) -> bool {
         // Even after its lease has ended, the owner may store an old "not yet".
         let has_owner = self.content.owner.is_some();
         let will_check = self.is_woken() || (self.is_due() && !has_owner);
+        if self.waiting_step().is_none() || (will_check && self.early_checks() == EARLY_CHECKS) {
+            return false;
+        }
         match &mut self.content.workflow {
-            Some(workflow) if !will_check && !workflow.waits_for_operator() => {
+            Some(workflow) if !workflow.waits_for_operator() => {
                 workflow.is_woken = has_owner;
+                workflow.early_checks = EARLY_CHECKS;
             }
             _ => return false,
         }
         self.end_backoff();
         true
+    }
+
+    fn early_checks(&self) -> u32 {
+        let workflow = self.content.workflow.as_ref();
+        workflow.map_or(0, |workflow| workflow.early_checks)
     }
 
     /// Half of the time that the last step has waited, up to a limit. Jitter takes up to a tenth of
@@ -368,7 +414,10 @@ impl Journal {
     /// A running attempt keeps the journal, so that it can still store the result of its call. It
     /// finds the cancellation with its next write. A backoff ends, unless it follows crashes.
     pub(crate) fn cancel(&mut self) -> bool {
-        self.end_backoff();
+        // A check that is running has not seen the cancellation, so another one must follow.
+        if !self.wake() {
+            self.end_backoff();
+        }
         let Some(workflow) = &mut self.content.workflow else {
             return false;
         };

@@ -26,7 +26,7 @@ impl Workflow for Checkout {
 
     async fn run(self, services: &Services, steps: &mut Steps) -> Result<StatusCode, BoxError> {
         let order = self.order;
-        steps.reference(order.0);
+        steps.set_reference(order.0);
         services.move_stock(steps, Step::Reserve, order).await?;
         if !services.request(steps, Step::Charge, order).await? {
             services.move_stock(steps, Step::Release, order).await?;

@@ -99,7 +99,7 @@ impl Workflow for Payment {
 
     async fn run(self, services: &Services, steps: &mut Steps) -> Result<StatusCode, BoxError> {
         trace!("the payment begins");
-        steps.reference(&self.item);
+        steps.set_reference(&self.item);
         services.write(steps, "order", &self.item).await?;
         services.call(steps, "charge", &self.item).await?;
         trace!("charge: stored");

@@ -14,7 +14,7 @@ use super::{World, emulator::Answer, faults::Call};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) call: Call,
-    path: String,
+    pub(super) path: String,
     form: String,
 }
 
@@ -27,6 +27,7 @@ impl Request {
             (_, "/v1/refunds") => Call::FullRefund,
             (_, path) if path.ends_with("/confirm") => Call::Confirm,
             (_, path) if path.ends_with("/cancel") => Call::Cancel,
+            (_, path) if path.ends_with("/expire") => Call::Cancel,
             _ => Call::Create,
         };
         Self { call, path, form }
@@ -59,6 +60,9 @@ pub(super) fn error(status: u16, code: &str) -> Answer {
 
 impl World {
     pub(super) async fn execute(&self, request: &Request) -> Answer {
+        if let Some(answer) = self.execute_for_session(request).await {
+            return answer;
+        }
         match request.call {
             Call::ListRefunds => return self.emulator.get(&request.path).await,
             Call::Read => return (StatusCode::OK, self.intent(&request.intent())),
@@ -165,7 +169,7 @@ impl World {
         self.emulator.post(&request.path, &form).await
     }
 
-    fn intent(&self, id: &str) -> Value {
+    pub(super) fn intent(&self, id: &str) -> Value {
         self.intents.lock()[id].clone()
     }
 

@@ -22,6 +22,8 @@ pub(crate) enum Call {
 pub(crate) enum Fault {
     /// The request gets this status before anybody looks at its key.
     Rejected(u16),
+    /// The request does not run, and gets a 402 whose `decline_code` is `issuer_not_available`.
+    IssuerNotAvailable,
     /// The request runs, and a gateway replaces its answer with a 504.
     LostAnswer,
     Stored500WithEffect,
@@ -29,6 +31,8 @@ pub(crate) enum Fault {
     Stored503WithEffect,
     /// The refund has the status `failed`. Its key is forgotten at once, and not after a day.
     FailedRefund,
+    /// The refund has the status `pending` until the test ends it.
+    PendingRefund,
     /// The customer passes 3-D Secure just before the request runs.
     CustomerPaysFirst,
     /// The request stays in flight until the test releases it.
@@ -47,6 +51,7 @@ struct State {
     random: Option<Random>,
     counts: BTreeMap<(Call, Fault), u32>,
     requests: usize,
+    arrived: BTreeMap<Call, usize>,
 }
 
 impl Faults {
@@ -82,11 +87,17 @@ impl Faults {
         self.state.lock().requests
     }
 
+    /// How many requests of this kind have arrived.
+    pub(crate) fn arrived(&self, call: Call) -> usize {
+        self.state.lock().arrived.get(&call).copied().unwrap_or(0)
+    }
+
     /// A repeated key does not run again, so only the network can fail it.
     pub(super) fn next(&self, call: Call, is_repeat: bool) -> Option<Fault> {
         let fits = |fault| !is_repeat || matches!(fault, Fault::Rejected(_) | Fault::LostAnswer);
         let mut state = self.state.lock();
         state.requests += usize::from(!matches!(call, Call::Read | Call::ListRefunds));
+        *state.arrived.entry(call).or_default() += 1;
         let planned = (state.planned.iter()).position(|&(of, fault)| of == call && fits(fault));
         let fault = match planned {
             Some(position) => state.planned.remove(position).1,

@@ -1,6 +1,7 @@
 //! Everything outside the shop: Stripe and the warehouse.
 
 mod proxy;
+mod sessions;
 mod account;
 mod webhooks;
 mod warehouse;
@@ -27,6 +28,7 @@ pub(crate) struct World {
     pub(crate) faults: faults::Faults,
     pub(crate) webhooks: webhooks::Webhooks,
     pub(crate) warehouse: warehouse::Warehouse,
+    pub(crate) sessions: sessions::Sessions,
     /// The replicas that are running, as a load balancer knows them.
     pub(crate) replicas: watch::Sender<Vec<String>>,
     keys: Mutex<proxy::Keys>,
@@ -47,6 +49,7 @@ impl World {
             faults: faults::Faults::default(),
             webhooks: webhooks::Webhooks::new(replicas.subscribe()),
             warehouse: warehouse::Warehouse::default(),
+            sessions: sessions::Sessions::default(),
             replicas,
             keys: Mutex::default(),
             intents: Mutex::default(),

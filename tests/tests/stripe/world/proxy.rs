@@ -27,6 +27,8 @@ pub(super) struct Keys {
     mismatches: Vec<Request>,
     interrupted: usize,
     doubtful_refunds: Vec<Request>,
+    /// The emulator does not know these. Each list of refunds has them.
+    faked_refunds: Vec<Value>,
 }
 
 impl World {
@@ -48,6 +50,10 @@ impl World {
         };
         let keys = self.keys.lock();
         keys.doubtful_refunds.iter().map(summary).collect()
+    }
+
+    pub(crate) fn end_pending_refund(&self, status: &str) {
+        self.keys.lock().faked_refunds.last_mut().unwrap()["status"] = status.into();
     }
 
     pub(crate) fn assert_no_key_had_other_parameters(&self) {
@@ -87,8 +93,20 @@ async fn answer_with_faults(world: &World, request: &Request, key: Option<String
     let fault = world.faults.next(request.call, is_repeat);
     match fault {
         Some(Fault::Rejected(status)) => return error(status, "rejected"),
-        Some(Fault::FailedRefund) => {
-            let refund = json!({ "id": "re_1", "status": "failed", "metadata": {} });
+        Some(Fault::IssuerNotAvailable) => {
+            let (status, mut body) = error(402, "card_declined");
+            body["error"]["decline_code"] = "issuer_not_available".into();
+            return (status, body);
+        }
+        Some(Fault::FailedRefund | Fault::PendingRefund) => {
+            let is_pending = fault == Some(Fault::PendingRefund);
+            let refund = json!({
+                "id": "re_1",
+                "amount": world.intent(&request.intent())["amount"],
+                "status": if is_pending { "pending" } else { "failed" },
+                "metadata": { "key": request.field("metadata[key]") },
+            });
+            world.keys.lock().faked_refunds.push(refund.clone());
             return (StatusCode::OK, refund);
         }
         _ => {}
@@ -138,7 +156,11 @@ async fn run(world: &World, request: &Request, fault: Option<Fault>) -> Answer {
         Some(Fault::Held) => world.faults.until_released().await,
         _ => {}
     }
-    let answer = world.execute(request).await;
+    let mut answer = world.execute(request).await;
+    if request.call == Call::ListRefunds {
+        let faked = world.keys.lock().faked_refunds.clone();
+        answer.1["data"].as_array_mut().unwrap().extend(faked);
+    }
     match fault {
         Some(Fault::Stored500WithEffect) => error(500, "api_error"),
         Some(Fault::Stored503WithEffect) => error(503, "api_error"),

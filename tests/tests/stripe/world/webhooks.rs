@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 use sha2::Sha256;
 use tokio::{sync::watch, time::sleep};
 
+use super::sessions::event_type;
+
 pub(crate) const WEBHOOK_SECRET: &str = "whsec_test";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,6 +128,7 @@ impl Webhooks {
             status => status,
         };
         let kind = format!("payment_intent.{kind}");
+        let kind = event_type(intent).unwrap_or(&kind);
         let data = json!({ "object": intent });
         let body = json!({ "id": format!("evt_{number}"), "type": kind, "data": data }).to_string();
         let replicas = self.replicas.borrow().clone();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::Extension;
 use idempotent_runtime::{
-    KeyLifetime, MemoryStore, Subject,
+    CallSafety, MemoryStore, Subject,
     client::{ClientExt as _, Intent, ResponseExt as _, Retry},
     operator::Decision,
     protocol::Protocol,
@@ -66,7 +66,7 @@ async fn the_client_retries_a_failed_step() {
 async fn the_client_keeps_its_intent_until_an_unknown_outcome_is_decided() {
     let shop = Shop::on(MemoryStore::new()).with_short_margin();
     let replica = shop.replica_with(async |mut attempt| {
-        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+        attempt.call_with("charge", CallSafety::AtMostOnce).await?;
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);
@@ -99,7 +99,7 @@ async fn the_client_keeps_its_intent_with_the_error_bodies_of_a_protocol() {
     let shop =
         Shop::on(MemoryStore::new()).with_builder(|builder| builder.protocol(Protocol::acp()));
     let replica = shop.replica_with(async |mut attempt| {
-        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+        attempt.call_with("charge", CallSafety::AtMostOnce).await?;
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);

@@ -56,11 +56,11 @@ pub(crate) async fn a_declined_card_closes_the_journal(shop: Shop) {
 }
 
 pub(crate) async fn any_status_closes_the_journal_whatever_the_verdict_of_the_runtime(shop: Shop) {
-    for verdict in [Verdict::Release, Verdict::Withhold] {
+    for verdict in [Verdict::Release, Verdict::OutcomeUnknown] {
         let shop = shop.with_builder(move |builder| {
             builder.verdict(match verdict {
                 Verdict::Release => |_: &_| Verdict::Release,
-                _ => |_: &_| Verdict::Withhold,
+                _ => |_: &_| Verdict::OutcomeUnknown,
             })
         });
         let replica = shop.replica_with(async |mut attempt| {
@@ -145,7 +145,7 @@ pub(crate) async fn an_error_or_a_panic_between_two_steps_keeps_the_journal_open
 
 pub(crate) async fn a_problem_has_the_reference_and_not_the_error(shop: Shop) {
     let fails = shop.replica_with(async |attempt| {
-        attempt.steps.reference("order 7");
+        attempt.steps.set_reference("order 7");
         charge_then_error(attempt).await
     });
     // This release sets no reference, so it comes from the journal.
@@ -211,7 +211,7 @@ pub(crate) async fn the_error_of_the_handler_is_never_stored(shop: Shop) {
 
 pub(crate) async fn a_closed_journal_keeps_its_label_and_its_steps(shop: Shop) {
     let replica = shop.replica_with(async |attempt| {
-        attempt.steps.reference("order 7");
+        attempt.steps.set_reference("order 7");
         charge_and_ship(attempt).await
     });
     replica.fail_at("ship", "a", Plan::LoseReply).await;

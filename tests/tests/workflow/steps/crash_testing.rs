@@ -4,7 +4,7 @@ use std::{mem, panic::AssertUnwindSafe};
 
 use futures_util::FutureExt as _;
 use idempotent_runtime::{
-    KeyLifetime, MemoryStore, Workflow,
+    CallSafety, MemoryStore, Workflow,
     testing::{CrashTest, crash_test},
 };
 use idempotent_tests::{
@@ -135,7 +135,7 @@ async fn a_call_without_keys_is_decided_and_never_sent_twice() {
         let charge = |_key| provider.charge(None);
         attempt
             .steps
-            .call("charge", &5, KeyLifetime::NoKeys, charge)
+            .call("charge", &5, CallSafety::AtMostOnce, charge)
             .await?;
         attempt.call("ship").await?;
         Ok(201)

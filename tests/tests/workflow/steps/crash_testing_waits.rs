@@ -4,7 +4,7 @@ use std::{convert::Infallible, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    BoxError, KeyLifetime, MemoryStore, Steps, Workflow,
+    BoxError, CallSafety, MemoryStore, PaymentOutcome, PaymentStatus, Steps, Workflow,
     testing::{CrashTest, crash_test},
 };
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use sqlx::Sqlite;
 
 use super::{crash_testing::outcome, database::Database};
 
-const PATIENCE: Duration = Duration::from_mins(30);
+const EXPIRY: Duration = Duration::from_mins(30);
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Mistake {
@@ -53,7 +53,7 @@ impl Workflow for Checkout {
         world.lock().workflow_id = steps.id();
         loop {
             let check = async |is_late| Ok::<_, Infallible>(self.check(&mut world.lock(), is_late));
-            match steps.wait("payment", PATIENCE, check).await? {
+            match steps.wait("payment", EXPIRY, check).await? {
                 Status::Paid => break,
                 Status::Cancelled => return Ok(StatusCode::PAYMENT_REQUIRED),
                 _ => {}
@@ -63,12 +63,12 @@ impl Workflow for Checkout {
                 Ok::<_, Infallible>(())
             };
             steps
-                .call("cancel", &(), KeyLifetime::NotNeeded, cancel)
+                .call("cancel", &(), CallSafety::SafeToRepeat, cancel)
                 .await?;
         }
         let ship = async |_key| Ok::<_, Infallible>(self.ship(&mut world.lock()));
         steps
-            .call("ship", &(), KeyLifetime::NotNeeded, ship)
+            .call("ship", &(), CallSafety::SafeToRepeat, ship)
             .await?;
         Ok(StatusCode::CREATED)
     }
@@ -171,7 +171,7 @@ async fn an_id_that_start_rejects_is_reported() {
 }
 
 #[tokio::test]
-async fn the_times_between_checks_add_up_to_the_patience_on_the_clock_of_a_database() {
+async fn the_times_between_checks_add_up_to_the_expiry_on_the_clock_of_a_database() {
     let mut databases = Vec::new();
     let set_up = async || {
         let database = Database::<Sqlite>::new().await;
@@ -184,8 +184,8 @@ async fn the_times_between_checks_add_up_to_the_patience_on_the_clock_of_a_datab
         checks.push(world.lock().checks.clone());
     });
     let test = test.start("order-1");
-    test.while_waiting(async |_, _| PATIENCE * 2 / 3).await;
-    // The wait after the cancel has a patience of its own.
+    test.while_waiting(async |_, _| EXPIRY * 2 / 3).await;
+    // The wait after the cancel has an expiry of its own.
     assert_eq!(checks[0], [false, false, true, false]);
     assert!(checks.iter().all(|round| round.contains(&true)));
 }
@@ -194,7 +194,7 @@ async fn the_times_between_checks_add_up_to_the_patience_on_the_clock_of_a_datab
 async fn a_wait_that_never_ends_is_reported_once() {
     let test = paid(None).while_waiting(async |world, _| {
         world.lock().status = Status::Processing;
-        PATIENCE
+        EXPIRY
     });
     let message = outcome(test).await.unwrap_err();
     assert_eq!(message.matches("\n- ").count(), 1, "{message}");
@@ -223,6 +223,55 @@ async fn a_write_that_returns_whether_it_has_changed_the_row_is_reported() {
         message.contains("returned true, and false when it was repeated"),
         "{message}"
     );
+}
+
+/// Waits for a payment whose status is the state.
+#[derive(Serialize, Deserialize)]
+struct HostedCheckout;
+
+impl Workflow for HostedCheckout {
+    const NAME: &str = "hosted-checkout";
+    type State = Mutex<PaymentStatus>;
+    type Response = StatusCode;
+
+    async fn run(self, status: &Self::State, steps: &mut Steps) -> Result<StatusCode, BoxError> {
+        let read = || async { Ok::<_, Infallible>(*status.lock()) };
+        let cancel = async |_key| {
+            *status.lock() = PaymentStatus::Closed;
+            Ok::<_, Infallible>(())
+        };
+        Ok(
+            match steps
+                .wait_for_payment("payment", EXPIRY, read, cancel)
+                .await?
+            {
+                PaymentOutcome::Paid => StatusCode::CREATED,
+                PaymentOutcome::Closed => StatusCode::PAYMENT_REQUIRED,
+            },
+        )
+    }
+}
+
+#[tokio::test]
+async fn a_wait_for_a_payment_survives_a_crash_at_each_of_its_points() {
+    use PaymentStatus::{CancelNow, Closed, Open, Paid};
+
+    for (next, time, end, expected) in [
+        (Paid, EXPIRY, Paid, 201),
+        (Open, EXPIRY, Closed, 402),
+        (CancelNow, Duration::ZERO, Closed, 402),
+    ] {
+        let set_up = async || (MemoryStore::new(), Mutex::new(Open), HostedCheckout);
+        let test = crash_test(set_up, async |status, response| {
+            assert_eq!(*status.lock(), end);
+            assert_eq!(response.unwrap().status(), expected);
+        });
+        let test = test.start("order-1").while_waiting(async move |status, _| {
+            *status.lock() = next;
+            time
+        });
+        assert_eq!(test.await, 7, "{next:?}");
+    }
 }
 
 /// Both a retry and the worker must find the mistake.

@@ -251,7 +251,7 @@ fn reader_of_nested(shop: &Shop) -> Replica {
     replica_for::<Nested>(shop, || panic!("a retry has run the handler"))
 }
 
-pub(crate) async fn a_release_may_add_optional_fields(shop: Shop) {
+pub(crate) async fn an_input_is_read_by_a_type_with_further_optional_fields(shop: Shop) {
     replica_for(&shop, nested)
         .fail_at("charge", "a", Plan::LoseReply)
         .await;

@@ -20,7 +20,7 @@ use tokio::time::{advance, sleep};
 
 use super::{
     scripts::{charge_then_error, pay_for_cart},
-    withholding::withholding,
+    unknown_outcomes::charge_with_unknown_outcome,
 };
 
 fn with_limit_of_two(shop: &Shop) -> Shop {
@@ -72,7 +72,7 @@ pub(crate) async fn the_limit_counts_running_workflows_and_stops_no_plain_reques
     }
     assert_eq!(third().await, "429 too-many-unfinished");
 
-    let plain = Router::new().route("/checkout", post(withholding));
+    let plain = Router::new().route("/checkout", post(charge_with_unknown_outcome));
     let plain = plain.layer(Extension(shop.provider.clone()));
     let plain = plain.layer(Extension(replica.runtime.clone()));
     send(&plain, from_user("ann", "c")).await.assert_fresh(201);
@@ -173,7 +173,7 @@ pub(crate) async fn huge_subjects_references_and_errors_do_not_break_the_list(sh
     }
 
     let replica = shop.replica_with(async |mut attempt| {
-        attempt.steps.reference(huge());
+        attempt.steps.set_reference(huge());
         attempt.call("charge").await?;
         Err(huge().into())
     });
@@ -222,7 +222,7 @@ async fn a_full_memory_store_rejects_only_new_journals() {
     assert_eq!(shop.provider.calls("charge"), accepted + 1);
     assert_eq!(replica.pay("0").await, "201 replay");
 
-    let without_steps = shop.with_route(post(withholding)).replica();
+    let without_steps = shop.with_route(post(charge_with_unknown_outcome)).replica();
     shop.provider.next("charge", Plan::LoseReply);
     assert_eq!(without_steps.pay("unknown").await, "504 unfinished");
     assert_eq!(without_steps.pay("unknown").await, "409 outcome-unknown");

@@ -145,7 +145,7 @@ pub(crate) async fn invalid_page_sizes_cursors_and_versions_are_rejected(shop: S
 
 pub(crate) async fn a_journal_shows_its_label_steps_times_and_provider_keys(shop: Shop) {
     let replica = shop.replica_with(async |attempt| {
-        attempt.steps.reference("order 7");
+        attempt.steps.set_reference("order 7");
         pay_for_cart(attempt).await
     });
     shop.provider.next("ship", Plan::LoseReply);

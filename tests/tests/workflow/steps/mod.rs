@@ -10,12 +10,12 @@ mod write_ahead;
 mod results;
 mod ownership;
 mod fallbacks;
-mod key_lifetime;
+mod call_safety;
 mod skipping;
 mod provider_keys;
 mod store_clock;
 mod closing;
-mod withholding;
+mod unknown_outcomes;
 mod listing;
 mod decisions;
 mod limits;
@@ -42,13 +42,13 @@ stores! {
         retries::a_different_payload_never_takes_over_a_journal,
         retries::a_value_stays_if_the_first_call_had_no_effect,
         ownership::a_call_may_take_longer_than_the_lease,
-        key_lifetime::a_call_to_a_service_without_keys_is_never_repeated,
+        call_safety::a_call_to_a_service_without_keys_is_never_repeated,
         skipping::a_skip_is_stored,
         provider_keys::a_forgotten_request_runs_again_with_new_keys,
         closing::an_error_before_the_first_stored_step_frees_the_key,
         closing::a_closed_journal_keeps_its_label_and_its_steps,
-        withholding::an_unknown_outcome_is_decided_by_the_id_in_the_log,
-        withholding::a_timeout_below_the_layer_is_decided_by_its_id,
+        unknown_outcomes::an_unknown_outcome_is_decided_by_the_id_in_the_log,
+        unknown_outcomes::a_timeout_below_the_layer_is_decided_by_its_id,
         listing::a_journal_shows_its_label_steps_times_and_provider_keys,
         decisions::after_the_decision_no_effect_the_same_payload_runs_with_a_new_key,
         decisions::of_two_opposite_decisions_exactly_one_counts,
@@ -83,7 +83,7 @@ stores! {
         input::the_first_run_gets_its_input_as_read_back,
         input::an_input_that_does_not_survive_json_has_no_effect,
         input::an_input_may_use_a_quarter_of_the_journal,
-        input::a_release_may_add_optional_fields,
+        input::an_input_is_read_by_a_type_with_further_optional_fields,
         input::an_unknown_field_at_any_depth_makes_an_input_unreadable,
         input::the_error_of_an_unreadable_input_has_only_kind_and_position,
         retries::a_payment_in_doubt_cannot_change_its_method_or_its_field_order,
@@ -92,7 +92,7 @@ stores! {
         retries::a_retry_with_steps_in_a_different_order_runs_no_step,
         retries::the_order_of_object_keys_in_an_input_does_not_matter,
         retries::a_number_in_an_input_counts_by_its_exact_value,
-        retries::a_release_may_append_steps,
+        retries::a_journal_continues_with_steps_that_it_does_not_have_yet,
         retries::a_retry_ships_the_cart_that_was_charged,
         retries::a_retry_cannot_use_the_price_of_another_item,
         retries::a_value_after_an_effect_is_stored_at_once,
@@ -116,16 +116,16 @@ stores! {
         fallbacks::no_other_step_starts_after_a_step_was_dropped,
         fallbacks::no_response_is_final_after_a_step_was_dropped,
         fallbacks::a_workflow_may_repeat_a_failed_step,
-        key_lifetime::the_key_lifetime_counts_from_the_first_try_less_the_margin,
-        key_lifetime::a_step_that_is_in_doubt_from_day_six_never_runs_twice,
-        key_lifetime::a_call_that_panics_runs_again_with_the_same_key,
-        key_lifetime::the_key_lifetime_can_end_while_a_retry_is_running,
-        key_lifetime::a_long_key_lifetime_allows_a_retry_in_another_week,
-        key_lifetime::a_refused_connection_does_not_remove_an_earlier_doubt,
-        key_lifetime::a_server_error_starts_the_key_lifetime,
-        key_lifetime::a_call_without_keys_runs_again_if_it_had_no_effect,
-        key_lifetime::a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt,
-        key_lifetime::a_release_can_say_that_a_call_in_doubt_has_no_keys,
+        call_safety::the_key_lifetime_counts_from_the_first_try_less_the_margin,
+        call_safety::a_step_that_is_in_doubt_from_day_six_never_runs_twice,
+        call_safety::a_call_that_panics_runs_again_with_the_same_key,
+        call_safety::the_key_lifetime_can_end_while_a_retry_is_running,
+        call_safety::a_long_key_lifetime_allows_a_retry_in_another_week,
+        call_safety::a_refused_connection_does_not_remove_an_earlier_doubt,
+        call_safety::a_server_error_starts_the_key_lifetime,
+        call_safety::a_call_without_keys_runs_again_if_it_had_no_effect,
+        call_safety::a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt,
+        call_safety::a_release_can_say_that_a_call_in_doubt_has_no_keys,
         skipping::the_limit_counts_from_the_opening_of_the_journal,
         skipping::a_release_without_skip_after_does_not_run_a_skipped_call,
         skipping::a_stored_result_is_returned_after_the_limit,
@@ -148,7 +148,7 @@ stores! {
         closing::an_error_or_a_panic_between_two_steps_keeps_the_journal_open,
         closing::a_problem_has_the_reference_and_not_the_error,
         closing::the_error_of_the_handler_is_never_stored,
-        withholding::an_unknown_outcome_lasts_a_week_whatever_the_retention,
+        unknown_outcomes::an_unknown_outcome_lasts_a_week_whatever_the_retention,
         listing::filters_search_past_the_first_page_of_the_store,
         listing::invalid_page_sizes_cursors_and_versions_are_rejected,
         listing::find_and_forget_work_by_id,
@@ -178,8 +178,8 @@ stores! {
         ownership::the_handler_of_a_former_owner_cannot_reject_an_open_journal,
         ownership::the_record_of_a_run_without_steps_does_not_replace_a_journal,
         ownership::a_former_owner_cannot_store_its_error,
-        key_lifetime::a_crashed_charge_is_not_repeated_after_25_hours,
-        key_lifetime::a_crashed_call_without_keys_waits_for_a_decision,
+        call_safety::a_crashed_charge_is_not_repeated_after_25_hours,
+        call_safety::a_crashed_call_without_keys_waits_for_a_decision,
         closing::a_final_response_that_could_not_be_stored_is_stored_later,
         closing::no_success_is_sent_while_an_operator_can_still_close_the_journal,
         listing::gauges_show_open_journals_those_in_doubt_and_the_oldest_age,

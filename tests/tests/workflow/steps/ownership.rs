@@ -10,7 +10,7 @@ use idempotent_tests::{
 
 use super::{
     scripts::ship_if_reachable,
-    withholding::{charge_without_steps, timeout_is_unknown},
+    unknown_outcomes::{charge_without_steps, timeout_is_unknown},
 };
 
 pub(crate) async fn a_call_may_take_longer_than_the_lease(shop: Shop) {

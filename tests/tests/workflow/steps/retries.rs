@@ -178,7 +178,7 @@ pub(crate) async fn a_number_in_an_input_counts_by_its_exact_value(shop: Shop) {
     assert_eq!(shop.provider.all_effects(), "charge 5");
 }
 
-pub(crate) async fn a_release_may_append_steps(shop: Shop) {
+pub(crate) async fn a_journal_continues_with_steps_that_it_does_not_have_yet(shop: Shop) {
     shop.replica().fail_at("ship", "a", Plan::LoseReply).await;
     let replica = shop.replica_with(async |mut attempt| {
         for step in ["charge", "ship", "receipt"] {

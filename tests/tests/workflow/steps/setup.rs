@@ -216,7 +216,7 @@ async fn a_store_without_journals_is_rejected_at_start_up() {
     let builder = builder().store(LockedStore::new(cache).lock(InProcessLock::new()));
     assert_rejected(
         builder.workflow::<Refund>(()),
-        &["journals", "`RedisStore`"],
+        &["journals", "use `PostgresStore` or `SqliteStore`"],
     );
 }
 
@@ -240,7 +240,10 @@ async fn a_workflow_in_a_memory_store_causes_a_warning() {
     let [warning] = warnings(builder().workflow::<Refund>(()))
         .try_into()
         .unwrap();
-    assert!(warning.contains("memory"), "{warning}");
+    assert!(
+        warning.contains("memory") && !warning.contains("Redis"),
+        "{warning}"
+    );
     assert_eq!(warnings(builder()), [""; 0]);
     let durable = builder().store(LeasedStore::new());
     assert_eq!(warnings(durable.workflow::<Refund>(())), [""; 0]);

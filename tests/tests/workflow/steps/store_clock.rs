@@ -5,7 +5,7 @@ use std::{any::Any, convert::Infallible, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    Caller, KeyLifetime,
+    CallSafety, Caller,
     operator::Decision,
     store::{
         Entry, Put, StorageKey, Store, StoreError, Token,
@@ -251,7 +251,9 @@ async fn a_call_that_needs_no_key_runs_again_after_the_clock_was_set_back() {
     let store = ManualClockStore::at(START + 2 * HOUR_MS);
     let shop = Shop::on(Arc::clone(&store));
     let replica = shop.replica_with(async |mut attempt| {
-        attempt.call_with("cancel", KeyLifetime::NotNeeded).await?;
+        attempt
+            .call_with("cancel", CallSafety::SafeToRepeat)
+            .await?;
         Ok(201)
     });
     replica.fail_at("cancel", "a", Plan::LoseReply).await;
@@ -264,8 +266,8 @@ async fn the_clock_of_the_store_decides_whether_a_check_is_late() {
     let store = ManualClockStore::at(START);
     let replica = Shop::on(Arc::clone(&store)).replica_with(async |attempt| {
         let check = async |is_late: bool| Ok::<_, Infallible>(is_late.then_some(201));
-        let patience = Duration::from_hours(1);
-        Ok(attempt.steps.wait("timer", patience, check).await?)
+        let late_after = Duration::from_hours(1);
+        Ok(attempt.steps.wait("timer", late_after, check).await?)
     });
     for (millis, expected) in [
         (0, "202 unfinished"),

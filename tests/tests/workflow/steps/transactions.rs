@@ -23,7 +23,7 @@ use tokio::time::sleep;
 
 use super::{
     database::{Database, insert_event},
-    withholding::{charge_without_steps, decide_by_id, timeout_is_unknown},
+    unknown_outcomes::{charge_without_steps, decide_by_id, timeout_is_unknown},
 };
 
 databases! {

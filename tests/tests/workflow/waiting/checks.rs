@@ -14,7 +14,7 @@ use idempotent_tests::{
     shop::{
         Shop,
         checkout::SHIPPED,
-        pending::{PAID_AND_SHIPPED, PATIENCE, wait_and_ship},
+        pending::{EXPIRY, PAID_AND_SHIPPED, wait_and_ship},
         waiting::{HOUR, MINUTE, SECOND, WORKER_INTERVAL, settle},
     },
     wait::eventually,
@@ -55,6 +55,7 @@ pub(crate) async fn the_result_of_a_wait_is_final(shop: Shop) {
     let front = shop.front();
     let id = front.begin("a").await;
     shop.provider.customer("pay", "a").await;
+    front.wake(&id).await;
     front.fail_at("ship", "a", Plan::RefuseConnection).await;
 
     // Another check would now read an open payment.
@@ -94,6 +95,7 @@ pub(crate) async fn a_waiting_journal_counts_towards_the_limit_of_its_caller(sho
     assert_eq!(front.pay_as("bob", "d").await, "202 unfinished");
 
     shop.provider.customer("pay", "a").await;
+    front.webhook("a").await;
     assert_eq!(front.pay("a").await, "201");
     assert_eq!(front.pay("c").await, "202 unfinished");
 }
@@ -141,6 +143,7 @@ async fn a_value_before_the_first_wait_is_stored_with_it() {
     let front = shop.front();
     front.begin("a").await;
     shop.provider.customer("pay", "a").await;
+    front.webhook("a").await;
     assert_eq!(front.pay("a").await, "201");
     assert_eq!(shop.provider.calls("rate"), 1);
 }
@@ -164,7 +167,7 @@ async fn a_check_is_cancelled_after_the_call_timeout_and_the_wait_goes_on() {
 #[tokio::test(start_paused = true)]
 async fn no_step_begins_after_not_yet_and_no_response_is_final() {
     let shop = Shop::paused().with_script(async |mut attempt| {
-        let waiting = attempt.payment(PATIENCE).await.err().unwrap();
+        let waiting = attempt.payment(EXPIRY).await.err().unwrap();
         let shipment = attempt.call("ship").await;
         if waiting.kind() == StepErrorKind::Waiting && shipment.is_err() {
             attempt.provider.pass("expected", attempt.order).await?;
@@ -196,20 +199,21 @@ async fn an_error_of_a_check_is_an_ordinary_failure_until_the_next_not_yet() {
     let (log, _guard) = Log::begin();
     let shop = Shop::paused().with_script(wait_and_ship);
     let front = shop.front();
+    front.begin("a").await;
     for _ in 0..100 {
-        front.begin("a").await;
+        front.check_again("a").await;
     }
     advance(DAY).await;
     for _ in 0..2 {
         for failures in 0..6 {
             shop.provider.next("check", Plan::LoseReply);
-            front.begin("a").await;
+            front.check_again("a").await;
             let longest = SECOND * (1 << failures);
             let backoff = front.due_in("a").await;
             assert!((longest / 2..=longest).contains(&backoff), "{backoff:?}");
         }
         front.failed_with("a", "the reply is lost").await;
-        front.begin("a").await;
+        front.check_again("a").await;
         assert_eq!(front.status("a").await.last_error, None);
     }
     let warnings = log.with("WARN an attempt of a workflow has failed");
@@ -239,6 +243,7 @@ async fn not_yet_resets_the_count_of_lost_attempts() {
         assert_eq!(front.status("a").await.lost_attempts, 2);
         front.begin("a").await;
         assert_eq!(front.status("a").await.lost_attempts, 0);
+        front.webhook("a").await;
     }
 }
 
@@ -248,8 +253,9 @@ async fn a_wait_takes_one_step_however_often_it_checks() {
         settings.workflows(|workflows| workflows.max_journal_steps(2).max_journal_bytes(1024))
     });
     let front = shop.front();
-    for _ in 0..1000 {
-        assert_eq!(front.pay("a").await, "202 unfinished");
+    front.begin("a").await;
+    for _ in 1..1000 {
+        front.check_again("a").await;
     }
     assert_eq!(shop.checks(), 1000);
     assert_eq!(front.journal("a").await.steps.len(), 2);
@@ -259,10 +265,10 @@ async fn a_wait_takes_one_step_however_often_it_checks() {
 #[tokio::test(start_paused = true)]
 async fn a_check_that_only_returns_is_late_is_a_timer() {
     let shop = Shop::paused().with_script(async |mut attempt| {
-        // The second wait has the same name, and a patience of its own.
-        for patience in [HOUR, 10 * MINUTE] {
+        // The second wait has the same name, and a `late_after` of its own.
+        for late_after in [HOUR, 10 * MINUTE] {
             let check = async |is_late: bool| Ok::<_, Infallible>(is_late.then_some(()));
-            attempt.steps.wait("timer", patience, check).await?;
+            attempt.steps.wait("timer", late_after, check).await?;
         }
         attempt.call("ship").await?;
         Ok(SHIPPED)

@@ -9,7 +9,7 @@ use idempotent_tests::{
     shop::{
         Shop,
         checkout::{NOT_PAID, SHIPPED},
-        pending::{CANCELLED_AND_RELEASED, PAID_AND_SHIPPED, PATIENCE, checkout},
+        pending::{CANCELLED_AND_RELEASED, EXPIRY, PAID_AND_SHIPPED, checkout},
         waiting::{HOUR, MINUTE, settle},
     },
 };
@@ -75,7 +75,7 @@ async fn a_customer_who_pays_between_the_last_check_and_the_cancel_gets_the_orde
         let replica = shop.worker();
         replica.begin("a").await;
         shop.provider.next(point, Plan::WaitAtGate);
-        advance(PATIENCE).await;
+        advance(EXPIRY).await;
         shop.provider.wait_for_calls(point, 1).await;
         shop.provider.customer("pay", "a").await;
         shop.provider.open_gate();
@@ -92,7 +92,7 @@ async fn a_payment_is_cancelled_again_after_a_debit_has_prevented_the_cancel_and
     let replica = shop.worker();
     let id = replica.begin("a").await;
     shop.provider.next("cancelling", Plan::WaitAtGate);
-    advance(PATIENCE).await;
+    advance(EXPIRY).await;
     shop.provider.wait_for_calls("cancelling", 1).await;
     shop.provider.customer("debit", "a").await;
     shop.provider.open_gate();
@@ -111,7 +111,7 @@ async fn a_wake_up_reaches_the_second_wait_with_the_same_name() {
     let shop = Shop::paused().without_polling();
     let replica = shop.worker();
     let id = replica.begin("a").await;
-    advance(PATIENCE).await;
+    advance(EXPIRY).await;
     let request = replica.pay_until("cancelling", "a", Plan::WaitAtGate).await;
     shop.provider.customer("debit", "a").await;
     shop.provider.open_gate();
@@ -128,7 +128,7 @@ async fn an_attempt_after_a_crash_takes_the_same_branch_although_the_customer_ha
     let shop = Shop::paused();
     let front = shop.front();
     front.begin("a").await;
-    advance(PATIENCE).await;
+    advance(EXPIRY).await;
     shop.crash_at("cancelling", "a").await;
     shop.provider.customer("pay", "a").await;
 
@@ -138,7 +138,7 @@ async fn an_attempt_after_a_crash_takes_the_same_branch_although_the_customer_ha
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_of_the_provider_beyond_the_patience_abandons_nothing() {
+async fn an_outage_of_the_provider_beyond_the_expiry_abandons_nothing() {
     let shop = Shop::paused();
     let replica = shop.worker();
     replica.begin("a").await;
@@ -179,6 +179,6 @@ async fn a_pending_order_is_an_open_journal() {
     replica.start("b").await;
     sleep(10 * MINUTE).await;
     assert_eq!(replica.references(JournalFilter::new()).await, "a b");
-    sleep(PATIENCE).await;
+    sleep(EXPIRY).await;
     assert_eq!(replica.references(JournalFilter::new()).await, "");
 }

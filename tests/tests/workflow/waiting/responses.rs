@@ -17,7 +17,7 @@ use idempotent_tests::{
         CUSTOMER, Replica, Shop,
         checkout::SHIPPED,
         payment,
-        pending::{PAID_AND_SHIPPED, PATIENCE},
+        pending::{EXPIRY, PAID_AND_SHIPPED},
         waiting::settle,
     },
 };
@@ -33,7 +33,7 @@ async fn reply(replica: &Replica, order: &str) -> Reply {
     send(&replica.app, request).await
 }
 
-pub(crate) async fn a_retry_checks_and_gets_a_202_until_the_wait_has_ended(shop: Shop) {
+pub(crate) async fn a_retry_gets_a_202_until_the_wait_has_ended(shop: Shop) {
     let shop = shop.waiting();
     let replicas = [shop.front(), shop.front()];
     for (earlier_checks, replica) in replicas.iter().enumerate() {
@@ -44,6 +44,7 @@ pub(crate) async fn a_retry_checks_and_gets_a_202_until_the_wait_has_ended(shop:
         let body: Value = serde_json::from_slice(&pending.body).unwrap();
         assert_eq!(body, json!({"status": "pending", "reference": "a"}));
         assert_eq!(shop.checks(), earlier_checks + 1);
+        replica.webhook("a").await;
     }
 
     shop.provider.customer("pay", "a").await;
@@ -56,11 +57,11 @@ pub(crate) async fn a_retry_checks_and_gets_a_202_until_the_wait_has_ended(shop:
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_response_of_meanwhile_is_also_sent_after_an_error_and_is_not_stored() {
+async fn the_pending_response_is_also_sent_after_an_error_and_is_not_stored() {
     let shop = Shop::paused().with_script(async |mut attempt| {
         let checks = attempt.provider.calls("check").to_string();
         let page = (StatusCode::OK, [(header::LOCATION, PAYMENT_PAGE)], checks);
-        attempt.payment(PATIENCE).meanwhile(page).await?;
+        attempt.payment(EXPIRY).pending_response(page).await?;
         Ok(SHIPPED)
     });
     let front = shop.front();
@@ -74,22 +75,23 @@ async fn the_response_of_meanwhile_is_also_sent_after_an_error_and_is_not_stored
         assert_eq!(pending.headers[header::LOCATION], PAYMENT_PAGE);
         assert_eq!(pending.headers[UNFINISHED], "true");
         assert_eq!(pending.text(), checks.to_string());
+        front.webhook("a").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_response_of_meanwhile_that_is_no_2xx_is_a_500_and_the_wait_goes_on() {
+async fn a_pending_response_that_is_no_2xx_is_a_500_and_the_wait_goes_on() {
     let (log, _guard) = Log::begin();
     let shop = Shop::paused().with_script(async |mut attempt| {
-        let payment = attempt.payment(PATIENCE);
-        payment.meanwhile(StatusCode::SEE_OTHER).await?;
+        let payment = attempt.payment(EXPIRY);
+        payment.pending_response(StatusCode::SEE_OTHER).await?;
         Ok(SHIPPED)
     });
     let replica = shop.worker();
     let rejected = reply(&replica, "a").await;
     rejected.assert_fresh(500);
     assert_eq!(rejected.headers[UNFINISHED], "true");
-    let advice = log.with("`meanwhile`");
+    let advice = log.with("`pending_response`");
     assert!(advice[0].starts_with("ERROR"), "{advice:?}");
 
     shop.provider.customer("pay", "a").await;
@@ -111,6 +113,7 @@ async fn a_retry_gets_the_usual_problems() {
     front.fail_at("start", "a", Plan::LoseReply).await;
     // The wait has its result.
     shop.provider.customer("pay", "a").await;
+    front.webhook("a").await;
     front.fail_at("paid", "a", Plan::LoseReply).await;
     assert_eq!(front.pay("a").await, "201");
 }
@@ -149,6 +152,9 @@ async fn the_retrying_client_returns_the_202_and_keeps_its_intent() {
     assert_eq!(pending.json::<Value>().await.unwrap()["reference"], "a");
 
     shop.provider.customer("pay", "a").await;
+    front
+        .wake(&format!("request:{}", front.only_journal().await.id))
+        .await;
     let shipped = client.send(&intent).await.unwrap();
     assert_eq!(shipped.status(), SHIPPED);
     assert!(shipped.is_final());

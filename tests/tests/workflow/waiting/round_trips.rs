@@ -7,7 +7,7 @@ use idempotent_tests::{
     redis::RedisServer,
     shop::{
         Shop,
-        pending::wait_and_ship,
+        pending::{EXPIRY, ship_if_paid, wait_and_ship},
         waiting::{MINUTE, settle},
     },
 };
@@ -18,7 +18,7 @@ async fn assert_round_trips(shop: &Shop, proxy: &Proxy, expected_for_retry: usiz
     let front = shop.with_script(wait_and_ship).front();
     // Loading a script, preparing a statement and the background tasks add round trips in some
     // rounds. So the cheapest round counts.
-    let mut cheapest = [usize::MAX; 7];
+    let mut cheapest = [usize::MAX; 8];
     for order in ["a", "b", "c", "d", "e"] {
         let id = front.begin(order).await;
         let mut counts = vec![proxy.round_trips()];
@@ -32,19 +32,21 @@ async fn assert_round_trips(shop: &Shop, proxy: &Proxy, expected_for_retry: usiz
             front.wake(id).await;
             counts.push(proxy.round_trips());
         }
+        assert_eq!(front.pay(order).await, "202 unfinished");
+        counts.push(proxy.round_trips());
         for (cheapest, pair) in cheapest.iter_mut().zip(counts.windows(2)) {
             *cheapest = (pair[1] - pair[0]).min(*cheapest);
         }
     }
-    let [start, taken, retry, wake, woken, unknown, malformed] = cheapest;
+    let [start, taken, retry, wake, woken, unknown, malformed, check] = cheapest;
     assert_eq!((start, taken), (1, 1));
-    assert_eq!(retry, expected_for_retry);
+    assert_eq!([retry, check], [expected_for_retry; 2]);
     assert_eq!((wake, woken, unknown, malformed), (2, 1, 1, 0));
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn on_redis_start_needs_one_round_trip_wake_two_and_a_retry_that_checks_five() {
+async fn on_redis_start_needs_one_round_trip_wake_two_and_a_retry_five() {
     let server = RedisServer::start();
     let proxy = Proxy::to(server.address().parse().unwrap());
     let url = format!("redis://{}", proxy.address());
@@ -55,7 +57,7 @@ async fn on_redis_start_needs_one_round_trip_wake_two_and_a_retry_that_checks_fi
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn on_postgres_start_needs_one_round_trip_wake_two_and_a_retry_that_checks_four() {
+async fn on_postgres_start_needs_one_round_trip_wake_two_and_a_retry_four() {
     let database = PostgresDatabase::new().await;
     PostgresStore::migrate(&database.pool(1)).await.unwrap();
     let (proxy, pool) = proxied(database.url(), 1);
@@ -79,4 +81,22 @@ async fn a_check_of_the_worker_needs_four_commands_whatever_steps_came_before() 
     worker.runtime.drain(MINUTE).await.unwrap();
     assert_eq!(shop.checks(), 2);
     assert_eq!((wake, worker.commands() - before - wake), (1, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_payment_needs_no_more_commands_or_reads_than_wait() {
+    let with_wait = Shop::paused();
+    let with_payment =
+        Shop::paused().with_script(async |attempt| ship_if_paid(attempt, EXPIRY).await);
+    let mut commands = Vec::new();
+    for shop in [with_wait, with_payment] {
+        let front = shop.front();
+        let id = front.begin("a").await;
+        shop.provider.customer("pay", "a").await;
+        front.wake(&id).await;
+        assert_eq!(front.pay("a").await, "201");
+        assert_eq!(shop.checks(), 2);
+        commands.push(front.commands());
+    }
+    assert_eq!(commands[0], commands[1]);
 }

@@ -9,7 +9,7 @@ use idempotent_tests::{
     shop::{
         INTERVAL, Shop,
         checkout::{NOT_PAID, SHIPPED},
-        pending::{CANCELLED_AND_RELEASED, PATIENCE, checkout, wait_and_ship},
+        pending::{CANCELLED_AND_RELEASED, EXPIRY, checkout, wait_and_ship},
         waiting::{HOUR, MINUTE, SECOND, WORKER_INTERVAL},
     },
 };
@@ -50,7 +50,10 @@ async fn the_next_check_follows_after_half_of_the_wait_between_5_s_and_an_hour_w
         front.begin("a").await;
         advance(waited).await;
         let mut intervals = HashSet::new();
+        let id = front.id("a").await;
         for _ in 0..20 {
+            // Unlike a wake-up, this causes only one check.
+            front.runtime.operator().resume(id).await.unwrap();
             front.begin("a").await;
             intervals.insert(front.due_in("a").await);
         }
@@ -69,12 +72,12 @@ async fn a_short_worker_interval_shortens_the_first_intervals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_check_is_due_at_the_end_of_the_patience_and_is_the_first_late_one() {
+async fn a_check_is_due_at_the_end_of_the_expiry_and_is_the_first_late_one() {
     let shop = Shop::paused();
     let front = shop.front();
     shop.provider.customer("debit", "a").await;
     front.begin("a").await;
-    advance(PATIENCE.saturating_sub(MILLISECOND)).await;
+    advance(EXPIRY.saturating_sub(MILLISECOND)).await;
     front.begin("a").await;
     assert_eq!(shop.provider.calls("late"), 0);
     assert_eq!(front.due_in("a").await, MILLISECOND);
@@ -82,15 +85,15 @@ async fn a_check_is_due_at_the_end_of_the_patience_and_is_the_first_late_one() {
     advance(MILLISECOND).await;
     front.begin("a").await;
     assert_eq!(shop.provider.calls("late"), 1);
-    assert!(front.due_in("a").await > PATIENCE / 4);
+    assert!(front.due_in("a").await > EXPIRY / 4);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_check_follows_at_once_if_the_patience_ends_during_a_check() {
+async fn a_late_check_follows_at_once_if_the_expiry_ends_during_a_check() {
     let shop = Shop::paused();
     let front = shop.front();
     front.begin("a").await;
-    advance(PATIENCE.saturating_sub(SECOND)).await;
+    advance(EXPIRY.saturating_sub(SECOND)).await;
     let request = front.pay_until("check", "a", Plan::WaitAtGate).await;
     sleep(10 * SECOND).await;
     shop.provider.open_gate();
@@ -101,13 +104,13 @@ async fn a_late_check_follows_at_once_if_the_patience_ends_during_a_check() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_patience_counts_from_the_first_write_of_the_wait() {
+async fn the_expiry_counts_from_the_first_write_of_the_wait() {
     let shop = Shop::paused();
     let front = shop.front();
     front.fail_at("reserve", "a", Plan::LoseReply).await;
-    advance(2 * PATIENCE).await;
+    advance(2 * EXPIRY).await;
     front.begin("a").await;
-    advance(PATIENCE.saturating_sub(SECOND)).await;
+    advance(EXPIRY.saturating_sub(SECOND)).await;
     front.begin("a").await;
     assert_eq!(shop.provider.calls("late"), 0);
     advance(SECOND).await;
@@ -115,22 +118,22 @@ async fn the_patience_counts_from_the_first_write_of_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_crash_restarts_the_patience() {
+async fn no_crash_restarts_the_expiry() {
     let shop = Shop::paused();
     let began = Instant::now();
     for _ in 0..3 {
         shop.crash_at("check", "a").await;
         sleep(LEASE + 5 * MINUTE).await;
     }
-    sleep_until(began + PATIENCE).await;
+    sleep_until(began + EXPIRY).await;
     assert_eq!(shop.provider.calls("late"), 0);
     assert_eq!(shop.front().pay("a").await, "402");
     assert_eq!(shop.provider.history("a"), CANCELLED_AND_RELEASED);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_keeps_the_patience_of_its_first_attempt() {
-    let expiry = Instant::now() + PATIENCE;
+async fn a_wait_keeps_the_expiry_of_its_first_attempt() {
+    let expiry = Instant::now() + EXPIRY;
     let shop = Shop::paused().with_script(async move |attempt| {
         checkout(attempt, expiry.saturating_duration_since(Instant::now())).await
     });

@@ -1,4 +1,4 @@
-//! Time spent waiting is not lateness, and some calls need no key.
+//! Time spent waiting is not lateness, and some calls are safe to repeat.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use idempotent_tests::{
     shop::{
         Shop,
         checkout::{NOT_PAID, SHIP_WITHIN, SHIPPED},
-        pending::{CANCELLED_AND_RELEASED, PAID_AND_REFUNDED, PATIENCE, wait_and_ship},
+        pending::{CANCELLED_AND_RELEASED, EXPIRY, PAID_AND_REFUNDED, wait_and_ship},
         waiting::{MINUTE, SECOND, key_of},
     },
 };
@@ -61,12 +61,14 @@ async fn skip_after_counts_from_the_end_of_the_last_wait_that_said_not_yet() {
     for (order, second_wait, response) in [("at-once", "pay", "200"), ("waits", "debit", "201")] {
         front.begin(order).await;
         shop.provider.customer("pay", order).await;
+        front.webhook(order).await;
         front.fail_at("between", order, Plan::LoseReply).await;
         advance(SHIP_WITHIN + SECOND).await;
         shop.provider.customer(second_wait, order).await;
         if second_wait == "debit" {
             front.begin(order).await;
             shop.provider.customer("pay", order).await;
+            front.webhook(order).await;
         }
         assert_eq!(front.pay(order).await, response, "{order}");
     }
@@ -78,7 +80,8 @@ async fn one_not_yet_counts_although_later_checks_fail_or_crash() {
     let front = shop.front();
     front.begin("a").await;
     shop.provider.next("check", Plan::LoseReply);
-    front.begin("a").await;
+    front.check_again("a").await;
+    front.webhook("a").await;
     shop.crash_at("check", "a").await;
     advance(DAY).await;
     shop.provider.customer("pay", "a").await;
@@ -126,11 +129,11 @@ async fn a_wait_moves_neither_the_opening_nor_the_provider_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_needs_no_key_is_sent_again_after_any_time() {
+async fn a_call_that_is_safe_to_repeat_is_sent_again_after_any_time() {
     let shop = Shop::paused();
     let front = shop.front();
     front.begin("a").await;
-    advance(PATIENCE).await;
+    advance(EXPIRY).await;
     shop.crash_at("cancel", "a").await;
     sleep(LEASE).await;
     front.fail_at("cancelling", "a", Plan::LoseReply).await;

@@ -4,7 +4,7 @@ use std::{collections::HashMap, convert::Infallible, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    BoxError, Caller, ErrorKind, IdempotencyRuntime, Started, Steps, Workflow,
+    BoxError, Caller, ErrorKind, IdempotencyRuntime, Steps, Workflow,
     operator::JournalFilter,
     testing::{Fault, LeasedStore, Operation},
 };
@@ -69,7 +69,7 @@ fn reporting(runs: &Runs) -> IdempotencyRuntime {
 pub(crate) async fn start_stores_a_due_journal_and_runs_nothing(shop: Shop) {
     let shop = shop.waiting().without_polling();
     let job = shop.front();
-    assert_eq!(job.start("a").await, Started::New);
+    job.start("a").await;
     let journal = job.journal_of("a").await;
     assert!(journal.steps.is_empty() && !journal.is_running);
     assert_eq!(shop.provider.calls("start"), 0);
@@ -84,14 +84,12 @@ pub(crate) async fn start_stores_a_due_journal_and_runs_nothing(shop: Shop) {
     assert_eq!(shop.provider.history("a"), PAID_AND_SHIPPED);
 }
 
-pub(crate) async fn of_concurrent_starts_one_is_new(shop: Shop) {
+pub(crate) async fn concurrent_starts_all_succeed_and_run_once(shop: Shop) {
     let shop = billing(&shop);
     let replicas = [shop.worker(), shop.worker(), shop.worker()];
     for number in ["a", "b", "c"] {
         let starts = replicas.iter().cycle().take(9).map(|it| it.start(number));
-        let results = join_all(starts).await;
-        let count = |result| results.iter().filter(|&it| *it == result).count();
-        assert_eq!((count(Started::New), count(Started::Exists)), (1, 8));
+        join_all(starts).await;
         assert_eq!(replicas[0].ended(number).await, SHIPPED);
         assert_eq!(shop.provider.calls(&format!("charge {number}")), 1);
     }
@@ -102,7 +100,7 @@ pub(crate) async fn the_local_worker_runs_a_started_workflow_at_once(shop: Shop)
     let replica = shop.worker();
     // The first pass of the worker may find the first workflow.
     for number in ["a", "b"] {
-        assert_eq!(replica.start(number).await, Started::New);
+        replica.start(number).await;
         assert_eq!(replica.ended(number).await, SHIPPED);
         assert_eq!(shop.provider.effects(number), CHARGED_AND_SHIPPED);
     }
@@ -112,13 +110,18 @@ pub(crate) async fn a_taken_id_changes_nothing(shop: Shop) {
     let shop = billing(&shop).with_release(Release::CheckoutsAndTopUps);
     let job = shop.front();
     let start_again = async |state: &str| {
-        assert_eq!(job.start("a").await, Started::Exists, "{state}");
+        job.start("a").await;
         let other_input = job.runtime.start("a", Checkout { order: order("b") });
-        assert_eq!(other_input.await.unwrap(), Started::Different, "{state}");
         let other_name = job.runtime.start("a", top_up("a"));
-        assert_eq!(other_name.await.unwrap(), Started::Different, "{state}");
+        for error in [
+            other_input.await.unwrap_err(),
+            other_name.await.unwrap_err(),
+        ] {
+            assert_eq!(error.kind(), ErrorKind::WorkflowIdTaken, "{state}");
+            assert!(error.to_string().contains(r#"the id "a""#), "{error}");
+        }
     };
-    assert_eq!(job.start("a").await, Started::New);
+    job.start("a").await;
     let version = job.journal_of("a").await.version;
     start_again("due").await;
     assert_eq!(job.journal_of("a").await.version, version);
@@ -135,12 +138,34 @@ pub(crate) async fn a_taken_id_changes_nothing(shop: Shop) {
     assert_eq!(shop.provider.calls("start"), 1);
 }
 
+/// The cart stands for a row. Its total is 0 until the transaction of the job has committed.
+pub(crate) async fn a_start_before_its_commit_continues_when_the_row_is_there(shop: Shop) {
+    let shop = shop.waiting().with_script(async |mut attempt| {
+        let total = *attempt.cart.lock();
+        let read = async || (total > 0).then_some(total).ok_or("the row is missing");
+        attempt.amount = attempt.steps.value("row", read).await?;
+        checkout::charge_and_ship(attempt).await
+    });
+    *shop.cart.lock() = 0;
+    let replica = shop.worker();
+    replica.start("a").await;
+    let has_failed = async || {
+        let error = replica.journal_of("a").await.workflow.unwrap().last_error;
+        error.is_some_and(|error| error.contains("the row is missing"))
+    };
+    eventually("the first step finds no row", has_failed).await;
+    assert_eq!(shop.provider.effects("a"), "");
+
+    *shop.cart.lock() = 5;
+    assert_eq!(replica.ended("a").await, SHIPPED);
+    assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
 pub(crate) async fn a_forgotten_id_starts_again_with_new_provider_keys(shop: Shop) {
     let shop = billing(&shop);
     let replica = shop.worker();
     for runs in 1..=3 {
-        let starts = join_all([replica.start("a"), replica.start("a")]).await;
-        assert!(starts.contains(&Started::New) && starts.contains(&Started::Exists));
+        join_all([replica.start("a"), replica.start("a")]).await;
         assert_eq!(replica.ended("a").await, SHIPPED);
         let effects = vec![CHARGED_AND_SHIPPED; runs].join(", ");
         assert_eq!(shop.provider.effects("a"), effects);
@@ -155,7 +180,7 @@ pub(crate) async fn the_limit_of_a_caller_does_not_apply_to_start(shop: Shop) {
     });
     let front = shop.front();
     for number in ["a", "b", "c"] {
-        assert_eq!(front.start(number).await, Started::New);
+        front.start(number).await;
     }
     assert_eq!(front.pay("d").await, "202 unfinished");
 }
@@ -163,15 +188,12 @@ pub(crate) async fn the_limit_of_a_caller_does_not_apply_to_start(shop: Shop) {
 pub(crate) async fn a_start_whose_reply_was_lost_can_be_repeated(shop: Shop) {
     let shop = billing(&shop);
     let (job, worker) = (shop.front(), shop.worker());
-    for (number, fault, second) in [
-        ("a", Fault::LoseReply, Started::Exists),
-        ("b", Fault::Fail, Started::New),
-    ] {
+    for (number, fault) in [("a", Fault::LoseReply), ("b", Fault::Fail)] {
         job.link.down(fault);
         let error = job.try_start(number).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Store);
         job.reconnect().await;
-        assert_eq!(job.start(number).await, second);
+        job.start(number).await;
         assert_eq!(worker.ended(number).await, SHIPPED);
         assert_eq!(shop.provider.effects(number), CHARGED_AND_SHIPPED);
     }
@@ -180,26 +202,27 @@ pub(crate) async fn a_start_whose_reply_was_lost_can_be_repeated(shop: Shop) {
 pub(crate) async fn an_id_is_remembered_for_a_week_after_the_end(shop: Shop) {
     let shop = shop.with_defaults();
     let replica = shop.worker();
+    let other = || Checkout { order: order("b") };
     replica.start("a").await;
     shop.provider.customer("debit", "a").await;
     settle().await;
     advance(30 * DAY).await;
-    assert_eq!(replica.start("a").await, Started::Exists);
+    assert!(replica.runtime.start("a", other()).await.is_err());
     shop.provider.customer("pay", "a").await;
     replica.wake("a").await;
     assert_eq!(replica.ended("a").await, SHIPPED);
 
     advance((7 * DAY).saturating_sub(MINUTE)).await;
-    assert_eq!(replica.start("a").await, Started::Exists);
+    assert!(replica.runtime.start("a", other()).await.is_err());
     advance(2 * MINUTE).await;
-    assert_eq!(replica.start("a").await, Started::New);
+    replica.runtime.start("a", other()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_is_new_although_its_first_reply_was_lost() {
+async fn a_start_succeeds_although_its_first_reply_was_lost() {
     let front = Shop::paused().front();
     front.link.next(Operation::Complete, Fault::LoseReply);
-    assert_eq!(front.start("a").await, Started::New);
+    front.start("a").await;
     assert_eq!(front.link.seen(Operation::Complete), 2);
 }
 
@@ -211,7 +234,7 @@ async fn a_start_that_arrives_after_the_end_of_its_repeat_runs_nothing() {
     replica.link.down(Fault::Late(MINUTE));
     replica.try_start("a").await.unwrap_err();
     replica.reconnect().await;
-    assert_eq!(replica.start("a").await, Started::New);
+    replica.start("a").await;
     sleep(2 * MINUTE).await;
     assert_eq!(shop.provider.calls("start"), 1);
 }
@@ -239,7 +262,7 @@ async fn a_second_start_neither_wakes_nor_resumes_a_workflow() {
 
     let operator = replica.runtime.operator();
     operator.pause(key_of("a")).await.unwrap();
-    assert_eq!(replica.start("a").await, Started::Exists);
+    replica.start("a").await;
     sleep(MINUTE).await;
     assert_eq!(shop.checks(), 1);
 }
@@ -269,8 +292,9 @@ async fn an_id_collides_with_neither_a_request_nor_once() {
     job.await.unwrap();
     let storage_key = front.id("a").await.to_string();
     for id in ["a", "A", "a ", &storage_key] {
-        assert_eq!(front.start(id).await, Started::New, "{id}");
+        front.start(id).await;
     }
+    assert_eq!(open_journals(&front).await, 5);
     let error = front.try_start(&request_id).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidArgument);
 }
@@ -284,7 +308,7 @@ async fn an_id_has_1_to_255_bytes_and_no_control_characters() {
     }
     assert_eq!(front.commands(), 0);
     for id in ["x", &"x".repeat(255), "Rechnung 7/März"] {
-        assert_eq!(front.start(id).await, Started::New, "{id}");
+        front.start(id).await;
     }
 }
 
@@ -308,15 +332,14 @@ async fn start_rejects_an_input_that_does_not_round_trip() {
     let runtime = reporting(&Runs::default());
     let rejected = runtime.start("a", report(f64::NAN)).await;
     assert!(rejected.unwrap_err().to_string().contains("JSON"));
-    let started = runtime.start("a", report(1.0)).await;
-    assert_eq!(started.unwrap(), Started::New);
+    runtime.start("a", report(1.0)).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_order_of_a_map_does_not_make_an_input_different() {
     let runtime = reporting(&Runs::default());
-    for started in [Started::New, Started::Exists] {
-        assert_eq!(runtime.start("a", report(1.0)).await.unwrap(), started);
+    for _ in 0..2 {
+        runtime.start("a", report(1.0)).await.unwrap();
     }
 }
 
@@ -334,8 +357,9 @@ async fn global_returns_the_installed_runtime() {
     global.start("a", report(1.0)).await.unwrap();
     eventually("the workflow runs", async || runs.count() == 1).await;
     sleep(MINUTE).await;
-    let again = installed.start("a", report(1.0)).await;
-    assert_eq!((again.unwrap(), runs.count()), (Started::Exists, 1));
+    installed.start("a", report(1.0)).await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!(runs.count(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,11 +5,12 @@ use std::time::Duration;
 use idempotent_runtime::{ErrorKind, operator::Decision};
 use idempotent_tests::{
     provider::Plan,
+    service::LEASE,
     shop::{
         Shop,
         checkout::{REFUNDED, SHIPPED},
         pending::{PAID_AND_REFUNDED, PAID_AND_SHIPPED},
-        waiting::{HOUR, MINUTE, key_of},
+        waiting::{HOUR, MINUTE, SECOND, key_of},
     },
 };
 use tokio::time::{advance, sleep};
@@ -50,6 +51,7 @@ pub(crate) async fn a_cancel_and_a_wake_up_during_one_check_both_count(shop: Sho
         if is_paid {
             shop.provider.customer("pay", order).await;
         }
+        other.wake(&id).await;
         let request = front.pay_until("check", order, Plan::WaitAtGate).await;
         other.wake(&id).await;
         other.runtime.operator().cancel(key_of(&id)).await.unwrap();
@@ -82,6 +84,21 @@ async fn a_cancel_does_not_end_a_wait_and_a_later_payment_is_refunded() {
     replica.wake(&id).await;
     assert_eq!(replica.finished("a").await, REFUNDED);
     assert_eq!(shop.provider.history("a"), PAID_AND_REFUNDED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cancel_does_not_shorten_the_backoff_of_a_check_that_crashes() {
+    let shop = Shop::paused();
+    let front = shop.front();
+    for _ in 0..3 {
+        shop.crash_at("check", "a").await;
+        sleep(LEASE).await;
+    }
+    sleep(5 * SECOND).await;
+    let backoff = front.due_in("a").await;
+    let id = front.id("a").await;
+    front.runtime.operator().cancel(id).await.unwrap();
+    assert_eq!(front.due_in("a").await, backoff);
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    ErrorKind, KeyLifetime,
+    CallSafety, ErrorKind,
     operator::ParkReason,
     testing::{Fault, Operation},
 };
@@ -86,6 +86,7 @@ pub(crate) async fn a_wake_up_during_the_last_check_does_not_disturb_the_attempt
     let (front, webhook) = (shop.front(), shop.front());
     let id = front.begin("a").await;
     shop.provider.customer("pay", "a").await;
+    webhook.wake(&id).await;
     let request = front.pay_until("check", "a", Plan::WaitAtGate).await;
     webhook.wake(&id).await;
     shop.provider.open_gate();
@@ -120,15 +121,36 @@ pub(crate) async fn an_unknown_malformed_or_closed_id_is_no_error(shop: Shop) {
     assert_eq!(front.runtime.operator().find(key(1)).await.unwrap(), None);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_wake_up_costs_one_check_and_the_schedule_continues() {
-    let shop = Shop::paused().without_polling();
+/// The reads of the provider lag behind its webhook, or `wake` is called before a commit.
+pub(crate) async fn a_wake_up_that_comes_before_its_change_can_be_read_is_not_used_up(shop: Shop) {
+    let shop = shop.with_defaults().with_script(wait_and_ship);
+    let front = shop.front();
+    for (order, lag) in [("a", SECOND / 20), ("b", 2 * SECOND), ("c", 30 * SECOND)] {
+        front.begin(order).await;
+        advance(3 * HOUR).await;
+        let id = front.begin(order).await;
+        let replica = shop.worker();
+        replica.wake(&id).await;
+        sleep(lag).await;
+        shop.provider.customer("pay", order).await;
+        sleep(MINUTE.saturating_sub(lag)).await;
+        assert_eq!(shop.provider.history(order), "pay, ship", "{lag:?}");
+    }
+}
+
+pub(crate) async fn a_wake_up_costs_four_checks_within_a_minute_and_the_schedule_continues(
+    shop: Shop,
+) {
+    let shop = shop.with_defaults().with_script(wait_and_ship);
+    let id = wait_for_long(&shop.front()).await;
     let replica = shop.worker();
-    let id = wait_for_long(&replica).await;
-    replica.wake(&id).await;
-    settle().await;
-    assert_eq!(shop.checks(), 3);
-    assert!(replica.due_in("a").await > MINUTE);
+    for _ in 0..2 {
+        let before = shop.checks();
+        replica.wake(&id).await;
+        sleep(MINUTE).await;
+        assert_eq!(shop.checks() - before, 4);
+        assert!(replica.due_in("a").await > 3 * MINUTE);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,20 +189,22 @@ async fn the_takeover_clears_a_wake_up_so_that_the_next_one_counts() {
     shop.provider.open_gate();
     settle().await;
     assert_eq!(shop.checks(), 6);
-    assert!(webhook.due_in("a").await > MINUTE);
+    assert!(webhook.due_in("a").await > SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_wake_up_that_races_the_commands_of_an_attempt_is_not_lost() {
     const COMMAND_TIME: Duration = Duration::from_millis(20);
-    for is_first_check in [true, false] {
+    // The request makes the first check, no check, or a later check.
+    for since_last_check in [None, Some(Duration::ZERO), Some(10 * MINUTE)] {
         for delay in (0..200).step_by(3).map(Duration::from_millis) {
             let shop = Shop::paused().without_polling();
             let (replica, webhook) = (shop.worker(), shop.worker());
             // The id depends only on the request.
             let id = Shop::paused().front().begin("a").await;
-            if !is_first_check {
+            if let Some(time) = since_last_check {
                 wait_for_long(&replica).await;
+                advance(time).await;
             }
             replica.link.down(Fault::Delay(COMMAND_TIME));
             webhook.link.down(Fault::DelayReply(COMMAND_TIME * 3 / 4));
@@ -229,7 +253,7 @@ async fn a_wake_up_writes_nothing_if_the_last_step_is_no_open_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wake_up_writes_nothing_if_the_journal_is_due_woken_or_paused() {
+async fn a_wake_up_writes_nothing_if_the_journal_is_woken_or_paused() {
     let shop = Shop::paused();
     let front = shop.front();
     let id = front.begin("a").await;
@@ -238,7 +262,8 @@ async fn a_wake_up_writes_nothing_if_the_journal_is_due_woken_or_paused() {
 
     front.begin("a").await;
     advance(MINUTE).await;
-    assert_eq!(writes_of_a_wake_up(&shop, &id).await, 0, "due by itself");
+    assert_eq!(writes_of_a_wake_up(&shop, &id).await, 1, "due by itself");
+    assert_eq!(writes_of_a_wake_up(&shop, &id).await, 0, "due and woken");
 
     let _request = front.pay_until("check", "a", Plan::WaitAtGate).await;
     assert_eq!(writes_of_a_wake_up(&shop, &id).await, 1);
@@ -257,7 +282,7 @@ async fn a_wake_up_writes_nothing_if_the_journal_is_parked() {
         let send = |_key| provider.send("charge", None, order);
         let charge = attempt
             .steps
-            .call("charge", order, KeyLifetime::NoKeys, send);
+            .call("charge", order, CallSafety::AtMostOnce, send);
         charge.await?;
         wait_and_ship(attempt).await
     });

@@ -4,7 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    KeyLifetime, Settings,
+    CallSafety, Settings,
     operator::{Decision, JournalFilter},
     testing::{Fault, Operation},
 };
@@ -25,27 +25,27 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_mins(1);
 const CALL: Duration = Duration::from_millis(500);
 
-async fn slow_call(attempt: &mut Attempt<'_>, name: &'static str, keys: KeyLifetime) -> Outcome {
+async fn slow_call(attempt: &mut Attempt<'_>, name: &'static str, safety: CallSafety) -> Outcome {
     let (provider, order) = (attempt.provider, attempt.order);
     let send = async |key| {
         sleep(CALL).await;
-        let key = (keys != KeyLifetime::NoKeys).then_some(key);
+        let key = (safety != CallSafety::AtMostOnce).then_some(key);
         provider.send(name, key, order).await
     };
-    let call = attempt.steps.call(name, order, keys, send);
+    let call = attempt.steps.call(name, order, safety, send);
     call.no_effect_if(is_refused).await?;
     Ok(SHIPPED)
 }
 
 async fn charge_and_ship(mut attempt: Attempt<'_>) -> Outcome {
-    slow_call(&mut attempt, "charge", KeyLifetime::AtLeast(DAY)).await?;
+    slow_call(&mut attempt, "charge", CallSafety::KeyValidFor(DAY)).await?;
     attempt.provider.pass("paid", attempt.order).await?;
-    slow_call(&mut attempt, "ship", KeyLifetime::AtLeast(DAY)).await
+    slow_call(&mut attempt, "ship", CallSafety::KeyValidFor(DAY)).await
 }
 
 async fn without_keys(mut attempt: Attempt<'_>) -> Outcome {
-    slow_call(&mut attempt, "charge", KeyLifetime::NoKeys).await?;
-    slow_call(&mut attempt, "ship", KeyLifetime::NoKeys).await
+    slow_call(&mut attempt, "charge", CallSafety::AtMostOnce).await?;
+    slow_call(&mut attempt, "ship", CallSafety::AtMostOnce).await
 }
 
 fn shop() -> Shop {
@@ -308,13 +308,14 @@ where
     Q: Default + Serialize + DeserializeOwned + Send + 'static,
 {
     let quote = async |_| io::Result::Ok(Q::default());
-    let keys = KeyLifetime::AtLeast(DAY);
-    attempt.steps.call("quote", &(), keys, quote).await?;
+    let safety = CallSafety::KeyValidFor(DAY);
+    attempt.steps.call("quote", &(), safety, quote).await?;
     charge_and_ship(attempt).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_old_replica_stops_at_a_result_with_a_new_field_and_adds_no_backoff() {
+async fn an_old_replica_stops_at_a_result_with_a_new_field_and_the_new_one_goes_on_after_the_backoff()
+ {
     let old = shop().with_script(with_quote::<Quote>);
     let new = old.with_script(with_quote::<DiscountedQuote>);
     let front = new.front();
@@ -323,17 +324,16 @@ async fn an_old_replica_stops_at_a_result_with_a_new_field_and_adds_no_backoff()
     let replica = old.worker();
     sleep(30 * MINUTE).await;
     assert_eq!(old.provider.effects("a"), "");
-    assert_eq!(replica.pay("a").await, "503 workflow-unavailable");
+    assert_eq!(replica.pay("a").await, "500 misconfigured");
     let error = front.status("a").await.last_error.unwrap();
     assert!(
         error.contains("`quote`") && error.contains("field"),
         "{error}"
     );
 
-    // The new worker looks just after the old one.
-    sleep(SECOND / 10).await;
+    drop(replica);
     let _worker = new.worker();
-    assert_shipped_within(10 * SECOND, &old, &["a".to_owned()]).await;
+    assert_shipped_within(5 * MINUTE + 10 * SECOND, &old, &["a".to_owned()]).await;
 }
 
 #[derive(Serialize, Deserialize)]

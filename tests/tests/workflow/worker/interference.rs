@@ -295,7 +295,7 @@ async fn deliver(order: Json<Order>) -> Delivery {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_may_add_an_optional_field_to_an_input_that_a_call_sends() {
+async fn an_absent_optional_field_does_not_change_the_input_of_a_call() {
     let provider = Provider::default();
     let store = FaultyStore::new(LeasedStore::new());
     let builder = || IdempotencyRuntime::builder(Caller::subject()).store(store.clone());

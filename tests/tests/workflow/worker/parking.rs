@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    KeyLifetime,
+    CallSafety,
     operator::{Decision, ParkReason, StepOutcome},
 };
 use idempotent_tests::{
@@ -27,7 +27,7 @@ async fn charge_without_keys(mut attempt: Attempt<'_>) -> Outcome {
     let send = |_key| provider.send("charge", None, order);
     let steps = &mut *attempt.steps;
     steps
-        .call("charge", order, KeyLifetime::NoKeys, send)
+        .call("charge", order, CallSafety::AtMostOnce, send)
         .await?;
     attempt.call("ship").await?;
     Ok(SHIPPED)

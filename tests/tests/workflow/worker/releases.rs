@@ -1,6 +1,6 @@
 //! A journal meets a replica of another release.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     store::{Entry, Store as _},
@@ -13,9 +13,13 @@ use idempotent_tests::{
         Release, Shop,
         checkout::{CHARGED, CHARGED_AND_SHIPPED, COUPON, NOT_PAID, SHIPPED, ship_or_refund},
         let_workers_run,
+        pending::wait_and_ship,
         script::{Attempt, Outcome},
+        waiting::{HOUR, SECOND, WORKER_INTERVAL},
     },
 };
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 async fn with_fraud_check(mut attempt: Attempt<'_>) -> Outcome {
@@ -116,6 +120,59 @@ async fn an_unreadable_input_waits_for_a_release_that_can_read_it() {
 
     assert_eq!(new.worker().finished("a").await, SHIPPED);
     assert_eq!(old.provider.effects("a"), CHARGED_AND_SHIPPED);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_replica_that_gets_the_webhook_neither_ends_nor_delays_a_workflow_with_a_new_name() {
+    let old = Shop::paused().with_script(wait_and_ship);
+    let new = old
+        .with_release(Release::OnlyTopUps)
+        .with_script(async |mut attempt| {
+            let steps = &mut *attempt.steps;
+            let status = wait_and_ship(Attempt { steps, ..attempt }).await?;
+            attempt.call("send-receipt").await?;
+            Ok(status)
+        });
+    let (old_replica, new_replica) = (old.worker(), new.worker());
+    let id = new_replica.begin("a").await;
+    sleep(HOUR).await;
+    old.provider.customer("pay", "a").await;
+    old_replica.wake(&id).await;
+    sleep(WORKER_INTERVAL + SECOND).await;
+    assert_eq!(old.provider.history("a"), "pay, ship, send-receipt");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_result_with_an_unknown_field_has_a_backoff_after_a_rollback() {
+    #[derive(Serialize, Deserialize)]
+    struct Rate {
+        percent: u32,
+    }
+
+    let (log, _guard) = Log::begin();
+    let new = Shop::paused().with_script(async |attempt| {
+        let read = async || Ok::<_, Infallible>(json!({"percent": 19, "country": "DE"}));
+        attempt.steps.value("rate", read).await?;
+        wait_and_ship(attempt).await
+    });
+    let old = new.with_script(async |attempt| {
+        let read = async || Ok::<_, Infallible>(Rate { percent: 19 });
+        attempt.steps.value("rate", read).await?;
+        wait_and_ship(attempt).await
+    });
+    new.front().begin("a").await;
+    let replica = old.worker();
+    sleep(HOUR).await;
+    // Nine attempts until the backoff is five minutes, and then at most two in that time.
+    let attempts = log.with("a field that this release does not know").len();
+    assert!((12..=33).contains(&attempts), "{attempts}");
+    assert_eq!(replica.journal_writes(), 2 * attempts);
+    drop(replica);
+
+    new.provider.customer("pay", "a").await;
+    let replica = new.worker();
+    replica.webhook("a").await;
+    assert_eq!(replica.finished("a").await, SHIPPED);
 }
 
 /// Abandons one more payment, which a new worker must finish within one interval.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    ErrorKind, Started,
+    ErrorKind,
     operator::{Decision, JournalFilter, KeyState, OperatorHandle},
 };
 use idempotent_tests::{
@@ -272,11 +272,11 @@ pub(crate) async fn a_started_workflow_is_found_closed_and_forgotten_by_its_id(s
             .runtime
             .start("invoice-7", Checkout { order })
             .await
-            .unwrap()
+            .unwrap();
     };
     let id = OperatorHandle::id_of_workflow("invoice-7").unwrap();
     assert_eq!(operator.find(id).await.unwrap(), None);
-    assert_eq!(start().await, Started::New);
+    start().await;
     let journal = operator.journal(id).await.unwrap().unwrap();
     assert_eq!(journal.label.start_id.unwrap(), "invoice-7");
     assert_eq!(
@@ -291,10 +291,11 @@ pub(crate) async fn a_started_workflow_is_found_closed_and_forgotten_by_its_id(s
         .unwrap();
     let closed = operator.closed_journal(id).await.unwrap().unwrap();
     assert_eq!(closed.label.start_id.unwrap(), "invoice-7");
-    assert_eq!(start().await, Started::Exists);
+    start().await;
+    assert!(operator.journal(id).await.unwrap().is_none());
 
     operator.forget(id).await.unwrap();
-    assert_eq!(start().await, Started::New);
+    start().await;
     assert_eq!(shop.worker().finished_id(id).await, SHIPPED);
 }
 
@@ -302,7 +303,7 @@ pub(crate) async fn a_started_workflow_is_found_closed_and_forgotten_by_its_id(s
 async fn the_workflow_of_a_request_is_found_by_the_id_that_its_steps_have() {
     let shop = Shop::leased().with_script(async |mut attempt| {
         let id = attempt.steps.id();
-        attempt.steps.reference(id);
+        attempt.steps.set_reference(id);
         attempt.call("ship").await?;
         Ok(SHIPPED)
     });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    KeyLifetime,
+    CallSafety,
     operator::{Decision, KeyState, ParkReason},
 };
 use idempotent_tests::{
@@ -79,10 +79,10 @@ pub(crate) async fn the_key_lifetime_can_end_while_a_retry_is_running(shop: Shop
 pub(crate) async fn a_call_to_a_service_without_keys_is_never_repeated(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
         attempt
-            .call_with("charge", KeyLifetime::NoKeys)
+            .call_with("charge", CallSafety::AtMostOnce)
             .await
             .unwrap_err();
-        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+        attempt.call_with("charge", CallSafety::AtMostOnce).await?;
         Ok(201)
     });
     shop.provider.next("charge", Plan::LoseReply);
@@ -95,7 +95,7 @@ pub(crate) async fn a_long_key_lifetime_allows_a_retry_in_another_week(shop: Sho
     shop.provider.never_forget_keys();
     let replica = shop.replica_with(async |mut attempt| {
         attempt
-            .call_with("charge", KeyLifetime::AtLeast(Duration::MAX))
+            .call_with("charge", CallSafety::KeyValidFor(Duration::MAX))
             .await?;
         Ok(201)
     });
@@ -130,7 +130,7 @@ pub(crate) async fn a_crashed_call_without_keys_waits_for_a_decision(shop: Shop)
     let shop = shop.with_short_margin();
     let replica = || {
         shop.replica_with(async |mut attempt| {
-            attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+            attempt.call_with("charge", CallSafety::AtMostOnce).await?;
             attempt.call("ship").await?;
             Ok(201)
         })
@@ -151,7 +151,7 @@ pub(crate) async fn a_crashed_call_without_keys_waits_for_a_decision(shop: Shop)
 
 pub(crate) async fn a_call_without_keys_runs_again_if_it_had_no_effect(shop: Shop) {
     let replica = shop.replica_with(async |mut attempt| {
-        let charge = attempt.call_with("charge", KeyLifetime::NoKeys);
+        let charge = attempt.call_with("charge", CallSafety::AtMostOnce);
         charge.no_effect_if(is_refused).await?;
         Ok(201)
     });
@@ -165,7 +165,7 @@ pub(crate) async fn a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt(
     advance(Duration::from_hours(25)).await;
     let replica = shop.replica_with(async |mut attempt| {
         attempt
-            .call_with("charge", KeyLifetime::AtLeast(7 * DAY))
+            .call_with("charge", CallSafety::KeyValidFor(7 * DAY))
             .await?;
         Ok(201)
     });
@@ -176,7 +176,7 @@ pub(crate) async fn a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt(
 pub(crate) async fn a_release_can_say_that_a_call_in_doubt_has_no_keys(shop: Shop) {
     shop.replica().fail_at("charge", "a", Plan::LoseReply).await;
     let replica = shop.replica_with(async |mut attempt| {
-        attempt.call_with("charge", KeyLifetime::NoKeys).await?;
+        attempt.call_with("charge", CallSafety::AtMostOnce).await?;
         Ok(201)
     });
     assert_eq!(replica.pay("a").await, "409 outcome-unknown");

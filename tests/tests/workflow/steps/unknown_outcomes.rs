@@ -22,7 +22,7 @@ use tokio::time::advance;
 
 pub(crate) fn timeout_is_unknown(response: &Parts) -> Verdict {
     match response.status {
-        StatusCode::GATEWAY_TIMEOUT => Verdict::Withhold,
+        StatusCode::GATEWAY_TIMEOUT => Verdict::OutcomeUnknown,
         status if status.is_success() => Verdict::Store,
         _ => Verdict::Release,
     }
@@ -37,13 +37,15 @@ pub(crate) async fn charge_without_steps(provider: &Provider) -> StatusCode {
 }
 
 #[idempotent(verdict = timeout_is_unknown)]
-pub(crate) async fn withholding(provider: Extension<Provider>) -> StatusCode {
+pub(crate) async fn charge_with_unknown_outcome(provider: Extension<Provider>) -> StatusCode {
     charge_without_steps(&provider).await
 }
 
 pub(crate) async fn an_unknown_outcome_is_decided_by_the_id_in_the_log(shop: Shop) {
     let (log, _guard) = Log::begin();
-    let shop = shop.with_short_margin().with_route(post(withholding));
+    let shop = shop
+        .with_short_margin()
+        .with_route(post(charge_with_unknown_outcome));
     let shop = shop.with_builder(|builder| builder.scope_headers(["x-tenant"]));
     let replica = shop.replica();
     let pay = || {
@@ -67,7 +69,7 @@ pub(crate) async fn an_unknown_outcome_is_decided_by_the_id_in_the_log(shop: Sho
 }
 
 pub(crate) async fn an_unknown_outcome_lasts_a_week_whatever_the_retention(shop: Shop) {
-    let replica = shop.with_route(post(withholding)).replica();
+    let replica = shop.with_route(post(charge_with_unknown_outcome)).replica();
     shop.provider.next("charge", Plan::LoseReply);
     assert_eq!(replica.pay("a").await, "504 unfinished");
     advance(Duration::from_secs(7 * 24 * 60 * 60 - 1)).await;
@@ -81,7 +83,7 @@ async fn unknown_outcomes_do_not_fill_the_memory_store_for_good() {
     const MAX_BYTES: usize = 64 << 10;
     let store = MemoryStore::new().max_bytes(MAX_BYTES).unwrap();
     let shop = Shop::on(store.clone());
-    let replica = shop.with_route(post(withholding)).replica();
+    let replica = shop.with_route(post(charge_with_unknown_outcome)).replica();
     for number in 0..1000 {
         shop.provider.next("charge", Plan::LoseReply);
         let request = from_user(&(number % 200).to_string(), &number.to_string());

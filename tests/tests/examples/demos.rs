@@ -42,22 +42,25 @@ fn a_second_replica_replays_from_redis_only_for_the_same_user() {
 fn a_workflow_finishes_without_its_client_and_charges_once() {
     let printed = printed_by("workflow", &[]);
     // The worker runs beside the client, so their lines can come in any order.
-    let (client, services): (Vec<_>, Vec<_>) =
-        printed.lines().partition(|line| line.starts_with("client"));
+    let lines_of = |speaker| -> Vec<_> {
+        let lines = printed.lines();
+        lines
+            .filter_map(|line| line.strip_prefix(speaker))
+            .collect()
+    };
     assert_eq!(
-        client,
+        lines_of("  client: "),
         [
-            "client: gets 502 Bad Gateway",
-            "client: leaves, and the worker continues",
-            "client: gets 201 Created (replay)",
+            "gets 502 Bad Gateway, and leaves",
+            r#"retries, and gets 201 Created {"outcome":"shipped"}"#,
+            "gets 502 Bad Gateway, and leaves",
+            r#"retries, and gets 410 Gone {"outcome":"refunded"}"#,
         ]
     );
+    let effects = lines_of("  service: creates ").into_iter();
+    let ids: Vec<_> = effects.filter_map(|line| line.split(' ').next()).collect();
     assert_eq!(
-        services,
-        [
-            "provider: charges 500, but the reply is lost",
-            "provider: knows the key, and confirms the first charge",
-            "wallet: credits 500 to user 1",
-        ]
+        ids,
+        ["/charges/1", "/shipments/2", "/charges/3", "/refunds/4"]
     );
 }

@@ -1,0 +1,207 @@
+//! The workflow of one attempt at an invoice. The attempt stays open until its payment, if it has
+//! one, reads paid or closed. Only then can the invoice get another attempt.
+
+use std::time::Duration;
+
+use idempotent_runtime::{
+    BoxError, CallSafety::SafeToRepeat, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+};
+use serde::{Deserialize, Serialize};
+
+use super::Billing;
+use crate::stripe::{
+    Confirmation, Creation, NewIntent, PaymentMethod, Purpose, Status, Stripe, StripeError,
+};
+
+/// Stripe may still complete a confirmation that it has answered with a 5xx. So a payment that
+/// reads unconfirmed is cancelled only after this time.
+const PAYMENT_EXPIRY: Duration = Duration::from_hours(1);
+
+/// The job gives up an invoice after this number of declines.
+const MAX_DECLINES: u32 = 4;
+const DELAY_AFTER_DECLINE: Duration = Duration::from_hours(72);
+/// The delay doubles with each failed attempt.
+const MIN_DELAY_AFTER_FAILURE: Duration = Duration::from_mins(15);
+/// With `PAYMENT_EXPIRY`, this charges an invoice within two hours after a fault of Stripe.
+const MAX_DELAY_AFTER_FAILURE: Duration = Duration::from_mins(30);
+/// An invalid request, such as one with a deleted card, stays invalid until a person acts.
+const MAX_DELAY_AFTER_INVALID: Duration = Duration::from_hours(24);
+
+/// A failed attempt ends its workflow, so no alert of the library sees it. This counter has the
+/// failed attempts at an invoice that follow the tolerated ones. `README.md` has its alert.
+pub(super) const REPEATED_FAILURES: &str = "billing.repeated_failures";
+const TOLERATED_FAILURES: u32 = 2;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct InvoiceAttempt {
+    pub(crate) id: i64,
+    pub(crate) invoice: i64,
+    pub(crate) cents: i64,
+    pub(crate) card: PaymentMethod,
+    pub(crate) earlier_declines: u32,
+    pub(crate) earlier_failures: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) enum AttemptOutcome {
+    Paid,
+    /// The bank has declined the card.
+    Declined,
+    /// Nothing was charged, for another reason. This does not count towards giving up.
+    Failed,
+}
+
+impl Workflow for InvoiceAttempt {
+    // Any change of the steps, the input or the results needs a new name.
+    const NAME: &str = "invoice-attempt";
+    type State = Billing;
+    type Response = ();
+
+    async fn run(self, billing: &Billing, steps: &mut Steps) -> Result<(), BoxError> {
+        let invoices = &billing.invoices;
+        steps.set_reference(format!("invoice {}", self.invoice));
+        let creation = self.create_payment(billing, steps).await?;
+        let outcome = match self.link(billing, steps, creation.as_ref()).await? {
+            Some(intent) => self.charge(billing, steps, &intent).await?,
+            None if creation == Some(Creation::Declined) => AttemptOutcome::Declined,
+            None => AttemptOutcome::Failed,
+        };
+
+        if let Some(delay) = self.retry_delay(outcome, creation.as_ref()) {
+            steps
+                .call("plan-retry", &self.id, SafeToRepeat, |_| {
+                    invoices.plan_retry(self.id, delay)
+                })
+                // After an operator's Cancel, the job leaves this invoice alone.
+                .skip_if_cancelled()
+                .await?;
+        }
+        steps
+            .call("close", &(self.id, outcome), SafeToRepeat, |_| {
+                invoices.close(self.id, outcome)
+            })
+            .await?;
+        if outcome != AttemptOutcome::Paid {
+            tracing::warn!(invoice = self.invoice, ?outcome, "an invoice is not paid");
+        }
+        if outcome == AttemptOutcome::Failed && self.earlier_failures >= TOLERATED_FAILURES {
+            metrics::counter!(REPEATED_FAILURES).increment(1);
+        }
+        Ok(())
+    }
+}
+
+impl InvoiceAttempt {
+    /// Returns `None` after an operator's Cancel.
+    async fn create_payment(
+        &self,
+        billing: &Billing,
+        steps: &mut Steps,
+    ) -> Result<Option<Creation>, StepError> {
+        let new = NewIntent {
+            cents: self.cents,
+            method: &self.card,
+            purpose: Purpose::Invoice(self.invoice),
+            workflow: steps.id(),
+        };
+        steps
+            .call("create", &new, SafeToRepeat, |_| {
+                billing.stripe.create(&new)
+            })
+            // Nobody can pay an intent whose id has not arrived, so no error leaves a doubt.
+            .no_effect_if(|_| true)
+            .skip_if_cancelled()
+            .await
+    }
+
+    /// Returns the intent that the row of this attempt has. No other intent is ever confirmed.
+    async fn link(
+        &self,
+        billing: &Billing,
+        steps: &mut Steps,
+        creation: Option<&Creation>,
+    ) -> Result<Option<String>, StepError> {
+        let created = match creation {
+            Some(Creation::Created(intent)) => Some(intent.as_str()),
+            _ => None,
+        };
+        steps
+            .call("link", &(self.id, created), SafeToRepeat, |_| {
+                billing.invoices.link(self.id, created)
+            })
+            .await
+    }
+
+    async fn charge(
+        &self,
+        billing: &Billing,
+        steps: &mut Steps,
+        intent: &str,
+    ) -> Result<AttemptOutcome, StepError> {
+        let stripe = &billing.stripe;
+        let confirmation = steps
+            .call("confirm", intent, SafeToRepeat, |_| {
+                stripe.confirm(intent, &self.card)
+            })
+            .no_effect_if(StripeError::had_no_effect)
+            .skip_if_cancelled()
+            .await?;
+        if confirmation == Some(Confirmation::Pending) {
+            // This payment can take hours or days, and must not hold up the other invoices.
+            steps
+                .call("mark-waiting", &self.id, SafeToRepeat, |_| {
+                    billing.invoices.mark_waiting(self.id)
+                })
+                .await?;
+        }
+        let payment = steps
+            .wait_for_payment(
+                "payment",
+                PAYMENT_EXPIRY,
+                || read_status(stripe, intent),
+                |key| stripe.cancel(key, intent),
+            )
+            .await?;
+        Ok(match (payment, confirmation) {
+            (PaymentOutcome::Paid, _) => AttemptOutcome::Paid,
+            // A card that needs 3-D Secure cannot pay without the customer.
+            (_, Some(Confirmation::Declined | Confirmation::RequiresAction)) => {
+                AttemptOutcome::Declined
+            }
+            _ => AttemptOutcome::Failed,
+        })
+    }
+
+    /// Returns `None` if the job must not try this invoice again.
+    fn retry_delay(
+        &self,
+        outcome: AttemptOutcome,
+        creation: Option<&Creation>,
+    ) -> Option<Duration> {
+        match outcome {
+            AttemptOutcome::Paid => None,
+            AttemptOutcome::Declined => {
+                (self.earlier_declines + 1 < MAX_DECLINES).then_some(DELAY_AFTER_DECLINE)
+            }
+            AttemptOutcome::Failed => {
+                let max_delay = match creation {
+                    Some(Creation::Invalid) => MAX_DELAY_AFTER_INVALID,
+                    _ => MAX_DELAY_AFTER_FAILURE,
+                };
+                let factor = 2_u32.saturating_pow(self.earlier_failures);
+                Some((MIN_DELAY_AFTER_FAILURE * factor).min(max_delay))
+            }
+        }
+    }
+}
+
+async fn read_status(stripe: &Stripe, intent: &str) -> Result<PaymentStatus, StripeError> {
+    Ok(match stripe.read(intent).await?.status {
+        Status::Succeeded => PaymentStatus::Paid,
+        Status::Canceled => PaymentStatus::Closed,
+        Status::Processing => PaymentStatus::Processing,
+        Status::RequiresConfirmation => PaymentStatus::Open,
+        // No customer is here to pass 3-D Secure, or to give another card.
+        Status::RequiresAction | Status::RequiresPaymentMethod => PaymentStatus::CancelNow,
+    })
+}

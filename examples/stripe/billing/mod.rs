@@ -1,0 +1,71 @@
+//! Charges the invoices of subscriptions. The job opens an attempt at each due invoice, and a
+//! workflow takes the payment of that attempt. No customer is waiting, so nothing here has a
+//! deadline: a fault of Stripe only delays an invoice.
+
+mod job;
+mod attempt;
+mod rate_limit;
+
+use std::{num::NonZeroU32, sync::Arc, time::Duration};
+
+use async_trait::async_trait;
+use idempotent_runtime::BoxError;
+
+use self::rate_limit::{REQUESTS_PER_SECOND, RateLimited, RateLimiter};
+pub(crate) use self::{
+    attempt::{AttemptOutcome, InvoiceAttempt},
+    job::run_job,
+};
+use crate::stripe::{Stripe, Transport};
+
+/// The state of the job and of the workflow.
+#[derive(Clone)]
+pub(crate) struct Billing {
+    /// Each request of this client waits for the `limiter`.
+    stripe: Stripe,
+    limiter: Arc<RateLimiter>,
+    invoices: Arc<dyn Invoices>,
+}
+
+impl Billing {
+    /// `replicas` is the largest number of replicas that run at the same time.
+    pub(crate) fn new(
+        transport: impl Transport + 'static,
+        invoices: impl Invoices + 'static,
+        replicas: NonZeroU32,
+    ) -> Self {
+        let limiter = Arc::new(RateLimiter::share_of_replica(REQUESTS_PER_SECOND, replicas));
+        Self {
+            stripe: Stripe::new(RateLimited::new(transport, Arc::clone(&limiter), replicas)),
+            limiter,
+            invoices: Arc::new(invoices),
+        }
+    }
+}
+
+/// The invoices and their attempts. The shop has them in PostgreSQL, and its simulation in memory.
+///
+/// A write for an attempt is safe to repeat, and has no effect if it arrives after the end of that
+/// attempt. A missing row is an error.
+#[async_trait]
+pub(crate) trait Invoices: Send + Sync {
+    /// Gives each subscription its invoice for this month.
+    async fn issue(&self) -> Result<(), BoxError>;
+
+    /// Opens an attempt at the invoice that has been due longest, unless `max_open` attempts are
+    /// open and not waiting. An invoice with an open or paid attempt gets no other one.
+    async fn open_next_attempt(&self, max_open: u32) -> Result<Option<InvoiceAttempt>, BoxError>;
+
+    async fn open_attempts(&self) -> Result<Vec<InvoiceAttempt>, BoxError>;
+
+    /// Stores the intent, unless the attempt has one already. Returns the intent of the attempt.
+    async fn link(&self, attempt: i64, intent: Option<&str>) -> Result<Option<String>, BoxError>;
+
+    /// From now on, this attempt does not count towards `max_open`.
+    async fn mark_waiting(&self, attempt: i64) -> Result<(), BoxError>;
+
+    /// Makes the invoice of this open attempt due again after `delay`.
+    async fn plan_retry(&self, attempt: i64, delay: Duration) -> Result<(), BoxError>;
+
+    async fn close(&self, attempt: i64, outcome: AttemptOutcome) -> Result<(), BoxError>;
+}

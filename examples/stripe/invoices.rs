@@ -1,0 +1,239 @@
+//! The tables of billing, and the routes with which a customer sees and pays an invoice.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::{
+    Json,
+    extract::{Path, State},
+    http::StatusCode,
+};
+use idempotent_runtime::BoxError;
+use serde::{Serialize, de::IgnoredAny};
+use sqlx::{PgPool, Row as _, postgres::PgRow};
+
+use crate::{
+    billing::{AttemptOutcome, InvoiceAttempt, Invoices},
+    database::query_failed,
+    login::Customer,
+    shop::Shop,
+    stripe::PaymentMethod,
+};
+
+#[derive(Serialize)]
+pub(crate) struct InvoiceStatus {
+    id: i64,
+    month: String,
+    cents: i64,
+    /// The state of the newest attempt, or `new`.
+    state: String,
+}
+
+pub(crate) async fn list(
+    customer: Customer,
+    State(shop): State<Shop>,
+) -> Result<Json<Vec<InvoiceStatus>>, StatusCode> {
+    let rows = sqlx::query_as(
+        "SELECT invoices.id, month, invoices.cents, coalesce(
+             (SELECT state FROM invoice_attempts WHERE invoice = invoices.id ORDER BY id DESC LIMIT 1),
+             'new'
+         )
+         FROM invoices JOIN subscriptions ON subscriptions.id = subscription
+         WHERE customer = $1 ORDER BY invoices.id DESC LIMIT 20",
+    )
+    .bind(customer.id)
+    .fetch_all(&shop.pool)
+    .await
+    .map_err(query_failed)?;
+    let to_status = |(id, month, cents, state)| InvoiceStatus {
+        id,
+        month,
+        cents,
+        state,
+    };
+    Ok(Json(rows.into_iter().map(to_status).collect()))
+}
+
+/// Puts the invoice first in the queue of the job, which charges the current card of the
+/// subscription. Only the job opens attempts, so a second click cannot charge twice, and the route
+/// needs no idempotency key.
+pub(crate) async fn pay_now(
+    customer: Customer,
+    State(shop): State<Shop>,
+    Path(id): Path<i64>,
+    // Another site cannot make a browser send JSON.
+    _: Json<IgnoredAny>,
+) -> Result<StatusCode, StatusCode> {
+    let is_payable: Option<bool> = sqlx::query_scalar(
+        "WITH own AS (
+             SELECT invoices.id, NOT EXISTS (
+                 SELECT FROM invoice_attempts WHERE invoice = $1 AND state IN ('open', 'paid')
+             ) AS is_payable
+             FROM invoices JOIN subscriptions ON subscriptions.id = subscription
+             WHERE invoices.id = $1 AND customer = $2
+         ), due AS (
+             UPDATE invoices SET next_attempt_at = '-infinity'
+             FROM own WHERE invoices.id = own.id AND is_payable
+         )
+         SELECT is_payable FROM own",
+    )
+    .bind(id)
+    .bind(customer.id)
+    .fetch_optional(&shop.pool)
+    .await
+    .map_err(query_failed)?;
+    match is_payable {
+        Some(true) => Ok(StatusCode::ACCEPTED),
+        Some(false) => Err(StatusCode::CONFLICT),
+        None => Err(StatusCode::NOT_FOUND),
+    }
+}
+
+pub(crate) struct InvoiceTables {
+    pool: PgPool,
+}
+
+impl InvoiceTables {
+    pub(crate) fn new(pool: PgPool) -> Self {
+        Self { pool }
+    }
+
+    /// Earlier attempts have ended and never change, so each call returns the same input.
+    async fn read_open(&self, only_id: Option<i64>) -> Result<Vec<InvoiceAttempt>, BoxError> {
+        let rows = sqlx::query(
+            "SELECT attempt.id, invoice, cents, stripe_customer, stripe_card, declines, failures
+             FROM invoice_attempts attempt JOIN invoices ON invoices.id = invoice, LATERAL (
+                 SELECT count(*) FILTER (WHERE state = 'declined') AS declines,
+                     count(*) FILTER (WHERE state = 'failed') AS failures
+                 FROM invoice_attempts WHERE invoice = attempt.invoice
+             ) AS earlier
+             WHERE state = 'open' AND ($1 IS NULL OR attempt.id = $1)",
+        )
+        .bind(only_id)
+        .fetch_all(&self.pool)
+        .await?;
+        rows.iter().map(to_attempt).collect()
+    }
+}
+
+fn to_attempt(row: &PgRow) -> Result<InvoiceAttempt, BoxError> {
+    Ok(InvoiceAttempt {
+        id: row.try_get("id")?,
+        invoice: row.try_get("invoice")?,
+        cents: row.try_get("cents")?,
+        card: PaymentMethod::SavedCard {
+            id: row.try_get("stripe_card")?,
+            stripe_customer: row.try_get("stripe_customer")?,
+        },
+        earlier_declines: row.try_get::<i64, _>("declines")?.try_into()?,
+        earlier_failures: row.try_get::<i64, _>("failures")?.try_into()?,
+    })
+}
+
+#[async_trait]
+impl Invoices for InvoiceTables {
+    async fn issue(&self) -> Result<(), BoxError> {
+        // All replicas insert in the same order, so that they cannot deadlock.
+        sqlx::query(
+            "INSERT INTO invoices (subscription, month, cents)
+             SELECT id, this_month, cents
+             FROM subscriptions, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM') AS this_month
+             WHERE NOT EXISTS (
+                 SELECT FROM invoices WHERE subscription = subscriptions.id AND month = this_month
+             )
+             ORDER BY id
+             ON CONFLICT DO NOTHING",
+        )
+        .execute(&self.pool)
+        .await?;
+        Ok(())
+    }
+
+    async fn open_next_attempt(&self, max_open: u32) -> Result<Option<InvoiceAttempt>, BoxError> {
+        // If the invoice is paid, the unique index rejects the attempt, and it is no longer due.
+        let opened: Option<i64> = sqlx::query_scalar(
+            "WITH taken AS (
+                 UPDATE invoices SET next_attempt_at = NULL WHERE id = (
+                     SELECT id FROM invoices
+                     WHERE next_attempt_at <= now()
+                         AND id NOT IN (SELECT invoice FROM invoice_attempts WHERE state = 'open')
+                         AND $1 > (
+                             SELECT count(*) FROM invoice_attempts
+                             WHERE state = 'open' AND NOT is_waiting
+                         )
+                     ORDER BY next_attempt_at LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+                 )
+                 RETURNING id, subscription
+             )
+             INSERT INTO invoice_attempts (invoice, stripe_customer, stripe_card)
+             SELECT taken.id, stripe_customer, stripe_card
+             FROM taken JOIN subscriptions ON subscriptions.id = subscription
+             ON CONFLICT DO NOTHING
+             RETURNING id",
+        )
+        .bind(i64::from(max_open))
+        .fetch_optional(&self.pool)
+        .await?;
+        match opened {
+            Some(id) => Ok(self.read_open(Some(id)).await?.pop()),
+            None => Ok(None),
+        }
+    }
+
+    async fn open_attempts(&self) -> Result<Vec<InvoiceAttempt>, BoxError> {
+        self.read_open(None).await
+    }
+
+    async fn link(&self, attempt: i64, intent: Option<&str>) -> Result<Option<String>, BoxError> {
+        let linked = sqlx::query_scalar(
+            "UPDATE invoice_attempts SET payment_intent = coalesce(payment_intent, $2)
+             WHERE id = $1 AND state = 'open' RETURNING payment_intent",
+        )
+        .bind(attempt)
+        .bind(intent)
+        .fetch_one(&self.pool)
+        .await?;
+        Ok(linked)
+    }
+
+    async fn mark_waiting(&self, attempt: i64) -> Result<(), BoxError> {
+        sqlx::query(
+            "UPDATE invoice_attempts SET is_waiting = true
+             WHERE id = $1 AND state = 'open' RETURNING id",
+        )
+        .bind(attempt)
+        .fetch_one(&self.pool)
+        .await?;
+        Ok(())
+    }
+
+    async fn plan_retry(&self, attempt: i64, delay: Duration) -> Result<(), BoxError> {
+        sqlx::query(
+            "UPDATE invoices SET next_attempt_at = now() + $2 FROM invoice_attempts attempt
+             WHERE attempt.id = $1 AND state = 'open' AND invoices.id = invoice
+             RETURNING invoice",
+        )
+        .bind(attempt)
+        .bind(delay)
+        .fetch_one(&self.pool)
+        .await?;
+        Ok(())
+    }
+
+    async fn close(&self, attempt: i64, outcome: AttemptOutcome) -> Result<(), BoxError> {
+        let state = match outcome {
+            AttemptOutcome::Paid => "paid",
+            AttemptOutcome::Declined => "declined",
+            AttemptOutcome::Failed => "failed",
+        };
+        sqlx::query(
+            "UPDATE invoice_attempts SET state = $2
+             WHERE id = $1 AND state IN ('open', $2) RETURNING id",
+        )
+        .bind(attempt)
+        .bind(state)
+        .fetch_one(&self.pool)
+        .await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,8 @@
+//! The example `checkout`.
+
+mod clicks;
+mod endings;
+mod faults;
+mod late_writes;
+mod model;
+mod shop;

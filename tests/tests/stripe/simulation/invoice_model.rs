@@ -1,0 +1,156 @@
+//! The tables of billing, in memory and on Tokio's clock. The id of a row is its position.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use idempotent_runtime::BoxError;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{
+    billing::{AttemptOutcome, InvoiceAttempt, Invoices},
+    stripe::PaymentMethod,
+};
+
+#[derive(Clone, Default)]
+pub(super) struct InvoiceModel(Arc<Mutex<Tables>>);
+
+#[derive(Default)]
+struct Tables {
+    invoices: Vec<Invoice>,
+    attempts: Vec<Attempt>,
+    due: BTreeSet<(Instant, usize)>,
+    /// The open attempt of each invoice.
+    open: BTreeMap<usize, usize>,
+}
+
+struct Invoice {
+    card: &'static str,
+    outcomes: Vec<AttemptOutcome>,
+}
+
+struct Attempt {
+    invoice: usize,
+    card: &'static str,
+    intent: Option<String>,
+    is_waiting: bool,
+}
+
+impl InvoiceModel {
+    pub(super) fn add(&self, card: &'static str) {
+        let tables = &mut *self.0.lock();
+        tables.due.insert((Instant::now(), tables.invoices.len()));
+        let outcomes = Vec::new();
+        tables.invoices.push(Invoice { card, outcomes });
+    }
+
+    pub(super) fn set_card(&self, invoice: usize, card: &'static str) {
+        self.0.lock().invoices[invoice].card = card;
+    }
+
+    /// How the attempts at this invoice have ended.
+    pub(super) fn outcomes(&self, invoice: usize) -> Vec<AttemptOutcome> {
+        self.0.lock().invoices[invoice].outcomes.clone()
+    }
+
+    /// True if no attempt is open, and none is due until this time.
+    pub(super) fn is_idle_until(&self, time: Instant) -> bool {
+        let tables = self.0.lock();
+        tables.open.is_empty() && tables.due.first().is_none_or(|(due, _)| *due > time)
+    }
+
+    pub(super) fn intents(&self) -> Vec<String> {
+        let attempts = &self.0.lock().attempts;
+        attempts.iter().filter_map(|it| it.intent.clone()).collect()
+    }
+}
+
+impl Tables {
+    fn input(&self, id: usize) -> InvoiceAttempt {
+        let attempt = &self.attempts[id];
+        let earlier = &self.invoices[attempt.invoice].outcomes;
+        let count = |outcome| earlier.iter().filter(|&&own| own == outcome).count();
+        InvoiceAttempt {
+            id: id.try_into().unwrap(),
+            invoice: attempt.invoice.try_into().unwrap(),
+            cents: 500,
+            card: PaymentMethod::SavedCard {
+                id: attempt.card.to_owned(),
+                stripe_customer: "cus_1".to_owned(),
+            },
+            earlier_declines: count(AttemptOutcome::Declined).try_into().unwrap(),
+            earlier_failures: count(AttemptOutcome::Failed).try_into().unwrap(),
+        }
+    }
+
+    fn open_attempt(&mut self, id: i64) -> Result<&mut Attempt, BoxError> {
+        let id = usize::try_from(id)?;
+        let attempt = self.attempts.get_mut(id);
+        let is_open = |attempt: &&mut Attempt| self.open.get(&attempt.invoice) == Some(&id);
+        Ok(attempt.filter(is_open).ok_or("no such open attempt")?)
+    }
+}
+
+#[async_trait]
+impl Invoices for InvoiceModel {
+    async fn issue(&self) -> Result<(), BoxError> {
+        Ok(())
+    }
+
+    async fn open_next_attempt(&self, max_open: u32) -> Result<Option<InvoiceAttempt>, BoxError> {
+        let tables = &mut *self.0.lock();
+        let running = (tables.open.values()).filter(|&&id| !tables.attempts[id].is_waiting);
+        let has_room = running.count() < max_open.try_into()?;
+        let mut due =
+            (tables.due.iter()).take_while(|(time, _)| has_room && *time <= Instant::now());
+        let Some(&(time, invoice)) = due.find(|(_, id)| !tables.open.contains_key(id)) else {
+            return Ok(None);
+        };
+        let id = tables.attempts.len();
+        tables.due.remove(&(time, invoice));
+        tables.open.insert(invoice, id);
+        tables.attempts.push(Attempt {
+            invoice,
+            card: tables.invoices[invoice].card,
+            intent: None,
+            is_waiting: false,
+        });
+        Ok(Some(tables.input(id)))
+    }
+
+    async fn open_attempts(&self) -> Result<Vec<InvoiceAttempt>, BoxError> {
+        let tables = self.0.lock();
+        Ok(tables.open.values().map(|&id| tables.input(id)).collect())
+    }
+
+    async fn link(&self, attempt: i64, intent: Option<&str>) -> Result<Option<String>, BoxError> {
+        let mut tables = self.0.lock();
+        let linked = &mut tables.open_attempt(attempt)?.intent;
+        *linked = linked.take().or_else(|| intent.map(str::to_owned));
+        Ok(linked.clone())
+    }
+
+    async fn mark_waiting(&self, attempt: i64) -> Result<(), BoxError> {
+        self.0.lock().open_attempt(attempt)?.is_waiting = true;
+        Ok(())
+    }
+
+    async fn plan_retry(&self, attempt: i64, delay: Duration) -> Result<(), BoxError> {
+        let mut tables = self.0.lock();
+        let invoice = tables.open_attempt(attempt)?.invoice;
+        tables.due.insert((Instant::now() + delay, invoice));
+        Ok(())
+    }
+
+    async fn close(&self, attempt: i64, outcome: AttemptOutcome) -> Result<(), BoxError> {
+        let mut tables = self.0.lock();
+        let invoice = tables.open_attempt(attempt)?.invoice;
+        tables.open.remove(&invoice);
+        tables.invoices[invoice].outcomes.push(outcome);
+        Ok(())
+    }
+}

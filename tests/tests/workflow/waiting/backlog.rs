@@ -1,0 +1,52 @@
+//! A job has started many workflows, and their provider hangs.
+
+use idempotent_runtime::MemoryStore;
+use idempotent_tests::{
+    provider::{Plan, order},
+    shop::{
+        Release, Shop,
+        checkout::{TopUp, charge_and_ship},
+        pending::wait_and_ship,
+        waiting::{MINUTE, SECOND},
+    },
+};
+use serde_json::json;
+use tokio::time::{advance, sleep};
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_delays_no_other_workflow_and_a_woken_journal_by_one_call_timeout() {
+    let call_timeout = 30 * SECOND;
+    let shop = Shop::on(MemoryStore::new())
+        .with_defaults()
+        .with_settings(|settings| settings.workflows(|it| it.call_timeout(call_timeout)))
+        .with_release(Release::CheckoutsAndTopUps)
+        .with_script(async |attempt| {
+            if attempt.order.number.starts_with("renewal") {
+                charge_and_ship(attempt).await
+            } else {
+                wait_and_ship(attempt).await
+            }
+        });
+    shop.provider.always("charge", Plan::HangBeforeEffect);
+    let replica = shop.worker();
+    let top_up: TopUp = serde_json::from_value(json!({"order": order("other")})).unwrap();
+    replica.runtime.start("other", top_up).await.unwrap();
+    replica.start("same").await;
+    sleep(SECOND).await;
+    advance(60 * MINUTE).await;
+    sleep(10 * SECOND).await;
+
+    for number in 0..2000 {
+        replica.start(&format!("renewal-{number}")).await;
+    }
+    sleep(10 * SECOND).await;
+    for id in ["other", "same"] {
+        shop.provider.customer("pay", id).await;
+        replica.wake(id).await;
+    }
+    sleep(SECOND).await;
+    assert_eq!(shop.provider.history("other"), "pay, ship");
+    assert_eq!(shop.provider.history("same"), "pay", "all slots are taken");
+    sleep(call_timeout).await;
+    assert_eq!(shop.provider.history("same"), "pay, ship");
+}
