@@ -65,7 +65,7 @@ async fn it_needs_a_running_handler_with_the_attribute() {
         let Ok(context) = request.extract_parts::<IdempotencyContext>().await;
         error_of(&context, ())
     }
-    #[idempotent(key = request.uri().path())]
+    #[idempotent(key = request.uri().path(), subject = "sender")]
     async fn from_request_without_header(mut request: Request) -> Response {
         request.headers_mut().clear();
         let Ok(context) = request.extract_parts::<IdempotencyContext>().await;

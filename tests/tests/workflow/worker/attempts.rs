@@ -95,12 +95,14 @@ async fn a_backoff_ends_before_the_provider_forgets_the_key() {
         })
     });
     let front = shop.front();
-    // After so many failures, the backoff alone is at least twelve hours.
-    for _ in 0..20 {
+    for _ in 0..10 {
         front.fail_at("charge", "a", Plan::LoseReply).await;
     }
-    jump(Duration::from_hours(23)).await;
-    front.fail_at("charge", "a", Plan::LoseReply).await;
+    // The last failure comes after 23 hours. Its backoff alone would be more than four hours.
+    for hours in [4, 4, 4, 4, 4, 3] {
+        jump(Duration::from_hours(hours)).await;
+        front.fail_at("charge", "a", Plan::LoseReply).await;
+    }
 
     let _worker = shop.worker();
     sleep(Duration::from_hours(1)).await;

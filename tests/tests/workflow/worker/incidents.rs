@@ -322,9 +322,9 @@ async fn an_old_replica_stops_at_a_result_with_a_new_field_and_the_new_one_goes_
     front.fail_at("charge", "a", Plan::RefuseConnection).await;
 
     let replica = old.worker();
+    assert_eq!(replica.pay("a").await, "500 misconfigured");
     sleep(30 * MINUTE).await;
     assert_eq!(old.provider.effects("a"), "");
-    assert_eq!(replica.pay("a").await, "500 misconfigured");
     let error = front.status("a").await.last_error.unwrap();
     assert!(
         error.contains("`quote`") && error.contains("field"),

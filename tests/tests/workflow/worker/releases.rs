@@ -55,8 +55,8 @@ async fn a_release_that_inserts_a_step_has_no_effect_until_the_rollback() {
     let new = shop.with_script(with_fraud_check).worker();
     let error = new.failed_with("a", "check-fraud").await;
     assert!(error.contains("charge"), "{error}");
-    sleep(Duration::from_mins(1)).await;
     assert_eq!(new.pay("a").await, "409 steps-diverged");
+    sleep(Duration::from_mins(1)).await;
     assert_eq!(shop.provider.effects("a"), CHARGED);
     drop(new);
 

@@ -80,14 +80,14 @@ async fn the_worker_never_gives_up() {
 pub(crate) async fn only_the_worker_waits_for_the_due_time(shop: Shop) {
     let shop = with_max_backoff(&shop, 3600 * SECOND);
     let front = shop.front();
-    // Ten failures make a backoff of more than four minutes.
-    for _ in 0..10 {
+    // Nine failures make a backoff of more than two minutes. After ten, a retry would wait too.
+    for _ in 0..9 {
         front.fail_at("ship", "a", Plan::ServerError).await;
     }
     let _worker = shop.worker();
     front.fail_at("ship", "b", Plan::ServerError).await;
     assert_eq!(front.finished("b").await, SHIPPED);
-    assert_eq!(shop.provider.calls("ship a"), 10);
+    assert_eq!(shop.provider.calls("ship a"), 9);
 
     assert_eq!(front.pay("a").await, "201");
     assert_eq!(shop.provider.effects("a"), CHARGED_AND_SHIPPED);
@@ -104,11 +104,11 @@ async fn an_old_list_does_not_end_a_backoff() {
         .link
         .next(Operation::Read, Fault::DelayReply(5 * INTERVAL));
     sleep(INTERVAL).await;
-    for _ in 0..10 {
+    for _ in 0..9 {
         front.fail_at("ship", "a", Plan::ServerError).await;
     }
     let_workers_run().await;
-    assert_eq!(shop.provider.calls("ship"), 11);
+    assert_eq!(shop.provider.calls("ship"), 10);
 }
 
 #[tokio::test(start_paused = true)]
