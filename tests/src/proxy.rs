@@ -30,6 +30,7 @@ pub struct Proxy {
     address: SocketAddr,
     changes: tokio_mpsc::UnboundedSender<Change>,
     round_trips: Arc<AtomicUsize>,
+    pings: Arc<AtomicUsize>,
     connections: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
@@ -109,8 +110,10 @@ impl Proxy {
             rules: Arc::new(watch::Sender::new(rules)),
             connections: Arc::default(),
             round_trips: Arc::default(),
+            pings: Arc::default(),
         };
         let round_trips = Arc::clone(&connection.round_trips);
+        let pings = Arc::clone(&connection.pings);
         let connections = Arc::clone(&connection.connections);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -130,6 +133,7 @@ impl Proxy {
             address,
             changes,
             round_trips,
+            pings,
             connections,
             thread: Some(thread),
         }
@@ -214,6 +218,12 @@ impl Proxy {
     #[must_use]
     pub fn round_trips(&self) -> usize {
         self.round_trips.load(Relaxed)
+    }
+
+    /// How often `sqlx` has tested a connection to PostgreSQL.
+    #[must_use]
+    pub fn pings(&self) -> usize {
+        self.pings.load(Relaxed)
     }
 
     /// How many connections the proxy has accepted.
@@ -318,6 +328,7 @@ struct Connection {
     rules: Arc<watch::Sender<Rules>>,
     connections: Arc<AtomicUsize>,
     round_trips: Arc<AtomicUsize>,
+    pings: Arc<AtomicUsize>,
 }
 
 /// What the two directions of a connection share.
@@ -387,8 +398,10 @@ impl Connection {
             self.stall_after(request);
             if dialogue.borrow().server_was_last {
                 dialogue.send_modify(|dialogue| dialogue.server_was_last = false);
-                self.round_trips
-                    .fetch_add(usize::from(request != POOL_PING), Relaxed);
+                match request {
+                    POOL_PING => self.pings.fetch_add(1, Relaxed),
+                    _ => self.round_trips.fetch_add(1, Relaxed),
+                };
             }
             if server.write_all(request).await.is_err() {
                 break;

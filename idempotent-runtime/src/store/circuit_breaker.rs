@@ -17,8 +17,8 @@ use scopeguard::{ScopeGuard, guard};
 use tokio::{sync::watch, time::sleep_until};
 
 use super::{
-    CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Put, Store,
-    Swap, journals_of, namespace_of,
+    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Put,
+    Store, Swap, journals_of, namespace_of,
 };
 use crate::{
     clock::{self, Instant},
@@ -210,8 +210,23 @@ impl CircuitBreaker {
         }
     }
 
-    /// Reads an entry from a store that is down but can still be read, such as a cache without its
-    /// lock.
+    /// A store that is down may still be readable, such as a cache without its lock. Then a stored
+    /// entry still rejects the `entry` whose `put` has failed.
+    async fn reject_while_down(
+        &self,
+        key: &StorageKey,
+        entry: &Entry,
+        put: store::Result<Put>,
+    ) -> store::Result<Put> {
+        if put.as_ref().is_err_and(StoreError::is_readable)
+            && let Some(stored) = self.read_while_down(key).await?
+            && !entry.may_replace(&stored)
+        {
+            return Ok(Put::Rejected { stored });
+        }
+        put
+    }
+
     async fn read_while_down(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
         let stored = clock::within(self.timeout, self.store.get(key)).await;
         let stored = stored.unwrap_or_else(|| Err(StoreError::no_answer("the read timed out")));
@@ -372,14 +387,16 @@ impl Store for CircuitBreaker {
         let put = self.send(limit, kind, || self.store.put(key, entry.clone(), lifetime));
         let put = put.await;
         tracing::trace!(%key, "{operation}: answered by the store");
-        if kind == CommandKind::Claim
-            && put.as_ref().is_err_and(StoreError::is_readable)
-            && let Some(stored) = self.read_while_down(key).await?
-            && !entry.may_replace(&stored)
-        {
-            return Ok(Put::Rejected { stored });
+        match kind {
+            CommandKind::Claim => self.reject_while_down(key, &entry, put).await,
+            CommandKind::Other => put,
         }
-        put
+    }
+
+    async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> store::Result<Put> {
+        let renew = || self.store.put_renewal(key, claim);
+        let put = self.send(self.timeout, CommandKind::Claim, renew).await;
+        self.reject_while_down(key, &Entry::Claim(claim), put).await
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {

@@ -119,7 +119,7 @@ pub async fn renew(
     key: &StorageKey,
     claim: Claim,
 ) -> Result<RenewOutcome, StoreError> {
-    match store.put(key, Entry::Claim(claim), claim.lease).await? {
+    match store.put_renewal(key, claim).await? {
         Put::Rejected {
             stored: Entry::Record { token, .. },
         } if token == claim.token => Ok(RenewOutcome::Renewed),

@@ -11,7 +11,7 @@
 //!
 //! A store must have three methods. [`get`](Store::get) reads an entry. [`put`](Store::put) writes
 //! an entry if this entry may replace the stored one. [`remove`](Store::remove) removes a claim.
-//! The library uses `put` and `remove` for all transitions in the diagram.
+//! These are enough for all transitions in the diagram. The other methods have defaults.
 //!
 //! The stores of this crate, except [`LockedStore`], also keep journals. Workflows and the
 //! decisions of operators need them. The contract for journals is not stable yet:
@@ -183,6 +183,16 @@ pub trait Store: Any + Send + Sync {
     /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
+    /// Renews a claim that this store has confirmed before. The result is that of
+    /// [`put`](Self::put), which this method calls by default.
+    ///
+    /// A store whose writes wait in a queue sends a renewal before the claims of new keys. Otherwise
+    /// a flood of new keys could let the lease of a running request expire. So a store that wraps
+    /// another one must forward this method.
+    async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> Result<Put> {
+        self.put(key, Entry::Claim(claim), claim.lease).await
+    }
+
     /// Returns the journals of this store. This method is [unstable].
     #[doc(hidden)]
     fn journals(&self) -> Option<&dyn Journals> {
@@ -260,6 +270,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
         (**self).remove(key, token).await
+    }
+
+    async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> Result<Put> {
+        (**self).put_renewal(key, claim).await
     }
 
     fn journals(&self) -> Option<&dyn Journals> {

@@ -2,7 +2,7 @@
 
 use std::{
     any::Any,
-    collections::{HashMap, HashSet, VecDeque},
+    collections::{HashMap, VecDeque},
     fmt,
     future::pending,
     sync::Arc,
@@ -17,13 +17,13 @@ use crate::{
     record::Token,
     storage_key::StorageKey,
     store::{
-        self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
-        Put, Store, StoreError, Swap, journals_of,
+        self, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals,
+        ListPosition, Put, Store, StoreError, Swap, journals_of,
     },
 };
 
-/// Why the engine sends a command to the store. For example, [`Store::put`] can claim a key, renew
-/// the claim or store the record.
+/// Why the engine sends a command to the store. For example, [`Store::put`] can claim a key or
+/// store the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Operation {
@@ -100,9 +100,6 @@ struct Faults {
     next: HashMap<Operation, VecDeque<Option<Fault>>>,
     always: HashMap<Operation, Fault>,
     seen: HashMap<Operation, usize>,
-    /// The requests whose claim the store has confirmed. If they put a claim again, it is a
-    /// renewal.
-    claimed: HashSet<Token>,
     yields: bool,
 }
 
@@ -247,23 +244,21 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let claimant = match &entry {
-            Entry::Claim(claim) => Some(claim.token),
-            _ => None,
-        };
-        let operation = match claimant {
-            None => Operation::Complete,
-            Some(token) if self.faults.lock().claimed.contains(&token) => Operation::Renew,
-            Some(_) => Operation::Claim,
+        let operation = match entry {
+            Entry::Claim(_) => Operation::Claim,
+            _ => Operation::Complete,
         };
         let store = Arc::clone(&self.store);
         let key = *key;
         let put = async move { store.put(&key, entry, lifetime).await };
-        let put = self.send(operation, put).await?;
-        if matches!(put, Put::Written { .. }) {
-            self.faults.lock().claimed.extend(claimant);
-        }
-        Ok(put)
+        self.send(operation, put).await
+    }
+
+    async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> store::Result<Put> {
+        let store = Arc::clone(&self.store);
+        let key = *key;
+        let put = async move { store.put_renewal(&key, claim).await };
+        self.send(Operation::Renew, put).await
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {

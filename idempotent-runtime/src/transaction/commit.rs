@@ -1,6 +1,6 @@
 //! Begins and ends the transaction of a handler.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, SqlSafeStr as _, Transaction, error::DatabaseError};
@@ -31,7 +31,7 @@ const SET_ROLE: &str = include_str!("postgres/set_role.sql");
 const CHECK_OPEN: Statement = Statement {
     postgres: concat!(
         include_str!("postgres/set_role.sql"),
-        include_str!("postgres/check_open.sql")
+        include_str!("../store/sql/postgres/check_open.sql")
     ),
     sqlite: "RELEASE idempotent; SAVEPOINT idempotent",
 };
@@ -40,7 +40,7 @@ const CHECK_OPEN: Statement = Statement {
 const COMMIT: Statement = Statement {
     postgres: concat!(
         "SELECT 1\n",
-        include_str!("postgres/check_open.sql"),
+        include_str!("../store/sql/postgres/check_open.sql"),
         ";\n",
         include_str!("postgres/commit.sql")
     ),
@@ -49,6 +49,9 @@ const COMMIT: Statement = Statement {
 
 const STILL_IN_USE: &str = "the handler has returned, but a task or the body of its response still \
     has the `Tx`: drop the `Tx` before the handler returns";
+const NEW_ROLE: &str = "The transaction was rolled back. If it has switched to a role that the \
+    service has got since its start, the next attempt succeeds. Otherwise check the privileges of \
+    the service";
 const ENDED_EARLY: &str = "the transaction of a handler has ended too early: remove any COMMIT or \
     ROLLBACK from the handler, return an error if a statement fails, and check which of its writes \
     the database has kept";
@@ -152,21 +155,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
     ) -> Result<Swap, StoreError> {
         let (transaction, _permit) = self.take().await?;
         let mut transaction = guard(transaction, close::<DB>);
-        let swap = async {
-            check_savepoints::<DB>(&transaction)?;
-            let role = HandlerRole::leave(store, &mut transaction).await?;
-            let swap = loop {
-                let swap =
-                    store.compare_and_set(&mut transaction, key, expected, Some(new), lifetime);
-                match swap.await? {
-                    Some(swap) => break swap,
-                    // A renewal of the lease is writing the row.
-                    None => sleep(LOCKED_ROW_INTERVAL).await,
-                }
-            };
-            role.restore::<DB>(&mut transaction).await?;
-            Ok(swap)
-        };
+        let swap = swap_entry(store, &mut transaction, key, expected, new, lifetime);
         let swap = within(TIMEOUT + new.transfer_time(), swap).await;
         let transaction = ScopeGuard::into_inner(transaction);
         if let Ok(Swap::Written { .. }) = swap {
@@ -257,6 +246,42 @@ async fn write_record<DB: SqlDatabase>(
     }
 }
 
+/// A step does not declare `changes_role`. It leaves its role whenever the service has other roles.
+async fn swap_entry<DB: SqlDatabase>(
+    store: &SqlStore<DB>,
+    transaction: &mut DB::Connection,
+    key: &StorageKey,
+    expected: EntryVersion,
+    new: &Entry,
+    lifetime: Duration,
+) -> store::Result<Swap> {
+    check_savepoints::<DB>(transaction)?;
+    let has_other_roles = &store.table.locate(&*store.pool).await?.has_other_roles;
+    // SQLite has no roles, but only `leave` notices that its transaction has ended.
+    let role = if DB::DIALECT == Dialect::Sqlite || has_other_roles.load(Relaxed) {
+        HandlerRole::leave(store, transaction).await?
+    } else {
+        HandlerRole(None)
+    };
+    let error = loop {
+        let swap = store.compare_and_set_in_transaction(transaction, key, expected, new, lifetime);
+        match swap.await {
+            Ok(Some(swap)) => return role.restore::<DB>(transaction).await.map(|()| swap),
+            // A renewal of the lease is writing the row.
+            Ok(None) => sleep(LOCKED_ROW_INTERVAL).await,
+            Err(error) => break error,
+        }
+    };
+    Err(match source(&error) {
+        Some(denied) if is_access_denied(denied) => {
+            has_other_roles.store(true, Relaxed);
+            StoreError::busy(format!("{}. {NEW_ROLE}", reason(denied))).with_source_of(error)
+        }
+        Some(cause) if misuse(cause).is_some() => not_committed(error),
+        _ => error,
+    })
+}
+
 /// Fails if the handler has left a savepoint open. Otherwise `sqlx` would commit only the
 /// savepoint, not the transaction.
 fn check_savepoints<DB: SqlDatabase>(connection: &DB::Connection) -> Result<(), StoreError> {
@@ -277,23 +302,29 @@ fn not_committed(error: impl Into<StoreError>) -> StoreError {
     let Some(source) = source(&error) else {
         return StoreError::rolled_back(error.to_string()).with_source_of(error);
     };
-    let code = source.as_database_error().and_then(DatabaseError::code);
-    let reason = reason(source);
     match SqlErrorKind::of(source) {
         Conflict => return error,
-        Outage | NoFreeConnection | Busy => StoreError::unavailable(reason),
-        // The messages of `CHECK_OPEN`.
-        _ if reason.contains("transaction has ended") || reason.contains("no such savepoint") => {
-            StoreError::rolled_back(ENDED_EARLY)
-        }
-        _ if code.as_deref() == Some("25P02") => StoreError::rolled_back(format!(
-            "{reason}. If a statement fails outside of a savepoint, the handler must return an \
-             error"
-        )),
+        Outage | NoFreeConnection | Busy => StoreError::unavailable(reason(source)),
         // A deferred constraint or trigger of the application can fail in any way.
-        _ => StoreError::rolled_back(reason),
+        _ => StoreError::rolled_back(misuse(source).unwrap_or_else(|| reason(source))),
     }
     .with_source_of(error)
+}
+
+/// The cure, if the handler has ended its transaction or has ignored a failed statement.
+fn misuse(error: &sqlx::Error) -> Option<String> {
+    let reason = reason(error);
+    // The messages of `CHECK_OPEN`.
+    if reason.contains("transaction has ended") || reason.contains("no such savepoint") {
+        return Some(ENDED_EARLY.to_owned());
+    }
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    (code.as_deref() == Some("25P02")).then(|| {
+        format!(
+            "{reason}. If a statement fails outside of a savepoint, the handler must return an \
+             error"
+        )
+    })
 }
 
 /// Rolls back a transaction and all its savepoints. `sqlx` alone would roll back only the last

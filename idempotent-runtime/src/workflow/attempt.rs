@@ -287,7 +287,7 @@ impl KeyHolder for Attempt {
         // Until its first step is stored, a request has a claim.
         if self.origin == Origin::Request && !matches!(stored, Some(Entry::Journal(_))) {
             let claim = request.claim();
-            match store.put(key, Entry::Claim(claim), claim.lease).await? {
+            match store.put_renewal(key, claim).await? {
                 Put::Rejected {
                     stored: journal @ Entry::Journal(_),
                 } => stored = Some(journal),

@@ -306,9 +306,9 @@ async fn no_request_runs_if_each_claim_takes_longer_than_its_lease() {
         .lease(millis(1000))
         .store_timeout(millis(5000));
     let one = service.replica_with(settings);
-    // The second claim finds the first one in the store, so it counts as a renewal.
-    for operation in [Operation::Claim, Operation::Renew] {
-        one.link.next(operation, Fault::DelayReply(millis(1200)));
+    for _ in 0..2 {
+        one.link
+            .next(Operation::Claim, Fault::DelayReply(millis(1200)));
     }
     assert_eq!(one.send("/", "x").await.status, 503);
     assert_eq!(service.runs.count(), 0);

@@ -144,6 +144,7 @@ async fn the_spare_connection_has_the_current_options_of_the_pool() {
     let _in_use = pool.acquire().await.unwrap();
     store.claim(&key(1), claim(Token::unique())).await.unwrap();
     pool.set_connect_options(database.url().parse().unwrap());
+    stores::until_idle().await;
     old_address.cut();
     store.claim(&key(2), claim(Token::unique())).await.unwrap();
 }

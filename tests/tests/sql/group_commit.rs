@@ -472,10 +472,12 @@ async fn a_connection_that_has_died_since_its_last_batch_is_replaced() {
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
     open_both_connections(&store).await;
+    stores::until_idle().await;
     proxy.strand();
     timeout(SOON * 2, assert_claimed(&store, 0..10))
         .await
         .unwrap();
+    stores::until_idle().await;
     proxy.cut();
     proxy.pass();
     assert_claimed(&store, 10..20).await;
@@ -484,15 +486,18 @@ async fn a_connection_that_has_died_since_its_last_batch_is_replaced() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn a_connection_that_dies_right_after_its_batch_gets_no_further_write() {
+async fn a_request_runs_once_if_a_connection_dies_right_after_its_batch() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
+    let service = Service::on([store.clone()]);
+    let replica = service.replica_with(Settings::default());
     open_both_connections(&store).await;
     assert_claimed(&store, 0..1).await;
     proxy.strand();
-    let next = assert_claimed(&store, 1..2);
-    timeout(SOON * 2, next).await.unwrap();
+    replica.send("/", "tea").await.assert_fresh(201);
+    replica.send("/", "tea").await.assert_replayed(201);
+    assert_eq!(service.runs.count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -80,6 +80,7 @@ async fn an_outage_delays_only_the_first_request() {
         let (proxy, pool) = proxied(database.url(), 5);
         let replica = Service::on([stores::postgres(pool).await]).replica();
         replica.send("/", "x").await.assert_fresh(201);
+        stores::until_idle().await;
         if is_silent {
             proxy.stall();
         } else {

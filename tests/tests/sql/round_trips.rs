@@ -1,9 +1,6 @@
 //! How many round trips to PostgreSQL a request needs. The proxy does not count the pings of a pool.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
 use idempotent_runtime::store::Token;
 use idempotent_tests::{
@@ -13,7 +10,6 @@ use idempotent_tests::{
     store::{Commands as _, claim, key},
     wait::eventually,
 };
-use sqlx::postgres::PgPoolOptions;
 use tokio::time::sleep;
 
 use super::stores;
@@ -50,16 +46,11 @@ async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
 /// The pool pings a connection when it is taken, and again when it is given back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
-async fn writes_that_follow_each_other_keep_their_connection() {
+async fn writes_that_follow_each_other_keep_their_connection_and_do_not_test_it() {
     const WRITES: u64 = 500;
-    static TAKEN: AtomicU64 = AtomicU64::new(0);
     let database = PostgresDatabase::new().await;
-    let pool = PgPoolOptions::new().before_acquire(|_, _| {
-        TAKEN.fetch_add(1, Relaxed);
-        Box::pin(async { Ok(true) })
-    });
-    let store = stores::postgres(pool.connect_lazy(database.url()).unwrap()).await;
-    TAKEN.store(0, Relaxed);
+    let (proxy, pool) = proxied(database.url(), 10);
+    let store = stores::postgres(pool).await;
     let client = tokio::spawn(async move {
         for n in 0..WRITES {
             store.claim(&key(n), claim(Token::unique())).await.unwrap();
@@ -67,6 +58,6 @@ async fn writes_that_follow_each_other_keep_their_connection() {
     });
     client.await.unwrap();
     // On a busy machine, some writes come too late, or wait so long that they are sent alone.
-    let taken = TAKEN.load(Relaxed);
-    assert!(taken <= WRITES / 2, "{taken}");
+    let pings = proxy.pings() as u64;
+    assert!(pings < WRITES, "{pings}");
 }

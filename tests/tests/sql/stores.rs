@@ -1,8 +1,17 @@
 //! Stores with a new table.
 
+use std::time::Duration;
+
 use idempotent_runtime::{PostgresStore, SqliteStore};
 use idempotent_tests::sqlite::SqliteFile;
 use sqlx::PgPool;
+use tokio::time::sleep;
+
+/// Waits until the connections of batches are back in their pool, which tests them before their next
+/// use. A write that follows another one at once gets its connection without a test.
+pub(crate) async fn until_idle() {
+    sleep(Duration::from_millis(200)).await;
+}
 
 /// Creates the table if it is missing.
 pub(crate) async fn migrated(pool: PgPool) -> PgPool {

@@ -17,6 +17,7 @@ use idempotent_tests::{
     log::Log,
     payments::settings,
     postgres::{PostgresDatabase, PostgresServer, proxied},
+    proxy::Proxy,
     wait::eventually,
 };
 use serde::{Deserialize, Serialize};
@@ -408,6 +409,19 @@ async fn a_message_handler_chooses_its_schema_role_and_isolation_level() {
     assert_eq!(service.text(commits).await, "Tenant A serializable");
 }
 
+/// Preparing a statement adds a round trip, and so does background work. So the cheapest of several
+/// requests counts.
+async fn round_trips(proxy: &Proxy, service: &Service, path: &str, first: &str) -> usize {
+    let mut least = usize::MAX;
+    for key in 0..12 {
+        let before = proxy.round_trips();
+        let key = format!("{key}-{}", first.len());
+        service.send(path, &key, first).await.assert_fresh(201);
+        least = least.min(proxy.round_trips() - before);
+    }
+    least
+}
+
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn only_a_change_of_the_role_costs_round_trips() {
@@ -416,24 +430,73 @@ async fn only_a_change_of_the_role_costs_round_trips() {
     Service::migrate(&pool).await;
     let plain = Service::start(pool.clone(), |outbox| outbox).await;
     let declared = Service::start(pool, Outbox::handlers_change_role).await;
-    let cost = async |service: &Service, path: &str, first: &str| {
-        // Preparing a statement adds a round trip, and so does background work. So the cheapest
-        // request counts.
-        let mut least = usize::MAX;
-        for key in 0..12 {
-            let before = proxy.round_trips();
-            let key = format!("{key}-{}", first.len());
-            service.send(path, &key, first).await.assert_fresh(201);
-            least = least.min(proxy.round_trips() - before);
-        }
-        least
-    };
+    let cost = async |service, path, first| round_trips(&proxy, service, path, first).await;
     // The handler sends two statements, and its event is a third.
     assert_eq!(cost(&plain, "/plain", SEARCH_PATH).await, 4 + 3);
     assert_eq!(cost(&plain, "/serializable", SEARCH_PATH).await, 4 + 3);
     assert_eq!(cost(&declared, "/role", ROLE).await, 4 + 3 + 2 + 1);
     assert_eq!(cost(&plain, "/step", SEARCH_PATH).await, 6 + 3);
     assert_eq!(cost(&declared, "/step", ROLE).await, 6 + 3 + 1 + 1);
+}
+
+/// Returns a role that is no member of any other role, and that may use all tables.
+async fn role_of_service(database: &PostgresDatabase) -> String {
+    let admin = database.pool(1);
+    Service::migrate(&admin).await;
+    let role = database.create_role("LOGIN").await;
+    let grant = format!(
+        "GRANT USAGE ON SCHEMA public, tenant TO {role};
+        GRANT ALL ON ALL TABLES IN SCHEMA public, tenant TO {role};
+        GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
+    );
+    admin.execute(AssertSqlSafe(grant)).await.unwrap();
+    role
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_step_of_a_service_without_other_roles_sends_no_statement_about_roles() {
+    let database = PostgresDatabase::new().await;
+    let role = role_of_service(&database).await;
+    let (proxy, pool) = proxied(&database.url_as(&role), 1);
+    let service = Service::start(pool, |outbox| outbox).await;
+    let cost = round_trips(&proxy, &service, "/step", SEARCH_PATH).await;
+    assert_eq!(cost, 5 + 3);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_service_without_other_roles_stores_no_result_of_a_step_that_has_ended_its_transaction() {
+    let database = PostgresDatabase::new().await;
+    let role = role_of_service(&database).await;
+    let pool = PgPool::connect_lazy(&database.url_as(&role)).unwrap();
+    let service = Service::start(pool, |outbox| outbox).await;
+    for statement in ["COMMIT", "ROLLBACK"] {
+        let (log, _guard) = Log::begin();
+        let reply = service.send("/step", statement, statement).await;
+        assert_eq!(reply.problem(), "urn:idempotency:misconfigured");
+        assert_eq!(log.with("COMMIT or ROLLBACK").len(), 1);
+        let journals = "SELECT journal_state FROM idempotency_records";
+        assert_eq!(service.text(journals).await, "");
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_step_runs_once_with_a_role_that_the_service_has_got_after_its_start() {
+    let database = PostgresDatabase::new().await;
+    let role = role_of_service(&database).await;
+    let pool = PgPool::connect_lazy(&database.url_as(&role)).unwrap();
+    let service = Service::start(pool, Outbox::handlers_change_role).await;
+    let grant = format!("GRANT \"Tenant A\" TO {role}");
+    let admin = database.pool(1);
+    admin.execute(AssertSqlSafe(grant)).await.unwrap();
+
+    assert_eq!(service.send("/step", "k", ROLE).await.status, 503);
+    service.send("/step", "k", ROLE).await.assert_fresh(201);
+    assert_eq!(service.text("SELECT item FROM tenant.orders").await, "tea");
+    let roles = "SELECT role FROM tenant.commits";
+    assert_eq!(service.text(roles).await, "Tenant A");
 }
 
 #[tokio::test]

@@ -81,9 +81,9 @@ pub(crate) trait SqlPool<DB: Database>: Debug + Send + Sync + 'static {
     }
 
     /// Called when no write waits for the connection of a batch. True if `next_write` has arrived soon
-    /// and may use this connection. An error means that the connection has failed.
-    fn linger(&self, _: &mut DB::Connection, _next_write: impl Future + Send) -> impl Reply<bool> {
-        ready(Ok(false))
+    /// and may use this connection.
+    fn linger(&self, _next_write: impl Future + Send) -> impl Future<Output = bool> + Send {
+        ready(false)
     }
 
     /// Begins a transaction on a connection of the application's pool.
@@ -147,6 +147,9 @@ pub(crate) struct Location {
     pub(super) qualified_name: String,
     /// The role of the service. Empty with SQLite.
     pub(crate) role: Role,
+    /// False if the service could switch to no other role when the table was located. Its
+    /// transactions then need no statement that switches back.
+    pub(crate) has_other_roles: AtomicBool,
 }
 
 /// A role of PostgreSQL, and the `search_path` that it trusts.

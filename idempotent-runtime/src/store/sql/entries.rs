@@ -55,6 +55,17 @@ pub(super) const PUT: Statement = after_find!("put.sql");
 /// Returns the entry that was stored before, and a second row if it has removed the claim.
 const REMOVE: Statement = after_find!("remove.sql");
 const SWAP: Statement = statement!("swap.sql");
+/// `SWAP`, but it fails if the handler has ended its transaction. It would be committed at once.
+const SWAP_IN_TRANSACTION: Statement = Statement {
+    postgres: concat!(
+        "WITH written AS (",
+        include_str!("postgres/swap.sql"),
+        ")\nSELECT * FROM written\n",
+        include_str!("postgres/check_open.sql"),
+    ),
+    // The caller has checked the transaction.
+    sqlite: SWAP.sqlite,
+};
 const DELETE: Statement = statement!("delete.sql");
 const COMPLETE: Statement = statement!("complete.sql");
 const LIST: Statement = statement!("list.sql");
@@ -259,7 +270,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// Does what [`Journals::swap`](crate::store::Journals::swap) describes. Returns `None` if
     /// another transaction is writing the entry.
-    pub(crate) async fn compare_and_set(
+    pub(super) async fn compare_and_set(
         &self,
         connection: &mut DB::Connection,
         key: &StorageKey,
@@ -267,25 +278,70 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         new: Option<&Entry>,
         lifetime: Duration,
     ) -> Result<Option<Swap>, StoreError> {
+        if let Some(new) = new {
+            let replaced = self.replace(connection, SWAP, key, expected, new, lifetime);
+            return replaced.await;
+        }
+        let (kind, token) = kind_and_token(expected);
+        let [namespace, key_value] = self.primary_key(key);
+        let values = [
+            namespace,
+            key_value,
+            Value::Text(kind),
+            Value::Bytes(token.as_bytes()),
+            Value::Number(advisory_lock(key)),
+        ];
+        self.send_swap(connection, DELETE, key, expected, &values)
+            .await
+    }
+
+    /// Like [`compare_and_set`](Self::compare_and_set), at the end of a handler's transaction.
+    pub(crate) async fn compare_and_set_in_transaction(
+        &self,
+        transaction: &mut DB::Connection,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: &Entry,
+        lifetime: Duration,
+    ) -> Result<Option<Swap>, StoreError> {
+        self.replace(
+            transaction,
+            SWAP_IN_TRANSACTION,
+            key,
+            expected,
+            new,
+            lifetime,
+        )
+        .await
+    }
+
+    async fn replace(
+        &self,
+        connection: &mut DB::Connection,
+        statement: Statement,
+        key: &StorageKey,
+        expected: EntryVersion,
+        new: &Entry,
+        lifetime: Duration,
+    ) -> Result<Option<Swap>, StoreError> {
         let (kind, token) = kind_and_token(expected);
         let condition = [Value::Text(kind), Value::Bytes(token.as_bytes())];
-        let row = new.map(NewRow::of);
-        let (statement, values) = match &row {
-            Some(row) => {
-                let values = row.values(self.namespace.as_str(), key, lifetime);
-                (SWAP, [&values[..], &condition].concat())
-            }
-            None => (
-                DELETE,
-                [
-                    &self.primary_key(key)[..],
-                    &condition,
-                    &[Value::Number(advisory_lock(key))],
-                ]
-                .concat(),
-            ),
-        };
-        if let at @ 1.. = DB::number(connection, &self.sql(statement), &values).await? {
+        let row = NewRow::of(new);
+        let values = row.values(self.namespace.as_str(), key, lifetime);
+        let values = [&values[..], &condition].concat();
+        self.send_swap(connection, statement, key, expected, &values)
+            .await
+    }
+
+    async fn send_swap(
+        &self,
+        connection: &mut DB::Connection,
+        statement: Statement,
+        key: &StorageKey,
+        expected: EntryVersion,
+        values: &[Value<'_>],
+    ) -> Result<Option<Swap>, StoreError> {
+        if let at @ 1.. = DB::number(connection, &self.sql(statement), values).await? {
             return Ok(Some(Swap::Written { at }));
         }
         let stored = self.find(connection, key).await?;

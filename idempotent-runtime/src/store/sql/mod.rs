@@ -1,9 +1,26 @@
 //! Claims and records in the application's own database, through its own pool.
 //!
-//! The SQL statements decide which entry may be written. `batch.sql` does the usual writes of many
-//! requests at once. A write that it leaves out is sent alone: `put.sql` claims, renews and
-//! completes, and `swap.sql` changes journals. `remove.sql` releases. The application itself
-//! executes `record.sql`, if it completes a request in its own transaction.
+//! # The way of a write
+//!
+//! ```text
+//! put, put_renewal, swap, remove
+//!   │
+//!   ▼
+//! key_queue ──────── waits for the earlier writes of its key
+//!   │
+//!   ▼
+//! group_commit ───── waits for the next batch, running requests first ──► batch.sql
+//!   │
+//!   │ The batch has left the write out, or no batch is sent in time. A removal always goes on.
+//!   ▼
+//! new_key_limit ──── only a new key: waits for a permit
+//!   │
+//!   ▼
+//! postgres, sqlite ─ waits for a connection ──► put.sql, swap.sql, delete.sql, remove.sql
+//! ```
+//!
+//! The statements decide which entry may be written. A batch handles only the usual cases. The
+//! application itself executes `record.sql`, if it completes a request in its own transaction.
 //!
 //! The folders `postgres` and `sqlite` have these statements, and implement the traits of `driver`.
 
@@ -16,6 +33,7 @@
 mod record_statement;
 mod group_commit;
 mod key_queue;
+mod new_key_limit;
 mod batch;
 mod entries;
 mod entry_row;
@@ -37,7 +55,7 @@ mod connection_guard;
 mod values;
 mod errors;
 
-use std::{any::Any, sync::Arc, time::Duration};
+use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
@@ -52,8 +70,9 @@ use self::{
     entries::{NewRow, PUT, Removal, reject},
     entry_row::EntryRow,
     errors::{login_failed, unless_conflict},
-    group_commit::WriteQueue,
-    key_queue::Turn,
+    group_commit::BatchQueue,
+    key_queue::{KeyQueues, Turn},
+    new_key_limit::{NewKeyLimit, Priority},
 };
 pub(crate) use self::{
     driver::{
@@ -164,11 +183,25 @@ const SPARE_CONNECTIONS: u32 = 3;
 pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<DB::Pool>,
     pub(crate) table: Arc<SqlTable>,
-    queue: Arc<WriteQueue>,
+    queues: Arc<Queues>,
     purge_limit: Arc<RowLimit>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
+}
+
+/// Where writes wait before they ask for a connection.
+struct Queues {
+    keys: Arc<KeyQueues>,
+    batch: BatchQueue,
+    new_keys: NewKeyLimit,
+}
+
+/// Shows no writes, because they contain responses.
+impl fmt::Debug for Queues {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queues").finish_non_exhaustive()
+    }
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
@@ -248,7 +281,11 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let store = Self {
             pool: Arc::new(DB::Pool::new(pool, own)),
             table: Arc::new(SqlTable::new::<DB>(&SCHEMA, table)?),
-            queue: Arc::new(WriteQueue::new(own.for_batches)),
+            queues: Arc::new(Queues {
+                keys: Arc::default(),
+                batch: BatchQueue::new(own.for_batches),
+                new_keys: NewKeyLimit::new(),
+            }),
             purge_limit: Arc::new(RowLimit::new(DB::MAX_PURGED_ROWS)),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
@@ -311,10 +348,43 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         self.pool.writer(COMMAND_QUEUE_TIMEOUT).await
     }
 
+    async fn put_with_priority(
+        &self,
+        priority: Priority,
+        key: &StorageKey,
+        entry: &Entry,
+        lifetime: Duration,
+    ) -> store::Result<Put> {
+        let turn = self.queues.keys.turn(key).await;
+        if let Some(rejection) = turn.shared_rejection(entry) {
+            return Ok(rejection);
+        }
+        let mut put = self.put_in_batch(priority, &turn, entry, lifetime).await?;
+        if put.is_none() {
+            put = retry_while_none(|| self.put_alone(priority, key, entry, lifetime)).await?;
+        }
+        let put = put.unwrap_or(Put::Locked);
+        turn.share(&put);
+        if let Put::Rejected {
+            stored: Entry::Claim(other),
+        } = &put
+            && let Entry::Claim(claim) = entry
+            && other.lease > claim.lease
+        {
+            self.restart_late_lease(key, other.lease).await;
+        }
+        Ok(put)
+    }
+
     /// On SQLite, a request whose key is taken need not wait for the writers of the file. So it
     /// reads first. A renewal or a record is rarely rejected, and must not wait for these reads.
-    async fn reject_early(&self, key: &StorageKey, entry: &Entry) -> store::Result<Option<Put>> {
-        if DB::DIALECT == Dialect::Postgres || !self.queue.is_new(entry) {
+    async fn reject_early(
+        &self,
+        priority: Priority,
+        key: &StorageKey,
+        entry: &Entry,
+    ) -> store::Result<Option<Put>> {
+        if DB::DIALECT == Dialect::Postgres || priority == Priority::Running {
             return Ok(None);
         }
         let mut connection = self.reader_for_new_key().await?;
@@ -324,17 +394,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns `None` if the entry must be written alone.
     async fn put_in_batch(
         &self,
+        priority: Priority,
         turn: &Arc<Turn>,
         entry: &Entry,
         lifetime: Duration,
     ) -> store::Result<Option<Put>> {
         let key = &turn.key;
         if let Entry::Claim(_) = entry
-            && let Some(rejection) = self.reject_early(key, entry).await?
+            && let Some(rejection) = self.reject_early(priority, key, entry).await?
         {
             return Ok(Some(rejection));
         }
-        let row = self.write_in_batch(turn, Condition::FreeOrOwnClaim, entry, lifetime);
+        let row = self.write_in_batch(turn, priority, Condition::FreeOrOwnClaim, entry, lifetime);
         Ok(match row.await? {
             Some(EntryRow::Written(row)) => Some(Put::Written {
                 replaced: row.replaced.map(|_| entry.token()),
@@ -347,14 +418,18 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// Returns `None` after a write conflict.
     async fn put_alone(
         &self,
+        priority: Priority,
         key: &StorageKey,
         entry: &Entry,
         lifetime: Duration,
     ) -> store::Result<Option<Put>> {
-        if let Some(rejection) = self.reject_early(key, entry).await? {
+        if let Some(rejection) = self.reject_early(priority, key, entry).await? {
             return Ok(Some(rejection));
         }
-        let (mut connection, _permit) = self.writer_for(entry).await?;
+        let (mut connection, _permit) = match priority {
+            Priority::Running => self.writer().await?,
+            Priority::NewKey => self.writer_for_new_key().await?,
+        };
         match self.write(&mut connection, key, entry, lifetime).await {
             // After a failover, an old connection may lead to a server that is now a read-only
             // replica. A record or a claim that is stored there still answers this request. Then
@@ -376,7 +451,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         new: &Entry,
         lifetime: Duration,
     ) -> store::Result<Option<Swap>> {
-        let row = self.write_in_batch(turn, Condition::Stored(expected), new, lifetime);
+        let condition = Condition::Stored(expected);
+        let row = self.write_in_batch(turn, Priority::Running, condition, new, lifetime);
         Ok(match row.await? {
             Some(EntryRow::Written(row)) => Some(Swap::Written { at: row.at }),
             Some(EntryRow::Found(row)) => {
@@ -449,31 +525,22 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> store::Result<Put> {
-        let turn = self.queue.keys.turn(key).await;
-        if let Some(rejection) = turn.shared_rejection(&entry) {
-            return Ok(rejection);
-        }
-        let mut put = self.put_in_batch(&turn, &entry, lifetime).await?;
-        if put.is_none() {
-            put = retry_while_none(|| self.put_alone(key, &entry, lifetime)).await?;
-        }
-        let put = put.unwrap_or(Put::Locked);
-        turn.share(&put);
-        self.queue.track_claim(&entry, &put);
-        if let Put::Rejected {
-            stored: Entry::Claim(other),
-        } = &put
-            && let Entry::Claim(claim) = &entry
-            && other.lease > claim.lease
-        {
-            self.restart_late_lease(key, other.lease).await;
-        }
-        Ok(put)
+        let priority = match entry {
+            Entry::Record { .. } => Priority::Running,
+            Entry::Claim(_) | Entry::Journal(_) => Priority::NewKey,
+        };
+        self.put_with_priority(priority, key, &entry, lifetime)
+            .await
+    }
+
+    async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> store::Result<Put> {
+        let entry = Entry::Claim(claim);
+        self.put_with_priority(Priority::Running, key, &entry, claim.lease)
+            .await
     }
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
-        let _turn = self.queue.keys.turn(key).await;
-        self.queue.forget_claim(token);
+        let _turn = self.queues.keys.turn(key).await;
         let removed = retry_while_none(|| async move {
             let (mut connection, _permit) = self.writer().await?;
             let removal = self.remove_claim(&mut connection, key, token).await;
@@ -524,7 +591,7 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
         new: Option<Entry>,
         lifetime: Duration,
     ) -> store::Result<Swap> {
-        let turn = self.queue.keys.turn(key).await;
+        let turn = self.queues.keys.turn(key).await;
         if let Some(new) = &new
             && let Some(swap) = self.swap_in_batch(&turn, expected, new, lifetime).await?
         {
@@ -601,7 +668,7 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
         Self {
             pool: Arc::clone(&self.pool),
             table: Arc::clone(&self.table),
-            queue: Arc::clone(&self.queue),
+            queues: Arc::clone(&self.queues),
             purge_limit: Arc::clone(&self.purge_limit),
             namespace: self.namespace.clone(),
             idle_timeout: self.idle_timeout,

@@ -1,5 +1,7 @@
 //! Looks for privileges, policies and settings with which a table is not safe to use.
 
+use std::sync::atomic::AtomicBool;
+
 use serde::Deserialize;
 use sqlx::{Executor as _, PgConnection, Row as _, error::DatabaseError};
 
@@ -125,11 +127,15 @@ pub(super) async fn locate(
     // If the table cannot be located, the inspection knows the better cure.
     let warnings = inspect(connection, table).await?;
     let (qualified_name, name, search_path) = found?;
+    let has_other_roles = sqlx::query_scalar(include_str!("has_other_roles.sql"));
+    // The service may not be allowed to read the catalog.
+    let has_other_roles = has_other_roles.fetch_one(connection).await.unwrap_or(true);
     let role = Role { name, search_path };
     Ok((
         Location {
             qualified_name,
             role,
+            has_other_roles: AtomicBool::new(has_other_roles),
         },
         warnings,
     ))

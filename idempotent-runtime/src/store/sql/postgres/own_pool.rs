@@ -23,8 +23,8 @@ const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 /// pool of the application for a long time, but claims must still be renewed. Otherwise a retry
 /// would run at the same time.
 ///
-/// An idle connection is tested before a batch, which costs a round trip. Otherwise a dead connection
-/// would make the outcome of an unsent write unknown.
+/// The pool tests an idle connection, which costs a round trip. Otherwise the first write after a
+/// long pause could wait for a dead connection until its timeout.
 pub(super) struct OwnPool {
     application: PgPool,
     pub(super) max_connections: u32,

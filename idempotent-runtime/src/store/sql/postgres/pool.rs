@@ -10,9 +10,7 @@ use std::{
 
 use parking_lot::Mutex;
 use scopeguard::guard;
-use sqlx::{
-    AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgPool, PgTransaction, Postgres,
-};
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, PgTransaction, Postgres};
 use tokio::{
     select,
     sync::Semaphore,
@@ -23,7 +21,7 @@ use super::{
     inspection,
     own_pool::OwnPool,
     probe::probe,
-    supervision::{PROBE_AFTER, identify_tls_error, is_full, return_if_alive, supervise},
+    supervision::{identify_tls_error, is_full, return_if_alive, supervise},
 };
 use crate::{
     clock::{self, Instant},
@@ -44,6 +42,9 @@ const SPARE_TIMEOUT: Duration = Duration::from_millis(500);
 const SPARE_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The connection of a batch waits this long for another write. The pool would hand out its
 /// connections in turn and test each twice, which makes a single client about a sixth slower.
+///
+/// The connection is not tested again, because it has just answered. If it has died since, the write
+/// fails as if the connection had died during the write, and the circuit breaker sends it again.
 const LINGER: Duration = Duration::from_millis(10);
 /// A plan from a time when the table was small reads the whole table for each write, and would stay
 /// until the next `ANALYZE`. So each time the writes have waited this long in all, the connection of
@@ -136,20 +137,10 @@ impl SqlPool<Postgres> for PostgresPool {
             .map(drop)
     }
 
-    async fn linger(
-        &self,
-        connection: &mut PgConnection,
-        next_write: impl Future + Send,
-    ) -> sqlx::Result<bool> {
+    async fn linger(&self, next_write: impl Future + Send) -> bool {
         // The server may allow only one own connection, so a command may be waiting for this one.
         let is_spare_needed = self.spare_permits.available_permits() < self.limits.spare as usize;
-        if is_spare_needed || timeout(LINGER, next_write).await.is_err() {
-            return Ok(false);
-        }
-        if self.application.options().get_test_before_acquire() {
-            within(PROBE_AFTER, connection.ping()).await?;
-        }
-        Ok(true)
+        !is_spare_needed && timeout(LINGER, next_write).await.is_ok()
     }
 
     async fn begin(

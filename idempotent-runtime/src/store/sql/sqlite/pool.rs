@@ -107,6 +107,7 @@ impl SqlPool<Sqlite> for FilePool {
         let location = Location {
             qualified_name: table.to_owned(),
             role: Role::default(),
+            has_other_roles: false.into(),
         };
         Ok((location, Vec::new()))
     }
