@@ -142,16 +142,11 @@ mod engine;
 pub mod store;
 pub mod lock;
 mod body;
-mod spans;
-mod caller;
+mod telemetry;
 mod verdict;
 mod record;
-mod idempotency_key;
-mod storage_key;
-mod fingerprint;
+mod key;
 mod settings;
-mod background;
-mod metrics;
 #[cfg(any(
     feature = "nats",
     feature = "_postgres-rustls",
@@ -193,10 +188,9 @@ pub use self::store::SqliteStore;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::transaction::Tx;
 pub use self::{
-    caller::{Caller, Subject},
     error::{Error, ErrorKind},
     http::{IdempotencyContext, IdempotencyLayer},
-    idempotency_key::IdempotencyKey,
+    key::{Caller, IdempotencyKey, Subject},
     runtime::{IdempotencyRuntime, RuntimeBuilder},
     settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
     store::MemoryStore,

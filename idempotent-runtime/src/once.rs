@@ -10,8 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     clock::FOREVER,
     engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
-    fingerprint::{Comparison, Fingerprint},
-    storage_key::{Part, Scope, StorageKey},
+    key::{Comparison, Fingerprint, Part, Scope, StorageKey},
 };
 
 /// Work that runs once for its key: see

@@ -8,7 +8,7 @@ use std::{
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use bytes::Bytes;
 
-use crate::{clock, fingerprint::Fingerprint, random};
+use crate::{clock, key::Fingerprint, random};
 
 /// What a store keeps about a request that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -16,14 +16,14 @@ use tokio::runtime::Handle;
 #[cfg(feature = "_sql")]
 use crate::store::{SqlDatabase, SqlStore};
 use crate::{
-    caller::Caller,
     engine::{Engine, Health},
     error::{Error, ErrorKind},
-    metrics,
+    key::Caller,
     once::RunOnce,
     protocol::Protocol,
     settings::Settings,
     store::{MemoryStore, Store},
+    telemetry::metrics,
     verdict::Verdict,
     workflow::{Registry, Workflow},
 };

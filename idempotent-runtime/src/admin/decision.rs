@@ -10,9 +10,9 @@ use serde_json::value::RawValue;
 
 use super::{Admin, journal_view::DecisionKind, operator::Operator, problem::Problem};
 use crate::{
+    key::StorageKey,
     operator::{Decision, JournalVersion},
     runtime::IdempotencyRuntime,
-    storage_key::StorageKey,
 };
 
 /// A decision as the operator has typed it.

@@ -16,7 +16,9 @@ use super::{
     request::RequestView,
 };
 use crate::{
-    caller::Subject, operator::OperatorHandle, runtime::IdempotencyRuntime, storage_key::StorageKey,
+    key::{StorageKey, Subject},
+    operator::OperatorHandle,
+    runtime::IdempotencyRuntime,
 };
 
 #[derive(Default, Deserialize)]

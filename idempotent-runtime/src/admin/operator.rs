@@ -1,7 +1,7 @@
 //! Who uses the admin router, and the audit log of their changes.
 
 use super::problem::Problem;
-use crate::{error::Error, runtime::IdempotencyRuntime, storage_key::StorageKey};
+use crate::{error::Error, key::StorageKey, runtime::IdempotencyRuntime};
 
 const AUDIT: &str = "idempotent_runtime::audit";
 const MAX_REASON_CHARS: usize = 1000;

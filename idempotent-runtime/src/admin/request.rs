@@ -21,9 +21,9 @@ use super::{
     steering::SteeringForm,
 };
 use crate::{
+    key::StorageKey,
     operator::{KeyState, ParkReason, StepKind},
     runtime::IdempotencyRuntime,
-    storage_key::StorageKey,
 };
 
 #[derive(Deserialize)]

@@ -8,7 +8,7 @@ use axum::{
 use serde::Deserialize;
 
 use super::{Admin, journal_view::WorkflowAction, operator::Operator, problem::Problem};
-use crate::{runtime::IdempotencyRuntime, storage_key::StorageKey};
+use crate::{key::StorageKey, runtime::IdempotencyRuntime};
 
 /// An action as the operator has typed it. It has no version, so no retry can make it fail.
 #[derive(Clone, PartialEq, Eq, Deserialize)]

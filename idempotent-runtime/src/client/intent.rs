@@ -13,7 +13,7 @@ use super::retry::{KEY_HEADER, LostAt, find_key};
 use crate::{
     clock,
     error::{Error, ErrorKind},
-    idempotency_key::IdempotencyKey,
+    key::IdempotencyKey,
 };
 
 /// Only these headers of a request are stored, because they contain no credentials.

@@ -14,7 +14,7 @@ use super::attempt::{Attempt, AttemptContext, Decision, REPLAY_HEADER};
 use crate::{
     clock::{self, Instant},
     error::{self, ErrorKind},
-    idempotency_key::{self, IdempotencyKey},
+    key::{self, IdempotencyKey},
     settings::{at_least, in_bounds},
 };
 
@@ -246,7 +246,7 @@ pub(super) fn find_key(
     headers: &HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<IdempotencyKey>, error::Error> {
-    let key = idempotency_key::parse(headers, name).map_err(|reason| {
+    let key = key::parse(headers, name).map_err(|reason| {
         let message = format!("the request cannot be sent: its `{name}` header {reason}");
         error::Error::new(ErrorKind::Request, message)
     })?;

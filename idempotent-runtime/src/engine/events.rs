@@ -4,7 +4,7 @@
 use std::error::Error;
 
 use super::Request;
-use crate::{error::StoreError, fingerprint::Fingerprint, store::claim_rules::CompleteOutcome};
+use crate::{error::StoreError, key::Fingerprint, store::claim_rules::CompleteOutcome};
 
 macro_rules! log {
     ($level:ident, $request:expr, $($event:tt)+) => {

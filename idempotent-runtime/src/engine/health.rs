@@ -14,9 +14,8 @@ use tokio::sync::Mutex;
 use super::{Engine, detached::Detached};
 use crate::{
     error::StoreError,
-    fingerprint::Fingerprint,
+    key::{Fingerprint, StorageKey},
     record::Token,
-    storage_key::StorageKey,
     store::{
         Claim,
         claim_rules::{self, ClaimOutcome},

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::{Rejection, Request, events};
 use crate::{
-    fingerprint::Fingerprint,
+    key::Fingerprint,
     record::Record,
     store::{
         self,

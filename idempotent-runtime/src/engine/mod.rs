@@ -70,12 +70,11 @@ use self::{
     single_flight::SingleFlight,
 };
 use crate::{
-    fingerprint::{Fingerprint, Payloads},
-    metrics::RouteMetrics,
+    key::{Fingerprint, Payloads, Scope, StorageKey},
     record::{Record, Token},
     settings::{OnStoreFailure, Settings},
-    storage_key::{Scope, StorageKey},
     store::{CircuitBreaker, Claim, Store},
+    telemetry::metrics::RouteMetrics,
 };
 
 /// The store, the limits and the queues that all requests of one runtime share.

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{Engine, activity::Activity};
-use crate::{background::BackgroundTask, clock, error::StoreError};
+use crate::{clock, error::StoreError, telemetry::background::BackgroundTask};
 
 /// The usual interval between two purges.
 const INTERVAL: Duration = Duration::from_mins(1);

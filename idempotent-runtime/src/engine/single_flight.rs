@@ -20,11 +20,9 @@ use tracing::Span;
 use super::{Rejection, Request};
 use crate::{
     clock::{self, Instant},
-    fingerprint::Fingerprint,
-    metrics::RouteMetrics,
+    key::{Fingerprint, StorageKey},
     record::Record,
-    spans,
-    storage_key::StorageKey,
+    telemetry::{metrics::RouteMetrics, spans},
 };
 
 /// How many duplicates may wait for one key. Further ones get a 409 at once.

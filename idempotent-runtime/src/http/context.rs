@@ -17,7 +17,7 @@ use axum::{
 use super::VerdictRule;
 use crate::{
     engine::{Request, RunningClaim},
-    idempotency_key::IdempotencyKey,
+    key::IdempotencyKey,
     runtime::{self, Runtime},
 };
 

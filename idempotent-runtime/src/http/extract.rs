@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     body::{BodySender, Buffer, End, Limits, has_content_type, is_over_limit},
-    idempotency_key::KeySource,
+    key::KeySource,
     runtime::{self, IdempotencyRuntime, key_header},
 };
 

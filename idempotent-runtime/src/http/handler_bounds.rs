@@ -36,10 +36,8 @@ use super::verdict_rule::VerdictRule;
 #[cfg(feature = "_sql")]
 use crate::transaction::Tx;
 use crate::{
-    caller::Subject,
     error::{Error, ErrorKind},
-    fingerprint::json_digest,
-    idempotency_key::ArgumentKey,
+    key::{ArgumentKey, Subject, json_digest},
     verdict::Verdict,
     workflow::{IntoWorkflow, Steps},
 };

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use axum::extract::Request;
 
 use crate::{
-    idempotency_key::KeySource,
+    key::KeySource,
     runtime::{self, Runtime},
 };
 

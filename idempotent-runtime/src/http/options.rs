@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::verdict_rule::VerdictRule;
 use crate::{
     engine::{KeyHolder, Policy},
-    idempotency_key::KeySource,
-    metrics::RouteMetrics,
+    key::KeySource,
     protocol::Protocol,
     runtime::Runtime,
     settings::{IsolationLevel, MAX_RETENTION, OnStoreFailure},
+    telemetry::metrics::RouteMetrics,
 };
 
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.

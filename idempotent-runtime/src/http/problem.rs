@@ -12,10 +12,10 @@ use axum::{
 use crate::{
     engine::Rejection,
     error::Error,
-    metrics::RouteMetrics,
     protocol::{ProblemDetails, RetryAdvice, UNFINISHED_HEADER},
     record::RecordedResponse,
     runtime::Runtime,
+    telemetry::metrics::RouteMetrics,
 };
 
 /// The problem type of a response whose status explains the problem (RFC 9457, section 4.2.1).

@@ -9,9 +9,9 @@ use axum::{
 use super::problem::{Problem, reject};
 use crate::{
     engine::Rejection,
-    metrics::RouteMetrics,
     record::{Record, RecordedResponse},
     runtime::Runtime,
+    telemetry::metrics::RouteMetrics,
 };
 
 /// The `Accept-Encoding` headers of a request (RFC 9110, section 12.5.3).

@@ -15,13 +15,13 @@ use super::{
 };
 use crate::{
     body::has_content_type,
-    caller::{Identity, Subject, is_repeated},
     engine::{KeyHolder, Request},
-    fingerprint::{Comparison, Fingerprint},
-    idempotency_key::{self, ArgumentKey, KeySource},
-    metrics::RouteMetrics,
+    key::{
+        self, ArgumentKey, Comparison, Fingerprint, Identity, KeySource, Part, Scope, Subject,
+        is_repeated, without_names,
+    },
     runtime::Runtime,
-    storage_key::{Part, Scope, without_names},
+    telemetry::metrics::RouteMetrics,
 };
 
 /// A request with an idempotency key, before its handler is called.
@@ -66,7 +66,7 @@ impl KeyedRequest {
         };
         scope.push(Part::Method, method.as_bytes());
         if key_source == KeySource::Header {
-            match idempotency_key::parse(&parts.headers, &runtime.settings.header) {
+            match key::parse(&parts.headers, &runtime.settings.header) {
                 Ok(key) => scope.push_key(Part::Key, &key.unwrap_or_default()),
                 Err(why) => return Err(Problem::KeyMalformed(why).response(Some(&runtime))),
             }
@@ -135,7 +135,7 @@ impl KeyedRequest {
         subject: Option<&Subject>,
     ) -> Result<(), Response> {
         if options.shared_scope {
-            if !idempotency_key::is_random_uuid(self.scope.key()) {
+            if !key::is_random_uuid(self.scope.key()) {
                 return Err(Problem::KeyGuessable.response(Some(&self.runtime)));
             }
             self.scope.set_shared();

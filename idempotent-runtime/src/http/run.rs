@@ -28,18 +28,16 @@ use super::{
     request::KeyedRequest,
 };
 use crate::{
-    caller::Subject,
     engine::{
         self, Admission, Detached, KeyHolder, Lease, Rejection, StoreClaim, admit, read_body,
         recorded_headers,
     },
     error::StoreErrorKind,
-    idempotency_key::{ArgumentKey, IdempotencyKey, KeySource},
-    metrics::RouteMetrics,
+    key::{ArgumentKey, IdempotencyKey, KeySource, Subject},
     openapi::OptionalKey,
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::{self, Runtime},
-    spans::OutcomeSpan,
+    telemetry::{metrics::RouteMetrics, spans::OutcomeSpan},
     transaction::{self, RequestTransaction, TransactionOptions},
     verdict::Verdict,
 };

@@ -9,7 +9,7 @@ use axum::{
 };
 use futures_util::FutureExt;
 
-use crate::storage_key::without_names;
+use crate::key::without_names;
 
 pub(super) struct Target<'a> {
     sent: &'a Uri,

@@ -22,8 +22,8 @@ use super::{
 use crate::{
     clock,
     error::{Error, ErrorKind},
-    metrics,
     store::SqlDatabase,
+    telemetry::metrics,
 };
 
 /// The exchange or the subject prefix that events are published to by default.

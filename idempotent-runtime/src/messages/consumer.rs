@@ -18,10 +18,9 @@ use super::{
 use crate::{
     clock,
     error::{Error, ErrorKind},
-    metrics,
     settings::MessageBusSettings,
-    spans::OutcomeSpan,
     store::SqlDatabase,
+    telemetry::{metrics, spans::OutcomeSpan},
     transaction::Tx,
 };
 

@@ -13,8 +13,9 @@ use crate::{
     store::{
         SqlDatabase,
         sql::{
-            COMMAND_QUEUE_TIMEOUT, Dialect, OwnConnections, RowLimit, SqlErrorKind, SqlPool as _,
-            SqlTable, TRANSACTION_QUEUE_TIMEOUT, check_table, retry_on_conflict, unstable::close,
+            COMMAND_QUEUE_TIMEOUT, Dialect, OwnConnections, PurgeLimit, SqlErrorKind, SqlPool as _,
+            SqlTable, TRANSACTION_QUEUE_TIMEOUT, check_table, retry_on_conflict,
+            sqlx_internals::close,
         },
     },
     transaction::{HandlerTransaction, Tx, abandon},
@@ -29,7 +30,7 @@ const DUPLICATE_TIMEOUT: Duration = Duration::from_mins(1);
 pub(super) struct Database<DB: SqlDatabase> {
     pub(super) pool: DB::Pool,
     pub(super) table: SqlTable,
-    purge_limit: RowLimit,
+    purge_limit: PurgeLimit,
 }
 
 impl<DB: SqlDatabase> Database<DB> {
@@ -39,7 +40,7 @@ impl<DB: SqlDatabase> Database<DB> {
         Self {
             pool: DB::Pool::new(pool, OwnConnections { for_batches, spare }),
             table,
-            purge_limit: RowLimit::new(DB::MAX_PURGED_ROWS),
+            purge_limit: PurgeLimit::new(DB::MAX_PURGED_ROWS),
         }
     }
 

@@ -12,7 +12,7 @@ use super::{
     outcome::{Failure, Outcome},
     publisher::Publisher,
 };
-use crate::{error::Error, metrics, store::SqlDatabase};
+use crate::{error::Error, store::SqlDatabase, telemetry::metrics};
 
 /// If the bus has no consumers, an event is redelivered after this backoff.
 const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);

@@ -12,7 +12,6 @@ use super::{
     outcome::{Failure, Outcome},
 };
 use crate::{
-    background::BackgroundTask,
     clock::{self, FOREVER, Instant},
     error::{Error, ErrorKind},
     settings::{IsolationLevel, MessageBusSettings, Transport, in_bounds},
@@ -20,6 +19,7 @@ use crate::{
         Migration, SqlDatabase, Table,
         sql::{Schema, SqlPool as _, SqlTable, TIMEOUT, migration_file, migration_functions},
     },
+    telemetry::background::BackgroundTask,
     transaction::{HandlerTransaction, Tx},
 };
 

@@ -13,12 +13,13 @@ use super::{
     publisher::{Batch, MIN_BACKOFF, Publisher},
 };
 use crate::{
-    clock, metrics,
+    clock,
     record::Token,
     store::{
         SqlDatabase,
         sql::{Columns, FromColumns},
     },
+    telemetry::metrics,
 };
 
 /// Leases the messages that are due, so that other replicas do not publish them too. Parameters:

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind},
-    storage_key::Namespace,
+    key::Namespace,
     store::{
         Migration, SqlDatabase, Table,
         sql::{

@@ -13,8 +13,11 @@ use super::{
     relay_loop::{MIN_POLL_INTERVAL, RelayLoop, RelaySettings},
 };
 use crate::{
-    background::BackgroundTask, clock, error::Error, metrics, settings::in_bounds,
+    clock,
+    error::Error,
+    settings::in_bounds,
     store::SqlDatabase,
+    telemetry::{background::BackgroundTask, metrics},
 };
 
 /// A failed message waits from `waiting_since` to `due_at` before it is published again. If

@@ -19,7 +19,7 @@ use super::{
     outcome::{Failure, Outcome},
     publisher::{Batch, MIN_BACKOFF, Publisher, Report, publish_batch},
 };
-use crate::{clock, metrics, store::SqlDatabase};
+use crate::{clock, store::SqlDatabase, telemetry::metrics};
 
 /// [`Outbox::send`] wakes the relay before the transaction has committed. The relay cannot see the
 /// message yet, so it looks again after this time.

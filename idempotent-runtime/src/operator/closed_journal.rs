@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    storage_key::StorageKey,
+    key::StorageKey,
     store::{Entry, namespace_of},
     workflow::journal::{ClosedContent, JournalLabel},
 };

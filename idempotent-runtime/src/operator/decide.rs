@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind},
+    key::StorageKey,
     record::{Record, Token},
-    storage_key::StorageKey,
     store::{Entry, Store, Swap, journals_of},
     workflow::journal::{Journal, WEEK},
 };

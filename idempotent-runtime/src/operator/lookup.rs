@@ -11,11 +11,9 @@ use super::{
     unknown_outcome::unknown_outcome,
 };
 use crate::{
-    caller::Subject,
     error::{Error, ErrorKind},
-    idempotency_key::parse_value,
+    key::{Part, Scope, StorageKey, Subject, parse_value, without_names},
     once,
-    storage_key::{Part, Scope, StorageKey, without_names},
     store::{Entry, Swap, journals_of, namespace_of},
     workflow::{
         id::key_of,

@@ -54,8 +54,8 @@ pub use crate::{
 };
 use crate::{
     error::{Error, ErrorKind},
+    key::StorageKey,
     runtime::{IdempotencyRuntime, Runtime},
-    storage_key::StorageKey,
     store::{Entry, Store, Swap},
 };
 

@@ -9,8 +9,8 @@ use std::{
 use crate::{
     clock::{self, UnixMillis},
     error::{Error, ErrorKind, StoreError},
+    key::StorageKey,
     record::Token,
-    storage_key::StorageKey,
     store::Entry,
     workflow::journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
 };

@@ -3,7 +3,7 @@
 use super::OperatorHandle;
 use crate::{
     error::{Error, ErrorKind},
-    storage_key::StorageKey,
+    key::StorageKey,
     workflow::journal::Journal,
 };
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::open_journal::{JournalVersion, OpenJournal, RecordedStep, StepOutcome, time};
 use crate::{
     clock::{self, UnixMillis},
-    storage_key::StorageKey,
+    key::StorageKey,
     store::Entry,
     workflow::journal::{JournalLabel, StepKind},
 };

@@ -10,7 +10,7 @@ use proptest::{
 use serde_json::Value;
 
 use super::{Edit, damaged};
-use crate::fingerprint::{Comparison, Fingerprint, Payloads, json_digest};
+use crate::key::{Comparison, Fingerprint, Payloads, json_digest};
 
 /// A JSON value with exact numbers. Equal values have only one representation.
 #[derive(Debug, Clone, PartialEq)]

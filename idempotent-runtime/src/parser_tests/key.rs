@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::damaged;
-use crate::idempotency_key::{IdempotencyKey, parse_value};
+use crate::key::{IdempotencyKey, parse_value};
 
 /// Any key, often with characters that have a meaning in the header.
 const KEY: &str = r#"([ ",;\\a]{0,6}|[ -~]{0,127})[!-~]([ ",;\\a]{0,6}|[ -~]{0,127})"#;

@@ -15,7 +15,7 @@ use proptest::{
     sample::{Index, select},
 };
 
-use crate::{fingerprint::Fingerprint, record::Token};
+use crate::{key::Fingerprint, record::Token};
 
 pub(crate) fn token() -> impl Strategy<Value = Token> {
     any::<[u8; 16]>().prop_map(Token::from_bytes)

@@ -11,8 +11,8 @@ use super::{Entry, Put, StorageKey, Store, StoreError, Token, format};
 use crate::{
     clock,
     lock::{DistributedLock, LockGuard, StripedLock},
-    metrics::RouteMetrics,
     store,
+    telemetry::metrics::RouteMetrics,
 };
 
 /// A write to the cache fails after this time. Then the lock is released.

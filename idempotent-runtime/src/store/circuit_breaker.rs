@@ -23,9 +23,9 @@ use super::{
 use crate::{
     clock::{self, Instant},
     error::{StoreError, StoreErrorKind},
+    key::StorageKey,
     record::Token,
     settings::Settings,
-    storage_key::StorageKey,
     store,
 };
 

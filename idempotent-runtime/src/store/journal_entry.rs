@@ -7,9 +7,8 @@ use bytes::Bytes;
 use crate::{
     clock::{self, UnixMillis},
     error::StoreError,
-    fingerprint::Fingerprint,
+    key::{CallerId, Fingerprint, StorageKey},
     record::Token,
-    storage_key::{CallerId, StorageKey},
 };
 
 /// The stored form of a journal, which records the steps of a [workflow](crate::Workflow).

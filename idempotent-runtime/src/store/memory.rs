@@ -25,10 +25,10 @@ use super::{
 use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
     error::Error,
-    metrics::{self, RouteMetrics},
+    key::Namespace,
     settings::at_least,
-    storage_key::Namespace,
     store,
+    telemetry::metrics::{self, RouteMetrics},
 };
 
 /// The entries are spread over this many maps. Each map has its own lock, so requests with

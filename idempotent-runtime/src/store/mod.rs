@@ -144,12 +144,11 @@ pub(crate) use self::{
     journal_entry::{JournalEntry, JournalState, JournalStats, ListPosition, Schedule},
     unstable::{EntryVersion, Journals, Swap},
 };
-pub(crate) use crate::{clock::UnixMillis, storage_key::CallerId};
+pub(crate) use crate::{clock::UnixMillis, key::CallerId};
 pub use crate::{
     error::{StoreError, StoreErrorKind},
-    fingerprint::Fingerprint,
+    key::{Fingerprint, StorageKey},
     record::{Record, RecordedOutcome, RecordedResponse, Token},
-    storage_key::StorageKey,
 };
 
 /// The result of a store's method.
@@ -325,7 +324,7 @@ impl Entry {
     /// claim with the same token. `put` writes a journal only under a free key, and never replaces
     /// one.
     //
-    // `put.lua` and the `put.sql` of each database repeat this rule, and `sql/batch.rs` repeats its
+    // `put.lua` and the `put.sql` of each database repeat this rule, and `sql/batch_statement.rs` repeats its
     // usual case. Change all of them together.
     #[must_use]
     pub fn may_replace(&self, stored: &Self) -> bool {

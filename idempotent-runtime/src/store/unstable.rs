@@ -9,7 +9,7 @@ use async_trait::async_trait;
 
 pub use super::journal_entry::{JournalEntry, JournalState, JournalStats, ListPosition, Schedule};
 use super::{Entry, Result, StorageKey, Token};
-pub use crate::{clock::UnixMillis, storage_key::CallerId};
+pub use crate::{clock::UnixMillis, key::CallerId};
 
 /// The transitions of a claim, for tests of stores.
 pub mod claim_rules {

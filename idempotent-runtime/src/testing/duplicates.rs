@@ -14,7 +14,7 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 use tower_service::Service as _;
 
-use crate::{http::RouteObserver, idempotency_key::KeySource};
+use crate::{http::RouteObserver, key::KeySource};
 
 const CONCURRENT_REQUESTS: usize = 8;
 const MAX_SHOWN_CHARACTERS: usize = 400;

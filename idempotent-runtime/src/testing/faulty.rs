@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::{task, time::sleep};
 
 use crate::{
+    key::StorageKey,
     record::Token,
-    storage_key::StorageKey,
     store::{
         self, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals,
         ListPosition, Put, Store, StoreError, Swap, journals_of,

@@ -8,8 +8,8 @@ use parking_lot::Mutex;
 
 use crate::{
     clock::{self, Instant, StoreClock},
+    key::StorageKey,
     record::Token,
-    storage_key::StorageKey,
     store::{
         self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
         Put, Store, StoreError, Swap,

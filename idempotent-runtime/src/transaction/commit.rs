@@ -9,14 +9,14 @@ use tokio::time::sleep;
 use super::{Tx, TxReceiver};
 use crate::{
     error::StoreError,
+    key::StorageKey,
     settings::IsolationLevel,
-    storage_key::StorageKey,
     store::{
         self, Entry, EntryVersion, SqlDatabase, SqlStore, Swap,
         sql::{
             Dialect, Role, RoleChange, SqlErrorKind, SqlPool as _, Statement, TIMEOUT, WritePermit,
             is_access_denied, reason, source,
-            unstable::{TransactionManager as _, close, depth},
+            sqlx_internals::{TransactionManager as _, close, depth},
             within, within_or_close,
         },
     },

@@ -40,9 +40,7 @@ pub use self::tx::EndedByHand;
 pub use self::tx::{Tx, TxReceiver};
 #[cfg(feature = "_sql")]
 pub(crate) use self::{commit::HandlerTransaction, open::OpenTransaction};
-use crate::{
-    engine::KeyHolder, error::StoreError, settings::IsolationLevel, storage_key::StorageKey,
-};
+use crate::{engine::KeyHolder, error::StoreError, key::StorageKey, settings::IsolationLevel};
 
 /// The options of `#[idempotent(transaction)]` that concern the database.
 #[derive(Debug, Default, Clone, Copy)]

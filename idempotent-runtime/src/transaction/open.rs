@@ -14,12 +14,15 @@ use super::{
 use crate::{
     engine::{ClaimResult, KeyHolder, Request},
     error::StoreError,
+    key::StorageKey,
     record::Record,
-    storage_key::StorageKey,
     store::{
         self, Claim, Entry, EntryVersion, Put, SqlDatabase, SqlStore, Swap,
         claim_rules::{self, CompleteOutcome, RenewOutcome},
-        sql::{Dialect, SqlPool as _, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, unstable::close, within},
+        sql::{
+            Dialect, SqlPool as _, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, sqlx_internals::close,
+            within,
+        },
     },
 };
 

@@ -24,7 +24,7 @@ use crate::store::{
     SqlDatabase,
     sql::{
         Dialect,
-        unstable::{TransactionManager as _, depth},
+        sqlx_internals::{TransactionManager as _, depth},
     },
 };
 

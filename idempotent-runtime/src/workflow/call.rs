@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     clock::{self, Instant},
-    fingerprint::json_digest,
+    key::json_digest,
     store::namespace_of,
 };
 

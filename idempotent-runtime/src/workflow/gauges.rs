@@ -8,10 +8,9 @@ use std::{
 use tokio::time::sleep;
 
 use crate::{
-    background::BackgroundTask,
     engine::{Activity, Engine},
-    metrics,
     store::{self, JournalStats, Store},
+    telemetry::{background::BackgroundTask, metrics},
 };
 
 const INTERVAL: Duration = Duration::from_secs(30);

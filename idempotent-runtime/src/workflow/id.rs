@@ -1,6 +1,6 @@
 //! The id by which an application names a workflow, and its storage key.
 
-use crate::storage_key::{Part, Scope, StorageKey};
+use crate::key::{Part, Scope, StorageKey};
 
 /// The storage key of the request follows.
 const REQUEST_PREFIX: &str = "request:";

@@ -24,7 +24,7 @@ use super::{
     json::read_input,
     limit::JournalLimit,
 };
-use crate::storage_key::StorageKey;
+use crate::key::StorageKey;
 
 const MAX_NAME_LENGTH: usize = 64;
 /// Further journals wait for the next pass of the worker.

@@ -18,11 +18,11 @@ use crate::{
     clock,
     engine::{Lease, Request, read_body, recorded_headers},
     error::{panic_message, with_sources},
-    metrics,
     protocol::remove_own_headers,
     record::Record,
     settings::Settings,
     store::EntryVersion,
+    telemetry::metrics,
     verdict::Verdict,
 };
 

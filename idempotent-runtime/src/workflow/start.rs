@@ -14,9 +14,8 @@ use crate::{
     clock,
     engine::Engine,
     error::{Error, ErrorKind},
-    fingerprint::{Comparison, Fingerprint, Payloads, json_digest},
+    key::{Comparison, Fingerprint, Payloads, StorageKey, json_digest},
     settings::Settings,
-    storage_key::StorageKey,
     store::{self, Entry, Put, Store, Swap},
 };
 

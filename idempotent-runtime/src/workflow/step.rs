@@ -13,8 +13,8 @@ use super::{
 };
 use crate::{
     error::with_sources,
-    spans::OutcomeSpan,
     store::{self, StoreError, StoreErrorKind, Swap},
+    telemetry::spans::OutcomeSpan,
 };
 
 /// The step that the workflow has reached. Unless [`end`](Self::end) is called, it counts as

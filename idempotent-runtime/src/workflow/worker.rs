@@ -21,13 +21,11 @@ use super::{
     registry::{DueKeys, Registered, Registry},
 };
 use crate::{
-    background::BackgroundTask,
     clock::{self, UnixMillis},
     engine::{Engine, Policy, Request, try_admit},
-    metrics,
-    spans::OutcomeSpan,
-    storage_key::{Scope, StorageKey},
+    key::{Scope, StorageKey},
     store::{self, Entry, ListPosition, journals_of},
+    telemetry::{background::BackgroundTask, metrics, spans::OutcomeSpan},
 };
 
 const PAGE_SIZE: usize = 100;

@@ -14,7 +14,7 @@ use super::{RedisStore, errors::explain, milliseconds};
 use crate::{
     clock,
     error::{Error, StoreError},
-    fingerprint::Fingerprint,
+    key::Fingerprint,
     lock::{DistributedLock, LockGuard},
     record::Token,
     store::{Claim, Entry, Store},

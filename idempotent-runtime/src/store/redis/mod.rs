@@ -35,7 +35,7 @@ use super::{Entry, Journals, Put, StorageKey, Store, StoreError, Swap, Token, fo
 use crate::{
     clock::FOREVER,
     error::{Error, ErrorKind},
-    storage_key::Namespace,
+    key::Namespace,
     store,
 };
 

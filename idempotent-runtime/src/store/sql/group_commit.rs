@@ -25,16 +25,16 @@ use tokio::{
 
 use super::{
     SqlStore,
-    batch::{self, Condition},
+    batch_statement::{self, Condition},
     connection_guard::ConnectionGuard,
     driver::SqlPool as _,
-    entry_row::EntryRow,
     errors::{SqlErrorKind, is_file_locked, store_error},
+    executor::SqlDatabase,
     key_queue::Turn,
     new_key_limit::Priority,
-    queries::SqlDatabase,
+    result_row::EntryRow,
 };
-use crate::{background::BackgroundTask, clock, error::StoreError, store::Entry};
+use crate::{clock, error::StoreError, store::Entry, telemetry::background::BackgroundTask};
 
 const MAX_BATCH_SIZE: usize = 64;
 /// If no batch is sent for this time, the writes in the queue are sent alone. The connections for
@@ -153,7 +153,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         entry: &Entry,
         lifetime: Duration,
     ) -> Result<Option<EntryRow>, StoreError> {
-        let Some(json) = batch::encode(&turn.key, condition, entry, lifetime) else {
+        let Some(json) = batch_statement::encode(&turn.key, condition, entry, lifetime) else {
             return Ok(None);
         };
         self.table.locate(&*self.pool).await?;

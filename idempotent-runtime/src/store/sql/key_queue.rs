@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use crate::{
-    storage_key::StorageKey,
+    key::StorageKey,
     store::{Entry, Put},
 };
 

@@ -8,9 +8,9 @@ use tokio::time::sleep;
 use super::{
     driver::Statement,
     errors::{is_lock_timeout, is_permission_denied},
-    queries::SqlDatabase,
+    executor::SqlDatabase,
     table::{SqlTable, Table},
-    table_version::{MigrationFile, Schema, TableVersion, UNKNOWN_VERSION_ADVICE},
+    version_column::{MigrationFile, Schema, TableVersion, UNKNOWN_VERSION_ADVICE},
 };
 use crate::{
     clock,

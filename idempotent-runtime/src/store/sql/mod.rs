@@ -34,22 +34,22 @@ mod record_statement;
 mod group_commit;
 mod key_queue;
 mod new_key_limit;
-mod batch;
-mod entries;
-mod entry_row;
-mod row_limit;
-mod startup;
+mod batch_statement;
+mod entry_statements;
+mod result_row;
+mod purge_limit;
+mod startup_check;
 mod migration;
 mod table;
-mod table_version;
+mod version_column;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod database_url;
-mod queries;
+mod executor;
 mod timeout;
-pub(crate) mod unstable;
+pub(crate) mod sqlx_internals;
 mod driver;
 mod connection_guard;
 mod values;
@@ -65,14 +65,14 @@ pub(crate) use self::record_statement::RecordStatement;
 #[cfg(feature = "messages")]
 pub(crate) use self::values::{Columns, FromColumns, Value};
 use self::{
-    batch::Condition,
+    batch_statement::Condition,
     connection_guard::ConnectionGuard,
-    entries::{NewRow, PUT, Removal, reject},
-    entry_row::EntryRow,
+    entry_statements::{NewRow, PUT, Removal, reject},
     errors::{login_failed, unless_conflict},
     group_commit::BatchQueue,
     key_queue::{KeyQueues, Turn},
     new_key_limit::{NewKeyLimit, Priority},
+    result_row::EntryRow,
 };
 pub(crate) use self::{
     driver::{
@@ -80,20 +80,20 @@ pub(crate) use self::{
     },
     errors::{SqlErrorKind, is_access_denied, reason, source},
     migration::{migration_functions, migrations},
-    row_limit::RowLimit,
-    startup::check_table,
+    purge_limit::PurgeLimit,
+    startup_check::check_table,
     table::{RoleChange, SqlTable},
-    table_version::{MigrationFile, Schema, migration_file},
     timeout::{
         COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, retry_on_conflict, within,
         within_or_close,
     },
+    version_column::{MigrationFile, Schema, migration_file},
 };
-pub use self::{migration::Migration, queries::SqlDatabase, table::Table};
+pub use self::{executor::SqlDatabase, migration::Migration, table::Table};
 use crate::{
     error::{Error, StoreError},
+    key::{Namespace, StorageKey},
     record::Token,
-    storage_key::{Namespace, StorageKey},
     store::{
         self, CallerId, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalStats,
         Journals, ListPosition, Put, Store, Swap,
@@ -184,7 +184,7 @@ pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) pool: Arc<DB::Pool>,
     pub(crate) table: Arc<SqlTable>,
     queues: Arc<Queues>,
-    purge_limit: Arc<RowLimit>,
+    purge_limit: Arc<PurgeLimit>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
@@ -286,7 +286,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 batch: BatchQueue::new(own.for_batches),
                 new_keys: NewKeyLimit::new(),
             }),
-            purge_limit: Arc::new(RowLimit::new(DB::MAX_PURGED_ROWS)),
+            purge_limit: Arc::new(PurgeLimit::new(DB::MAX_PURGED_ROWS)),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };

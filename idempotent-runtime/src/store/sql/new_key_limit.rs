@@ -14,7 +14,7 @@ use super::{
     SqlStore,
     connection_guard::ConnectionGuard,
     driver::{SqlPool as _, WritePermit},
-    queries::SqlDatabase,
+    executor::SqlDatabase,
     timeout::COMMAND_QUEUE_TIMEOUT,
 };
 use crate::clock;

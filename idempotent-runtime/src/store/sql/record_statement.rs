@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use sqlx::{SqlSafeStr as _, SqlStr};
 
-use super::{PostgresStore, entries::advisory_lock, values::millis};
-use crate::{storage_key::StorageKey, store::Entry};
+use super::{PostgresStore, entry_statements::advisory_lock, values::millis};
+use crate::{key::StorageKey, store::Entry};
 
 /// Runs `in_transaction.sql`, and then the rest of a statement.
 macro_rules! in_transaction {

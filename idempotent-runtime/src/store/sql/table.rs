@@ -6,10 +6,10 @@ use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
 
 use super::{
     driver::{Dialect, Location, Role, SqlPool},
-    queries::SqlDatabase,
-    table_version::{Schema, TableVersion},
+    executor::SqlDatabase,
     timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, within},
     values::{Columns, FromColumns},
+    version_column::{Schema, TableVersion},
 };
 use crate::error::{Error, ErrorKind};
 

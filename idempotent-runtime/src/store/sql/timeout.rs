@@ -5,7 +5,7 @@ use std::{io, pin::pin, time::Duration};
 use scopeguard::guard;
 use tokio::time::sleep;
 
-use super::{driver::Driver, unstable::close};
+use super::{driver::Driver, sqlx_internals::close};
 use crate::clock;
 
 /// How long a command may take, including the time until a connection is free.

@@ -7,9 +7,8 @@ use bytes::Bytes;
 
 use super::requests::{LONG, TestRequest, TestRequests, WRITTEN, compare, new_key, with_timeout};
 use crate::{
-    fingerprint::Fingerprint,
+    key::{Fingerprint, StorageKey},
     record::{Record, RecordedOutcome, RecordedResponse, Token},
-    storage_key::StorageKey,
     store::{Entry, JournalState},
     testing::LeasedStore,
 };

@@ -8,9 +8,8 @@ use sha2::{Digest, Sha256};
 use tokio::time;
 
 use crate::{
-    fingerprint::Fingerprint,
+    key::{Fingerprint, StorageKey},
     record::{Record, Token},
-    storage_key::StorageKey,
     store::{
         CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, Journals, Put, Schedule,
         Store, StoreError, StoreErrorKind, Swap, journals_of,

@@ -10,10 +10,9 @@ use serde_json::Value;
 use crate::{
     clock,
     engine::{Admission, Engine, Policy, Request, admit},
-    fingerprint::Fingerprint,
+    key::{Fingerprint, Part, Scope, StorageKey},
     record::{Record, Token},
     settings::Settings,
-    storage_key::{Part, Scope, StorageKey},
     store::{Entry, Store},
     workflow::{
         Attempt, Failure, FailureKind, Point, Registry, StepErrorKind, Workflow, continue_journal,

@@ -19,9 +19,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     clock::{self, UnixMillis},
     error::StoreError,
-    fingerprint::Fingerprint,
+    key::{CallerId, Fingerprint, StorageKey},
     record::Token,
-    storage_key::{CallerId, StorageKey},
     store::{
         Entry, EntryVersion, JournalEntry, JournalState, Schedule, Store, Swap, format::is_default,
         journals_of,

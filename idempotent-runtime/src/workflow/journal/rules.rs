@@ -8,9 +8,9 @@ use sha2::{Digest, Sha256};
 use super::{IdleUntil, Journal, ParkReason, Step, StepState, WEEK, shorten};
 use crate::{
     clock::{self, FOREVER, UnixMillis},
+    key::StorageKey,
     random,
     record::Token,
-    storage_key::StorageKey,
     store::Entry,
     workflow::error::{Failure, FailureKind, StepErrorKind},
 };

@@ -1,6 +1,6 @@
 //! PostgreSQL: its statements, its connections, and the inspection of its tables.
 
-mod pool;
+mod routing;
 mod own_pool;
 mod probe;
 mod supervision;
@@ -14,11 +14,11 @@ use sqlx::{
 };
 use url::Url;
 
-use self::{pool::PostgresPool, supervision::log_in};
+use self::{routing::PostgresPool, supervision::log_in};
 use super::{
     database_url,
     driver::{Dialect, Driver},
-    queries::SqlDatabase,
+    executor::SqlDatabase,
     timeout::TIMEOUT,
     values::Columns,
 };

@@ -1,6 +1,6 @@
 //! SQLite: its statements, the queue for its writers, and the settings that it must not have.
 
-mod pool;
+mod writer_queue;
 mod pragmas;
 
 use std::{
@@ -16,11 +16,11 @@ use sqlx::{
     sqlite::{SqliteQueryResult, SqliteRow},
 };
 
-use self::pool::FilePool;
+use self::writer_queue::FilePool;
 use super::{
     database_url,
     driver::{CommitGuard, Dialect, Driver},
-    queries::SqlDatabase,
+    executor::SqlDatabase,
     timeout::TIMEOUT,
     values::Columns,
 };

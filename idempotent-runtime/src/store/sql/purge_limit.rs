@@ -10,12 +10,12 @@ const MIN_ROWS: u64 = 100;
 /// Shrinks after a timeout, and then grows slowly. With a fixed limit, each purge would repeat the
 /// same slow statement, and delete nothing.
 #[derive(Debug)]
-pub(crate) struct RowLimit {
+pub(crate) struct PurgeLimit {
     max: u32,
     rows: AtomicU32,
 }
 
-impl RowLimit {
+impl PurgeLimit {
     pub(crate) fn new(max: u32) -> Self {
         Self {
             max,

@@ -3,7 +3,7 @@
 use super::{
     driver::SqlPool,
     errors::{SqlErrorKind, login_advice, source},
-    queries::SqlDatabase,
+    executor::SqlDatabase,
     table::SqlTable,
     timeout::{TIMEOUT, within},
 };

@@ -6,10 +6,10 @@ use axum::BoxError;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 
+use super::metrics;
 use crate::{
     clock::{self, Instant},
     error::{panic_message, with_sources},
-    metrics,
 };
 
 /// The same failure is logged again after this time.

@@ -8,7 +8,7 @@ use axum::{
     response::Response,
 };
 
-use crate::{
+use super::{
     idempotency_key::KeySource,
     storage_key::{Part, Scope},
 };

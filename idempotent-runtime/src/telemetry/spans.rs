@@ -6,7 +6,7 @@ use std::{sync::Once, thread, time::Duration};
 
 use tracing::{Span, Value, field::Empty, info_span};
 
-use crate::{clock, storage_key::StorageKey};
+use crate::{clock, key::StorageKey};
 
 /// A span that gets exactly one outcome, even if its future is dropped. The first outcome counts,
 /// because subscribers show a field twice if it is recorded twice.

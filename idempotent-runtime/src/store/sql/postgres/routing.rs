@@ -30,8 +30,8 @@ use crate::{
         connection_guard::{Acquired, ConnectionGuard},
         driver::{Location, OwnConnections, SqlPool, WritePermit},
         errors::busy,
+        sqlx_internals::close,
         timeout::{COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, within},
-        unstable::close,
     },
 };
 

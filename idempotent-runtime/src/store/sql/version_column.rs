@@ -9,7 +9,7 @@ use sqlx::SqlSafeStr as _;
 use super::{
     driver::{Statement, statement},
     errors::MISSING_TABLE_ADVICE,
-    queries::SqlDatabase,
+    executor::SqlDatabase,
     values::Value,
 };
 

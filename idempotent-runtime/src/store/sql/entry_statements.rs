@@ -8,16 +8,15 @@ use sqlx::SqlStr;
 use super::{
     SqlStore,
     driver::{Dialect, Statement, statement},
-    entry_row::{DueRow, EntryRow, FoundRow},
     errors::unless_conflict,
-    queries::SqlDatabase,
+    executor::SqlDatabase,
+    result_row::{DueRow, EntryRow, FoundRow},
     values::Value,
 };
 use crate::{
     clock,
-    fingerprint::Fingerprint,
+    key::{Fingerprint, StorageKey},
     record::Token,
-    storage_key::StorageKey,
     store::{
         CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, JournalStats,
         ListPosition, Put, Schedule, StoreError, Swap, format, report_unlisted,

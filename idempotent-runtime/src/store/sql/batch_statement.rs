@@ -7,14 +7,14 @@ use serde::Serialize;
 use super::{
     SqlStore,
     driver::{Statement, statement},
-    entries::{NewRow, advisory_lock, kind_and_token},
-    entry_row::EntryRow,
-    queries::SqlDatabase,
+    entry_statements::{NewRow, advisory_lock, kind_and_token},
+    executor::SqlDatabase,
+    result_row::EntryRow,
     values::{Value, millis},
 };
 use crate::{
     clock,
-    storage_key::StorageKey,
+    key::StorageKey,
     store::{Entry, EntryVersion},
 };
 

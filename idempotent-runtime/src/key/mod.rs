@@ -1,0 +1,23 @@
+//! What identifies a request.
+//!
+//! The [`Caller`] and the [`IdempotencyKey`] are digested into a [`StorageKey`], under which the
+//! store keeps the entry of the request. The [`Fingerprint`] shows whether a retry has the same
+//! payload.
+
+mod caller;
+mod idempotency_key;
+mod storage_key;
+mod fingerprint;
+
+pub use self::{
+    caller::{Caller, Subject},
+    fingerprint::Fingerprint,
+    idempotency_key::IdempotencyKey,
+    storage_key::{CallerId, StorageKey},
+};
+pub(crate) use self::{
+    caller::{Identity, is_repeated},
+    fingerprint::{Comparison, Payloads, json_digest},
+    idempotency_key::{ArgumentKey, KeySource, is_random_uuid, parse, parse_value},
+    storage_key::{Namespace, Part, Scope, without_names},
+};
