@@ -129,6 +129,7 @@ async fn a_server_with_a_slow_login_is_not_down() {
     drop(with_record(store.clone()).await);
     let settings = Settings::default().store_grace_period(Duration::from_secs(6));
     let replica = Service::on([store]).replica_with(settings);
+    stores::until_idle().await;
     proxy.strand();
     proxy.delay(Duration::from_millis(3200));
     let outcome = replica.send("/", "x").await.outcome();

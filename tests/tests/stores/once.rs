@@ -8,7 +8,7 @@ use idempotent_tests::{
     http::{Runs, post, send, until},
     service::{LEASE, Service},
 };
-use tokio::time::{sleep, timeout};
+use tokio::{select, sync::oneshot, time::sleep};
 
 const fn millis(n: u64) -> Duration {
     Duration::from_millis(n)
@@ -102,11 +102,15 @@ pub(crate) async fn work_without_a_readable_result_does_not_run_again(service: S
 pub(crate) async fn work_finishes_when_its_caller_leaves(service: Service) {
     let (one, runs) = (service.replica(), Runs::default());
     let counted = runs.clone();
+    let (caller_has_left, caller) = oneshot::channel();
     let work = one.runtime.once("report", async move {
-        sleep(millis(300)).await;
-        Ok::<_, ()>(counted.add())
+        let run = counted.add();
+        caller.await.map(|()| run).map_err(drop)
     });
-    assert!(timeout(millis(100), work.into_future()).await.is_err());
+    select! {
+        result = work.into_future() => panic!("the work has ended too early: {result:?}"),
+        () = until(|| runs.count() == 1) => caller_has_left.send(()).unwrap(),
+    }
     assert_eq!(
         service
             .replica()

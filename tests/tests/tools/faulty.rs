@@ -12,12 +12,12 @@ use tokio::time::{Instant, sleep, timeout};
 const SECOND: Duration = Duration::from_secs(1);
 const TOKEN: Token = Token::from_bytes([1; 16]);
 
-fn claim(token: Token) -> Entry {
-    Entry::Claim(Claim {
+fn claim(token: Token) -> Claim {
+    Claim {
         token,
         fingerprint: fingerprint(),
         lease: SECOND * 30,
-    })
+    }
 }
 
 /// Sends the command of a request for this operation.
@@ -34,13 +34,22 @@ async fn send(store: &impl Store, operation: Operation) -> Result<(), StoreError
             store
                 .journals()
                 .expect("the store has journals")
-                .swap(&key(1), claim(TOKEN).version(), Some(journal), HOUR)
+                .swap(
+                    &key(1),
+                    Entry::Claim(claim(TOKEN)).version(),
+                    Some(journal),
+                    HOUR,
+                )
                 .await
                 .map(drop)
         }
         Operation::Read => store.get(&key(1)).await.map(drop),
         Operation::Probe => store.probe().await,
-        _ => store.put(&key(1), claim(TOKEN), HOUR).await.map(drop),
+        Operation::Renew => store.put_renewal(&key(1), claim(TOKEN)).await.map(drop),
+        _ => store
+            .put(&key(1), Entry::Claim(claim(TOKEN)), HOUR)
+            .await
+            .map(drop),
     }
 }
 
@@ -127,10 +136,13 @@ async fn clones_of_a_leased_store_share_their_entries() {
     let replica = store.clone();
     let written = Put::Written { replaced: None };
     assert_eq!(
-        store.put(&key(1), claim(TOKEN), HOUR).await.unwrap(),
+        store
+            .put(&key(1), Entry::Claim(claim(TOKEN)), HOUR)
+            .await
+            .unwrap(),
         written
     );
-    let other = claim(Token::unique());
+    let other = Entry::Claim(claim(Token::unique()));
     let put = replica.put(&key(1), other.clone(), HOUR).await.unwrap();
     assert!(matches!(put, Put::Rejected { .. }));
     store.clear();
