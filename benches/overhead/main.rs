@@ -50,7 +50,7 @@ fn main() {
     IdempotencyRuntime::builder(Caller::authorization())
         .store(
             MemoryStore::new()
-                .max_bytes(4 << 30)
+                .try_max_bytes(4 << 30)
                 .expect("a valid limit"),
         )
         .build()

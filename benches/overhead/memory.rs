@@ -34,7 +34,7 @@ pub(crate) fn report() {
 /// A store with this many records of 213 bytes and one header.
 fn filled(from: u64, records: u64) -> MemoryStore {
     let store = MemoryStore::new()
-        .max_bytes(8 << 30)
+        .try_max_bytes(8 << 30)
         .expect("a valid limit");
     for n in from..from + records {
         let token = Token::unique();

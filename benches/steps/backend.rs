@@ -44,7 +44,7 @@ impl Backend {
             "memory" => (
                 Arc::new(
                     MemoryStore::new()
-                        .max_bytes(8 << 30)
+                        .try_max_bytes(8 << 30)
                         .expect("a valid limit"),
                 ),
                 Location::Memory,

@@ -35,6 +35,6 @@ pub(crate) async fn relay(shop: &Shop) -> Result<Relay<Postgres>, BoxError> {
             Ok(())
         },
     );
-    let bus = InProcessBus::new().subscribe(consumer)?;
-    Ok(Relay::new(&shop.outbox, bus).lease(RELAY_LEASE)?)
+    let bus = InProcessBus::new().try_subscribe(consumer)?;
+    Ok(Relay::new(&shop.outbox, bus).try_lease(RELAY_LEASE)?)
 }

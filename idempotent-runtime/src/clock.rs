@@ -106,7 +106,10 @@ impl StoreClock {
 ///
 /// If the process was suspended meanwhile, this function waits once more for `limit`. An answer may
 /// have arrived during the suspension, and the process needs time to read it.
-pub(crate) async fn within<F: Future + Unpin>(limit: Duration, mut future: F) -> Option<F::Output> {
+pub(crate) async fn suspend_aware_timeout<F: Future + Unpin>(
+    limit: Duration,
+    mut future: F,
+) -> Option<F::Output> {
     let deadline = after(limit);
     match time::timeout_at(deadline, &mut future).await {
         Ok(output) => Some(output),

@@ -1,13 +1,6 @@
 //! The errors of this library and of stores.
 
-use std::{
-    any::Any,
-    borrow::Cow,
-    error::Error as StdError,
-    fmt, io,
-    iter::successors,
-    net::{Ipv4Addr, UdpSocket},
-};
+use std::{any::Any, borrow::Cow, error::Error as StdError, fmt, iter::successors};
 
 /// A failed setup, a failed method of the [runtime](crate::IdempotencyRuntime) or of the
 /// [operator API](crate::operator), or a request that the module `client` cannot send.
@@ -198,52 +191,6 @@ impl StoreError {
         Self {
             no_answer: true,
             ..Self::unavailable(message)
-        }
-    }
-
-    /// Classifies a network error for a [probe](crate::store::Store::probe).
-    ///
-    /// A refused connection, a missing route and an unknown host name are
-    /// [`unavailable`](Self::unavailable). A timeout, a closed connection and a temporary DNS
-    /// failure are [`no_answer`](Self::no_answer). All other errors, such as a lack of local
-    /// sockets, are [`busy`](Self::busy).
-    pub fn from_io(error: &io::Error, message: impl Into<Cow<'static, str>>) -> Self {
-        use io::ErrorKind as Io;
-        match error.kind() {
-            Io::ConnectionRefused
-            | Io::HostUnreachable
-            | Io::NetworkUnreachable
-            | Io::NetworkDown
-            | Io::NotFound => Self::unavailable(message),
-            Io::TimedOut
-            | Io::ConnectionReset
-            | Io::ConnectionAborted
-            | Io::BrokenPipe
-            | Io::NotConnected
-            | Io::UnexpectedEof => Self::no_answer(message),
-            // The standard library has no error kind for a failed DNS lookup.
-            _ if error.to_string().contains("failed to lookup address") => {
-                Self::from_lookup(&error.to_string(), message)
-            }
-            _ => Self::busy(message),
-        }
-    }
-
-    fn from_lookup(reason: &str, message: impl Into<Cow<'static, str>>) -> Self {
-        // The messages of glibc, musl and macOS.
-        let unknown_name = [
-            "not known",
-            "No address",
-            "does not resolve",
-            "no usable address",
-        ];
-        // Without a free file descriptor, the resolver may report any name as unknown.
-        if UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).is_err() {
-            Self::busy(message)
-        } else if unknown_name.iter().any(|words| reason.contains(words)) {
-            Self::unavailable(message)
-        } else {
-            Self::no_answer(message)
         }
     }
 

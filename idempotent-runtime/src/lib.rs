@@ -188,6 +188,7 @@ pub use self::store::SqliteStore;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::transaction::Tx;
 pub use self::{
+    engine::{Health, StoreHealth},
     error::{Error, ErrorKind},
     http::{IdempotencyContext, IdempotencyLayer},
     key::{Caller, IdempotencyKey, Subject},
@@ -205,7 +206,7 @@ pub use self::{http::PreparedRecord, store::PostgresStore};
 pub mod __private {
     pub use crate::__idempotent_database as database;
     pub use crate::http::{
-        FromArguments, HandlerTransaction, Options, VerdictRule, Via, handler_bounds,
+        FromArguments, Options, TransactionContext, VerdictRule, Via, handler_bounds,
     };
     #[cfg(feature = "_sql")]
     pub use crate::http::{IsTx, PendingTx};

@@ -385,7 +385,7 @@ pub(crate) fn or_installed(runtime: Option<&IdempotencyRuntime>) -> Option<&Arc<
 ///
 /// let runtime = IdempotencyRuntime::builder(Caller::subject())
 ///     .settings(Settings::default())
-///     .store(MemoryStore::new().max_bytes(64 * 1024 * 1024)?)
+///     .store(MemoryStore::new().try_max_bytes(64 * 1024 * 1024)?)
 ///     .build()?;
 /// # drop(runtime);
 /// # Ok::<(), idempotent_runtime::Error>(())

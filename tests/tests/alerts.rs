@@ -113,7 +113,7 @@ async fn each_metric_in_the_rules_is_exported_under_that_name() {
         let exported = prometheus.render();
         exported.contains("\noutbox_dead_lettered 1\n") && exported.contains("\noutbox_pending ")
     });
-    Relay::new(&outbox, InProcessBus::new().subscribe(billing).unwrap())
+    Relay::new(&outbox, InProcessBus::new().try_subscribe(billing).unwrap())
         .run(has_reported)
         .await;
 

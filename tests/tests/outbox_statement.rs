@@ -170,7 +170,7 @@ async fn a_statement_wakes_an_idle_relay() {
     let database = PostgresDatabase::new().await;
     let (mut client, outbox) = open_shop(database.url()).await;
     let broker = Broker::default();
-    let relay = Relay::new(&outbox, broker.clone()).poll_interval(Duration::from_hours(1));
+    let relay = Relay::new(&outbox, broker.clone()).try_poll_interval(Duration::from_hours(1));
     tokio::spawn(relay.unwrap().run(pending::<()>()));
     // An idle relay doubles its pauses, so it polls after 8 s and then after 16 s.
     sleep(Duration::from_secs(10)).await;

@@ -114,7 +114,7 @@ pub(super) enum Action {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Change {
+pub(super) struct OutboxChange {
     action: Option<Action>,
     ids: Vec<FailedEventId>,
     reason: String,
@@ -126,7 +126,7 @@ pub(super) struct ChangeReport {
     skipped: Vec<FailedEventId>,
 }
 
-impl Change {
+impl OutboxChange {
     async fn apply(&self, admin: &Admin, operator: &Operator) -> Result<ChangeReport, Problem> {
         let Some(action) = self.action else {
             return Err(Problem::invalid("choose an action: retry or discard"));
@@ -156,7 +156,7 @@ struct OutboxPage<'a> {
     layout: &'a Layout,
     query: OutboxQuery,
     list: Option<EventList>,
-    draft: Change,
+    draft: OutboxChange,
 }
 
 impl OutboxPage<'_> {
@@ -174,7 +174,7 @@ pub(super) async fn page(
     layout: Layout,
     Query(query): Query<OutboxQuery>,
 ) -> Response {
-    show(&admin, layout, query, Change::default()).await
+    show(&admin, layout, query, OutboxChange::default()).await
 }
 
 pub(super) async fn submit(
@@ -184,7 +184,7 @@ pub(super) async fn submit(
     // `Form` cannot read a repeated field into a struct.
     Form(fields): Form<Vec<(String, String)>>,
 ) -> Result<Response, Problem> {
-    let mut change = Change::default();
+    let mut change = OutboxChange::default();
     let mut is_confirmed = false;
     for (name, value) in fields {
         match (name.as_str(), value.as_str()) {
@@ -227,12 +227,17 @@ pub(super) async fn json(
 pub(super) async fn submit_json(
     State(admin): State<Admin>,
     Extension(operator): Extension<Operator>,
-    change: Result<Json<Change>, JsonRejection>,
+    change: Result<Json<OutboxChange>, JsonRejection>,
 ) -> Result<Json<ChangeReport>, Problem> {
     change?.apply(&admin, &operator).await.map(Json)
 }
 
-async fn show(admin: &Admin, mut layout: Layout, query: OutboxQuery, draft: Change) -> Response {
+async fn show(
+    admin: &Admin,
+    mut layout: Layout,
+    query: OutboxQuery,
+    draft: OutboxChange,
+) -> Response {
     let list = layout.value_or_banner(read(admin, &query).await);
     layout.render(&OutboxPage {
         layout: &layout,

@@ -52,9 +52,9 @@ const PERMANENT_ERRORS: [&str; 5] = [
 const NO_TLS: &str = "scheme is not http";
 
 /// The result of sending a request once.
-pub(super) struct Attempt {
+pub(super) struct HttpAttempt {
     pub(super) result: Result<Response, Error>,
-    pub(super) decision: Decision,
+    pub(super) decision: RetryDecision,
 }
 
 /// What the client knows before it sends an attempt.
@@ -67,7 +67,7 @@ pub(super) struct AttemptContext<'a> {
 
 /// What a client does after an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Decision {
+pub(super) enum RetryDecision {
     /// The response is final. It can be a success or an error.
     Final,
     /// A retry cannot help until somebody changes the credentials, the URL or the service, or
@@ -78,7 +78,7 @@ pub(super) enum Decision {
     Retry,
 }
 
-impl Attempt {
+impl HttpAttempt {
     /// Waits for the response to an attempt.
     pub(super) async fn of(
         sending: impl Future<Output = Result<Response, Error>>,
@@ -95,9 +95,9 @@ impl Attempt {
             }
             Err(error) => {
                 let decision = if is_permanent(&error) {
-                    Decision::Blocked
+                    RetryDecision::Blocked
                 } else {
-                    Decision::Retry
+                    RetryDecision::Retry
                 };
                 Self {
                     result: Err(error),
@@ -187,7 +187,7 @@ impl Attempt {
         let causes = causes(error);
         let what = if causes.ends_with(NO_TLS) {
             "`reqwest` needs one of its TLS features for this URL"
-        } else if self.decision == Decision::Blocked {
+        } else if self.decision == RetryDecision::Blocked {
             "the request has failed, and a retry cannot help"
         } else if error.is_timeout() {
             "timeout"
@@ -208,7 +208,7 @@ impl Attempt {
     ) -> Result<Response, Error> {
         let mut response = self.result?;
         let is_replay = is_replay(&response, replay_header);
-        let is_final = self.decision == Decision::Final;
+        let is_final = self.decision == RetryDecision::Final;
         response.extensions_mut().insert(History {
             is_replay,
             is_final,
@@ -239,7 +239,7 @@ impl History {
         };
         Self {
             is_replay: is_replay(response, &REPLAY_HEADER),
-            is_final: decide(response, None, &only_attempt) == Decision::Final,
+            is_final: decide(response, None, &only_attempt) == RetryDecision::Final,
             attempts: 1,
         }
     }
@@ -292,10 +292,10 @@ fn decide(
     response: &Response,
     problem: Option<&Problem>,
     context: &AttemptContext<'_>,
-) -> Decision {
+) -> RetryDecision {
     if is_replay(response, context.replay_header) {
         // Every further attempt would get the same recorded response, even if it is a 503.
-        return Decision::Final;
+        return RetryDecision::Final;
     }
     let retry = problem.and_then(|problem| problem.retry.as_deref());
     match (
@@ -303,24 +303,28 @@ fn decide(
         response.status().as_u16(),
     ) {
         // After an operator has decided the outcome, a retry with the same key gets the result.
-        (Some("outcome-unknown" | "steps-diverged" | "workflow-parked"), _) => Decision::Blocked,
+        (Some("outcome-unknown" | "steps-diverged" | "workflow-parked"), _) => {
+            RetryDecision::Blocked
+        }
         // An unfinished request with a different payload holds the key.
-        (Some("key-reused"), _) if retry == Some("same-key") => Decision::Blocked,
+        (Some("key-reused"), _) if retry == Some("same-key") => RetryDecision::Blocked,
         // The server asks for a new key, but the client never changes a key by itself.
-        _ if matches!(retry, Some("never" | "new-key")) => Decision::Final,
-        (Some("response-unavailable"), _) => Decision::Final,
+        _ if matches!(retry, Some("never" | "new-key")) => RetryDecision::Final,
+        (Some("response-unavailable"), _) => RetryDecision::Final,
         (Some("caller-unidentified" | "misconfigured"), _)
-        | (_, 301 | 302 | 307 | 308 | 401 | 407) => Decision::Blocked,
-        (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => Decision::Retry,
-        _ if retry == Some("same-key") => Decision::Retry,
+        | (_, 301 | 302 | 307 | 308 | 401 | 407) => RetryDecision::Blocked,
+        (Some("in-flight"), _) | (_, 408 | 425 | 429 | 500..=599) => RetryDecision::Retry,
+        _ if retry == Some("same-key") => RetryDecision::Retry,
         // Many servers answer a plain 409 while they work on an earlier attempt.
-        (_, 409) if context.is_server_busy => Decision::Retry,
+        (_, 409) if context.is_server_busy => RetryDecision::Retry,
         // For example a 403 because of too many requests, or a 413 because the server has no room
         // now.
-        (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => Decision::Retry,
+        (_, 400..=499) if response.headers().contains_key(header::RETRY_AFTER) => {
+            RetryDecision::Retry
+        }
         // A workflow waits, or the outcome of the handler is unknown.
-        _ if response.headers().contains_key(UNFINISHED_HEADER) => Decision::Blocked,
-        _ => Decision::Final,
+        _ if response.headers().contains_key(UNFINISHED_HEADER) => RetryDecision::Blocked,
+        _ => RetryDecision::Final,
     }
 }
 
@@ -466,9 +470,9 @@ mod tests {
             .header(header::DATE, "Sun, 06 Nov 1994 08:49:37 GMT")
             .body("");
         let result = Ok(Response::from(response.unwrap()));
-        Attempt {
+        HttpAttempt {
             result,
-            decision: Decision::Retry,
+            decision: RetryDecision::Retry,
         }
         .retry_after()
     }

@@ -10,7 +10,7 @@ use reqwest::{Request, Response};
 use reqwest_middleware::{Error, Middleware, Next};
 use tokio::time::sleep;
 
-use super::attempt::{Attempt, AttemptContext, Decision, REPLAY_HEADER};
+use super::attempt::{AttemptContext, HttpAttempt, REPLAY_HEADER, RetryDecision};
 use crate::{
     clock::{self, Instant},
     error::{self, ErrorKind},
@@ -39,11 +39,15 @@ pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 /// use idempotent_runtime::client::Retry;
 /// use reqwest_middleware::ClientBuilder;
 ///
-/// let retry = Retry::new().timeout(Duration::from_secs(5))?.deadline(Duration::from_mins(10))?;
+/// let retry = Retry::new()
+///     .timeout(Duration::from_secs(5))
+///     .deadline(Duration::from_mins(10));
 /// let client = ClientBuilder::new(reqwest::Client::new()).with(retry).build();
 /// # drop(client);
-/// # Ok::<(), idempotent_runtime::Error>(())
 /// ```
+///
+/// If an option is out of bounds, no request is sent. Each one fails with an error of the kind
+/// [`Configuration`](ErrorKind::Configuration), which names the option.
 #[derive(Debug, Clone)]
 #[must_use = "a `Retry` does nothing before a client uses it"]
 pub struct Retry {
@@ -81,24 +85,20 @@ impl Retry {
     /// The maximum number of attempts, including the first. Default: no limit before the
     /// [deadline](Self::deadline).
     ///
-    /// # Errors
-    ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) if `attempts` is 0.
-    pub fn attempts(mut self, attempts: u32) -> Result<Self, error::Error> {
-        self.attempts = at_least("Retry::attempts", attempts, &1)?;
-        Ok(self)
+    /// The number must be at least 1.
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        self.attempts = attempts;
+        self
     }
 
     /// How long one attempt may take, including the response body. Default 30 s. If the
     /// request has a timeout of its own (`RequestBuilder::timeout`), this timeout is used instead.
     /// The timeout of the `reqwest::Client` is not used.
     ///
-    /// # Errors
-    ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
-    pub fn timeout(mut self, timeout: Duration) -> Result<Self, error::Error> {
-        self.timeout = at_least("Retry::timeout", timeout, &MIN_TIMEOUT)?;
-        Ok(self)
+    /// The time must be at least 1 ms.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
     }
 
     /// How long all attempts may take together, including the backoffs between them. Default 2 min.
@@ -108,24 +108,20 @@ impl Retry {
     /// still take effect. The client does not retry if the backoff would end after the deadline. If
     /// another middleware of the client waits, the call can end after the deadline.
     ///
-    /// # Errors
-    ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
-    pub fn deadline(mut self, deadline: Duration) -> Result<Self, error::Error> {
-        self.deadline = at_least("Retry::deadline", deadline, &MIN_TIMEOUT)?;
-        Ok(self)
+    /// The time must be at least 1 ms.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = deadline;
+        self
     }
 
     /// Sets the initial and the maximum backoff. The backoff doubles after each attempt, and jitter
     /// shortens it. Default 200 ms and 10 s.
     ///
-    /// # Errors
-    ///
-    /// [`Configuration`](crate::ErrorKind::Configuration) unless 1 ms ≤ `min` ≤ `max` ≤ 1 h.
-    pub fn backoff(mut self, min: Duration, max: Duration) -> Result<Self, error::Error> {
-        self.min_backoff = in_bounds("Retry::backoff(min, _)", min, MIN_BACKOFF..=MAX_BACKOFF)?;
-        self.max_backoff = in_bounds("Retry::backoff(_, max)", max, min..=MAX_BACKOFF)?;
-        Ok(self)
+    /// Both must be between 1 ms and 1 h, and `max` must be at least `min`.
+    pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
+        self.min_backoff = min;
+        self.max_backoff = max;
+        self
     }
 
     /// Caps the delay that a server can request with `Retry-After`. Default 60 s.
@@ -147,6 +143,16 @@ impl Retry {
     pub fn replay_header(mut self, header: HeaderName) -> Self {
         self.replay_header = header;
         self
+    }
+
+    fn check_options(&self) -> Result<(), error::Error> {
+        at_least("Retry::attempts", self.attempts, &1)?;
+        at_least("Retry::timeout", self.timeout, &MIN_TIMEOUT)?;
+        at_least("Retry::deadline", self.deadline, &MIN_TIMEOUT)?;
+        let (min, max) = (self.min_backoff, self.max_backoff);
+        in_bounds("Retry::backoff(min, _)", min, MIN_BACKOFF..=MAX_BACKOFF)?;
+        in_bounds("Retry::backoff(_, max)", max, min..=MAX_BACKOFF)?;
+        Ok(())
     }
 
     /// Adds a key to the request if it has none, and returns the key. Requests with a safe method,
@@ -172,7 +178,7 @@ impl Retry {
     }
 
     /// The backoff after attempt number `attempts`.
-    fn next_backoff(&self, attempts: u32, last: &Attempt) -> Duration {
+    fn next_backoff(&self, attempts: u32, last: &HttpAttempt) -> Duration {
         let backoff = |failures| clock::backoff(self.min_backoff, self.max_backoff, failures);
         match last.retry_after() {
             // Jitter spreads the retries. Otherwise all clients that were rejected together
@@ -191,6 +197,7 @@ impl Middleware for Retry {
         extensions: &mut Extensions,
         next: Next<'_>,
     ) -> Result<Response, Error> {
+        self.check_options().map_err(Error::middleware)?;
         let key = self
             .add_key(&mut request, extensions)
             .map_err(Error::middleware)?;
@@ -218,7 +225,7 @@ impl Middleware for Retry {
                 is_server_busy,
             };
             let response = next.clone().run(copy, extensions);
-            let attempt = Attempt::of(response, context).await;
+            let attempt = HttpAttempt::of(response, context).await;
             let is_lost = attempt.is_lost(request.url());
             *lost_at.lock() = if is_lost { Some(clock::now()) } else { earlier };
             may_be_received |= attempt.may_be_received(request.url());
@@ -226,8 +233,8 @@ impl Middleware for Retry {
             let backoff = self.next_backoff(attempts, &attempt);
             let time_needed = start.elapsed().saturating_add(backoff);
             let is_over = attempts >= self.attempts || time_needed >= self.deadline;
-            if attempt.decision != Decision::Retry || is_over {
-                if attempt.decision == Decision::Retry || attempt.is_error() {
+            if attempt.decision != RetryDecision::Retry || is_over {
+                if attempt.decision == RetryDecision::Retry || attempt.is_error() {
                     log_end(&request, key_end, &attempt, attempts, may_be_received);
                 }
                 let is_stopped = attempt.is_timeout() && start.elapsed() >= self.deadline;
@@ -274,7 +281,7 @@ fn key_end(key: &IdempotencyKey) -> &str {
 fn log_retry(
     request: &Request,
     key: Option<&str>,
-    attempt: &Attempt,
+    attempt: &HttpAttempt,
     attempts: u32,
     backoff: Duration,
 ) {
@@ -291,7 +298,7 @@ fn log_retry(
 fn log_end(
     request: &Request,
     key: Option<&str>,
-    attempt: &Attempt,
+    attempt: &HttpAttempt,
     attempts: u32,
     may_be_received: bool,
 ) {
@@ -299,7 +306,7 @@ fn log_end(
     let host = request.url().host_str();
     let outcome = attempt.summary();
     let reason = match attempt.decision {
-        Decision::Retry => "the deadline or the maximum number of attempts is reached",
+        RetryDecision::Retry => "the deadline or the maximum number of attempts is reached",
         _ => "the error is final",
     };
     let effect = if may_be_received && key.is_some() {

@@ -9,7 +9,7 @@ use super::{
     key_holder::ClaimResult,
     lease::Lease,
     run_limit::RunPermit,
-    single_flight::{Leader, Role, WaitOutcome, WaitTimer},
+    single_flight::{FlightRole, Leader, WaitOutcome, WaitTimer},
 };
 use crate::{
     clock,
@@ -34,8 +34,8 @@ pub(crate) async fn admit(request: &Arc<Request>) -> Admission {
     // its record.
     let leader = loop {
         match engine.flights.join(request) {
-            Role::Leader(leader) => break leader,
-            Role::Follower(flight) => match flight.follow(request, &mut timer).await {
+            FlightRole::Leader(leader) => break leader,
+            FlightRole::Follower(flight) => match flight.follow(request, &mut timer).await {
                 WaitOutcome::Record(record) => return request.answer(record),
                 WaitOutcome::Reject(rejection) => return Admission::Reject(rejection),
                 WaitOutcome::LeaderFailed {

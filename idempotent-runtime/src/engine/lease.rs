@@ -11,8 +11,9 @@ use tokio::time::timeout;
 use super::{
     Rejection, Request, events,
     key_holder::ClaimResult,
+    last_write::{LastWrite, needs_confirmation},
     lease_renewal::{LeaseRenewal, RunningClaim},
-    retry_queue::{LastWrite, PendingWrite, needs_confirmation},
+    retry_queue::PendingWrite,
     run_limit::RunPermit,
     single_flight::Leader,
 };
@@ -244,7 +245,7 @@ impl Lease {
                 sent.await
             } else {
                 // After a freeze, the answer may be the record of a duplicate.
-                clock::within(self.write_timeout(), pin!(sent))
+                clock::suspend_aware_timeout(self.write_timeout(), pin!(sent))
                     .await
                     .unwrap_or_else(no_answer)
             };

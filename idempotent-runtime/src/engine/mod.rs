@@ -23,6 +23,7 @@ mod admit;
 mod lease;
 mod run_limit;
 mod retry_queue;
+mod last_write;
 mod lease_renewal;
 mod single_flight;
 mod store_claim;

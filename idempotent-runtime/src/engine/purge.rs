@@ -44,7 +44,7 @@ async fn purge_store(engine: &Weak<Engine>, index: usize) {
             continue;
         }
         let purge = async {
-            let purged = clock::within(PURGE_TIMEOUT, store.purge()).await;
+            let purged = clock::suspend_aware_timeout(PURGE_TIMEOUT, store.purge()).await;
             purged.unwrap_or_else(|| Err(StoreError::no_answer("no answer in time")))
         };
         let began = clock::now();

@@ -43,7 +43,7 @@ pub(crate) async fn read_body(response: &mut Response, request: &Request) -> Opt
     // Nearly every body is in memory already, so it is first read without a timer.
     let mut end = buffer.read(&mut body).now_or_never();
     if end.is_none() {
-        end = clock::within(timeout, pin!(buffer.read(&mut body))).await;
+        end = clock::suspend_aware_timeout(timeout, pin!(buffer.read(&mut body))).await;
     }
     let bytes = buffer.into_bytes();
     if let Some(End::Complete(None)) = end {

@@ -14,11 +14,10 @@ use std::{
 use tokio::{runtime::Handle, sync::Semaphore, time::sleep};
 use tokio_util::task::TaskTracker;
 
-use super::{Request, events, lease_renewal::LeaseRenewal, single_flight::Leader};
-use crate::{
-    clock, error::StoreError, record::Record, settings::MAX_RETENTION,
-    store::claim_rules::CompleteOutcome,
+use super::{
+    Request, events, last_write::LastWrite, lease_renewal::LeaseRenewal, single_flight::Leader,
 };
+use crate::clock;
 
 /// If the pending writes take more bytes than this, new records in this queue are stored without
 /// their response. A retry of such a request gets a 409.
@@ -39,78 +38,6 @@ const MIN_RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// The longest backoff before a write is sent again, while at most a thousand writes are pending.
 /// With more, it is one millisecond for each pending write.
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(1);
-
-/// The last write of a request to the store.
-pub(super) enum LastWrite {
-    /// The handler has succeeded, or its outcome is unknown: store this record.
-    Complete(Arc<Record>),
-    /// The handler has failed or has not begun: remove the claim.
-    Release,
-}
-
-impl LastWrite {
-    /// How long the store keeps the record, or a claim that is not removed. After this time the
-    /// write is not sent again, because the entry would have expired.
-    fn lifetime(&self, request: &Request) -> Duration {
-        match self {
-            Self::Release => request.holder.release_period(request),
-            // An operator needs time to decide an unknown outcome.
-            Self::Complete(record) if record.response().is_none() => MAX_RETENTION,
-            Self::Complete(_) => request.policy.retention,
-        }
-    }
-
-    /// Returns the record that the store has for the key after this write, if there is one. `age`
-    /// is the time since the request has ended. The record expires earlier by this time.
-    pub(super) async fn send(
-        &self,
-        request: &Request,
-        age: Duration,
-    ) -> Result<Option<Arc<Record>>, StoreError> {
-        let Self::Complete(record) = self else {
-            return request.holder.release(request).await;
-        };
-        let lifetime = self.lifetime(request).saturating_sub(age);
-        let outcome = request.holder.complete(request, record, lifetime).await?;
-        if !self.needs_confirmation(request) || outcome == CompleteOutcome::ReplacedOther {
-            events::completed(request, &outcome);
-        }
-        Ok(match outcome {
-            CompleteOutcome::Completed(first) => Some(first),
-            CompleteOutcome::Rejected => None,
-            CompleteOutcome::Stored | CompleteOutcome::ReplacedOther => Some(Arc::clone(record)),
-        })
-    }
-
-    pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
-        matches!(self, Self::Complete(record) if needs_confirmation(request, record))
-    }
-
-    pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
-        let (operation, consequence) = match self {
-            Self::Complete(_) if request.is_record_delegated() => (
-                "complete",
-                "it is not known yet whether a handler has committed its record, so the request \
-                 gets a 503. If its transaction is still open, commit before the handler returns",
-            ),
-            Self::Complete(_) => (
-                "complete",
-                "the record of a request is not stored yet, and is sent to the store again",
-            ),
-            Self::Release => (
-                "release",
-                "the claim of a failed request is not removed yet, and the removal is sent to the \
-                 store again. Until then a retry may have to wait",
-            ),
-        };
-        events::store_failed(request, operation, error, consequence);
-    }
-}
-
-/// True if no client may get this response before the store has accepted it.
-pub(super) fn needs_confirmation(request: &Request, record: &Record) -> bool {
-    request.is_record_delegated() || (request.has_fenced_holder() && record.response().is_some())
-}
 
 pub(super) struct PendingWrite {
     pub(super) request: Arc<Request>,

@@ -55,7 +55,7 @@ enum Progress {
     Failed,
 }
 
-pub(super) enum Role {
+pub(super) enum FlightRole {
     Leader(Leader),
     Follower(Arc<Flight>),
 }
@@ -76,9 +76,9 @@ impl SingleFlight {
         self.0.lock().is_empty()
     }
 
-    pub(super) fn join(&self, request: &Arc<Request>) -> Role {
+    pub(super) fn join(&self, request: &Arc<Request>) -> FlightRole {
         match self.0.lock().entry(request.key) {
-            Entry::Occupied(flight) => Role::Follower(Arc::clone(flight.get())),
+            Entry::Occupied(flight) => FlightRole::Follower(Arc::clone(flight.get())),
             Entry::Vacant(free) => {
                 let flight = Arc::new(Flight {
                     progress: Mutex::new(Progress::Undecided),
@@ -87,7 +87,7 @@ impl SingleFlight {
                 });
                 free.insert(Arc::clone(&flight));
                 let request = Arc::clone(request);
-                Role::Leader(Leader { flight, request })
+                FlightRole::Leader(Leader { flight, request })
             }
         }
     }

@@ -37,7 +37,7 @@ use super::verdict_rule::VerdictRule;
 use crate::transaction::Tx;
 use crate::{
     error::{Error, ErrorKind},
-    key::{ArgumentKey, Subject, json_digest},
+    key::{ParsedKey, Subject, json_digest},
     verdict::Verdict,
     workflow::{IntoWorkflow, Steps},
 };
@@ -435,10 +435,10 @@ pub struct KeyValue<'a, T: ?Sized>(pub &'a T);
 /// implementations for these types would overlap. So each one is for another number of `&`, and the
 /// compiler takes the first one that fits.
 pub trait ReadKey {
-    fn __idempotent_key(&self) -> Option<ArgumentKey>;
+    fn __idempotent_key(&self) -> Option<ParsedKey>;
 }
 impl<T: JsonValue> ReadKey for &&&&&KeyValue<'_, T> {
-    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+    fn __idempotent_key(&self) -> Option<ParsedKey> {
         self.0.non_null().map(|value| match value {
             // With its quotes, a blank string would be a valid key.
             Value::String(string) if string.trim().is_empty() => "".parse(),
@@ -452,27 +452,27 @@ impl<T: JsonValue> ReadKey for &&&&&KeyValue<'_, T> {
     }
 }
 impl<T: Display + ?Sized> ReadKey for &&&&KeyValue<'_, T> {
-    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+    fn __idempotent_key(&self) -> Option<ParsedKey> {
         Some(self.0.to_string().parse())
     }
 }
 impl<T: Display> ReadKey for &&&KeyValue<'_, Option<T>> {
-    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+    fn __idempotent_key(&self) -> Option<ParsedKey> {
         self.0.as_ref().map(|key| key.to_string().parse())
     }
 }
 impl<T: Display> ReadKey for &&&KeyValue<'_, &Option<T>> {
-    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+    fn __idempotent_key(&self) -> Option<ParsedKey> {
         self.0.as_ref().map(|key| key.to_string().parse())
     }
 }
 impl<T: Borrow<HeaderValue>> ReadKey for &&KeyValue<'_, T> {
-    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+    fn __idempotent_key(&self) -> Option<ParsedKey> {
         Some(header_key(self.0.borrow()))
     }
 }
 impl<T: Borrow<HeaderValue>> ReadKey for &KeyValue<'_, Option<T>> {
-    fn __idempotent_key(&self) -> Option<ArgumentKey> {
+    fn __idempotent_key(&self) -> Option<ParsedKey> {
         self.0.as_ref().map(|value| header_key(value.borrow()))
     }
 }
@@ -480,14 +480,14 @@ impl<T> KeyValue<'_, T> {
     /// The compiler chooses this method for a value that cannot be a key, and shows the error
     /// message of [`IsKey`].
     #[must_use]
-    pub fn __idempotent_key(&self) -> Option<ArgumentKey>
+    pub fn __idempotent_key(&self) -> Option<ParsedKey>
     where
         T: IsKey,
     {
         None
     }
 }
-fn header_key(value: &HeaderValue) -> ArgumentKey {
+fn header_key(value: &HeaderValue) -> ParsedKey {
     String::from_utf8_lossy(value.as_bytes()).parse()
 }
 

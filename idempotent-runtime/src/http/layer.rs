@@ -45,7 +45,7 @@ use crate::{
 /// let runtime = IdempotencyRuntime::in_memory(Caller::subject());
 /// let idempotency = IdempotencyLayer::new(runtime)
 ///     .required()
-///     .retention(Duration::from_hours(48))?;
+///     .try_retention(Duration::from_hours(48))?;
 /// let app: Router = Router::new()
 ///     .route("/orders", post(|body: String| async move { body }))
 ///     .route_layer(idempotency)
@@ -121,10 +121,10 @@ impl IdempotencyLayer {
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] if the name is blank.
-    pub fn name(mut self, name: impl Into<String>) -> Result<Self, Error> {
+    pub fn try_name(mut self, name: impl Into<String>) -> Result<Self, Error> {
         let name = name.into();
         if name.trim().is_empty() {
-            let message = "`IdempotencyLayer::name` is empty: pass a name, or remove the call";
+            let message = "`IdempotencyLayer::try_name` is empty: pass a name, or remove the call";
             return Err(Error::new(ErrorKind::Configuration, message));
         }
         self.name = Some(name);
@@ -136,7 +136,7 @@ impl IdempotencyLayer {
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] if a pointer is empty or malformed.
-    pub fn ignore(
+    pub fn try_ignore(
         mut self,
         pointers: impl IntoIterator<Item: Into<String>>,
     ) -> Result<Self, Error> {
@@ -145,8 +145,8 @@ impl IdempotencyLayer {
             let mut escapes = pointer.split('~').skip(1);
             if !pointer.starts_with('/') || !escapes.all(|rest| rest.starts_with(['0', '1'])) {
                 let message = format!(
-                    "`IdempotencyLayer::ignore` has {pointer:?}, which is not a JSON pointer to a \
-                     field: start with `/`, and write `~0` for `~`"
+                    "`IdempotencyLayer::try_ignore` has {pointer:?}, which is not a JSON pointer \
+                     to a field: start with `/`, and write `~0` for `~`"
                 );
                 return Err(Error::new(ErrorKind::Configuration, message));
             }
@@ -182,8 +182,8 @@ impl IdempotencyLayer {
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] unless the time is between 1 hour and 1 week.
-    pub fn retention(mut self, time: Duration) -> Result<Self, Error> {
-        let time = in_bounds("IdempotencyLayer::retention", time, RETENTION_BOUNDS)?;
+    pub fn try_retention(mut self, time: Duration) -> Result<Self, Error> {
+        let time = in_bounds("IdempotencyLayer::try_retention", time, RETENTION_BOUNDS)?;
         self.options.retention = Some(time);
         Ok(self)
     }
@@ -193,8 +193,8 @@ impl IdempotencyLayer {
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] if the time is longer than 60 s.
-    pub fn wait(mut self, time: Duration) -> Result<Self, Error> {
-        self.options.wait = Some(in_bounds("IdempotencyLayer::wait", time, WAIT_BOUNDS)?);
+    pub fn try_wait(mut self, time: Duration) -> Result<Self, Error> {
+        self.options.wait = Some(in_bounds("IdempotencyLayer::try_wait", time, WAIT_BOUNDS)?);
         Ok(self)
     }
 
@@ -203,8 +203,12 @@ impl IdempotencyLayer {
     /// # Errors
     ///
     /// [`ErrorKind::Configuration`] unless the time is between 1 s and 1 h.
-    pub fn lease(mut self, time: Duration) -> Result<Self, Error> {
-        self.options.lease = Some(in_bounds("IdempotencyLayer::lease", time, LEASE_BOUNDS)?);
+    pub fn try_lease(mut self, time: Duration) -> Result<Self, Error> {
+        self.options.lease = Some(in_bounds(
+            "IdempotencyLayer::try_lease",
+            time,
+            LEASE_BOUNDS,
+        )?);
         Ok(self)
     }
 

@@ -41,7 +41,7 @@ pub use self::{
     extract::{Idempotent, Via},
     layer::{IdempotencyLayer, IdempotencyService, ResponseFuture},
     options::Options,
-    run::{FromArguments, HandlerFuture, HandlerResponse, HandlerTransaction},
+    run::{FromArguments, HandlerFuture, HandlerResponse, TransactionContext},
     verdict_rule::VerdictRule,
     workflow::WorkflowFuture,
 };

@@ -17,7 +17,7 @@ use crate::{
     body::has_content_type,
     engine::{KeyHolder, Request},
     key::{
-        self, ArgumentKey, Comparison, Fingerprint, Identity, KeySource, Part, Scope, Subject,
+        self, Comparison, Fingerprint, Identity, KeySource, ParsedKey, Part, Scope, Subject,
         is_repeated, without_names,
     },
     runtime::Runtime,
@@ -117,7 +117,7 @@ impl KeyedRequest {
 
     /// Sets the key from the option `key`. Retries are compared by `compared`, the values of the
     /// option `compare`, instead of the body. Fails if the key is malformed.
-    pub(super) fn set_key(&mut self, key: ArgumentKey, compared: Vec<u8>) -> Result<(), Response> {
+    pub(super) fn set_key(&mut self, key: ParsedKey, compared: Vec<u8>) -> Result<(), Response> {
         let key = key
             .map_err(|error| Problem::ArgumentKeyMalformed(&error).response(Some(&self.runtime)))?;
         self.scope

@@ -33,12 +33,12 @@ use crate::{
         recorded_headers,
     },
     error::StoreErrorKind,
-    key::{ArgumentKey, IdempotencyKey, KeySource, Subject},
+    key::{IdempotencyKey, KeySource, ParsedKey, Subject},
     openapi::OptionalKey,
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::{self, Runtime},
     telemetry::{metrics::RouteMetrics, spans::OutcomeSpan},
-    transaction::{self, RequestTransaction, TransactionOptions},
+    transaction::{self, DynOpenTransaction, TransactionOptions},
     verdict::Verdict,
 };
 
@@ -122,25 +122,21 @@ enum Start {
     },
     /// The request has no key, but the handler needs a transaction.
     Transaction {
-        transaction: PendingTransaction,
+        context: TransactionContext,
         handler_name: &'static str,
         verdict_rule: VerdictRule,
     },
     Rejected(Box<Response>),
 }
 
-/// The transaction that [`HandlerFuture`] must begin before the handler. `None` if the handler has
-/// no transaction, or if a unit test of the user calls the handler with a transaction of its own.
+/// The transaction that [`HandlerFuture`] must begin before the handler, and its runtime.
 #[expect(
     missing_debug_implementations,
     reason = "only generated code uses this type"
 )]
-pub struct HandlerTransaction(pub(super) Option<PendingTransaction>);
-
-/// A transaction that has not begun yet, and the runtime that it belongs to.
-pub(super) struct PendingTransaction {
+pub struct TransactionContext {
     pub(super) runtime: Arc<Runtime>,
-    pub(super) store: Arc<dyn RequestTransaction>,
+    pub(super) transaction: Arc<dyn DynOpenTransaction>,
 }
 
 /// What the options `subject`, `key` and `compare` read from the arguments of the handler, such as
@@ -150,7 +146,7 @@ pub struct FromArguments {
     /// The value of the option `subject`, which names the caller.
     pub subject: Option<Subject>,
     /// The value of the option `key`, if the request has one.
-    pub key: Option<ArgumentKey>,
+    pub key: Option<ParsedKey>,
     /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the
     /// body.
     pub compared: Vec<u8>,
@@ -189,24 +185,24 @@ impl<F, D> HandlerFuture<F, D> {
     ) -> Self {
         Self::transactional(options, last, |last, is_keyed| {
             let (values, handler) = make(last, is_keyed);
-            (values, HandlerTransaction(None), handler)
+            (values, None, handler)
         })
     }
 
-    /// Like [`new`](Self::new), for a handler in a transaction. `make` also returns the object that
-    /// begins the transaction before the handler runs. In a unit test this is `HandlerTransaction(None)`,
+    /// Like [`new`](Self::new), for a handler in a transaction. `make` also returns the
+    /// transaction, which must begin before the handler runs. In a unit test it returns `None`,
     /// because the test has begun the transaction itself.
     #[doc(hidden)]
     pub fn transactional<L, const K: bool>(
         options: &Options<'_>,
         last: Idempotent<L, K>,
-        make: impl FnOnce(L, bool) -> (FromArguments, HandlerTransaction, F),
+        make: impl FnOnce(L, bool) -> (FromArguments, Option<TransactionContext>, F),
     ) -> Self {
         let is_keyed = matches!(last.key, Key::Present(_));
         // `make` is called in only one place of the code, because a debug build reserves memory for
         // the handler's future at each such place.
-        let (values, handler_transaction, handler) = make(last.inner, is_keyed);
-        let start = Start::new(options, last.key, values, handler_transaction);
+        let (values, context, handler) = make(last.inner, is_keyed);
+        let start = Start::new(options, last.key, values, context);
         let state = match start.unwrap_or_else(|rejected| Some(Start::Rejected(Box::new(rejected))))
         {
             None => State::Plain { handler },
@@ -229,28 +225,28 @@ impl Start {
         options: &Options<'_>,
         key: Key,
         values: FromArguments,
-        HandlerTransaction(transaction): HandlerTransaction,
+        context: Option<TransactionContext>,
     ) -> Result<Option<Self>, Response> {
         let FromArguments {
             subject,
             key: argument,
             compared,
         } = values;
-        if let Some(transaction) = &transaction {
-            transaction.store.configure(TransactionOptions {
+        if let Some(context) = &context {
+            context.transaction.configure(TransactionOptions {
                 isolation: options.isolation,
                 changes_role: options.changes_role,
             });
         }
         let Some(mut keyed) = key.resolve(options, argument, compared)? else {
-            return Ok(transaction.map(|transaction| Self::Transaction {
-                transaction,
+            return Ok(context.map(|context| Self::Transaction {
+                context,
                 handler_name: options.handler,
                 verdict_rule: options.verdict.clone(),
             }));
         };
-        let holder: Arc<dyn KeyHolder> = match transaction {
-            Some(transaction) => transaction.store,
+        let holder: Arc<dyn KeyHolder> = match context {
+            Some(context) => context.transaction,
             None => Arc::new(StoreClaim),
         };
         let request = keyed.identify(options, subject.as_ref(), holder)?;
@@ -264,7 +260,7 @@ impl Key {
     pub(super) fn resolve(
         self,
         options: &Options<'_>,
-        argument: Option<ArgumentKey>,
+        argument: Option<ParsedKey>,
         compared: Vec<u8>,
     ) -> Result<Option<Box<KeyedRequest>>, Response> {
         let is_required = |runtime: Option<&Runtime>| {
@@ -364,11 +360,11 @@ where
                     },
                 )),
                 Start::Transaction {
-                    transaction,
+                    context,
                     handler_name,
                     verdict_rule,
                 } => Box::pin(run_without_key(
-                    transaction,
+                    context,
                     handler_name,
                     verdict_rule,
                     handler,
@@ -510,7 +506,10 @@ async fn finish(
 
 /// Runs a handler in a transaction for a request without a key.
 async fn run_without_key<F>(
-    PendingTransaction { runtime, store }: PendingTransaction,
+    TransactionContext {
+        runtime,
+        transaction,
+    }: TransactionContext,
     name: &'static str,
     verdict_rule: VerdictRule,
     handler: F,
@@ -519,7 +518,7 @@ where
     F: Future<Output: IntoResponse> + Send + 'static,
 {
     let token = runtime.engine.uncounted_runs.token();
-    if let Err(error) = store.begin().await {
+    if let Err(error) = transaction.begin().await {
         transaction::report_failure(None, name, &error);
         return reject(
             Rejection::StoreUnavailable,
@@ -532,8 +531,8 @@ where
         let _token = token;
         let (parts, body) = handler.await.into_response().into_parts();
         if verdict_rule.verdict(&runtime, &parts) == Verdict::Release {
-            store.roll_back().await;
-        } else if let Err(error) = store.commit().await {
+            transaction.roll_back().await;
+        } else if let Err(error) = transaction.commit().await {
             // A 503 asks for a retry, which has no key and would write everything again. This is
             // only safe after a conflict: after a lost reply, the transaction may be committed.
             let rejection = match error.kind() {

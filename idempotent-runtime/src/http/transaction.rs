@@ -7,9 +7,8 @@ use axum::{extract::FromRequestParts, http::request::Parts, response::Response};
 use sqlx::Database;
 
 use super::{
-    HandlerTransaction, Idempotent,
+    Idempotent, TransactionContext,
     problem::{Problem, no_runtime},
-    run::PendingTransaction,
     upload::UploadTimeout,
 };
 use crate::{
@@ -41,16 +40,17 @@ type MakeTx<T> = Box<dyn FnOnce() -> T + Send>;
 )]
 pub struct PendingTx<T: IsTx> {
     make_tx: MakeTx<T>,
-    handler_transaction: HandlerTransaction,
+    /// `None` in a unit test, which has begun the transaction itself.
+    context: Option<TransactionContext>,
 }
 
 impl<T: IsTx> PendingTx<T> {
-    /// Returns a function that makes the `Tx` for the handler, and a [`HandlerTransaction`] that must begin the
-    /// transaction first.
+    /// Returns a function that makes the `Tx` for the handler, and the transaction that must begin
+    /// first.
     #[doc(hidden)]
     #[must_use]
-    pub fn split(self) -> (MakeTx<T>, HandlerTransaction) {
-        (self.make_tx, self.handler_transaction)
+    pub fn split(self) -> (MakeTx<T>, Option<TransactionContext>) {
+        (self.make_tx, self.context)
     }
 }
 
@@ -58,7 +58,7 @@ impl<DB: Database> From<Tx<DB>> for PendingTx<Tx<DB>> {
     fn from(tx: Tx<DB>) -> Self {
         Self {
             make_tx: Box::new(|| tx),
-            handler_transaction: HandlerTransaction(None),
+            context: None,
         }
     }
 }
@@ -86,16 +86,13 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
             return Err(Problem::Misconfigured.response(Some(runtime)));
         };
         let transaction = Arc::new(OpenTransaction::new(store.clone()));
-        let handler_transaction = HandlerTransaction(Some(PendingTransaction {
+        let context = Some(TransactionContext {
             runtime: Arc::clone(runtime),
-            store: Arc::clone(&transaction) as _,
-        }));
+            transaction: Arc::clone(&transaction) as _,
+        });
         let make_tx = Box::new(move || transaction.tx());
         let upload_timeout = UploadTimeout(runtime.settings.upload_timeout);
         parts.extensions.insert(upload_timeout);
-        Ok(Self {
-            make_tx,
-            handler_transaction,
-        })
+        Ok(Self { make_tx, context })
     }
 }

@@ -35,12 +35,12 @@ use crate::{
 #[must_use = "futures do nothing unless you `.await` or poll them"]
 pub struct WorkflowFuture<F, D = RequiredKey> {
     /// `None` after the first poll.
-    ready: Option<Box<(Result<Start, Response>, F)>>,
+    ready: Option<Box<(Result<WorkflowRequest, Response>, F)>>,
     running: Option<BoxFuture<'static, Response>>,
     marker: PhantomData<fn() -> D>,
 }
 
-struct Start {
+struct WorkflowRequest {
     request: Arc<Request>,
     keyed: Box<KeyedRequest>,
     attempt: Arc<Attempt>,
@@ -72,7 +72,10 @@ impl<F, D> WorkflowFuture<F, D> {
     ) -> Self {
         let (values, handler) = make(last.inner, matches!(last.key, Key::Present(_)));
         Self {
-            ready: Some(Box::new((Start::new(options, last.key, values), handler))),
+            ready: Some(Box::new((
+                WorkflowRequest::new(options, last.key, values),
+                handler,
+            ))),
             running: None,
             marker: PhantomData,
         }
@@ -88,8 +91,9 @@ where
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(ready) = self.ready.take() {
             let (start, handler) = *ready;
-            match start.and_then(Start::require::<<F::Output as IntoWorkflow>::Workflow>) {
-                Ok(Start {
+            match start.and_then(WorkflowRequest::require::<<F::Output as IntoWorkflow>::Workflow>)
+            {
+                Ok(WorkflowRequest {
                     request,
                     keyed,
                     attempt,
@@ -117,7 +121,7 @@ impl<F, D> fmt::Debug for WorkflowFuture<F, D> {
     }
 }
 
-impl Start {
+impl WorkflowRequest {
     fn new(options: &Options<'_>, key: Key, values: FromArguments) -> Result<Self, Response> {
         let options = &Options {
             required: true,
@@ -182,17 +186,20 @@ async fn run<F: Future<Output: IntoWorkflow>>(
     };
     let problem =
         |problem: Problem<'_>| problem.response_with(Some(&keyed.runtime), attempt.reference());
-    if attempt.is_continued() {
+    let opened = if let Some(draft) = attempt.continued_journal() {
         // Its arguments may hold a connection of the pool, which a transaction step needs.
         drop(handler);
+        Ok(draft)
     } else {
-        let returned = handler.await.into_workflow();
-        let opened = returned.and_then(|workflow| {
+        handler.await.into_workflow().and_then(|workflow| {
             attempt
                 .open(&request, &workflow)
                 .map_err(|error| reject_input(&error, &request, &keyed.runtime))
-        });
-        if let Err(response) = opened {
+        })
+    };
+    let draft = match opened {
+        Ok(draft) => draft,
+        Err(response) => {
             let claim = lease.running_claim();
             return match lease.release().await {
                 Some(record) => replay(&record),
@@ -203,13 +210,13 @@ async fn run<F: Future<Output: IntoWorkflow>>(
                 None => without_release(response),
             };
         }
-    }
-    match attempt.run(&request, lease).await {
+    };
+    match attempt.run(&request, lease, draft).await {
         Ok(Finished::Response(response)) => response,
         Ok(Finished::Replay(record)) => replay(&record),
-        Err(failure) => unfinished(match attempt.take_pending_response() {
+        Err(end) => unfinished(match end.pending_response {
             Some(response) => pending(response, &request, &keyed.runtime),
-            None => problem(problem_of(failure.kind)),
+            None => problem(problem_of(end.failure.kind)),
         }),
     }
 }

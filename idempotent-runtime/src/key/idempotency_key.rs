@@ -28,7 +28,7 @@ pub(crate) enum KeySource {
 }
 
 /// The value of the option `key`, or why it cannot be a key.
-pub(crate) type ArgumentKey = Result<IdempotencyKey, Error>;
+pub(crate) type ParsedKey = Result<IdempotencyKey, Error>;
 
 /// The value of the `Idempotency-Key` header. A client chooses one key for a request and sends it
 /// with each retry.

@@ -18,6 +18,6 @@ pub use self::{
 pub(crate) use self::{
     caller::{Identity, is_repeated},
     fingerprint::{Comparison, Payloads, json_digest},
-    idempotency_key::{ArgumentKey, KeySource, is_random_uuid, parse, parse_value},
+    idempotency_key::{KeySource, ParsedKey, is_random_uuid, parse, parse_value},
     storage_key::{Namespace, Part, Scope, without_names},
 };

@@ -120,13 +120,14 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): settings are out of range. The error
-    /// names all of them.
+    /// names all of them. Or the [retention](Inbox::retention) of the inbox is out of range.
     pub fn new(mut inbox: Inbox<DB>, mut settings: MessageBusSettings) -> Result<Self, Error> {
         let problems = settings.problems();
         if !problems.is_empty() {
             let reason = format!("the consumer has invalid settings: {}", problems.join("; "));
             return Err(Error::new(ErrorKind::Configuration, reason));
         }
+        inbox.check_retention()?;
         metrics::describe_inbox();
         inbox.handler_timeout = settings.handler_timeout;
         let limit = inbox.max_concurrency();
@@ -152,7 +153,7 @@ impl<DB: SqlDatabase> Consumer<DB> {
     /// Adds the handler for events of the type `E`. The writes of the handler through its `Tx` take
     /// effect once. Other effects, such as a call to another service, can happen again.
     ///
-    /// An event type can have only one handler. If it has two, `InProcessBus::subscribe`,
+    /// An event type can have only one handler. If it has two, `InProcessBus::try_subscribe`,
     /// `RabbitMq::run` and `Nats::run` return an error, and [`deliver`](Self::deliver) fails for
     /// every message.
     #[must_use]

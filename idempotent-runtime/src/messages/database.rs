@@ -18,7 +18,7 @@ use crate::{
             sqlx_internals::close,
         },
     },
-    transaction::{HandlerTransaction, Tx, abandon},
+    transaction::{Tx, TxOwner, abandon},
 };
 
 /// If a message is delivered twice at the same time, the second delivery waits up to this time for
@@ -145,7 +145,7 @@ impl<DB: SqlDatabase> Database<DB> {
         idle_timeout: Duration,
         isolation: Option<IsolationLevel>,
         insert: Option<(&'static str, &[Value<'_>])>,
-    ) -> Result<Option<(Tx<DB>, HandlerTransaction<DB>)>, Failure> {
+    ) -> Result<Option<(Tx<DB>, TxOwner<DB>)>, Failure> {
         let begin_and_insert = || async {
             if insert.is_some() {
                 self.table.locate(&self.pool).await?;
@@ -166,7 +166,7 @@ impl<DB: SqlDatabase> Database<DB> {
                 Err(error) if SqlErrorKind::of(&error) != SqlErrorKind::Conflict => Err(error),
                 Ok(1) => {
                     let transaction = ScopeGuard::into_inner(transaction);
-                    HandlerTransaction::new(transaction, permit).await.map(Some)
+                    TxOwner::new(transaction, permit).await.map(Some)
                 }
                 not_inserted => {
                     abandon(ScopeGuard::into_inner(transaction)).await;

@@ -63,7 +63,7 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 /// });
 ///
 /// let outbox = Outbox::new(pool.clone(), "orders-api").await?;
-/// let bus = InProcessBus::new().subscribe(billing)?;
+/// let bus = InProcessBus::new().try_subscribe(billing)?;
 /// tokio::spawn(Relay::new(&outbox, bus).run(tokio::signal::ctrl_c()));
 ///
 /// let mut transaction = pool.begin().await?;
@@ -81,8 +81,8 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 ///
 /// - The process dies before the event is deleted from the outbox.
 /// - Another consumer of the event fails.
-/// - A handler on SQLite writes for longer than the [lease](super::Relay::lease) of the relay, and
-///   a second relay takes the event over. The first relay cannot renew the lease meanwhile.
+/// - A handler on SQLite writes for longer than the [lease](super::Relay::try_lease) of the relay,
+///   and a second relay takes the event over. The first relay cannot renew the lease meanwhile.
 ///
 /// If a second run would do harm, turn the inbox on with
 /// [`enable_inbox`](crate::messages::MessageBusSettings::enable_inbox), or create it with
@@ -144,7 +144,7 @@ impl InProcessBus {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) if the consumer has two handlers for one
     /// event type.
-    pub fn subscribe<DB: SqlDatabase>(mut self, consumer: Consumer<DB>) -> Result<Self, Error> {
+    pub fn try_subscribe<DB: SqlDatabase>(mut self, consumer: Consumer<DB>) -> Result<Self, Error> {
         consumer.check()?;
         self.consumers.push(Arc::new(consumer));
         Ok(self)

@@ -20,7 +20,7 @@ use crate::{
         sql::{Schema, SqlPool as _, SqlTable, TIMEOUT, migration_file, migration_functions},
     },
     telemetry::background::BackgroundTask,
-    transaction::{HandlerTransaction, Tx},
+    transaction::{Tx, TxOwner},
 };
 
 const TABLE: &str = "inbox_messages";
@@ -174,13 +174,12 @@ impl<DB: SqlDatabase> Inbox<DB> {
     /// again after this time, it takes effect a second time. This can happen if somebody moves an
     /// old dead letter back to the queue.
     ///
-    /// # Errors
-    ///
-    /// [`Configuration`](ErrorKind::Configuration) unless the time is between 1 s and 100 years.
-    pub fn retention(mut self, retention: Duration) -> Result<Self, Error> {
-        let bounds = Duration::from_secs(1)..=FOREVER;
-        self.retention = in_bounds("Inbox::retention", retention, bounds)?;
-        Ok(self)
+    /// The time must be between 1 s and 100 years. Otherwise [`purge`](Self::purge) and
+    /// [`Consumer::new`](super::Consumer::new) fail.
+    #[must_use]
+    pub fn retention(mut self, retention: Duration) -> Self {
+        self.retention = retention;
+        self
     }
 
     /// Sets the isolation level of the handlers' transactions. Default: that of the database.
@@ -268,13 +267,20 @@ impl<DB: SqlDatabase> Inbox<DB> {
     ///
     /// # Errors
     ///
-    /// The database has failed.
+    /// The database has failed. [`Permanent`](Failure::Permanent): the retention is out of bounds.
     pub async fn purge(&self) -> Result<u64, Failure> {
+        self.check_retention()
+            .map_err(|error| Failure::permanent(error.to_string()))?;
         let mut all = 0;
         while let purged @ 1.. = self.purge_batch().await? {
             all += purged;
         }
         Ok(all)
+    }
+
+    pub(super) fn check_retention(&self) -> Result<(), Error> {
+        let bounds = Duration::from_secs(1)..=FOREVER;
+        in_bounds("Inbox::retention", self.retention, bounds).map(drop)
     }
 
     async fn purge_batch(&self) -> Result<u64, Failure> {
@@ -369,7 +375,7 @@ impl NoopInbox {
 pub struct InboxTransaction<DB: SqlDatabase> {
     /// Write through this transaction.
     pub tx: Tx<DB>,
-    transaction: HandlerTransaction<DB>,
+    transaction: TxOwner<DB>,
 }
 
 impl<DB: SqlDatabase> InboxTransaction<DB> {

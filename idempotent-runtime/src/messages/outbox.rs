@@ -245,7 +245,7 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// which you execute their statements.
     ///
     /// This call wakes the relay of this process, so make it shortly before the commit. Otherwise
-    /// the message can wait for one [poll interval](super::Relay::poll_interval).
+    /// the message can wait for one [poll interval](super::Relay::try_poll_interval).
     ///
     /// # Errors
     ///

@@ -41,7 +41,7 @@ pub trait Publisher: Send + Sync + 'static {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure>;
 
     /// Return `true` if a call of [`publish`](Self::publish) is expensive. Then each call gets all
-    /// messages of a [batch](super::Relay::batch_size) that have the same event type, and these
+    /// messages of a [batch](super::Relay::try_batch_size) that have the same event type, and these
     /// messages wait for each other. Default `false`.
     fn prefers_batches(&self) -> bool {
         false

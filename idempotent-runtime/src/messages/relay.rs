@@ -75,7 +75,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 ///
 /// # Crashes
 ///
-/// If a relay crashes, another relay takes over its messages when the [lease](Self::lease) has
+/// If a relay crashes, another relay takes over its messages when the [lease](Self::try_lease) has
 /// expired. After two crashes in a row these messages are *suspects*: one of them may be the cause.
 /// The relay publishes one suspect at a time, and other messages wait up to 2 s for each suspect.
 ///
@@ -113,8 +113,8 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) if `messages` is 0.
-    pub fn batch_size(mut self, messages: u16) -> Result<Self, Error> {
-        self.settings.batch_size = in_bounds("Relay::batch_size", messages, 1..=u16::MAX)?;
+    pub fn try_batch_size(mut self, messages: u16) -> Result<Self, Error> {
+        self.settings.batch_size = in_bounds("Relay::try_batch_size", messages, 1..=u16::MAX)?;
         Ok(self)
     }
 
@@ -126,8 +126,8 @@ impl<DB: SqlDatabase> Relay<DB> {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) unless the lease is between 100 ms and 24
     /// h.
-    pub fn lease(mut self, lease: Duration) -> Result<Self, Error> {
-        self.settings.lease = in_bounds("Relay::lease", lease, MIN_LEASE..=DAY)?;
+    pub fn try_lease(mut self, lease: Duration) -> Result<Self, Error> {
+        self.settings.lease = in_bounds("Relay::try_lease", lease, MIN_LEASE..=DAY)?;
         Ok(self)
     }
 
@@ -141,9 +141,12 @@ impl<DB: SqlDatabase> Relay<DB> {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) unless the interval is between 2 ms and
     /// 24 h.
-    pub fn poll_interval(mut self, interval: Duration) -> Result<Self, Error> {
-        self.settings.poll_interval =
-            in_bounds("Relay::poll_interval", interval, MIN_POLL_INTERVAL..=DAY)?;
+    pub fn try_poll_interval(mut self, interval: Duration) -> Result<Self, Error> {
+        self.settings.poll_interval = in_bounds(
+            "Relay::try_poll_interval",
+            interval,
+            MIN_POLL_INTERVAL..=DAY,
+        )?;
         Ok(self)
     }
 
@@ -159,7 +162,7 @@ impl<DB: SqlDatabase> Relay<DB> {
     /// messages stay in the outbox until the next start if many are waiting, or if several have the
     /// same ordering key, because these are published one after another.
     ///
-    /// Two thirds of a [lease](Self::lease) after the shutdown, the relay cancels what is still
+    /// Two thirds of a [lease](Self::try_lease) after the shutdown, the relay cancels what is still
     /// running, and leaves these messages to other relays. It returns within one lease.
     ///
     /// If you drop this future, this counts as a [crash](Self#crashes).

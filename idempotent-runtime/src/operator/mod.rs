@@ -47,16 +47,15 @@ pub use self::{
     lookup::KeyState,
     open_journal::{JournalVersion, OpenJournal, RecordedStep, StepOutcome, WorkflowStatus},
 };
-pub use crate::{
-    engine::{Health, StoreHealth},
-    store::journal_entry::JournalStats,
-    workflow::journal::{JournalLabel, ParkReason, StepKind},
-};
 use crate::{
     error::{Error, ErrorKind},
     key::StorageKey,
     runtime::{IdempotencyRuntime, Runtime},
     store::{Entry, Store, Swap},
+};
+pub use crate::{
+    store::journal_entry::JournalStats,
+    workflow::journal::{JournalLabel, ParkReason, StepKind},
 };
 
 impl IdempotencyRuntime {

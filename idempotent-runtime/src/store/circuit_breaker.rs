@@ -170,7 +170,7 @@ impl CircuitBreaker {
         let mut is_probed = false;
         loop {
             let answers = self.answers.load(Ordering::Relaxed);
-            let answer = clock::within(limit, command()).await;
+            let answer = clock::suspend_aware_timeout(limit, command()).await;
             let failure = match answer {
                 Some(_) => CommandFailure::Error,
                 None => CommandFailure::Timeout,
@@ -228,7 +228,7 @@ impl CircuitBreaker {
     }
 
     async fn read_while_down(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
-        let stored = clock::within(self.timeout, self.store.get(key)).await;
+        let stored = clock::suspend_aware_timeout(self.timeout, self.store.get(key)).await;
         let stored = stored.unwrap_or_else(|| Err(StoreError::no_answer("the read timed out")));
         stored.map_err(|error| match error.kind() {
             // Only a probe decides that the rest of the store is down too.
@@ -246,7 +246,7 @@ impl CircuitBreaker {
         query: impl Future<Output = store::Result<T>> + Unpin,
     ) -> store::Result<T> {
         self.check().await?;
-        let answer = clock::within(self.timeout.max(INDEX_TIMEOUT), query).await;
+        let answer = clock::suspend_aware_timeout(self.timeout.max(INDEX_TIMEOUT), query).await;
         answer.unwrap_or_else(|| {
             Err(StoreError::busy(
                 "the list of journals was not read in time",
@@ -332,7 +332,7 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
             // then still ends the outage within one grace period.
             limit = (limit * 9 / 10).max(this.timeout);
         }
-        let error = match store::probe::within(limit, &*this.store).await {
+        let error = match store::probe::with_timeout(limit, &*this.store).await {
             Ok(()) => {
                 if this.logged_failure.lock().take().is_some() {
                     let down = is_down.then(|| tracing::field::debug(since.elapsed()));

@@ -53,13 +53,13 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 /// running handler.
 ///
 /// Journals, and the records that close them, are never evicted either. Once they use half of
-/// [`max_bytes`](Self::max_bytes), the first [step](crate::Steps) of a new workflow fails.
+/// [`max_bytes`](Self::try_max_bytes), the first [step](crate::Steps) of a new workflow fails.
 ///
 /// ```
 /// use idempotent_runtime::{MemoryStore, store::WhenFull};
 ///
 /// let store = MemoryStore::new()
-///     .max_bytes(64 << 20)?
+///     .try_max_bytes(64 << 20)?
 ///     .when_full(WhenFull::Reject);
 /// assert!(store.is_empty());
 /// # Ok::<(), idempotent_runtime::Error>(())
@@ -80,7 +80,7 @@ pub struct MemoryStore {
 }
 
 /// What a [`MemoryStore`] does when its records need more than
-/// [`max_bytes`](MemoryStore::max_bytes).
+/// [`max_bytes`](MemoryStore::try_max_bytes).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum WhenFull {
@@ -139,8 +139,8 @@ impl MemoryStore {
     /// # Errors
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) if the limit is below 16 KiB.
-    pub fn max_bytes(mut self, bytes: usize) -> Result<Self, Error> {
-        self.max_bytes = at_least("MemoryStore::max_bytes", bytes, &MIN_BYTES)?;
+    pub fn try_max_bytes(mut self, bytes: usize) -> Result<Self, Error> {
+        self.max_bytes = at_least("MemoryStore::try_max_bytes", bytes, &MIN_BYTES)?;
         Ok(self)
     }
 

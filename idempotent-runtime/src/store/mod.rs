@@ -138,6 +138,7 @@ pub use self::sql::{Migration, SqlDatabase, SqlStore, Table};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
     memory::{MemoryStore, WhenFull},
+    probe::diagnose_io_error,
 };
 pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
 pub(crate) use self::{
@@ -211,7 +212,7 @@ pub trait Store: Any + Send + Sync {
     ///
     /// # Errors
     ///
-    /// The error decides whether handlers may fail open. [`StoreError::from_io`] chooses it for a
+    /// The error decides whether handlers may fail open. [`diagnose_io_error`] chooses it for a
     /// network error.
     ///
     /// * [`unavailable`](StoreError::unavailable): the store cannot be reached. It is down.

@@ -1,7 +1,13 @@
-//! The timeout of a probe. A probe has several round trips, so a late probe does not always mean a
-//! silent server.
+//! The timeout and the errors of a probe. A probe has several round trips, so a late probe does not
+//! always mean a silent server.
 
-use std::{cell::Cell, time::Duration};
+use std::{
+    borrow::Cow,
+    cell::Cell,
+    io,
+    net::{Ipv4Addr, UdpSocket},
+    time::Duration,
+};
 
 use futures_util::TryFutureExt as _;
 use tokio::{task::spawn_blocking, time::timeout};
@@ -14,13 +20,13 @@ const MAX_EXECUTOR_DELAY: Duration = Duration::from_millis(250);
 
 tokio::task_local! {
     /// A task-local value also reaches a store that is wrapped in other stores.
-    static PROGRESS: Cell<Progress>;
+    static PROGRESS: Cell<ProbeProgress>;
     static LIMIT: Duration;
 }
 
 /// What the running probe has found out so far.
 #[derive(Clone, Copy, Default)]
-struct Progress {
+struct ProbeProgress {
     /// The server that is being probed has replied.
     is_reachable: bool,
     /// The store can be read, even if the rest of the probe fails.
@@ -29,16 +35,16 @@ struct Progress {
 
 /// Probes `store`. If its server is known to be reachable after `limit`, the probe gets this time
 /// once more, so that a slow link can connect. After that the store is busy.
-pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
+pub(crate) async fn with_timeout(limit: Duration, store: &dyn Store) -> Result<()> {
     let probe = async {
         let began = clock::now();
         // Name resolution waits in the same queue as this task.
         let blocking_delay = spawn_blocking(move || began.elapsed());
         let mut probe = store.probe();
-        if let Some(answer) = clock::within(limit, &mut probe).await {
+        if let Some(answer) = clock::suspend_aware_timeout(limit, &mut probe).await {
             return answer;
         }
-        // `clock::within` waits twice if its first timer fires late.
+        // `clock::suspend_aware_timeout` waits twice if its first timer fires late.
         let is_executor_late = began.elapsed() > limit * 2 + MAX_EXECUTOR_DELAY;
         let blocking_delay = timeout(MAX_EXECUTOR_DELAY, blocking_delay).await;
         if is_executor_late
@@ -54,7 +60,7 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
                 "no answer to a probe within `store_grace_period`",
             ));
         }
-        match clock::within(limit, probe).await {
+        match clock::suspend_aware_timeout(limit, probe).await {
             Some(Err(error)) if error.is_no_answer() => Err(too_slow().with_source(error)),
             Some(answer) => answer,
             None => Err(too_slow()),
@@ -64,6 +70,55 @@ pub(crate) async fn within(limit: Duration, store: &dyn Store) -> Result<()> {
     LIMIT
         .scope(limit, PROGRESS.scope(Cell::default(), probe))
         .await
+}
+
+/// Finds out what a network error in a [probe](Store::probe) says about the store.
+///
+/// A refused connection, a missing route and an unknown host name are
+/// [`unavailable`](StoreError::unavailable). A timeout, a closed connection and a temporary DNS
+/// failure are [`no_answer`](StoreError::no_answer). All other errors, such as a lack of local
+/// sockets, are [`busy`](StoreError::busy).
+///
+/// After a failed DNS lookup, this function opens and closes a local UDP socket, to see whether the
+/// process has run out of file descriptors.
+pub fn diagnose_io_error(error: &io::Error, message: impl Into<Cow<'static, str>>) -> StoreError {
+    use io::ErrorKind as Io;
+    match error.kind() {
+        Io::ConnectionRefused
+        | Io::HostUnreachable
+        | Io::NetworkUnreachable
+        | Io::NetworkDown
+        | Io::NotFound => StoreError::unavailable(message),
+        Io::TimedOut
+        | Io::ConnectionReset
+        | Io::ConnectionAborted
+        | Io::BrokenPipe
+        | Io::NotConnected
+        | Io::UnexpectedEof => StoreError::no_answer(message),
+        // The standard library has no error kind for a failed DNS lookup.
+        _ if error.to_string().contains("failed to lookup address") => {
+            diagnose_failed_lookup(&error.to_string(), message)
+        }
+        _ => StoreError::busy(message),
+    }
+}
+
+fn diagnose_failed_lookup(reason: &str, message: impl Into<Cow<'static, str>>) -> StoreError {
+    // The messages of glibc, musl and macOS.
+    let unknown_name = [
+        "not known",
+        "No address",
+        "does not resolve",
+        "no usable address",
+    ];
+    // Without a free file descriptor, the resolver may report any name as unknown.
+    if UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).is_err() {
+        StoreError::busy(message)
+    } else if unknown_name.iter().any(|words| reason.contains(words)) {
+        StoreError::unavailable(message)
+    } else {
+        StoreError::no_answer(message)
+    }
 }
 
 /// Returns after a quarter of the time that the running probe has. Never returns outside a probe.
@@ -82,7 +137,7 @@ fn too_slow() -> StoreError {
 /// Tells the running probe that its server is reachable. Does nothing outside a probe.
 #[cfg(any(feature = "redis", feature = "postgres"))]
 pub(super) fn mark_reachable() {
-    update(|progress| Progress {
+    update(|progress| ProbeProgress {
         is_reachable: true,
         ..progress
     });
@@ -91,13 +146,13 @@ pub(super) fn mark_reachable() {
 /// Tells the running probe that the store can be read, and that the probe continues with a server
 /// that has not replied yet.
 pub(super) fn mark_readable() {
-    update(|_| Progress {
+    update(|_| ProbeProgress {
         is_reachable: false,
         is_readable: true,
     });
 }
 
-fn update(change: impl FnOnce(Progress) -> Progress) {
+fn update(change: impl FnOnce(ProbeProgress) -> ProbeProgress) {
     let updated = PROGRESS.try_with(|progress| progress.update(change));
     updated.unwrap_or_default();
 }

@@ -66,7 +66,7 @@ pub async fn assert_idempotent(app: Router, request: Request) -> Response {
     }
 }
 
-async fn check(app: Router, request: Request) -> Result<Reply, String> {
+async fn check(app: Router, request: Request) -> Result<BufferedResponse, String> {
     let (mut head, body) = request.into_parts();
     let body = read(body).await?;
     let observer = RouteObserver::default();
@@ -98,7 +98,7 @@ async fn check(app: Router, request: Request) -> Result<Reply, String> {
     Ok(first)
 }
 
-fn explain_unguarded(reply: &Reply) -> String {
+fn explain_unguarded(reply: &BufferedResponse) -> String {
     if reply.is_problem("misconfigured") {
         // The extractor of a `Tx` rejects the request before the observer sees it.
         format!(
@@ -118,7 +118,7 @@ fn explain_unguarded(reply: &Reply) -> String {
     }
 }
 
-fn explain_missing_replay(concurrent: &[Reply], retry: &Reply) -> String {
+fn explain_missing_replay(concurrent: &[BufferedResponse], retry: &BufferedResponse) -> String {
     let reason = if retry.is_problem("caller-unidentified") {
         "the caller is unidentified: add the option `subject = ..` to the attribute, or insert a \
          `Subject` in your authentication middleware"
@@ -130,7 +130,7 @@ fn explain_missing_replay(concurrent: &[Reply], retry: &Reply) -> String {
     } else if !retry.is_error() {
         "the handler runs again for a retry: check that the store is up, that the caller and the \
          key stay the same, and that the verdict is `Store`"
-    } else if concurrent.iter().all(Reply::is_error) {
+    } else if concurrent.iter().all(BufferedResponse::is_error) {
         "the request does not succeed, so there is nothing to replay: send a valid request with a \
          new key"
     } else {
@@ -142,10 +142,10 @@ fn explain_missing_replay(concurrent: &[Reply], retry: &Reply) -> String {
 
 /// Returns the only response that is not a replay.
 fn check_replays(
-    concurrent: Vec<Reply>,
-    retry: Reply,
+    concurrent: Vec<BufferedResponse>,
+    retry: BufferedResponse,
     replay_header: &HeaderName,
-) -> Result<Reply, String> {
+) -> Result<BufferedResponse, String> {
     let (replays, mut others): (Vec<_>, Vec<_>) = concurrent
         .into_iter()
         .chain([retry])
@@ -161,8 +161,9 @@ fn check_replays(
              another got {first}"
         ));
     }
-    let differs =
-        |replay: &&Reply| replay.head.status != first.head.status || replay.body != first.body;
+    let differs = |replay: &&BufferedResponse| {
+        replay.head.status != first.head.status || replay.body != first.body
+    };
     if let Some(replay) = replays.iter().find(differs) {
         return Err(format!(
             "a middleware changes the response after it is recorded: move that work into the \
@@ -179,7 +180,7 @@ struct Client {
 }
 
 impl Client {
-    async fn send(&self, body: Bytes) -> Result<Reply, String> {
+    async fn send(&self, body: Bytes) -> Result<BufferedResponse, String> {
         let mut head = self.head.clone();
         if let Some(length) = head.headers.get_mut(header::CONTENT_LENGTH) {
             *length = body.len().into();
@@ -188,7 +189,7 @@ impl Client {
         let Ok(response) = self.app.clone().call(request).await;
         let (head, body) = response.into_parts();
         let body = read(body).await?;
-        Ok(Reply { head, body })
+        Ok(BufferedResponse { head, body })
     }
 
     fn check_key(&self, key_header: &HeaderName) -> Result<(), String> {
@@ -281,12 +282,12 @@ async fn read(body: Body) -> Result<Bytes, String> {
     body.map_err(|error| format!("the body of the request or a response cannot be read: {error}"))
 }
 
-struct Reply {
+struct BufferedResponse {
     head: response::Parts,
     body: Bytes,
 }
 
-impl Reply {
+impl BufferedResponse {
     fn has_header(&self, name: &HeaderName) -> bool {
         self.head.headers.contains_key(name)
     }
@@ -306,7 +307,7 @@ impl Reply {
     }
 }
 
-impl fmt::Display for Reply {
+impl fmt::Display for BufferedResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let body = String::from_utf8_lossy(&self.body);
         write!(f, "{} `{body:.MAX_SHOWN_CHARACTERS$}`", self.head.status)

@@ -56,15 +56,15 @@ const ENDED_EARLY: &str = "the transaction of a handler has ended too early: rem
     ROLLBACK from the handler, return an error if a statement fails, and check which of its writes \
     the database has kept";
 
-/// The transaction that a handler uses through its [`Tx`]. If this value is dropped, the
-/// transaction is rolled back.
+/// Lends a transaction to a handler, a step or a consumer as a [`Tx`], and then commits it or rolls
+/// it back. If this value is dropped, the transaction is rolled back.
 #[derive(Debug)]
-pub(crate) struct HandlerTransaction<DB: SqlDatabase> {
+pub(crate) struct TxOwner<DB: SqlDatabase> {
     receiver: TxReceiver<DB>,
     permit: WritePermit,
 }
 
-impl<DB: SqlDatabase> HandlerTransaction<DB> {
+impl<DB: SqlDatabase> TxOwner<DB> {
     pub(crate) async fn new(
         transaction: Transaction<'static, DB>,
         permit: WritePermit,
@@ -177,7 +177,7 @@ impl<DB: SqlDatabase> HandlerTransaction<DB> {
 
 /// The handler has panicked or was dropped. The connection is closed, because a `COPY` command may
 /// be unfinished: see [`roll_back`].
-impl<DB: SqlDatabase> Drop for HandlerTransaction<DB> {
+impl<DB: SqlDatabase> Drop for TxOwner<DB> {
     fn drop(&mut self) {
         if let Some(transaction) = self.receiver.receive() {
             close::<DB>(transaction);

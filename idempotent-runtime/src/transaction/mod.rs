@@ -6,6 +6,10 @@
 //!             └──busy, or there is a record──► ROLLBACK
 //! ```
 
+// open.rs     `OpenTransaction` holds the key of a request in a transaction
+// commit.rs   `TxOwner` lends the transaction to the application, and ends it afterwards
+// tx.rs       `Tx` is what the application gets
+
 #[cfg(feature = "_sql")]
 mod open;
 #[cfg(feature = "_sql")]
@@ -39,7 +43,7 @@ pub use self::tx::EndedByHand;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::tx::{Tx, TxReceiver};
 #[cfg(feature = "_sql")]
-pub(crate) use self::{commit::HandlerTransaction, open::OpenTransaction};
+pub(crate) use self::{commit::TxOwner, open::OpenTransaction};
 use crate::{engine::KeyHolder, error::StoreError, key::StorageKey, settings::IsolationLevel};
 
 /// The options of `#[idempotent(transaction)]` that concern the database.
@@ -53,14 +57,14 @@ pub(crate) struct TransactionOptions {
     pub(crate) changes_role: bool,
 }
 
-/// The transaction of one request. If the request has a key, its claim begins the
-/// transaction, its record commits it, and its release rolls it back.
+/// An `OpenTransaction` without the type of its database. If the request has a key, its claim
+/// begins the transaction, its record commits it, and its release rolls it back.
 ///
 /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
 /// transaction may have been committed. After any other error, it was not committed. After
 /// [`Busy`](crate::store::StoreErrorKind::Busy), a retry can succeed.
 #[async_trait]
-pub(crate) trait RequestTransaction: KeyHolder {
+pub(crate) trait DynOpenTransaction: KeyHolder {
     /// Takes the options of the handler, before the transaction begins.
     fn configure(&self, options: TransactionOptions);
 

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
 
 use super::{
-    RequestTransaction, TransactionOptions, Tx,
-    commit::{HandlerTransaction, abandon},
+    DynOpenTransaction, TransactionOptions, Tx,
+    commit::{TxOwner, abandon},
     report_failure,
 };
 use crate::{
@@ -36,9 +36,8 @@ pub(crate) struct OpenTransaction<DB: SqlDatabase> {
     options: Mutex<TransactionOptions>,
     /// The argument of the handler, until the handler takes it.
     tx: Mutex<Option<Tx<DB>>>,
-    /// The transaction, which the handler uses through its `Tx`. `None` before it has begun and
-    /// after its end.
-    transaction: Mutex<Option<HandlerTransaction<DB>>>,
+    /// `None` before the transaction has begun, and after its end.
+    owner: Mutex<Option<TxOwner<DB>>>,
 }
 
 impl<DB: SqlDatabase> OpenTransaction<DB> {
@@ -47,7 +46,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
             store,
             options: Mutex::default(),
             tx: Mutex::default(),
-            transaction: Mutex::default(),
+            owner: Mutex::default(),
         }
     }
 
@@ -65,17 +64,17 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         tx.expect("the transaction has not begun, or the handler has its `Tx` already")
     }
 
-    fn lend(&self, (tx, transaction): (Tx<DB>, HandlerTransaction<DB>)) {
+    fn lend(&self, (tx, owner): (Tx<DB>, TxOwner<DB>)) {
         *self.tx.lock() = Some(tx);
-        *self.transaction.lock() = Some(transaction);
+        *self.owner.lock() = Some(owner);
     }
 
-    fn take(&self) -> Result<HandlerTransaction<DB>, StoreError> {
+    fn take(&self) -> Result<TxOwner<DB>, StoreError> {
         // If the handler has not taken the `Tx`, it is still here. Dropping it returns the
-        // transaction to `transaction`.
+        // transaction to its owner.
         drop(self.tx.lock().take());
-        let transaction = self.transaction.lock().take();
-        transaction.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
+        let owner = self.owner.lock().take();
+        owner.ok_or_else(|| StoreError::rolled_back("the transaction has not begun"))
     }
 
     async fn begin_with_claim(
@@ -107,7 +106,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         let transaction = ScopeGuard::into_inner(transaction);
         if let Put::Written { .. } = put {
             tracing::trace!(%key, "claimed in the transaction");
-            self.lend(HandlerTransaction::new(transaction, permit).await?);
+            self.lend(TxOwner::new(transaction, permit).await?);
         } else {
             abandon(transaction).await;
         }
@@ -206,14 +205,14 @@ impl<DB: SqlDatabase> KeyHolder for OpenTransaction<DB> {
 }
 
 #[async_trait]
-impl<DB: SqlDatabase> RequestTransaction for OpenTransaction<DB> {
+impl<DB: SqlDatabase> DynOpenTransaction for OpenTransaction<DB> {
     fn configure(&self, options: TransactionOptions) {
         *self.options.lock() = options;
     }
 
     async fn begin(&self) -> Result<(), StoreError> {
         let isolation = self.options.lock().isolation;
-        self.lend(HandlerTransaction::begin(&self.store, isolation).await?);
+        self.lend(TxOwner::begin(&self.store, isolation).await?);
         Ok(())
     }
 

@@ -42,7 +42,7 @@ impl<DB: Database> Tx<DB> {
     ///
     /// The [guide](crate::guide::sea_orm) has an example.
     pub fn sea_orm(&mut self) -> SeaOrmTx<'_, DB> {
-        let state = State {
+        let state = SharedTx {
             tx: self,
             open_savepoints: 0,
         };
@@ -92,13 +92,13 @@ pub struct SeaOrmSavepoint<'tx, DB: Database> {
 /// ends with the last use of a `SeaOrmTx`.
 #[derive(Debug)]
 struct Level<'tx, DB: Database> {
-    state: Arc<Mutex<State<'tx, DB>>>,
+    state: Arc<Mutex<SharedTx<'tx, DB>>>,
     /// The number of savepoints that are open while this level is the innermost.
     depth: usize,
 }
 
 #[derive(Debug)]
-struct State<'tx, DB: Database> {
+struct SharedTx<'tx, DB: Database> {
     tx: &'tx mut Tx<DB>,
     open_savepoints: usize,
 }
@@ -113,7 +113,7 @@ enum SavepointCommand {
 impl<'tx, DB: Database> Level<'tx, DB> {
     /// Only the innermost level gets the connection. Otherwise the rollback of a savepoint would
     /// silently undo the writes of another level.
-    async fn lock(&self) -> Result<MutexGuard<'_, State<'tx, DB>>, DbErr> {
+    async fn lock(&self) -> Result<MutexGuard<'_, SharedTx<'tx, DB>>, DbErr> {
         let state = self.state.lock().await;
         if state.tx.has_ended() {
             return Err(DbErr::Custom(ENDED.to_owned()));

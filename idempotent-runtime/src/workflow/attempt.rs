@@ -6,14 +6,13 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use axum::response::Response;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use super::{
-    error::Failure,
+    error::AttemptFailure,
     journal::{
-        Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, Step, WEEK, too_many_conflicts,
+        Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, Step, StoredWorkflow, WEEK,
+        too_many_conflicts,
     },
     limit::Reservation,
     registry::Registry,
@@ -23,7 +22,7 @@ use crate::{
     engine::{ClaimResult, KeyHolder, Policy, Rejection, Request},
     error::StoreError,
     record::Record,
-    settings::Settings,
+    settings::{Settings, WorkflowSettings},
     store::{
         self, Entry, EntryVersion, JournalEntry, Put, Swap,
         claim_rules::{self, ClaimOutcome, CompleteOutcome, RenewOutcome},
@@ -35,9 +34,7 @@ use crate::{
 pub(crate) struct Attempt {
     pub(super) registry: Arc<Registry>,
     pub(super) origin: Origin,
-    pub(super) state: Mutex<State>,
-    /// Is notified at the end of each step.
-    pub(super) progress: Notify,
+    state: Mutex<HolderState>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,30 +44,33 @@ pub(super) enum Origin {
     Worker,
 }
 
+/// What the commands of [`KeyHolder`] need to know. It cannot be an argument, because the engine
+/// also sends them from other tasks: a renewal runs beside the workflow, and the retry queue sends
+/// the last write, even if the future of the workflow was dropped.
 #[derive(Default)]
-pub(super) struct State {
-    /// The journal, and the entry that its next write replaces. While the workflow runs, its
-    /// `Steps` has them instead.
-    pub(super) journal: Option<(Journal, EntryVersion)>,
-    /// The last write that the store has confirmed. A renewal repeats it.
-    confirmed: Option<Journal>,
-    pub(super) failure: Option<Failure>,
+struct HolderState {
     /// The journal that the worker has read, for its first claim.
-    pub(super) listed: Option<Entry>,
-    pub(super) unconfirmed: Option<KnownOutcome>,
-    /// The response for the client, while the last step is a stored wait without a result.
-    pub(super) pending_response: Option<Response>,
-    /// When that wait becomes late, unless its check was late already.
-    pub(super) late_at: Option<UnixMillis>,
-    /// Set if a client's retry has come before the next check of a wait is due. The attempt then
-    /// only finds the pending response, so that no client can cause reads at a provider.
-    pub(super) next_check: Option<UnixMillis>,
+    listed: Option<Entry>,
     /// Counts a new workflow towards the limit of its caller.
     reservation: Option<Reservation>,
+    /// Set if a client's retry has come before the next check of a wait is due.
+    next_check: Option<UnixMillis>,
     reference: Option<String>,
-    is_continued: bool,
+    /// The last write that the store has confirmed. A renewal repeats it.
+    confirmed: Option<Journal>,
+    unconfirmed: Option<KnownOutcome>,
+    /// `None` until the workflow has returned.
+    end: Option<RunEnd>,
     /// True if the release has found an open journal of another attempt.
     is_overtaken: bool,
+}
+
+/// The journal that a workflow runs on. It may have changes that are not stored yet.
+#[derive(Clone)]
+pub(crate) struct JournalDraft {
+    pub(super) journal: Journal,
+    /// The entry that the next write replaces.
+    pub(super) stored: EntryVersion,
 }
 
 /// How a step has ended, while the store has not confirmed it.
@@ -81,17 +81,33 @@ pub(super) struct KnownOutcome {
     pub(super) step: Option<Step>,
 }
 
+/// How the workflow has returned. The last write of the attempt stores this.
+pub(super) enum RunEnd {
+    Finished(Box<JournalDraft>),
+    Unfinished {
+        failure: AttemptFailure,
+        late_at: Option<UnixMillis>,
+    },
+}
+
 impl Attempt {
     pub(crate) fn for_request(registry: &Arc<Registry>) -> Arc<Self> {
-        Self::new(registry, Origin::Request)
-    }
-
-    pub(super) fn new(registry: &Arc<Registry>, origin: Origin) -> Arc<Self> {
         Arc::new(Self {
             registry: Arc::clone(registry),
-            origin,
+            origin: Origin::Request,
             state: Mutex::default(),
-            progress: Notify::new(),
+        })
+    }
+
+    /// `listed` is the journal that the worker has just read.
+    pub(super) fn for_worker(registry: &Arc<Registry>, listed: Entry) -> Arc<Self> {
+        Arc::new(Self {
+            registry: Arc::clone(registry),
+            origin: Origin::Worker,
+            state: Mutex::new(HolderState {
+                listed: Some(listed),
+                ..HolderState::default()
+            }),
         })
     }
 
@@ -103,9 +119,40 @@ impl Attempt {
         }
     }
 
-    /// True if the claim has taken over an open journal.
-    pub(crate) fn is_continued(&self) -> bool {
-        self.state.lock().is_continued
+    /// Returns the open journal that the claim has taken over. `None` if the workflow is new.
+    pub(crate) fn continued_journal(&self) -> Option<JournalDraft> {
+        let journal = self
+            .state
+            .lock()
+            .confirmed
+            .clone()
+            .filter(Journal::is_open)?;
+        let stored = journal.entry_version();
+        Some(JournalDraft { journal, stored })
+    }
+
+    /// Returns the journal of a new workflow. It is stored with the first step.
+    pub(super) fn first_journal(
+        &self,
+        request: &Request,
+        workflow: StoredWorkflow,
+    ) -> JournalDraft {
+        let mut journal = new_journal(request);
+        journal.content.workflow = Some(workflow);
+        let mut stored = EntryVersion::Claim {
+            token: request.token,
+        };
+        if let Some(empty) = &self.state.lock().confirmed {
+            journal.content.salt = empty.content.salt;
+            stored = empty.entry_version();
+        }
+        JournalDraft { journal, stored }
+    }
+
+    /// False if a client's retry has come before the next check of a wait is due. The attempt then
+    /// only finds the pending response, so that no client can cause reads at a provider.
+    pub(super) fn is_check_due(&self) -> bool {
+        self.state.lock().next_check.is_none()
     }
 
     /// True if this attempt has lost its claim, and another one has begun the workflow.
@@ -118,23 +165,13 @@ impl Attempt {
         self.state.lock().reference.clone()
     }
 
-    /// Returns the response for the client if this attempt has ended in a wait.
-    pub(crate) fn take_pending_response(&self) -> Option<Response> {
-        self.state.lock().pending_response.take()
-    }
-
-    /// True if an earlier attempt has failed or was lost.
-    pub(super) fn follows_failure(&self) -> bool {
-        let state = self.state.lock();
-        let workflow = state
-            .confirmed
-            .as_ref()
-            .and_then(|journal| journal.content.workflow.as_ref());
-        workflow.is_some_and(|workflow| workflow.last_error.is_some())
-    }
-
     pub(super) fn set_reference(&self, reference: Option<String>) {
         self.state.lock().reference = reference;
+    }
+
+    /// Call this before the write of a step. If that write fails, the release stores `outcome`.
+    pub(super) fn remember_outcome(&self, outcome: KnownOutcome) {
+        self.state.lock().unconfirmed = Some(outcome);
     }
 
     /// Call this after the store has confirmed the write of `journal`.
@@ -144,6 +181,48 @@ impl Attempt {
         state.unconfirmed = None;
         if let Some(reservation) = state.reservation.take() {
             reservation.opened();
+        }
+    }
+
+    /// Call this before the lease is completed or released.
+    pub(super) fn end_run(&self, end: RunEnd) {
+        self.state.lock().end = Some(end);
+    }
+
+    /// Claims a free key, or takes over its journal.
+    async fn claim_for_request(&self, request: &Request) -> store::Result<ClaimResult> {
+        let outcome = claim_rules::claim(request.store(), &request.key, request.claim()).await?;
+        let result = match outcome {
+            ClaimOutcome::Journal(stored) => self.take_over(request, &stored).await?,
+            outcome => ClaimResult::new(request, outcome),
+        };
+        let is_continued = self
+            .state
+            .lock()
+            .confirmed
+            .as_ref()
+            .is_some_and(Journal::is_open);
+        match result {
+            ClaimResult::Claimed if !is_continued => self.check_limit(request).await,
+            result => Ok(result),
+        }
+    }
+
+    /// Takes over the journal if it is still open.
+    async fn claim_for_worker(
+        &self,
+        request: &Request,
+        listed: Option<Entry>,
+    ) -> store::Result<ClaimResult> {
+        let stored = match listed {
+            None => request.store().get(&request.key).await?,
+            listed => listed,
+        };
+        match stored {
+            Some(Entry::Journal(stored)) if stored.state.is_open() => {
+                self.take_over(request, &stored).await
+            }
+            _ => Ok(ClaimResult::InProgress(None)),
         }
     }
 
@@ -188,11 +267,8 @@ impl Attempt {
         }
         report_crashes(request, &journal);
         let mut state = self.state.lock();
-        state.is_continued = journal.is_open();
         state.next_check = next_check.filter(|_| self.origin == Origin::Request);
-        state.confirmed = Some(journal.clone());
-        let version = journal.entry_version();
-        state.journal = Some((journal, version));
+        state.confirmed = Some(journal);
         Ok(ClaimResult::Claimed)
     }
 
@@ -244,31 +320,47 @@ impl Attempt {
     }
 }
 
+impl HolderState {
+    /// Adds the outcome of a call to the stored `journal`, if the write of this outcome has failed.
+    fn resolve_doubt(&self, journal: &mut Journal) {
+        if let Some(KnownOutcome { position, step }) = self.unconfirmed.clone()
+            && journal
+                .content
+                .steps
+                .get(position)
+                .is_some_and(Step::is_in_doubt)
+        {
+            journal.set_last_step(position, step);
+        }
+    }
+
+    /// Ends the ownership of the stored `journal`, and sets the time of the next attempt.
+    fn end_ownership(&self, journal: &mut Journal, settings: &WorkflowSettings) {
+        let (failure, late_at) = match &self.end {
+            Some(RunEnd::Unfinished { failure, late_at }) => (Some(failure), *late_at),
+            _ => (None, None),
+        };
+        let is_waiting = failure.is_some_and(AttemptFailure::is_waiting);
+        match self.next_check {
+            // Without a failure, the client has disconnected before the workflow ran.
+            Some(due_at) if is_waiting || failure.is_none() => journal.keep_next_check(due_at),
+            _ if is_waiting => journal.keep_waiting(late_at, settings.worker_interval),
+            _ => journal.end_attempt(failure, settings.max_backoff),
+        }
+        if journal.is_open() && self.reference.is_some() {
+            journal.content.label.reference.clone_from(&self.reference);
+        }
+    }
+}
+
 #[async_trait]
 impl KeyHolder for Attempt {
     async fn claim(&self, request: &Request) -> store::Result<ClaimResult> {
         // An earlier claim of this attempt may have been confirmed too late to count.
         let listed = mem::take(&mut *self.state.lock()).listed;
-        let key = &request.key;
-        if self.origin == Origin::Worker {
-            let stored = match listed {
-                None => request.store().get(key).await?,
-                listed => listed,
-            };
-            return match stored {
-                Some(Entry::Journal(stored)) if stored.state.is_open() => {
-                    self.take_over(request, &stored).await
-                }
-                _ => Ok(ClaimResult::InProgress(None)),
-            };
-        }
-        let result = match claim_rules::claim(request.store(), key, request.claim()).await? {
-            ClaimOutcome::Journal(stored) => self.take_over(request, &stored).await?,
-            outcome => ClaimResult::new(request, outcome),
-        };
-        match result {
-            ClaimResult::Claimed if !self.is_continued() => self.check_limit(request).await,
-            result => Ok(result),
+        match self.origin {
+            Origin::Request => self.claim_for_request(request).await,
+            Origin::Worker => self.claim_for_worker(request, listed).await,
         }
     }
 
@@ -315,12 +407,12 @@ impl KeyHolder for Attempt {
     ) -> store::Result<CompleteOutcome> {
         let Request { key, token, .. } = request;
         let store = request.store();
-        let written = {
-            let mut state = self.state.lock();
-            state.reservation = None;
-            state.journal.clone()
+        self.state.lock().reservation = None;
+        let finished = match &self.state.lock().end {
+            Some(RunEnd::Finished(draft)) => Some((draft.journal.clone(), draft.stored)),
+            _ => None,
         };
-        let Some((mut journal, mut expected @ EntryVersion::Journal { .. })) = written else {
+        let Some((mut journal, mut expected @ EntryVersion::Journal { .. })) = finished else {
             // No step was stored, so no provider has seen a key.
             return claim_rules::complete(store, key, *token, Arc::clone(record), lifetime).await;
         };
@@ -366,38 +458,14 @@ impl KeyHolder for Attempt {
                     _ => None,
                 });
             };
-            let (failure, unconfirmed, late_at, next_check) = {
-                let state = self.state.lock();
-                (
-                    state.failure.clone(),
-                    state.unconfirmed.clone(),
-                    state.late_at,
-                    state.next_check,
-                )
-            };
-            if let Some(KnownOutcome { position, step }) = unconfirmed
-                && journal
-                    .content
-                    .steps
-                    .get(position)
-                    .is_some_and(Step::is_in_doubt)
+            self.state.lock().resolve_doubt(&mut journal);
+            let is_woken = journal.is_woken();
+            let settings = &engine.settings.workflows;
+            self.state.lock().end_ownership(&mut journal, settings);
+            if journal.is_open()
+                && let Some(caller) = journal.caller
             {
-                journal.set_last_step(position, step);
-            }
-            let (settings, is_woken) = (&engine.settings.workflows, journal.is_woken());
-            let is_waiting = failure.as_ref().is_some_and(Failure::is_waiting);
-            match next_check {
-                // Without a failure, the client has disconnected before the workflow ran.
-                Some(due_at) if is_waiting || failure.is_none() => journal.keep_next_check(due_at),
-                _ if is_waiting => journal.keep_waiting(late_at, settings.worker_interval),
-                _ => journal.end_attempt(failure.as_ref(), settings.max_backoff),
-            }
-            if journal.is_open() {
-                let label = &mut journal.content.label;
-                label.reference = self.reference().or_else(|| label.reference.take());
-                if let Some(caller) = journal.caller {
-                    self.registry.limit.left_open(caller);
-                }
+                self.registry.limit.left_open(caller);
             }
             let expected = journal.entry_version();
             match journal.replace(request.store(), key, expected).await? {
@@ -434,7 +502,7 @@ impl KeyHolder for Attempt {
 }
 
 /// Returns a journal without steps, whose owner is `request`.
-pub(super) fn new_journal(request: &Request) -> Journal {
+fn new_journal(request: &Request) -> Journal {
     let Request { scope, policy, .. } = request;
     let route = match policy.metrics.route() {
         "" => policy.handler,

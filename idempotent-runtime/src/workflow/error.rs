@@ -71,7 +71,7 @@ impl StepError {
 
 /// Why an attempt has not closed its journal.
 #[derive(Debug, Clone)]
-pub(crate) struct Failure {
+pub(crate) struct AttemptFailure {
     pub(crate) kind: FailureKind,
     /// For the log and for operators.
     pub(crate) message: String,
@@ -87,7 +87,7 @@ pub(crate) enum FailureKind {
     NotClosed(Rejection),
 }
 
-impl Failure {
+impl AttemptFailure {
     pub(super) fn new(kind: FailureKind, message: impl Into<String>) -> Self {
         Self {
             kind,

@@ -42,7 +42,9 @@ use axum::{
     BoxError,
     response::{IntoResponse, Response},
 };
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::Notify;
 
 use self::journal::{Journal, JournalLabel, Step};
 pub(crate) use self::{
@@ -58,8 +60,8 @@ pub use self::{
     wait::Wait,
 };
 #[cfg(feature = "testing")]
-pub(crate) use self::{error::Failure, registry::Point, worker::continue_journal};
-use crate::{engine::Request, store::EntryVersion};
+pub(crate) use self::{error::AttemptFailure, registry::Point, worker::continue_journal};
+use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 
 /// Work with several effects, which the library finishes with or without the client.
 ///
@@ -247,6 +249,18 @@ pub struct Steps {
     unfinished: Option<Step>,
     /// The kind and the text of the error of that step.
     failure: Option<(StepErrorKind, String)>,
+    /// Set while the last step is a stored wait without a result.
+    pending_wait: Option<PendingWait>,
+    /// Is notified at the end of each step.
+    progress: Arc<Notify>,
+}
+
+/// What the attempt returns if it ends in a wait.
+struct PendingWait {
+    /// The response for the client. The mutex is never locked. It only keeps `Steps` `Sync`.
+    response: Mutex<Response>,
+    /// When the wait becomes late, unless its check was late already.
+    late_at: Option<UnixMillis>,
 }
 
 impl Steps {

@@ -8,20 +8,19 @@ use tokio::{select, time::timeout};
 
 use super::{
     Steps, Workflow,
-    attempt::{Attempt, new_journal},
-    error::{Failure, FailureKind, StepErrorKind},
-    journal::{Journal, StoredWorkflow},
+    attempt::{Attempt, JournalDraft, RunEnd},
+    error::{AttemptFailure, FailureKind, StepErrorKind},
+    journal::StoredWorkflow,
     json::read_input,
     registry::Registered,
 };
 use crate::{
-    clock,
+    clock::{self, UnixMillis},
     engine::{Lease, Request, read_body, recorded_headers},
     error::{panic_message, with_sources},
     protocol::remove_own_headers,
     record::Record,
     settings::Settings,
-    store::EntryVersion,
     telemetry::metrics,
     verdict::Verdict,
 };
@@ -34,6 +33,25 @@ pub(crate) enum Finished {
     Response(Response),
     /// Another attempt or an operator has closed the journal first.
     Replay(Arc<Record>),
+}
+
+/// What a run of a workflow returns if it has no final response.
+pub(crate) struct UnfinishedRun {
+    pub(crate) failure: AttemptFailure,
+    /// The response for the client, if the attempt has ended in a wait.
+    pub(crate) pending_response: Option<Response>,
+    /// When that wait becomes late, unless its check was late already.
+    late_at: Option<UnixMillis>,
+}
+
+impl From<AttemptFailure> for UnfinishedRun {
+    fn from(failure: AttemptFailure) -> Self {
+        Self {
+            failure,
+            pending_response: None,
+            late_at: None,
+        }
+    }
 }
 
 /// Why an input cannot begin a workflow.
@@ -76,131 +94,132 @@ impl Attempt {
         &self,
         request: &Request,
         workflow: &W,
-    ) -> Result<(), OpenError> {
+    ) -> Result<JournalDraft, OpenError> {
         let workflow = stored_workflow(workflow, &request.engine.settings, request.policy.lease)?;
-        let mut journal = new_journal(request);
-        journal.content.workflow = Some(workflow);
-        let mut state = self.state.lock();
-        let mut stored = EntryVersion::Claim {
-            token: request.token,
-        };
-        if let Some((empty, version)) = &state.journal {
-            journal.content.salt = empty.content.salt;
-            stored = *version;
-        }
-        state.journal = Some((journal, stored));
-        Ok(())
+        Ok(self.first_journal(request, workflow))
     }
 
-    /// Runs the workflow of the journal that this attempt has taken over or [opened](Self::open).
+    /// Runs the workflow of the journal that this attempt has
+    /// [taken over](Self::continued_journal) or [opened](Self::open).
     pub(crate) async fn run(
         self: &Arc<Self>,
         request: &Arc<Request>,
         mut lease: Lease,
-    ) -> Result<Finished, Failure> {
-        let journal = self.state.lock().journal.take();
-        let found = journal.and_then(|(journal, stored)| {
-            let workflow = self
-                .registry
-                .find(&journal.content.workflow.as_ref()?.name)?;
-            Some((workflow, self.steps(request, journal, stored)))
-        });
-        let Some((workflow, mut steps)) = found else {
+        draft: JournalDraft,
+    ) -> Result<Finished, UnfinishedRun> {
+        let stored = draft.journal.content.workflow.as_ref();
+        let Some(workflow) = stored.and_then(|stored| self.registry.find(&stored.name)) else {
             let kind = FailureKind::Step(StepErrorKind::Misuse);
-            return Err(Failure::new(kind, "the attempt has no registered workflow"));
+            return Err(AttemptFailure::new(kind, "the attempt has no registered workflow").into());
         };
-        let result = self.supervise(workflow, &mut steps).await;
-        self.state.lock().journal = Some((steps.journal, steps.stored));
-        match result {
-            Ok(response) => {
+        match Steps::new(request, self, draft).run(workflow).await {
+            Ok((response, draft)) => {
+                self.end_run(RunEnd::Finished(Box::new(draft)));
                 let closed = close(request, &mut lease, response).await;
                 let outcome = if closed.is_ok() { "finished" } else { "failed" };
                 metrics::workflow_attempts(workflow.name, outcome).increment(1);
-                closed
+                Ok(closed?)
             }
-            Err(failure) => {
-                report_failure(
-                    request,
-                    workflow.name,
-                    self.reference().as_deref(),
-                    &failure,
-                );
-                self.state.lock().failure = Some(failure.clone());
-                lease.release().await.map(Finished::Replay).ok_or(failure)
-            }
-        }
-    }
-
-    fn steps(
-        self: &Arc<Self>,
-        request: &Arc<Request>,
-        journal: Journal,
-        stored: EntryVersion,
-    ) -> Steps {
-        Steps {
-            request: Arc::clone(request),
-            attempt: Arc::clone(self),
-            journal,
-            stored,
-            position: 0,
-            unfinished: None,
-            failure: None,
-        }
-    }
-
-    /// Runs the code of the application until it returns, panics, or makes no progress.
-    async fn supervise(
-        &self,
-        workflow: &Registered,
-        steps: &mut Steps,
-    ) -> Result<Response, Failure> {
-        let settings = &steps.request.engine.settings;
-        let limit = settings.workflows.call_timeout + PROGRESS_TIMEOUT;
-        let stalled = async { while timeout(limit, self.progress.notified()).await.is_ok() {} };
-        let run = async {
-            let stored = steps.journal.content.workflow.as_ref();
-            let input = stored
-                .map(|stored| stored.input.clone())
-                .unwrap_or_default();
-            let run = workflow.runner.run(&input, steps).map_err(|reason| {
-                let message = format!("the stored input cannot be read: {reason}");
-                Failure::new(FailureKind::Workflow, message)
-            })?;
-            let returned = run.await;
-            steps.check_end(returned)
-        };
-        select! {
-            biased;
-            result = AssertUnwindSafe(run).catch_unwind() => result.unwrap_or_else(|panic| {
-                let message = format!("the workflow has panicked: {}", panic_message(&*panic));
-                Err(Failure::new(FailureKind::Panic, message))
-            }),
-            () = stalled => {
-                let message = format!("the attempt was cancelled, because it has ended no step for \
-                    {limit:?}");
-                Err(Failure::new(FailureKind::Workflow, message))
+            Err(unfinished) => {
+                let failure = unfinished.failure.clone();
+                let late_at = unfinished.late_at;
+                let reference = self.reference();
+                report_failure(request, workflow.name, reference.as_deref(), &failure);
+                self.end_run(RunEnd::Unfinished { failure, late_at });
+                let record = lease.release().await;
+                record.map(Finished::Replay).ok_or(unfinished)
             }
         }
     }
 }
 
 impl Steps {
+    fn new(request: &Arc<Request>, attempt: &Arc<Attempt>, draft: JournalDraft) -> Self {
+        Self {
+            request: Arc::clone(request),
+            attempt: Arc::clone(attempt),
+            journal: draft.journal,
+            stored: draft.stored,
+            position: 0,
+            unfinished: None,
+            failure: None,
+            pending_wait: None,
+            progress: Arc::default(),
+        }
+    }
+
+    /// Returns the final response of the workflow, and the journal that this response closes.
+    async fn run(
+        mut self,
+        workflow: &Registered,
+    ) -> Result<(Response, JournalDraft), UnfinishedRun> {
+        let result = self.supervise(workflow).await;
+        match (result, self.pending_wait) {
+            (Ok(response), _) => {
+                let (journal, stored) = (self.journal, self.stored);
+                Ok((response, JournalDraft { journal, stored }))
+            }
+            (Err(failure), None) => Err(failure.into()),
+            (Err(failure), Some(wait)) => Err(UnfinishedRun {
+                failure,
+                pending_response: Some(wait.response.into_inner()),
+                late_at: wait.late_at,
+            }),
+        }
+    }
+
+    /// Runs the code of the application until it returns, panics, or makes no progress.
+    async fn supervise(&mut self, workflow: &Registered) -> Result<Response, AttemptFailure> {
+        let settings = &self.request.engine.settings;
+        let limit = settings.workflows.call_timeout + PROGRESS_TIMEOUT;
+        let progress = Arc::clone(&self.progress);
+        let stalled = async { while timeout(limit, progress.notified()).await.is_ok() {} };
+        let run = async {
+            let stored = self.journal.content.workflow.as_ref();
+            let input = stored
+                .map(|stored| stored.input.clone())
+                .unwrap_or_default();
+            let run = workflow.runner.run(&input, self).map_err(|reason| {
+                let message = format!("the stored input cannot be read: {reason}");
+                AttemptFailure::new(FailureKind::Workflow, message)
+            })?;
+            let returned = run.await;
+            self.check_end(returned)
+        };
+        select! {
+            biased;
+            result = AssertUnwindSafe(run).catch_unwind() => result.unwrap_or_else(|panic| {
+                let message = format!("the workflow has panicked: {}", panic_message(&*panic));
+                Err(AttemptFailure::new(FailureKind::Panic, message))
+            }),
+            () = stalled => {
+                let message = format!("the attempt was cancelled, because it has ended no step for \
+                    {limit:?}");
+                Err(AttemptFailure::new(FailureKind::Workflow, message))
+            }
+        }
+    }
+
     /// A response is final only if the attempt has met every recorded step, and its last step has
     /// returned `Ok`.
-    fn check_end(&mut self, returned: Result<Response, BoxError>) -> Result<Response, Failure> {
-        let step_failure = |kind, message| Err(Failure::new(FailureKind::Step(kind), message));
+    fn check_end(
+        &mut self,
+        returned: Result<Response, BoxError>,
+    ) -> Result<Response, AttemptFailure> {
+        let step_failure =
+            |kind, message| Err(AttemptFailure::new(FailureKind::Step(kind), message));
         if let Some((kind, message)) = self.failure.take() {
             return step_failure(kind, message);
         }
-        let response =
-            returned.map_err(|error| Failure::new(FailureKind::Workflow, with_sources(&*error)))?;
+        let response = returned
+            .map_err(|error| AttemptFailure::new(FailureKind::Workflow, with_sources(&*error)))?;
         if let Some(step) = &self.unfinished {
             let message = format!(
                 "the workflow has returned `Ok`, but the step `{}` was dropped and may have taken \
                  effect: await each step",
                 step.name
             );
-            return Err(Failure::new(FailureKind::Workflow, message));
+            return Err(AttemptFailure::new(FailureKind::Workflow, message));
         }
         if let Some(step) = self.journal.content.steps.get(self.position) {
             let message = format!(
@@ -218,7 +237,7 @@ async fn close(
     request: &Request,
     lease: &mut Lease,
     mut response: Response,
-) -> Result<Finished, Failure> {
+) -> Result<Finished, AttemptFailure> {
     remove_own_headers(response.headers_mut(), &request.engine.settings);
     if let Some(verdict) = response.extensions_mut().remove::<Verdict>()
         && verdict != Verdict::Store
@@ -236,7 +255,7 @@ async fn close(
     match lease.complete(body).await {
         Ok(None) => Ok(Finished::Response(response)),
         Ok(Some(record)) => Ok(Finished::Replay(record)),
-        Err(rejection) => Err(Failure::new(
+        Err(rejection) => Err(AttemptFailure::new(
             FailureKind::NotClosed(rejection),
             "the store has not accepted the response",
         )),
@@ -247,7 +266,7 @@ fn report_failure(
     request: &Request,
     workflow: &'static str,
     reference: Option<&str>,
-    failure: &Failure,
+    failure: &AttemptFailure,
 ) {
     use FailureKind::{Panic, Step};
     use StepErrorKind::{InvalidResult, Misuse, ShuttingDown, Waiting};

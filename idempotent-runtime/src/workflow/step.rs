@@ -208,7 +208,8 @@ impl<'a> CurrentStep<'a> {
             step => step.filter(|step| !step.is_in_doubt()).cloned(),
         };
         let position = self.steps.position;
-        self.steps.attempt.state.lock().unconfirmed = Some(KnownOutcome { position, step });
+        let outcome = KnownOutcome { position, step };
+        self.steps.attempt.remember_outcome(outcome);
     }
 
     /// Handles the reply to the write of `journal`.
@@ -253,7 +254,7 @@ impl<'a> CurrentStep<'a> {
         });
         self.steps.unfinished = None;
         self.steps.position += 1;
-        self.steps.attempt.progress.notify_one();
+        self.steps.progress.notify_one();
     }
 
     pub(super) fn notify(&self, point: Point<'_>) {

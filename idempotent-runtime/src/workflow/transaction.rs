@@ -19,7 +19,7 @@ use super::{
 use crate::{
     record::Token,
     store::{Journals, SqlDatabase, SqlStore},
-    transaction::{HandlerTransaction, Tx},
+    transaction::{Tx, TxOwner},
 };
 
 impl Steps {
@@ -86,7 +86,7 @@ impl Steps {
 
         step.notify(Point::BeforeEffect);
         // The futures of `sqlx` are boxed, so that they do not enlarge the future of the handler.
-        let begun = HandlerTransaction::begin(&store, None).boxed().await;
+        let begun = TxOwner::begin(&store, None).boxed().await;
         let (tx, transaction) = begun.map_err(|error| step.store_failed(error))?;
         // If this future is dropped, `tx` must be dropped first, so that `transaction` gets the
         // connection back and closes it.

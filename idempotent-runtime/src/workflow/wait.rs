@@ -8,12 +8,13 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tracing::Instrument as _;
 
 use super::{
-    Steps,
+    PendingWait, Steps,
     error::{StepError, StepErrorKind},
     journal::{Step, StepKind, StepState},
     registry::Point,
@@ -150,13 +151,11 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
             is_cancelled: step.steps.journal.is_cancelled(),
         };
         let response = self.pending_response.unwrap_or_else(|| pending(step.steps));
-        let is_check_due = {
-            let mut state = step.steps.attempt.state.lock();
-            state.pending_response = Some(response);
-            state.late_at = (!is_late).then_some(late_at);
-            state.next_check.is_none()
-        };
-        if !is_check_due {
+        step.steps.pending_wait = Some(PendingWait {
+            response: Mutex::new(response),
+            late_at: (!is_late).then_some(late_at),
+        });
+        if !step.steps.attempt.is_check_due() {
             return Err(step.error(StepErrorKind::Waiting, "has no result yet"));
         }
 
@@ -175,7 +174,7 @@ impl<T: Serialize + DeserializeOwned, E: Into<BoxError>> Wait<'_, T, E> {
                 return Err(step.error(StepErrorKind::Timeout, message));
             }
         }
-        step.steps.attempt.state.lock().pending_response = None;
+        step.steps.pending_wait = None;
         step.read_result::<T>()?;
         step.notify_result();
         step.step.last_try = None;

@@ -14,8 +14,8 @@ use tokio::{runtime::Handle, sync::Semaphore, task::JoinHandle, time::sleep};
 use tracing::Instrument as _;
 
 use super::{
-    attempt::{Attempt, Origin},
-    error::Failure,
+    attempt::Attempt,
+    error::AttemptFailure,
     gauges::update_gauges,
     journal::Journal,
     registry::{DueKeys, Registered, Registry},
@@ -222,10 +222,9 @@ pub(crate) async fn continue_journal(
     key: StorageKey,
     stored: Entry,
     policy: Policy,
-) -> store::Result<Option<Failure>> {
-    let attempt = Attempt::new(registry, Origin::Worker);
+) -> store::Result<Option<AttemptFailure>> {
     let fingerprint = *stored.fingerprint();
-    attempt.state.lock().listed = Some(stored);
+    let attempt = Attempt::for_worker(registry, stored);
     let request = Request::new(
         Arc::clone(engine),
         key,
@@ -237,15 +236,21 @@ pub(crate) async fn continue_journal(
     let Some(lease) = try_admit(&request).await? else {
         return Ok(None);
     };
+    let Some(draft) = attempt.continued_journal() else {
+        return Ok(None);
+    };
     let (workflow, reference) = (policy.handler, attempt.reference());
-    if attempt.follows_failure() {
+    if draft.journal.follows_failure() {
         tracing::info!(%key, workflow, reference, "the worker continues a workflow");
     } else {
         tracing::debug!(%key, workflow, reference, "the worker continues a workflow");
     }
     let span = OutcomeSpan::workflow(&key, workflow);
     let _attached = request.attach_span(span.handle());
-    let result = attempt.run(&request, lease).instrument(span.handle()).await;
+    let run = attempt
+        .run(&request, lease, draft)
+        .instrument(span.handle());
+    let result = run.await.map_err(|unfinished| unfinished.failure);
     match &result {
         Ok(_) => span.record("finished"),
         Err(failure) if failure.is_waiting() => span.record("waiting"),

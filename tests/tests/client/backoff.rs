@@ -64,7 +64,7 @@ async fn a_huge_retry_after_without_a_limit_does_not_overflow() {
     let server = Server::new([with(429, "retry-after: 99999999999999999999999")]).await;
     let long = Duration::from_secs(4);
     let retry = quick().max_retry_after(Duration::MAX);
-    let client = client(retry.backoff(long, long).unwrap());
+    let client = client(retry.backoff(long, long));
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (429, 1));
 }

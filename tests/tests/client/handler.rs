@@ -32,7 +32,7 @@ async fn service(runs: &Runs, settings: Settings) -> (Proxy, String) {
 async fn a_lost_answer_is_sent_again_and_the_work_is_done_once() {
     let runs = Runs::default();
     let (proxy, url) = service(&runs, Settings::default()).await;
-    let client = client(quick().timeout(millis(500)).unwrap());
+    let client = client(quick().timeout(millis(500)));
     for (order, then) in [Then::Close, Then::Hang].into_iter().enumerate() {
         proxy.lose_replies(2, then);
         let response = client.post(&url).body("0").send().await.unwrap();
@@ -48,7 +48,7 @@ async fn a_slow_handler_is_retried_until_it_has_finished() {
     let runs = Runs::default();
     let settings = Settings::default().wait(millis(0));
     let (_proxy, url) = service(&runs, settings).await;
-    let client = client(quick().timeout(millis(300)).unwrap());
+    let client = client(quick().timeout(millis(300)));
     let response = client.post(&url).body("1000").send().await.unwrap();
     assert_eq!(response.status().as_u16(), 201);
     assert!(response.is_replay());

@@ -50,7 +50,7 @@ async fn a_plain_409_after_a_lost_attempt_is_retried() {
     let response = client(quick()).send(&intent).await.unwrap();
     assert_eq!(response.status(), 409, "this is the first attempt");
     server.follow([Act::Close]);
-    let hasty = client(quick().attempts(1).unwrap());
+    let hasty = client(quick().attempts(1));
     assert!(hasty.send(&intent).await.is_err());
     let stored = serde_json::to_string(&intent).unwrap();
     let found: Intent = serde_json::from_str(&stored).unwrap();

@@ -15,7 +15,7 @@ use crate::{
 #[tokio::test]
 async fn the_answer_to_the_last_attempt_is_returned() {
     let server = Server::new([status(500), status(502), status(503), status(201)]).await;
-    let response = client(quick().attempts(3).unwrap())
+    let response = client(quick().attempts(3))
         .post(server.url())
         .send()
         .await
@@ -29,7 +29,7 @@ async fn the_answer_to_the_last_attempt_is_returned() {
 async fn the_deadline_is_for_all_attempts_together() {
     let server = Server::new([status(503)]).await;
     let start = Instant::now();
-    let client = client(quick().deadline(millis(1000)).unwrap());
+    let client = client(quick().deadline(millis(1000)));
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!(response.status().as_u16(), 503);
     assert!(response.attempts() > 1 && !response.is_final());
@@ -40,7 +40,7 @@ async fn the_deadline_is_for_all_attempts_together() {
 async fn an_attempt_that_the_deadline_stops_does_not_hide_the_response_before_it() {
     let busy = Act::Answer(503, String::new(), "busy".to_owned());
     let server = Server::new([status(500), busy, Act::Silence]).await;
-    let client = client(quick().deadline(millis(1000)).unwrap());
+    let client = client(quick().deadline(millis(1000)));
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (503, 3));
     assert!(!response.is_final());
@@ -52,7 +52,7 @@ async fn an_attempt_that_the_deadline_stops_does_not_hide_the_response_before_it
 async fn a_body_that_was_not_read_before_the_retry_is_an_error() {
     let long = Act::Answer(503, String::new(), "x".repeat(2 << 20));
     let server = Server::new([long, Act::Silence]).await;
-    let client = client(quick().deadline(millis(1000)).unwrap());
+    let client = client(quick().deadline(millis(1000)));
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!(response.status().as_u16(), 503);
     assert!(response.text().await.is_err());
@@ -62,7 +62,7 @@ async fn a_body_that_was_not_read_before_the_retry_is_an_error() {
 #[tokio::test]
 async fn a_rejection_does_not_hide_the_timeout_of_a_later_attempt() {
     let server = Server::new([status(429), Act::Silence]).await;
-    let client = client(quick().deadline(millis(1000)).unwrap());
+    let client = client(quick().deadline(millis(1000)));
     let error = client.post(server.url()).send().await.unwrap_err();
     assert!(error.is_timeout(), "{error:?}");
 }
@@ -70,7 +70,7 @@ async fn a_rejection_does_not_hide_the_timeout_of_a_later_attempt() {
 #[tokio::test]
 async fn a_timeout_is_returned_if_the_attempt_before_it_had_no_response() {
     let server = Server::new([status(503), Act::Close, Act::Silence]).await;
-    let client = client(quick().deadline(millis(1000)).unwrap());
+    let client = client(quick().deadline(millis(1000)));
     let error = client.post(server.url()).send().await.unwrap_err();
     assert!(error.is_timeout(), "{error:?}");
 }
@@ -101,11 +101,7 @@ async fn the_timeout_of_a_request_replaces_the_one_of_the_client() {
 #[tokio::test]
 async fn extreme_settings_do_no_harm() {
     let server = Server::new([status(503), status(201)]).await;
-    let retry = quick()
-        .deadline(Duration::MAX)
-        .unwrap()
-        .timeout(Duration::MAX)
-        .unwrap();
+    let retry = quick().deadline(Duration::MAX).timeout(Duration::MAX);
     let response = client(retry).post(server.url()).send().await.unwrap();
     assert_eq!(response.attempts(), 2);
 }
@@ -126,9 +122,10 @@ async fn a_server_that_cannot_be_reached_is_retried() {
     assert_eq!(proxy.connections(), 1, "the others were rejected");
 }
 
-#[test]
-fn a_setting_out_of_bounds_is_an_error() {
-    for (name, result) in [
+#[tokio::test]
+async fn a_setting_out_of_bounds_is_an_error() {
+    let server = Server::new([status(201)]).await;
+    for (name, retry) in [
         ("attempts", quick().attempts(0)),
         ("timeout", quick().timeout(Duration::ZERO)),
         ("deadline", quick().deadline(Duration::ZERO)),
@@ -136,6 +133,8 @@ fn a_setting_out_of_bounds_is_an_error() {
         ("max", quick().backoff(millis(5), millis(4))),
         ("max", quick().backoff(millis(5), Duration::MAX)),
     ] {
-        assert!(result.unwrap_err().to_string().contains(name));
+        let error = client(retry).post(server.url()).send().await.unwrap_err();
+        assert!(error.to_string().contains(name), "{error}");
     }
+    assert!(server.seen().is_empty());
 }

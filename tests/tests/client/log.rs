@@ -12,9 +12,7 @@ async fn no_secret_is_logged() {
     let (log, _guard) = Log::begin();
     let server = Server::new([status(503), Act::Close, status(503)]).await;
     let url = format!("{}?token=query-secret", server.url());
-    let request = client(quick().attempts(3).unwrap())
-        .post(url)
-        .body("body-secret");
+    let request = client(quick().attempts(3)).post(url).body("body-secret");
     request.send().await.unwrap();
 
     let again = log.with("retrying the request after a backoff");

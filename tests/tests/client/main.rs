@@ -32,10 +32,8 @@ fn millis(n: u64) -> Duration {
 fn quick() -> Retry {
     Retry::new()
         .backoff(millis(2), millis(10))
-        .unwrap()
         .max_retry_after(millis(10))
         .deadline(Duration::from_secs(20))
-        .unwrap()
 }
 
 fn client(retry: Retry) -> ClientWithMiddleware {

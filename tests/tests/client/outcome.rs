@@ -20,7 +20,7 @@ async fn a_request_that_is_still_in_progress_is_retried() {
         with(201, "x-idempotent-replay: true"),
     ])
     .await;
-    let client = client(quick().timeout(millis(200)).unwrap());
+    let client = client(quick().timeout(millis(200)));
     let response = client.post(server.url()).body("tea").send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (201, 4));
     assert!(response.is_replay() && response.is_final());
@@ -51,12 +51,12 @@ async fn a_plain_409_is_retried_while_the_server_may_work_on_a_lost_attempt() {
         assert_eq!((response.status().as_u16(), response.attempts()), (201, 4));
     }
     let server = Server::new([Act::Close, status(409)]).await;
-    let client = client(quick().attempts(3).unwrap());
+    let client = client(quick().attempts(3));
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 3));
     assert!(!response.is_final(), "the server may still work");
     // After the time of one attempt the server has finished, so this 409 is the result.
-    let hasty = self::client(quick().timeout(millis(100)).unwrap());
+    let hasty = self::client(quick().timeout(millis(100)));
     server.follow([Act::Close, status(409)]);
     let response = hasty.post(server.url()).send().await.unwrap();
     assert_eq!(response.status(), 409);

@@ -109,7 +109,7 @@ async fn a_name_that_is_unknown_is_tried_again_unless_it_cannot_exist() {
         assert!(!line.contains(MAY_HAVE), "{line}");
     }
     let (log, _guard) = Log::begin();
-    let retry = quick().attempts(3).unwrap();
+    let retry = quick().attempts(3);
     let client = ClientBuilder::new(http()).with(retry).build();
     let sent = client.post("http://orders.example./").send().await;
     assert!(sent.unwrap_err().is_connect());
@@ -227,9 +227,7 @@ async fn a_handshake_that_is_cut_off_is_tried_again() {
     }));
     let (log, _guard) = Log::begin();
     let http = tls_client(broken, "localhost", trusting(authority()));
-    let client = ClientBuilder::new(http)
-        .with(quick().attempts(3).unwrap())
-        .build();
+    let client = ClientBuilder::new(http).with(quick().attempts(3)).build();
     let sent = client.post("http://localhost:1/").send().await;
     assert!(sent.unwrap_err().is_connect());
     assert_eq!(log.with("retrying the request").len(), 2);
@@ -242,7 +240,7 @@ async fn only_a_request_that_was_sent_may_have_taken_effect() {
         format!("http://{}/", listener.local_addr().unwrap())
     };
     let server = Server::new([Act::Close]).await;
-    let client = client(quick().attempts(2).unwrap());
+    let client = client(quick().attempts(2));
     let intent = |url: &str| Intent::new(&client.post(url).build().unwrap()).unwrap();
     let new = intent(&nobody);
     // Another process may have sent what comes out of a store.

@@ -72,7 +72,7 @@ async fn problem(response: Response) -> Value {
 }
 
 async fn fail_once(intent: &Intent) {
-    let response = client(quick().attempts(1).unwrap()).send(intent).await;
+    let response = client(quick().attempts(1)).send(intent).await;
     assert_eq!(
         problem(response.unwrap()).await,
         "urn:idempotency:workflow-failed"
@@ -111,7 +111,7 @@ async fn an_unavailable_workflow_is_retried_until_a_replica_knows_it() {
     let intent = intent(&run(Router::new().fallback(balancer)).await);
     fail_once(&intent).await;
 
-    let response = client(quick().attempts(1).unwrap()).send(&intent).await;
+    let response = client(quick().attempts(1)).send(&intent).await;
     assert_eq!(
         problem(response.unwrap()).await,
         "urn:idempotency:workflow-unavailable"

@@ -1,8 +1,7 @@
 //! While the store is down, requests do not wait for it. They use it again soon after it works.
 
 use idempotent_runtime::{
-    Settings,
-    operator::StoreHealth,
+    Settings, StoreHealth,
     testing::{Fault, Operation},
 };
 use idempotent_tests::{

@@ -5,7 +5,7 @@ use std::{env, fs::File, io, iter, net::TcpStream, process::Command, time::Durat
 use async_trait::async_trait;
 use idempotent_runtime::{
     Settings,
-    store::{Entry, Put, Result, StorageKey, Store, StoreError, StoreErrorKind, Token},
+    store::{Entry, Put, Result, StorageKey, Store, StoreErrorKind, Token, diagnose_io_error},
     testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::service::{Replica, Service};
@@ -41,10 +41,7 @@ impl Store for WithoutDns {
 
     async fn probe(&self) -> Result<()> {
         sleep(millis(100)).await;
-        Err(StoreError::from_io(
-            &lookup_error(self.reason),
-            "no address",
-        ))
+        Err(diagnose_io_error(&lookup_error(self.reason), "no address"))
     }
 }
 
@@ -103,7 +100,7 @@ fn a_lack_of_file_descriptors_is_no_outage() {
         TcpStream::connect("localhost:1").unwrap_err(),
         lookup_error(UNKNOWN_NAME),
     ] {
-        let kind = StoreError::from_io(&error, "no connection").kind();
+        let kind = diagnose_io_error(&error, "no connection").kind();
         assert_eq!(kind, StoreErrorKind::Busy, "{error}");
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    operator::Health,
+    Health,
     testing::{Fault, Operation},
 };
 use idempotent_tests::service::{LEASE, Run, Service};

@@ -74,9 +74,9 @@ async fn a_closure_runs_once() {
 async fn the_options_of_the_layer_are_those_of_the_attribute() {
     let app = app(IdempotencyLayer::default()
         .required()
-        .name("orders")
+        .try_name("orders")
         .unwrap()
-        .ignore(["/sentAt"])
+        .try_ignore(["/sentAt"])
         .unwrap()
         .verdict(|_| Verdict::Store));
     let missing = send(&app, post("/sales/1").body("tea".into()).unwrap()).await;
@@ -127,14 +127,14 @@ fn an_option_out_of_bounds_is_an_error() {
     for (option, result) in [
         (
             "retention",
-            layer().retention(Duration::from_hours(30 * 24)),
+            layer().try_retention(Duration::from_hours(30 * 24)),
         ),
-        ("retention", layer().retention(Duration::from_mins(59))),
-        ("wait", layer().wait(Duration::from_secs(61))),
-        ("lease", layer().lease(Duration::ZERO)),
-        ("name", layer().name(" ")),
-        ("ignore", layer().ignore([""])),
-        ("ignore", layer().ignore(["/a~b"])),
+        ("retention", layer().try_retention(Duration::from_mins(59))),
+        ("wait", layer().try_wait(Duration::from_secs(61))),
+        ("lease", layer().try_lease(Duration::ZERO)),
+        ("name", layer().try_name(" ")),
+        ("ignore", layer().try_ignore([""])),
+        ("ignore", layer().try_ignore(["/a~b"])),
     ] {
         let error = result.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Configuration);
@@ -159,7 +159,10 @@ async fn a_timeout_below_the_layer_is_unknown_for_a_week() {
     for status in [408, 504] {
         let runtime = IdempotencyRuntime::builder(Caller::shared()).verdict(|_| Verdict::Release);
         let layer = IdempotencyLayer::new(runtime.build().unwrap());
-        let app = with_timeout(layer.retention(Duration::from_hours(2)).unwrap(), status);
+        let app = with_timeout(
+            layer.try_retention(Duration::from_hours(2)).unwrap(),
+            status,
+        );
         assert_eq!(send(&app, keyed("/", "k", "")).await.status, status);
         advance(Duration::from_mins(7 * 24 * 60 - 1)).await;
         let retry = send(&app, keyed("/", "k", "")).await;
@@ -242,7 +245,7 @@ async fn a_grpc_request_with_a_key_is_rejected_before_its_body_is_read() {
 #[test]
 fn a_dropped_layer_frees_its_options() {
     let left =
-        allocation_counter::measure(|| drop(IdempotencyLayer::default().required().name("a")));
+        allocation_counter::measure(|| drop(IdempotencyLayer::default().required().try_name("a")));
     assert_eq!(left.bytes_current, 0);
 }
 

@@ -326,7 +326,7 @@ fn a_record_without_its_response_is_counted() {
             .build()
             .unwrap()
             .block_on(async {
-                let store = MemoryStore::new().max_bytes(16 << 10).unwrap();
+                let store = MemoryStore::new().try_max_bytes(16 << 10).unwrap();
                 let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store);
                 let app = app(runtime.build().unwrap());
                 drop(send(&app, keyed("/", "k", "huge")).await);

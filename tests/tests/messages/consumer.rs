@@ -169,11 +169,7 @@ async fn a_consumer_forgets_old_messages<DB: TestDatabase>(service: MessageServi
         .await
         .unwrap();
     sleep(Duration::from_millis(3100)).await;
-    let inbox = service
-        .inbox()
-        .await
-        .retention(Duration::from_secs(3))
-        .unwrap();
+    let inbox = service.inbox().await.retention(Duration::from_secs(3));
     let next = Consumer::new(inbox, MessageBusSettings::default()).unwrap();
     let next = next.on(async |_: Delivery<OrderPlaced>, _| Ok(()));
     next.deliver(&Message::from_event(&order("new")).unwrap())
@@ -327,7 +323,7 @@ async fn two_handlers_for_one_type_of_event_are_an_error() {
         }
         other => panic!("{other:?}"),
     }
-    let error = InProcessBus::new().subscribe(billing).unwrap_err();
+    let error = InProcessBus::new().try_subscribe(billing).unwrap_err();
     assert!(error.to_string().contains("two handlers"), "{error}");
 }
 

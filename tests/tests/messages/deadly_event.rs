@@ -50,8 +50,8 @@ struct Arguments {
 }
 
 fn quick_relay<DB: SqlDatabase>(relay: Relay<DB>) -> Relay<DB> {
-    let relay = relay.lease(Duration::from_millis(300)).unwrap();
-    relay.poll_interval(Duration::from_millis(20)).unwrap()
+    let relay = relay.try_lease(Duration::from_millis(300)).unwrap();
+    relay.try_poll_interval(Duration::from_millis(20)).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,7 +75,10 @@ async fn handle_until_an_event_aborts_the_process() {
                 Ok(())
             }
         });
-        let relay = Relay::new(&outbox, InProcessBus::new().subscribe(consumer).unwrap());
+        let relay = Relay::new(
+            &outbox,
+            InProcessBus::new().try_subscribe(consumer).unwrap(),
+        );
         quick_relay(relay).run(pending::<()>()).await;
     }
     let Arguments { database, runs } = arguments();
@@ -160,7 +163,7 @@ async fn two_kills_are_no_failure_of_an_event<DB: TestDatabase>(service: Message
     let consumer = consumer.on(async |placed: Delivery<OrderPlaced>, mut tx| {
         Ok(DB::write(&mut tx, &placed.item).await?)
     });
-    let bus = InProcessBus::new().subscribe(consumer).unwrap();
+    let bus = InProcessBus::new().try_subscribe(consumer).unwrap();
     let relay = start(Relay::new(&service.outbox, bus));
     service.until_left(0).await;
     relay.stop().await;
@@ -182,9 +185,9 @@ async fn a_shutdown_is_no_failure_of_an_event<DB: TestDatabase>(service: Message
     });
     let relay = Relay::new(
         &service.outbox,
-        InProcessBus::new().subscribe(consumer).unwrap(),
+        InProcessBus::new().try_subscribe(consumer).unwrap(),
     );
-    let relay = start(relay.lease(Duration::from_secs(6)).unwrap());
+    let relay = start(relay.try_lease(Duration::from_secs(6)).unwrap());
     until(|| runs.load(Ordering::Relaxed) == 1).await;
     relay.stop().await;
     let released = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND leased_by IS NULL AND failures = 0 AND dead_at IS NULL";

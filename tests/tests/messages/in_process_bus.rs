@@ -72,9 +72,9 @@ async fn place<DB: TestDatabase>(service: &MessageService<DB>, item: &str) {
 
 async fn each_consumer_gets_each_event<DB: TestDatabase>(service: MessageService<DB>) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "billing", 0).await)
+        .try_subscribe(consumer(&service, "billing", 0).await)
         .unwrap()
-        .subscribe(consumer(&service, "mail", 0).await)
+        .try_subscribe(consumer(&service, "mail", 0).await)
         .unwrap();
     let relay = start(Relay::new(&service.outbox, bus));
     for item in ["tea", "milk"] {
@@ -91,13 +91,13 @@ async fn only_the_consumer_that_failed_handles_the_event_again<DB: TestDatabase>
     service: MessageService<DB>,
 ) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "billing", 0).await)
+        .try_subscribe(consumer(&service, "billing", 0).await)
         .unwrap()
-        .subscribe(consumer(&service, "mail", 2).await)
+        .try_subscribe(consumer(&service, "mail", 2).await)
         .unwrap();
     let relay = start(
         Relay::new(&service.outbox, bus)
-            .poll_interval(Duration::from_millis(50))
+            .try_poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     place(&service, "tea").await;
@@ -114,11 +114,11 @@ async fn after_the_last_retry_an_event_is_a_dead_letter<DB: TestDatabase>(
     service: MessageService<DB>,
 ) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "mail", 3).await)
+        .try_subscribe(consumer(&service, "mail", 3).await)
         .unwrap();
     let relay = start(
         Relay::new(&service.outbox, bus)
-            .poll_interval(Duration::from_millis(50))
+            .try_poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     place(&service, "tea").await;
@@ -163,11 +163,11 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(
 
     let hour = Duration::from_hours(1);
     let bus = InProcessBus::new()
-        .subscribe(outdated_consumer(&service, hour).await)
+        .try_subscribe(outdated_consumer(&service, hour).await)
         .unwrap();
     let relay = start(
         Relay::new(&service.outbox, bus)
-            .poll_interval(Duration::from_millis(50))
+            .try_poll_interval(Duration::from_millis(50))
             .unwrap(),
     );
     let waits = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND attempts > 3 AND failures = 0";
@@ -176,7 +176,7 @@ async fn an_event_waits_for_a_replica_with_a_handler<DB: TestDatabase>(
 
     // Earlier attempts without a handler do not count as failures.
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "mail", 2).await)
+        .try_subscribe(consumer(&service, "mail", 2).await)
         .unwrap();
     let relay = start(Relay::new(&service.outbox, bus));
     service.until_left(0).await;
@@ -197,7 +197,7 @@ async fn an_event_that_no_replica_handles_is_a_dead_letter<DB: TestDatabase>(
         // Each relay tries the event once, so the outbox must keep how long the event has waited.
         let timeout = Duration::from_millis(300);
         let bus = InProcessBus::new()
-            .subscribe(outdated_consumer(&service, timeout).await)
+            .try_subscribe(outdated_consumer(&service, timeout).await)
             .unwrap();
         let relay = start(Relay::new(&service.outbox, bus));
         let tried = "SELECT attempts FROM outbox_messages WHERE event_type = $1";
@@ -216,13 +216,13 @@ async fn a_consumer_whose_database_is_down_delays_only_its_events<DB: TestDataba
     let archive = Consumer::new(inbox, settings().retry_limit(0)).unwrap();
     let archive = archive.on(async |_: Delivery<Shipped>, _| Ok(()));
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "mail", 0).await)
+        .try_subscribe(consumer(&service, "mail", 0).await)
         .unwrap()
-        .subscribe(archive)
+        .try_subscribe(archive)
         .unwrap();
     let shipped = |id: usize| Message::new(id.to_string(), Shipped::TYPE, "null");
     service.enqueue((0..100).map(shipped)).await;
-    let relay = start(Relay::new(&service.outbox, bus).batch_size(10).unwrap());
+    let relay = start(Relay::new(&service.outbox, bus).try_batch_size(10).unwrap());
     sleep(Duration::from_secs(2)).await;
     place(&service, "tea").await;
     service.until_left(0).await;
@@ -245,9 +245,9 @@ async fn a_handler_that_outlasts_the_lease_runs_once<DB: TestDatabase>(
     place(&service, "tea").await;
     let relay = Relay::new(
         &service.outbox,
-        InProcessBus::new().subscribe(consumer).unwrap(),
+        InProcessBus::new().try_subscribe(consumer).unwrap(),
     );
-    let relay = start(relay.lease(Duration::from_millis(100)).unwrap());
+    let relay = start(relay.try_lease(Duration::from_millis(100)).unwrap());
     service.until_left(0).await;
     relay.stop().await;
     assert_eq!(service.effects("tea").await, 1);
@@ -274,9 +274,9 @@ async fn a_slow_handler_is_logged_and_delays_no_other_key() {
         .await;
     let relay = Relay::new(
         &service.outbox,
-        InProcessBus::new().subscribe(consumer).unwrap(),
+        InProcessBus::new().try_subscribe(consumer).unwrap(),
     );
-    let relay = start(relay.lease(Duration::from_secs(1)).unwrap());
+    let relay = start(relay.try_lease(Duration::from_secs(1)).unwrap());
     service.until_left(1).await;
     assert_eq!(service.effects("tea").await, 20);
     eventually("the slow event is logged", async || {
@@ -291,7 +291,7 @@ async fn a_consumer_without_its_table_is_logged() {
     let (log, _guard) = Log::begin();
     let service = MessageService::sqlite().await;
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "mail", 0).await)
+        .try_subscribe(consumer(&service, "mail", 0).await)
         .unwrap();
     service.run("DROP TABLE inbox_messages").await;
     place(&service, "tea").await;
@@ -308,7 +308,7 @@ async fn a_message_can_be_published_without_an_outbox<DB: TestDatabase>(
     service: MessageService<DB>,
 ) {
     let bus = InProcessBus::new()
-        .subscribe(consumer(&service, "mail", 1).await)
+        .try_subscribe(consumer(&service, "mail", 1).await)
         .unwrap();
     let message = Message::from_event(&order("tea")).unwrap();
     let failed = bus.publish(&message).await;

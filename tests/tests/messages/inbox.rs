@@ -5,7 +5,7 @@ use std::{future::pending, num::ParseIntError, thread, time::Duration};
 use futures_util::future::join_all;
 use idempotent_runtime::{
     Tx,
-    messages::{Failure, Inbox, Message, NoopInbox},
+    messages::{Consumer, Failure, Inbox, Message, MessageBusSettings, NoopInbox},
 };
 use idempotent_tests::{cause, database::migration_sql};
 use sqlx::{
@@ -276,18 +276,12 @@ async fn old_messages_are_forgotten<DB: TestDatabase>(service: MessageService<DB
     sleep(2 * MIN_RETENTION).await;
     let mail = Inbox::new(service.pool.clone(), "mail").await.unwrap();
     assert_eq!(
-        mail.retention(MIN_RETENTION).unwrap().purge().await,
+        mail.retention(MIN_RETENTION).purge().await,
         Ok(0),
         "they belong to another consumer"
     );
     assert_eq!(
-        service
-            .inbox()
-            .await
-            .retention(MIN_RETENTION)
-            .unwrap()
-            .purge()
-            .await,
+        service.inbox().await.retention(MIN_RETENTION).purge().await,
         Ok(3)
     );
     assert!(handle(&inbox, "1").await);
@@ -356,7 +350,7 @@ async fn a_purge_of_a_partitioned_table_removes_old_messages_only() {
     Inbox::migrate(&service.pool).await.unwrap();
     let mail = Inbox::new(service.pool.clone(), "mail").await.unwrap();
     assert!(handle(&service.inbox().await, "1").await && handle(&mail, "1").await);
-    let billing = service.inbox().await.retention(MIN_RETENTION).unwrap();
+    let billing = service.inbox().await.retention(MIN_RETENTION);
     sleep(2 * MIN_RETENTION).await;
     assert_eq!(billing.purge().await, Ok(1));
     assert!(!handle(&mail, "1").await);
@@ -428,7 +422,7 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
         .replace("\n);", "\n) WITHOUT ROWID;");
     let create = AssertSqlSafe(format!("DROP TABLE inbox_messages; {schema}"));
     sqlx::raw_sql(create).execute(&service.pool).await.unwrap();
-    let inbox = service.inbox().await.retention(MIN_RETENTION).unwrap();
+    let inbox = service.inbox().await.retention(MIN_RETENTION);
     handle(&inbox, "1").await;
     sleep(2 * MIN_RETENTION).await;
     assert_eq!(inbox.purge().await, Ok(1));
@@ -437,7 +431,13 @@ async fn old_messages_of_a_table_without_row_ids_are_forgotten() {
 #[tokio::test]
 async fn a_retention_of_zero_is_rejected() {
     let service = MessageService::sqlite().await;
-    let error = service.inbox().await.retention(Duration::ZERO).unwrap_err();
+    let inbox = service.inbox().await.retention(Duration::ZERO);
+    let failure = inbox.purge().await.unwrap_err();
+    assert!(
+        failure.to_string().contains("`Inbox::retention`"),
+        "{failure}"
+    );
+    let error = Consumer::new(inbox, MessageBusSettings::default()).unwrap_err();
     assert!(error.to_string().contains("`Inbox::retention`"), "{error}");
 }
 

@@ -53,7 +53,7 @@ impl Publisher for File {
 async fn relay_until_the_process_is_killed() {
     async fn run<DB: SqlDatabase>(outbox: Outbox<DB>, broker: PathBuf) {
         let relay = Relay::new(&outbox, File(broker));
-        let relay = relay.lease(Duration::from_millis(100)).unwrap();
+        let relay = relay.try_lease(Duration::from_millis(100)).unwrap();
         relay.run(std::future::pending::<()>()).await;
     }
     let arguments: Arguments = arguments();

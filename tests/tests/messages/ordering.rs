@@ -45,7 +45,7 @@ async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(service: MessageSe
         let outbox = service.outbox_elsewhere().await;
         let relay = Relay::new(&outbox, broker.clone());
         relays.push(start(
-            relay.poll_interval(Duration::from_millis(20)).unwrap(),
+            relay.try_poll_interval(Duration::from_millis(20)).unwrap(),
         ));
     }
     service.until_left(0).await;
@@ -179,7 +179,7 @@ async fn keys_behind_a_backlog_take_turns<DB: TestDatabase>(service: MessageServ
     let broker = Broker::new();
     let relay = start(
         Relay::new(&service.outbox, broker.clone())
-            .batch_size(2)
+            .try_batch_size(2)
             .unwrap(),
     );
     service.until_left(300).await;

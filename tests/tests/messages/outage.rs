@@ -43,7 +43,7 @@ async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(
     service.enqueue(numbered(100)).await;
     let relay = start(
         Relay::new(&service.outbox, broker.clone())
-            .batch_size(10)
+            .try_batch_size(10)
             .unwrap(),
     );
     sleep(Duration::from_secs(2)).await;
@@ -65,7 +65,7 @@ async fn an_outage_is_logged_once() {
     service.enqueue(numbered(20)).await;
     let relay = start(
         Relay::new(&service.outbox, down_for(Duration::from_secs(2)))
-            .batch_size(5)
+            .try_batch_size(5)
             .unwrap(),
     );
     service.until_left(0).await;
@@ -178,7 +178,7 @@ async fn a_row_that_cannot_be_leased_delays_no_renewal() {
     let service = MessageService::postgres().await;
     let broker = Broker::new().slow(Duration::from_mins(10));
     service.enqueue([message("in work")]).await;
-    let relay = Relay::new(&service.outbox, broker.clone()).lease(Duration::from_secs(2));
+    let relay = Relay::new(&service.outbox, broker.clone()).try_lease(Duration::from_secs(2));
     let relay = start(relay.unwrap());
     until(|| broker.sent().len() == 1).await;
     service
@@ -207,9 +207,9 @@ async fn after_the_clock_was_set_back_events_are_published_at_once<DB: TestDatab
     // The database may still carry out the last statement of this relay after `abort`, and lease
     // one more event.
     let relay = Relay::new(&service.outbox, broker.clone())
-        .batch_size(1)
+        .try_batch_size(1)
         .unwrap()
-        .lease(Duration::from_secs(1))
+        .try_lease(Duration::from_secs(1))
         .unwrap();
     let relay = start(relay);
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures = 1";
@@ -265,7 +265,7 @@ async fn a_lease_counts_while_the_clock_is_right<DB: TestDatabase>(service: Mess
     let outbox = service.outbox_elsewhere().await;
     let second = start(
         Relay::new(&outbox, idle.clone())
-            .poll_interval(Duration::from_millis(2))
+            .try_poll_interval(Duration::from_millis(2))
             .unwrap(),
     );
     service.until_left(0).await;

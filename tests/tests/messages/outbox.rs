@@ -107,7 +107,7 @@ async fn no_event_is_lost_if_it_is_stored_just_before_the_commit<DB: TestDatabas
 ) {
     let broker = Broker::new();
     let relay = Relay::new(&service.outbox, broker.clone());
-    let relay = start(relay.poll_interval(Duration::from_millis(2)).unwrap());
+    let relay = start(relay.try_poll_interval(Duration::from_millis(2)).unwrap());
     let inbox = service.inbox().await;
     let rounds = stream::iter(0..ROUNDS).map(async |round| {
         let (outbox, received) = (service.outbox.clone(), message("{}"));

@@ -52,7 +52,9 @@ async fn three_relays_publish_each_message_once<DB: TestDatabase>(service: Messa
     for _ in 0..3 {
         let outbox = service.outbox_elsewhere().await;
         relays.push(start(
-            Relay::new(&outbox, broker.clone()).batch_size(20).unwrap(),
+            Relay::new(&outbox, broker.clone())
+                .try_batch_size(20)
+                .unwrap(),
         ));
     }
     service.until_left(0).await;
@@ -77,7 +79,7 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(
     service: MessageService<DB>,
 ) {
     let relay = Relay::new(&service.outbox, Broker::new())
-        .poll_interval(Duration::from_mins(10))
+        .try_poll_interval(Duration::from_mins(10))
         .unwrap();
     let relay = start(relay);
     // The relay waits for new messages now.
@@ -102,7 +104,7 @@ async fn a_message_is_published_soon_after_its_commit<DB: TestDatabase>(
     let elsewhere = service.outbox_elsewhere().await;
     let relay = start(
         Relay::new(&elsewhere, Broker::new())
-            .poll_interval(Duration::from_millis(100))
+            .try_poll_interval(Duration::from_millis(100))
             .unwrap(),
     );
     sleep(Duration::from_millis(500)).await;
@@ -119,7 +121,7 @@ async fn a_relay_publishes_only_the_messages_of_its_namespace<DB: TestDatabase>(
     let broker = Broker::new();
     let relay = start(
         Relay::new(&others, broker.clone())
-            .poll_interval(Duration::from_millis(10))
+            .try_poll_interval(Duration::from_millis(10))
             .unwrap(),
     );
     service.enqueue([message("tea")]).await;
@@ -134,7 +136,7 @@ async fn slow_messages_do_not_delay_the_others<DB: TestDatabase>(service: Messag
     service.enqueue(messages).await;
     let relay = start(
         Relay::new(&service.outbox, broker.clone())
-            .batch_size(1)
+            .try_batch_size(1)
             .unwrap(),
     );
     until(|| !broker.accepted().is_empty()).await;
@@ -320,7 +322,7 @@ async fn a_publisher_that_panics_delays_only_the_message_that_it_panics_at<DB: T
     service.enqueue(numbered(10)).await;
     let relay = start(
         Relay::new(&service.outbox, broker)
-            .poll_interval(Duration::from_millis(10))
+            .try_poll_interval(Duration::from_millis(10))
             .unwrap(),
     );
     service.until_left(1).await;
@@ -368,10 +370,10 @@ async fn a_lease_lasts_as_long_as_the_broker_needs<DB: TestDatabase>(service: Me
     for _ in 0..2 {
         let outbox = service.outbox_elsewhere().await;
         let relay = Relay::new(&outbox, broker.clone())
-            .lease(Duration::from_millis(1500))
+            .try_lease(Duration::from_millis(1500))
             .unwrap();
         relays.push(start(
-            relay.poll_interval(Duration::from_millis(50)).unwrap(),
+            relay.try_poll_interval(Duration::from_millis(50)).unwrap(),
         ));
     }
     service.until_left(0).await;
@@ -400,7 +402,7 @@ async fn another_relay_publishes_what_a_dead_one_was_publishing<DB: TestDatabase
     let hangs = Broker::new().slow(Duration::from_mins(10));
     service.enqueue([message("tea")]).await;
     let relay = Relay::new(&service.outbox, hangs.clone())
-        .lease(Duration::from_millis(300))
+        .try_lease(Duration::from_millis(300))
         .unwrap();
     let relay = start(relay);
     until(|| !hangs.sent().is_empty()).await;
@@ -415,7 +417,7 @@ async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(service: MessageSe
     service.enqueue(numbered(200)).await;
     let relay = start(
         Relay::new(&service.outbox, broker.clone())
-            .batch_size(5)
+            .try_batch_size(5)
             .unwrap(),
     );
     until(|| !broker.sent().is_empty()).await;
@@ -433,7 +435,7 @@ async fn a_shutdown_finishes_what_has_begun<DB: TestDatabase>(service: MessageSe
 async fn a_shutdown_publishes_the_last_messages<DB: TestDatabase>(service: MessageService<DB>) {
     let relay = start(
         Relay::new(&service.outbox, Broker::new())
-            .poll_interval(Duration::from_mins(10))
+            .try_poll_interval(Duration::from_mins(10))
             .unwrap(),
     );
     let mut transaction = service.begin().await;

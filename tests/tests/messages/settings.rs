@@ -92,9 +92,9 @@ async fn a_relay_setting_out_of_bounds_is_an_error() {
     let service = MessageService::sqlite().await;
     let relay = || Relay::new(&service.outbox, Broker::new());
     for (name, result) in [
-        ("batch_size", relay().batch_size(0)),
-        ("lease", relay().lease(Duration::from_millis(99))),
-        ("poll_interval", relay().poll_interval(Duration::ZERO)),
+        ("batch_size", relay().try_batch_size(0)),
+        ("lease", relay().try_lease(Duration::from_millis(99))),
+        ("poll_interval", relay().try_poll_interval(Duration::ZERO)),
     ] {
         assert!(result.is_err_and(|error| error.to_string().contains(name)));
     }

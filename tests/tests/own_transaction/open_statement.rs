@@ -105,7 +105,7 @@ async fn a_handler_that_returns_before_its_commit_gets_no_success_and_blocks_not
 async fn a_handler_that_hangs_after_its_statement_is_rolled_back_after_the_idle_timeout() {
     let shop = Shop::new().await;
     let store = PostgresStore::new(shop.pool.clone(), "orders").await;
-    let store = store.unwrap().idle_timeout(Duration::from_millis(500));
+    let store = store.unwrap().try_idle_timeout(Duration::from_millis(500));
     let runtime = runtime(store.unwrap(), Settings::default());
     let first = Paused::start_in(runtime, &shop, pause_before_commit).await;
     eventually("the server has ended the transaction", async || {

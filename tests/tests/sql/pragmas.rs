@@ -129,7 +129,9 @@ async fn works(pool: SqlitePool) {
     buy("thé").await.assert_fresh(201);
     buy("thé").await.assert_replayed(201);
 
-    let bus = InProcessBus::new().subscribe(billing(&pool).await).unwrap();
+    let bus = InProcessBus::new()
+        .try_subscribe(billing(&pool).await)
+        .unwrap();
     let published = eventually("the outbox is empty", async || {
         let rows = pool.fetch_all("SELECT 1 FROM outbox_messages").await;
         rows.is_ok_and(|rows| rows.is_empty())

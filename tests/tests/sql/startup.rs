@@ -34,7 +34,7 @@ async fn a_timeout_that_the_store_cannot_use_is_reported() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(1)).await;
     for timeout in [Duration::ZERO, Duration::MAX] {
-        let error = store.clone().idle_timeout(timeout).unwrap_err();
+        let error = store.clone().try_idle_timeout(timeout).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Configuration);
     }
     let build = |settings| {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use idempotent_runtime::{
-    OnStoreFailure, Settings, lock::DistributedLock as _, operator::StoreHealth, store::LockedStore,
+    OnStoreFailure, Settings, StoreHealth, lock::DistributedLock as _, store::LockedStore,
 };
 use idempotent_tests::{
     http::Outcome::Fresh,

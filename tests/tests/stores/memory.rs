@@ -41,7 +41,7 @@ async fn read(store: &MemoryStore, n: u64) -> Option<Arc<Record>> {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_store_removes_the_oldest_records() {
-    let store = MemoryStore::new().max_bytes(MIB).unwrap();
+    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
     for n in 0..5000 {
         let bytes = if n % 100 == 0 { 50_000 } else { 200 };
         put_record(&store, n, bytes, HOUR * if n % 2 == 0 { 1 } else { 24 }).await;
@@ -58,13 +58,13 @@ async fn a_full_store_removes_the_oldest_records() {
 
 #[test]
 fn a_limit_without_room_for_records_is_an_error() {
-    let error = MemoryStore::new().max_bytes(256).unwrap_err();
+    let error = MemoryStore::new().try_max_bytes(256).unwrap_err();
     assert!(error.to_string().contains("max_bytes` is 256"), "{error}");
 }
 
 #[tokio::test]
 async fn a_claim_is_never_removed() {
-    let store = MemoryStore::new().max_bytes(MIB).unwrap();
+    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
     let token = Token::unique();
     for n in 0..500 {
         store.put(&key(n), claim(token), HOUR).await.unwrap();
@@ -82,7 +82,7 @@ async fn a_claim_is_never_removed() {
 
 #[tokio::test]
 async fn a_record_that_needs_most_of_the_store_is_kept_without_its_response() {
-    let store = MemoryStore::new().max_bytes(MIB).unwrap();
+    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
     put_record(&store, 1, 100, HOUR).await;
     put_record(&store, 2, MIB * 3 / 4, HOUR).await;
     assert_eq!(
@@ -103,7 +103,7 @@ async fn a_record_that_needs_most_of_the_store_is_kept_without_its_response() {
 #[tokio::test(start_paused = true)]
 async fn a_full_store_that_rejects_still_stores_the_responses_of_running_requests() {
     let store = MemoryStore::new()
-        .max_bytes(MIB)
+        .try_max_bytes(MIB)
         .unwrap()
         .when_full(WhenFull::Reject);
     let token = Token::unique();
@@ -164,7 +164,7 @@ async fn writes_remove_expired_records() {
 #[test]
 fn the_store_allocates_hardly_more_memory_than_its_limit() {
     for mib in 3..8 {
-        let store = MemoryStore::new().max_bytes(mib * MIB).unwrap();
+        let store = MemoryStore::new().try_max_bytes(mib * MIB).unwrap();
         let taken = allocation_counter::measure(|| {
             for n in 0..30_000 {
                 put_record(&store, n, 213, HOUR).now_or_never().unwrap();
@@ -189,7 +189,7 @@ async fn an_idle_service_frees_its_memory() {
 async fn a_full_store_rejects_new_requests_and_replays_old_ones() {
     let limit = 256 * 1024;
     let store = MemoryStore::new()
-        .max_bytes(limit)
+        .try_max_bytes(limit)
         .unwrap()
         .when_full(WhenFull::Reject);
     let service = Service::on([store.clone()]);
@@ -236,7 +236,7 @@ async fn a_full_store_rejects_new_requests_and_replays_old_ones() {
 async fn metrics_show_how_full_the_store_is_and_how_long_it_keeps_records() {
     let recorder = DebuggingRecorder::new();
     let _recorder = metrics::set_default_local_recorder(&recorder);
-    let store = MemoryStore::new().max_bytes(MIB).unwrap();
+    let store = MemoryStore::new().try_max_bytes(MIB).unwrap();
     for n in 0..4000 {
         put_record(&store, n, 400, HOUR).await;
         advance(Duration::from_millis(100)).await;
@@ -268,7 +268,7 @@ async fn responses_that_a_full_store_drops_are_counted() {
         let recorder = DebuggingRecorder::new();
         let _recorder = metrics::set_default_local_recorder(&recorder);
         let store = MemoryStore::new()
-            .max_bytes(MIB)
+            .try_max_bytes(MIB)
             .unwrap()
             .when_full(when_full);
         for n in 0..200 {
@@ -293,7 +293,7 @@ async fn responses_that_a_full_store_drops_are_counted() {
 #[tokio::test]
 async fn a_store_may_have_no_limit() {
     let store = MemoryStore::new()
-        .max_bytes(usize::MAX)
+        .try_max_bytes(usize::MAX)
         .unwrap()
         .when_full(WhenFull::Reject);
     let replica = Service::on([store]).replica();
@@ -307,7 +307,7 @@ async fn a_store_may_have_no_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn large_responses_do_not_evict_the_records_of_others() {
-    let store = MemoryStore::new().max_bytes(8 * MIB).unwrap();
+    let store = MemoryStore::new().try_max_bytes(8 * MIB).unwrap();
     put_record(&store, 0, 200, HOUR).await;
     for n in 1..=100 {
         advance(Duration::from_millis(1)).await;

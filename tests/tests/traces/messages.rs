@@ -132,7 +132,9 @@ impl Shop {
 async fn a_delivery_and_its_retry_continue_the_trace_in_process() {
     let file = SqliteFile::new();
     let shop = Shop::new(&file).await;
-    let bus = InProcessBus::new().subscribe(shop.billing().await).unwrap();
+    let bus = InProcessBus::new()
+        .try_subscribe(shop.billing().await)
+        .unwrap();
     shop.assert_one_trace(bus, async {}).await;
 }
 

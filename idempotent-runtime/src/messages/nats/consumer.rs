@@ -194,13 +194,11 @@ impl Nats {
     /// How long NATS waits before it delivers the messages of a dead process again. Default 30 s.
     /// Handlers may take longer. A durable consumer that already exists keeps its own value.
     ///
-    /// # Errors
-    ///
-    /// [`Configuration`](ErrorKind::Configuration) unless the time is between 1 s and 1 h.
-    pub fn ack_wait(mut self, wait: Duration) -> Result<Self, Error> {
-        let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
-        self.ack_wait = in_bounds("Nats::ack_wait", wait, bounds)?;
-        Ok(self)
+    /// The time must be between 1 s and 1 h. Otherwise [`run`](Self::run) fails.
+    #[must_use]
+    pub fn ack_wait(mut self, wait: Duration) -> Self {
+        self.ack_wait = wait;
+        self
     }
 
     /// How long handlers may take to finish after the shutdown has begun. Default 30 s. Slower
@@ -217,7 +215,7 @@ impl Nats {
     /// # Errors
     ///
     /// [`Configuration`](ErrorKind::Configuration): the consumer has two handlers for one event
-    /// type, NATS would not accept the name or a binding, or the
+    /// type, an option is invalid, NATS would not accept the name or a binding, or the
     /// [set-up of NATS](crate::guide::servers#nats) is wrong at start-up. Outages and later
     /// failures are logged, counted in `idempotency.background_errors`, and retried for ever.
     pub async fn run<DB: SqlDatabase>(
@@ -226,6 +224,9 @@ impl Nats {
         shutdown: impl Future,
     ) -> Result<(), Error> {
         consumer.check()?;
+        let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
+        in_bounds("Nats::ack_wait", self.ack_wait, bounds)?;
+        self.connection.options.check()?;
         self.name.insert_str(0, &consumer.settings.endpoint_prefix);
         check_name("consumer name", &self.name)?;
         if self.bindings.is_empty() {
@@ -251,30 +252,30 @@ impl Nats {
                 self.order,
             )?);
         }
-        let worker = Arc::new(Worker {
+        let consumer_loop = Arc::new(ConsumerLoop {
             handlers: Semaphore::new(consumer.settings.prefetch.into()),
             dispatcher: Dispatcher::new(consumer, self.order),
             nats: self,
             abort: CancellationToken::new(),
         });
-        let _abort = worker.abort.clone().drop_guard();
+        let _abort = consumer_loop.abort.clone().drop_guard();
         let running = subscriptions
             .iter()
-            .map(|subscription| worker.run(subscription));
+            .map(|subscription| consumer_loop.run(subscription));
         let ended = select! {
             Err(error) = try_join_all(running) => Err(error),
             _ = shutdown => Ok(()),
         };
-        let Worker {
+        let ConsumerLoop {
             nats, dispatcher, ..
-        } = &*worker;
+        } = &*consumer_loop;
         dispatcher.stop.cancel();
         dispatcher.drain(&nats.name, nats.drain).await;
         ended
     }
 }
 
-struct Worker<DB: SqlDatabase> {
+struct ConsumerLoop<DB: SqlDatabase> {
     nats: Nats,
     dispatcher: Dispatcher<DB>,
     /// The messages of all bindings wait here, where a shutdown can still return them.
@@ -284,7 +285,7 @@ struct Worker<DB: SqlDatabase> {
     abort: CancellationToken,
 }
 
-impl<DB: SqlDatabase> Worker<DB> {
+impl<DB: SqlDatabase> ConsumerLoop<DB> {
     async fn run(self: &Arc<Self>, subscription: &Subscription) -> Result<Infallible, Error> {
         let name = &self.nats.name;
         let filter = &subscription.filter;
@@ -351,7 +352,7 @@ impl<DB: SqlDatabase> Worker<DB> {
             };
             let prefix = subscription.prefix.as_deref();
             let pull = pin!(self.pull(&durable, prefix, permits, count, remember));
-            let pulled = clock::within(PULL_TIMEOUT, pull).await;
+            let pulled = clock::suspend_aware_timeout(PULL_TIMEOUT, pull).await;
             if statistics.connects.load(Relaxed) != connects {
                 return Err(
                     format!("the connection was interrupted. {MALFORMED_HEADER_ADVICE}").into(),
@@ -390,15 +391,17 @@ impl<DB: SqlDatabase> Worker<DB> {
             }
             let permit = Arc::clone(permits).acquire_owned().await?;
             let received = Received::new(&delivery, prefix, &self.nats.find_id);
-            let worker = Arc::clone(self);
+            let consumer_loop = Arc::clone(self);
             self.dispatcher.tasks.spawn(async move {
                 if let Some(backoff) = received.backoff {
                     // A progress report after this answer would replace the backoff.
-                    return worker.answer(&delivery, AckKind::Nak(Some(backoff))).await;
+                    return consumer_loop
+                        .answer(&delivery, AckKind::Nak(Some(backoff)))
+                        .await;
                 }
                 select! {
-                    () = worker.handle(&delivery, received) => {}
-                    () = worker.abort.cancelled() => {}
+                    () = consumer_loop.handle(&delivery, received) => {}
+                    () = consumer_loop.abort.cancelled() => {}
                     never = report_progress(&delivery, progress_interval) => match never {},
                 }
                 drop(permit);

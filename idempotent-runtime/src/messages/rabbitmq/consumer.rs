@@ -250,7 +250,7 @@ impl RabbitMq {
                 message that crashes the process: remove `classic`";
             return Err(Error::new(error::ErrorKind::Configuration, reason));
         }
-        let worker = Arc::new(Worker {
+        let consumer_loop = Arc::new(ConsumerLoop {
             publisher: RabbitPublisher::to(self.uri.clone(), String::new()),
             dispatcher: Dispatcher::new(consumer, self.order),
             rabbit: self,
@@ -258,10 +258,10 @@ impl RabbitMq {
         });
         let stopping = async {
             shutdown.await;
-            worker.dispatcher.stop.cancel();
+            consumer_loop.dispatcher.stop.cancel();
             Ok(())
         };
-        tokio::try_join!(worker.run(), stopping).map(drop)
+        tokio::try_join!(consumer_loop.run(), stopping).map(drop)
     }
 
     fn check_names(&self) -> Result<(), Error> {
@@ -289,7 +289,7 @@ impl RabbitMq {
     }
 }
 
-struct Worker<DB: SqlDatabase> {
+struct ConsumerLoop<DB: SqlDatabase> {
     rabbit: RabbitMq,
     dispatcher: Dispatcher<DB>,
     /// Sends copies of failed messages to the retry queues and to the dead-letter queue.
@@ -306,7 +306,7 @@ struct Session {
     _subscription: lapin::Consumer,
 }
 
-impl<DB: SqlDatabase> Worker<DB> {
+impl<DB: SqlDatabase> ConsumerLoop<DB> {
     async fn run(self: &Arc<Self>) -> Result<(), Error> {
         let queue = &*self.rabbit.queue;
         let subscriber = format!("the RabbitMQ consumer `{queue}`");

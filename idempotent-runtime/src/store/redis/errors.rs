@@ -4,7 +4,10 @@ use std::{error::Error, io, sync::Arc};
 
 use redis::{ErrorKind, RedisError, RetryMethod};
 
-use crate::error::{StoreError, StoreErrorKind};
+use crate::{
+    error::{StoreError, StoreErrorKind},
+    store::diagnose_io_error,
+};
 
 pub(super) fn is_connection_lost(error: &RedisError) -> bool {
     error.is_connection_dropped() || error.is_unrecoverable_error()
@@ -104,7 +107,7 @@ pub(super) fn connect_failed(error: &RedisError) -> StoreError {
         .source()
         .and_then(|source| source.downcast_ref::<Arc<dyn Error + Send + Sync>>());
     if let Some(source) = source.and_then(|source| source.downcast_ref::<io::Error>()) {
-        return StoreError::from_io(source, message);
+        return diagnose_io_error(source, message);
     }
     if is_closed(error) {
         StoreError::no_answer(message)

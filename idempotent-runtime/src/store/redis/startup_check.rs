@@ -24,7 +24,7 @@ pub(super) enum CheckReason {
 
 /// What a server says about itself. A field is false if the server does not tell.
 #[derive(Default)]
-pub(super) struct Role {
+pub(super) struct ServerMode {
     pub(super) is_replica: bool,
     pub(super) is_cluster_node: bool,
 }
@@ -54,15 +54,17 @@ pub(super) fn check(
     info: RedisResult<Value>,
     reason: CheckReason,
     persistence: &PersistenceWarning,
-) -> RedisResult<Role> {
+) -> RedisResult<ServerMode> {
     let info = match info {
         // The Redis user may not run `INFO`, or the server does not know this command. So nothing
         // can be checked.
-        Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => return Ok(Role::default()),
+        Err(error) if matches!(error.code(), Some("NOPERM" | "ERR")) => {
+            return Ok(ServerMode::default());
+        }
         info => info?,
     };
     let Ok(info) = from_redis_value::<InfoDict>(info) else {
-        return Ok(Role::default());
+        return Ok(ServerMode::default());
     };
     let field = |name: &str| info.get::<String>(name);
     // Valkey has renamed this field.
@@ -81,7 +83,7 @@ pub(super) fn check(
             "this server runs Redis {version}: {needed}"
         )));
     }
-    let role = Role {
+    let role = ServerMode {
         is_replica: field("role").is_some_and(|role| role != "master"),
         is_cluster_node: mode.as_deref() == Some("cluster"),
     };

@@ -11,10 +11,10 @@ use crate::error::{Error, ErrorKind};
 /// Leaves room for requests beside a consumer with the default `prefetch`.
 const MAX_CONNECTIONS: u32 = 16;
 
-pub(super) type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
+pub(super) type DriverOptions<DB> = <<DB as Database>::Connection as Connection>::Options;
 
 /// Returns `None` if the URL is malformed. The error of the parser can quote a password.
-pub(super) fn parse<DB: Database>(url: &str) -> Option<Options<DB>> {
+pub(super) fn parse<DB: Database>(url: &str) -> Option<DriverOptions<DB>> {
     // `sqlx` ignores the scheme, so SQLite would take the URL of a server for the name of a file.
     let (scheme, _) = url.split_once(':')?;
     DB::URL_SCHEMES

@@ -157,7 +157,7 @@ pub(super) enum Removal {
 
 /// The reply of the database to one statement.
 #[derive(Default)]
-struct Reply {
+struct StatementResult {
     /// The entry that was stored before this statement.
     found: Option<Entry>,
     has_written: bool,
@@ -434,12 +434,12 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         statement: Statement,
         key: &StorageKey,
         values: &[Value<'_>],
-    ) -> Result<Option<Reply>, StoreError> {
+    ) -> Result<Option<StatementResult>, StoreError> {
         let rows = DB::fetch(connection, &self.sql(statement), values).await;
         let Some(rows) = unless_conflict(rows)? else {
             return Ok(None);
         };
-        let mut reply = Reply::default();
+        let mut reply = StatementResult::default();
         for row in rows {
             match row {
                 EntryRow::Written(row) => {

@@ -4,7 +4,7 @@ use std::{error::Error, io, iter};
 
 use sqlx::error::DatabaseError;
 
-use crate::error::StoreError;
+use crate::{error::StoreError, store::diagnose_io_error};
 
 pub(super) const MISSING_TABLE_ADVICE: &str = "If the table has another name or schema, pass it to \
     `with_table`. Otherwise create it with `migrate` or `migrate_table`, or apply \
@@ -263,7 +263,7 @@ pub(super) fn busy() -> sqlx::Error {
 /// The error of a probe. A server that rejects the login is not down.
 pub(super) fn login_failed(error: sqlx::Error) -> StoreError {
     if let sqlx::Error::Io(cause) = &error {
-        return StoreError::from_io(cause, "no connection to the database can be opened")
+        return diagnose_io_error(cause, "no connection to the database can be opened")
             .with_source(error);
     }
     let message = format!("the database rejects new connections: {}", reason(&error));

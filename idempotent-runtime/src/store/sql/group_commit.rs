@@ -70,10 +70,10 @@ struct Write {
     turn: Weak<Turn>,
     json: String,
     /// Dropped without a reply if the caller must send this write alone.
-    reply: oneshot::Sender<Reply>,
+    reply: oneshot::Sender<WriteResult>,
 }
 
-type Reply = Result<EntryRow, Arc<sqlx::Error>>;
+type WriteResult = Result<EntryRow, Arc<sqlx::Error>>;
 
 impl BatchQueue {
     pub(super) fn new(idle_tasks: u32) -> Self {

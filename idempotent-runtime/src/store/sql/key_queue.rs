@@ -26,11 +26,11 @@ struct KeyQueue {
     arrivals: u64,
     departures: u64,
     /// Set if the last write was rejected.
-    rejection: Option<Rejection>,
+    rejection: Option<RejectedPut>,
 }
 
 #[derive(Clone)]
-struct Rejection {
+struct RejectedPut {
     reply: Put,
     /// How many writes had arrived when the rejected one began. For later writes, `reply` may be
     /// out of date.
@@ -46,7 +46,7 @@ pub(super) struct Turn {
     /// How many writes had arrived when this turn began.
     arrivals: u64,
     /// The rejection of the previous write, if that began after this write had arrived.
-    previous: Option<Rejection>,
+    previous: Option<RejectedPut>,
 }
 
 impl KeyQueues {
@@ -97,14 +97,14 @@ impl Turn {
     /// If `reply` is a rejection, offers it to the writes that have waited since this turn began.
     pub(super) fn share(&self, reply: &Put) {
         if self.arrivals > 1 && !matches!(reply, Put::Written { .. }) {
-            self.pass_on(Rejection {
+            self.pass_on(RejectedPut {
                 reply: reply.clone(),
                 arrivals: self.arrivals,
             });
         }
     }
 
-    fn pass_on(&self, rejection: Rejection) {
+    fn pass_on(&self, rejection: RejectedPut) {
         if let Some(queue) = self.queues.0.lock().get_mut(&self.key) {
             queue.rejection = Some(rejection);
         }

@@ -507,11 +507,11 @@ impl PostgresStore {
     ///
     /// [`Configuration`](crate::ErrorKind::Configuration) unless the timeout is between 1 ms and 24
     /// days.
-    pub fn idle_timeout(mut self, timeout: Duration) -> Result<Self, Error> {
+    pub fn try_idle_timeout(mut self, timeout: Duration) -> Result<Self, Error> {
         // PostgreSQL takes milliseconds in an `i32`, and zero turns the timeout off.
         let bounds = Duration::from_millis(1)..=Duration::from_hours(24 * 24);
         self.idle_timeout =
-            crate::settings::in_bounds("PostgresStore::idle_timeout", timeout, bounds)?;
+            crate::settings::in_bounds("PostgresStore::try_idle_timeout", timeout, bounds)?;
         Ok(self)
     }
 }

@@ -23,7 +23,7 @@ pub(crate) async fn within<T, E: From<sqlx::Error>>(
     limit: Duration,
     command: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let reply = clock::within(limit, pin!(command)).await;
+    let reply = clock::suspend_aware_timeout(limit, pin!(command)).await;
     let late = || sqlx::Error::from(io::Error::from(io::ErrorKind::TimedOut));
     reply.unwrap_or_else(|| Err(late().into()))
 }

@@ -53,8 +53,11 @@ async fn check_with(
     for (key, case) in keys.iter().zip(cases) {
         let mut previous = None;
         for write in &case.writes {
-            let (Write::Put(entry, lifetime) | Write::Swap(entry, lifetime)) = write.clone();
-            if let (Write::Swap(..), Some(expected)) = (write, previous.replace(entry.version())) {
+            let (TimedWrite::Put(entry, lifetime) | TimedWrite::Swap(entry, lifetime)) =
+                write.clone();
+            if let (TimedWrite::Swap(..), Some(expected)) =
+                (write, previous.replace(entry.version()))
+            {
                 with_timeout(
                     requests
                         .journals()?
@@ -101,7 +104,7 @@ async fn check_with(
 
 /// An entry with its lifetime.
 #[derive(Clone)]
-enum Write {
+enum TimedWrite {
     Put(Entry, Duration),
     /// Replaces the entry of the previous write.
     Swap(Entry, Duration),
@@ -109,7 +112,7 @@ enum Write {
 
 struct Case {
     name: &'static str,
-    writes: Vec<Write>,
+    writes: Vec<TimedWrite>,
     /// The expected entry after half of the time `short`.
     halfway: &'static str,
     /// The expected entry after `short` has passed.
@@ -125,8 +128,8 @@ enum Checkpoint {
 fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 9] {
     let [first, retry, _] = &requests.all;
     let brief = short / 4;
-    let claim = |lease| Write::Put(first.claim(lease), lease);
-    let record = |lifetime| Write::Put(first.record(), lifetime);
+    let claim = |lease| TimedWrite::Put(first.claim(lease), lease);
+    let record = |lifetime| TimedWrite::Put(first.record(), lifetime);
     [
         Case {
             name: "a request puts a claim with a short lifetime",
@@ -142,7 +145,7 @@ fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 9] {
         },
         Case {
             name: "a request has a claim, so the store rejects the claim of a retry",
-            writes: vec![claim(short), Write::Put(retry.claim(LONG), LONG)],
+            writes: vec![claim(short), TimedWrite::Put(retry.claim(LONG), LONG)],
             halfway: CLAIM,
             at_end: "nothing",
         },
@@ -187,11 +190,11 @@ fn put_cases(requests: &TestRequests, short: Duration) -> [Case; 9] {
 
 fn swap_cases(requests: &TestRequests, short: Duration) -> [Case; 7] {
     let [first, ..] = &requests.all;
-    let claim = |lease| Write::Put(first.claim(lease), lease);
-    let to_record = |lifetime| Write::Swap(first.record(), lifetime);
+    let claim = |lease| TimedWrite::Put(first.claim(lease), lease);
+    let to_record = |lifetime| TimedWrite::Swap(first.record(), lifetime);
     let empty = || first.journal(JournalState::Empty);
-    let open = || Write::Put(first.journal(JournalState::Open), Duration::MAX);
-    let to_open = || Write::Swap(first.journal(JournalState::Open), Duration::MAX);
+    let open = || TimedWrite::Put(first.journal(JournalState::Open), Duration::MAX);
+    let to_open = || TimedWrite::Swap(first.journal(JournalState::Open), Duration::MAX);
     [
         Case {
             name: "a claim is swapped for a record that expires earlier",
@@ -201,7 +204,7 @@ fn swap_cases(requests: &TestRequests, short: Duration) -> [Case; 7] {
         },
         Case {
             name: "a record is swapped for a record that expires later",
-            writes: vec![Write::Put(first.record(), short), to_record(LONG)],
+            writes: vec![TimedWrite::Put(first.record(), short), to_record(LONG)],
             halfway: RECORD,
             at_end: RECORD,
         },
@@ -213,7 +216,7 @@ fn swap_cases(requests: &TestRequests, short: Duration) -> [Case; 7] {
         },
         Case {
             name: "an empty journal is swapped for an open journal",
-            writes: vec![Write::Put(empty(), short), to_open()],
+            writes: vec![TimedWrite::Put(empty(), short), to_open()],
             halfway: JOURNAL,
             at_end: JOURNAL,
         },
@@ -225,7 +228,7 @@ fn swap_cases(requests: &TestRequests, short: Duration) -> [Case; 7] {
         },
         Case {
             name: "an open journal is swapped for an empty journal",
-            writes: vec![open(), Write::Swap(empty(), short)],
+            writes: vec![open(), TimedWrite::Swap(empty(), short)],
             halfway: EMPTY_JOURNAL,
             at_end: "nothing",
         },

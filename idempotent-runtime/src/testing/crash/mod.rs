@@ -7,7 +7,7 @@ use std::{fmt, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use axum::response::Response;
 use futures_util::{FutureExt as _, future::LocalBoxFuture};
 
-use self::round::{Crash, Finisher, Options, Round};
+use self::round::{Crash, CrashOptions, Finisher, Round};
 use crate::{error::panic_message, store::Store, workflow::Workflow};
 
 /// Checks that a [`Workflow`] survives a crash at any point. It needs no server, no router and no
@@ -85,7 +85,7 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 ) -> CrashTest<'a, W> {
     CrashTest {
         run: Box::new(|options| Box::pin(run_all(set_up, check, options))),
-        options: Options {
+        options: CrashOptions {
             id: None,
             while_waiting: Box::new(async |_: &W::State, _: &str| Duration::MAX),
         },
@@ -145,10 +145,10 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 #[must_use = "the test begins when you `.await` it"]
 pub struct CrashTest<'a, W: Workflow> {
     run: RunAll<'a, W>,
-    options: Options<'a, W>,
+    options: CrashOptions<'a, W>,
 }
 
-type RunAll<'a, W> = Box<dyn FnOnce(Options<'a, W>) -> LocalBoxFuture<'a, usize> + 'a>;
+type RunAll<'a, W> = Box<dyn FnOnce(CrashOptions<'a, W>) -> LocalBoxFuture<'a, usize> + 'a>;
 
 impl<'a, W: Workflow> CrashTest<'a, W> {
     /// Begins the workflow as [`start`](crate::IdempotencyRuntime::start) does, with this id.
@@ -199,7 +199,7 @@ impl<W: Workflow> fmt::Debug for CrashTest<'_, W> {
 async fn run_all<W: Workflow, S: Store>(
     mut set_up: impl AsyncFnMut() -> (S, W::State, W),
     mut check: impl AsyncFnMut(&W::State, Option<Response>),
-    mut options: Options<'_, W>,
+    mut options: CrashOptions<'_, W>,
 ) -> usize {
     let finishers: &[Finisher] = match options.id {
         Some(_) => &[Finisher::Worker],

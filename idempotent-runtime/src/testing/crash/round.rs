@@ -15,8 +15,8 @@ use crate::{
     settings::Settings,
     store::{Entry, Store},
     workflow::{
-        Attempt, Failure, FailureKind, Point, Registry, StepErrorKind, Workflow, continue_journal,
-        id,
+        Attempt, AttemptFailure, FailureKind, Point, Registry, StepErrorKind, Workflow,
+        continue_journal, id,
         journal::{Journal, Step},
     },
 };
@@ -25,7 +25,7 @@ use crate::{
 const MAX_ATTEMPTS: usize = 50;
 const FINGERPRINT: Fingerprint = Fingerprint::from_parts(0, [0; 32]);
 
-pub(super) struct Options<'a, W: Workflow> {
+pub(super) struct CrashOptions<'a, W: Workflow> {
     /// The id for `start`. Without one, a request begins the workflow.
     pub(super) id: Option<String>,
     pub(super) while_waiting: Box<dyn BetweenChecks<W::State> + 'a>,
@@ -189,7 +189,7 @@ impl<W: Workflow> Round<W> {
     pub(super) async fn run(
         &self,
         workflow: W,
-        options: &mut Options<'_, W>,
+        options: &mut CrashOptions<'_, W>,
     ) -> Result<Option<Response>, String> {
         let request = match &options.id {
             Some(id) => self.start(id, workflow).await.map(|()| None)?,
@@ -209,8 +209,8 @@ impl<W: Workflow> Round<W> {
             }
             let is_crash = self.has_crashed() && !is_after_crash;
             let failure = failure.filter(|_| !is_crash);
-            let is_waiting = failure.as_ref().is_some_and(Failure::is_waiting);
-            if let Some(Failure { kind, message }) = failure {
+            let is_waiting = failure.as_ref().is_some_and(AttemptFailure::is_waiting);
+            if let Some(AttemptFailure { kind, message }) = failure {
                 if !is_temporary(kind) {
                     return Err(message);
                 }
@@ -276,7 +276,7 @@ impl<W: Workflow> Round<W> {
         Attempt::policy(&self.engine.settings, W::NAME)
     }
 
-    async fn run_worker(&self) -> Option<Failure> {
+    async fn run_worker(&self) -> Option<AttemptFailure> {
         let stored = self.engine.store().get(&self.key).await.ok()??;
         let policy = self.policy();
         continue_journal(&self.engine, &self.registry, self.key, stored, policy)
@@ -285,7 +285,7 @@ impl<W: Workflow> Round<W> {
     }
 
     /// Runs an attempt as a handler with the option `workflow` does.
-    async fn send_request(&self, workflow: &W) -> Result<Option<Failure>, String> {
+    async fn send_request(&self, workflow: &W) -> Result<Option<AttemptFailure>, String> {
         let attempt = Attempt::for_request(&self.registry);
         let request = Request::new(
             Arc::clone(&self.engine),
@@ -302,17 +302,19 @@ impl<W: Workflow> Round<W> {
                 return Err(format!("the request was rejected: {rejection:?}"));
             }
         };
-        if !attempt.is_continued() {
-            attempt
+        let draft = match attempt.continued_journal() {
+            Some(draft) => draft,
+            None => attempt
                 .open(&request, workflow)
-                .map_err(|error| error.to_string())?;
-        }
-        Ok(attempt.run(&request, lease).await.err())
+                .map_err(|error| error.to_string())?,
+        };
+        let result = attempt.run(&request, lease, draft).await;
+        Ok(result.err().map(|unfinished| unfinished.failure))
     }
 
     /// Call this after a "not yet" was stored. No test can set the clock of a database, so this
     /// moves the beginning of the wait into the past.
-    async fn pass_time(&self, journal: &mut Journal, options: &mut Options<'_, W>) {
+    async fn pass_time(&self, journal: &mut Journal, options: &mut CrashOptions<'_, W>) {
         let Some(wait) = journal.content.steps.last_mut() else {
             return;
         };

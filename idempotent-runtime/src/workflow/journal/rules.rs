@@ -12,7 +12,7 @@ use crate::{
     random,
     record::Token,
     store::Entry,
-    workflow::error::{Failure, FailureKind, StepErrorKind},
+    workflow::error::{AttemptFailure, FailureKind, StepErrorKind},
 };
 
 /// After this many lost attempts in a row, the next attempt waits.
@@ -101,6 +101,12 @@ impl Journal {
             .workflow
             .as_ref()
             .is_some_and(|workflow| workflow.is_cancelled)
+    }
+
+    /// True if an earlier attempt has failed or was lost.
+    pub(crate) fn follows_failure(&self) -> bool {
+        let workflow = self.content.workflow.as_ref();
+        workflow.is_some_and(|workflow| workflow.last_error.is_some())
     }
 
     pub(crate) fn due_at(&self) -> Option<UnixMillis> {
@@ -230,7 +236,7 @@ impl Journal {
     }
 
     /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run.
-    pub(crate) fn end_attempt(&mut self, failure: Option<&Failure>, max_backoff: Duration) {
+    pub(crate) fn end_attempt(&mut self, failure: Option<&AttemptFailure>, max_backoff: Duration) {
         use FailureKind::Step;
         use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown};
 
@@ -248,7 +254,7 @@ impl Journal {
         // With a backoff, retries that run nothing could postpone the worker for ever.
         workflow.backoff_ms = 0;
         workflow.parked = None;
-        if let Some(Failure { kind, message }) =
+        if let Some(AttemptFailure { kind, message }) =
             failure.filter(|failure| failure.kind != Step(ShuttingDown))
         {
             workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));

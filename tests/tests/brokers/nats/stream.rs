@@ -100,12 +100,12 @@ impl Broker for TestStream {
 
     fn source_at(&mut self, url: &str, name: &str) -> Nats {
         let nats = Nats::new(url, name).unwrap().bind_all(self.name());
-        nats.ack_wait(self.ack_wait).unwrap()
+        nats.ack_wait(self.ack_wait)
     }
 
     fn publisher(&self, url: &str, confirm_timeout: Duration) -> NatsPublisher {
         let publisher = NatsPublisher::new(url).unwrap().prefix(self.name());
-        publisher.unwrap().confirm_timeout(confirm_timeout).unwrap()
+        publisher.confirm_timeout(confirm_timeout)
     }
 
     async fn send(&self, message: &Message) {
@@ -225,7 +225,7 @@ impl Broker for TestStream {
 
 impl Source for Nats {
     fn new(url: &str, name: &str) -> Result<Self, Error> {
-        Self::new(url, name)?.ack_wait(Duration::from_secs(1))
+        Ok(Self::new(url, name)?.ack_wait(Duration::from_secs(1)))
     }
 
     fn bind_all(self, origin: &str) -> Self {

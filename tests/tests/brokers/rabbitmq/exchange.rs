@@ -186,7 +186,7 @@ impl Broker for TestExchange {
 
     fn publisher(&self, url: &str, confirm_timeout: Duration) -> RabbitPublisher {
         let publisher = RabbitPublisher::new(url).unwrap().exchange(&self.name);
-        publisher.unwrap().confirm_timeout(confirm_timeout).unwrap()
+        publisher.confirm_timeout(confirm_timeout)
     }
 
     async fn send(&self, message: &Message) {

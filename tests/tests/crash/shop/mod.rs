@@ -93,11 +93,8 @@ async fn every_order_has_one_invoice_when_all_parts_are_killed() {
 async fn place_orders(url: &str, orders: u64) -> u64 {
     let retry = Retry::new()
         .timeout(Duration::from_secs(10))
-        .unwrap()
         .deadline(DEADLINE)
-        .unwrap()
-        .backoff(Duration::from_millis(50), Duration::from_secs(1))
-        .unwrap();
+        .backoff(Duration::from_millis(50), Duration::from_secs(1));
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     let client = ClientBuilder::new(http).with(retry).build();
     let clients = Arc::new(Semaphore::new(CLIENTS));

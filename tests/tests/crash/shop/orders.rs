@@ -56,7 +56,7 @@ async fn serve_until_the_process_is_killed() {
     let outbox = Outbox::new(pool, "shop").await.unwrap();
     let publisher = RabbitPublisher::new(&arguments.broker).unwrap();
     let relay = Relay::new(&outbox, publisher)
-        .lease(std::time::Duration::from_secs(2))
+        .try_lease(std::time::Duration::from_secs(2))
         .unwrap();
     tokio::spawn(relay.run(std::future::pending::<()>()));
     let app = Router::new()

@@ -36,11 +36,7 @@ async fn pay(replica: &Replica, amount: u32) -> End {
     let request = http.post(url).json(&order).build().unwrap();
     let intent = Intent::new(&request).unwrap().keyed("a".parse().unwrap());
     let backoff = Duration::from_millis(2);
-    let retry = Retry::new()
-        .attempts(2)
-        .unwrap()
-        .backoff(backoff, backoff)
-        .unwrap();
+    let retry = Retry::new().attempts(2).backoff(backoff, backoff);
     let client = reqwest_middleware::ClientBuilder::new(http)
         .with(retry)
         .build();

@@ -193,7 +193,7 @@ async fn large_responses_evict_neither_journals_nor_their_records() {
         vec![0; 3000]
     }
 
-    let shop = Shop::on(MemoryStore::new().max_bytes(256 * 4096).unwrap());
+    let shop = Shop::on(MemoryStore::new().try_max_bytes(256 * 4096).unwrap());
     let replica = shop.replica();
     assert_eq!(replica.pay("closed").await, "201");
     replica.fail_at("charge", "a", Plan::LoseReply).await;
@@ -210,7 +210,7 @@ async fn large_responses_evict_neither_journals_nor_their_records() {
 
 #[tokio::test(start_paused = true)]
 async fn a_full_memory_store_rejects_only_new_journals() {
-    let shop = Shop::on(MemoryStore::new().max_bytes(32 << 10).unwrap());
+    let shop = Shop::on(MemoryStore::new().try_max_bytes(32 << 10).unwrap());
     let replica = shop.replica();
     replica.fail_at("charge", "a", Plan::LoseReply).await;
     let mut accepted = 0;

@@ -12,7 +12,7 @@ use crate::store::sql::{
 
 /// The row that `inspect.sql` returns. All names are quoted for SQL.
 #[derive(Deserialize)]
-struct Report {
+struct Inspection {
     table: String,
     role: String,
     findings: Vec<Finding>,
@@ -55,7 +55,7 @@ impl Finding {
     }
 
     /// The cause, and then the cure.
-    fn describe(&self, Report { table, role, .. }: &Report) -> String {
+    fn describe(&self, Inspection { table, role, .. }: &Inspection) -> String {
         match self {
             Self::OldVersion(version) => {
                 format!("the server is PostgreSQL {version}. Upgrade it to version 14 or later")
@@ -177,7 +177,7 @@ pub(super) async fn inspect(
         }
         Err(error) => return Err(error),
     };
-    let report: Report =
+    let report: Inspection =
         serde_json::from_str(&json).map_err(|error| sqlx::Error::Decode(error.into()))?;
     let (mut warnings, mut errors) = (Vec::new(), Vec::new());
     for finding in &report.findings {

@@ -1,0 +1,81 @@
+//! The last write of a request stores its record or releases its claim. The lease sends it first,
+//! and the retry queue sends it again if the store did not accept it.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{Request, events};
+use crate::{
+    error::StoreError, record::Record, settings::MAX_RETENTION, store::claim_rules::CompleteOutcome,
+};
+
+/// The last write of a request to the store.
+pub(super) enum LastWrite {
+    /// The handler has succeeded, or its outcome is unknown: store this record.
+    Complete(Arc<Record>),
+    /// The handler has failed or has not begun: remove the claim.
+    Release,
+}
+
+impl LastWrite {
+    /// How long the store keeps the record, or a claim that is not removed. After this time the
+    /// write is not sent again, because the entry would have expired.
+    pub(super) fn lifetime(&self, request: &Request) -> Duration {
+        match self {
+            Self::Release => request.holder.release_period(request),
+            // An operator needs time to decide an unknown outcome.
+            Self::Complete(record) if record.response().is_none() => MAX_RETENTION,
+            Self::Complete(_) => request.policy.retention,
+        }
+    }
+
+    /// Returns the record that the store has for the key after this write, if there is one. `age`
+    /// is the time since the request has ended. The record expires earlier by this time.
+    pub(super) async fn send(
+        &self,
+        request: &Request,
+        age: Duration,
+    ) -> Result<Option<Arc<Record>>, StoreError> {
+        let Self::Complete(record) = self else {
+            return request.holder.release(request).await;
+        };
+        let lifetime = self.lifetime(request).saturating_sub(age);
+        let outcome = request.holder.complete(request, record, lifetime).await?;
+        if !self.needs_confirmation(request) || outcome == CompleteOutcome::ReplacedOther {
+            events::completed(request, &outcome);
+        }
+        Ok(match outcome {
+            CompleteOutcome::Completed(first) => Some(first),
+            CompleteOutcome::Rejected => None,
+            CompleteOutcome::Stored | CompleteOutcome::ReplacedOther => Some(Arc::clone(record)),
+        })
+    }
+
+    pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
+        matches!(self, Self::Complete(record) if needs_confirmation(request, record))
+    }
+
+    pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
+        let (operation, consequence) = match self {
+            Self::Complete(_) if request.is_record_delegated() => (
+                "complete",
+                "it is not known yet whether a handler has committed its record, so the request \
+                 gets a 503. If its transaction is still open, commit before the handler returns",
+            ),
+            Self::Complete(_) => (
+                "complete",
+                "the record of a request is not stored yet, and is sent to the store again",
+            ),
+            Self::Release => (
+                "release",
+                "the claim of a failed request is not removed yet, and the removal is sent to the \
+                 store again. Until then a retry may have to wait",
+            ),
+        };
+        events::store_failed(request, operation, error, consequence);
+    }
+}
+
+/// True if no client may get this response before the store has accepted it.
+pub(super) fn needs_confirmation(request: &Request, record: &Record) -> bool {
+    request.is_record_delegated() || (request.has_fenced_holder() && record.response().is_some())
+}
