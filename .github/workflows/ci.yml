@@ -8,12 +8,23 @@ on:
 permissions:
   contents: read
 
+# A new push cancels the run of the previous one.
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
 env:
   CARGO_INCREMENTAL: 0
 
 jobs:
-  test:
+  gate:
+    name: ${{ matrix.gate }}
     runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        # All gates of `scripts/test`.
+        gate: [format, alerts, clippy, docs, features, tests]
     # Debian packages all servers and the browser. On Ubuntu, Chromium is only a snap.
     container:
       # A fixed version, because lints and the expected compiler errors change with Rust.
@@ -23,7 +34,10 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - uses: Swatinem/rust-cache@v2
-      - run: scripts/test
+        if: matrix.gate != 'format' && matrix.gate != 'alerts'
+        with:
+          key: ${{ matrix.gate }}
+      - run: scripts/test ${{ matrix.gate }}
 
   redis-versions:
     runs-on: ubuntu-24.04
