@@ -48,8 +48,8 @@
 //! # The key
 //!
 //! Each call with POST, PUT, PATCH or DELETE gets a new `Idempotency-Key`, a UUID of version 7.
-//! GET, HEAD, OPTIONS and TRACE are retried without a key. If you need your own key, set the
-//! header, or put an [`IdempotencyKey`](crate::IdempotencyKey) into the extensions of the request:
+//! GET, HEAD, OPTIONS and TRACE are retried without a key. If you need your own key, set the header
+//! on the request, or put an [`IdempotencyKey`](crate::IdempotencyKey) into its extensions:
 //!
 //! ```
 //! # fn order(client: reqwest_middleware::ClientWithMiddleware) -> Result<(), idempotent_runtime::Error> {
@@ -61,6 +61,12 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! **Do not put the key into the `default_headers` of the `reqwest` client.** `reqwest` adds these
+//! headers after all middlewares, and only if the request lacks them. So [`Retry`] and [`Intent`]
+//! cannot see your key, and send a random key instead. If your job then runs a second time, the
+//! server gets another key, and does the work again. A middleware that sets the key must be added
+//! before [`Retry`].
 //!
 //! **Use [`Retry`] only for servers that support idempotency keys.** Other servers do the work
 //! again for each attempt.

@@ -34,6 +34,9 @@ pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 /// A middleware for `reqwest` that sends a request until it has a final response, always with the
 /// same key and the same body. See the [module](super).
 ///
+/// If you have your own key, [set it on the request](super#the-key). This middleware cannot see a
+/// key in the `default_headers` of the client, and sends a random key instead.
+///
 /// ```
 /// use std::time::Duration;
 /// use idempotent_runtime::client::Retry;
