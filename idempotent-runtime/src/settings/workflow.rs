@@ -26,9 +26,11 @@ settings! {
         /// stopped, and a shared scope has no limit. Raise this if a merchant or the sender of a
         /// webhook is one caller.
         ///
-        /// The limit is approximate. A replica counts the workflows that it runs, and asks the store
-        /// only about a caller that has left a journal open there. So after a restart, or on another
-        /// replica, the caller can leave one more. Waiting and parked workflows count.
+        /// Waiting and parked workflows count. Each replica enforces the limit by itself. It counts
+        /// the workflows that it runs, and asks the store only if the caller has left a journal open
+        /// on this replica, or seems to have reached the limit. So a burst of requests can reach
+        /// the limit once on each replica, and again after a restart. With six replicas and a limit
+        /// of 100, it can leave 600 unfinished workflows.
         max_open_journals_per_caller: usize = 100, 1..=usize::MAX;
 
         /// How many steps a workflow may have. A workflow that needs more is parked before its next
