@@ -241,8 +241,11 @@ impl<DB: SqlDatabase> Outbox<DB> {
     /// Execute it **in the transaction of your other writes**, in the database of this outbox, and
     /// with a role that may insert into its table. Unlike [`send`](Self::send), this method cannot
     /// check that a transaction is open.
-    /// Messages with the same [ordering key](Message::ordered_by) are published in the order in
-    /// which you execute their statements.
+    ///
+    /// Within one transaction, messages with the same [ordering key](Message::ordered_by) are
+    /// published in the order in which you execute their statements. The messages of two
+    /// transactions that run at the same time have no order. If you need one, lock the same row in
+    /// both transactions before you execute the statement.
     ///
     /// This call wakes the relay of this process, so make it shortly before the commit. Otherwise
     /// the message can wait for one [poll interval](super::Relay::try_poll_interval).
