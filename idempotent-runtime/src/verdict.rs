@@ -37,6 +37,12 @@ pub enum Verdict {
     /// No list shows such a request: an error in the log has its id, and an alert counts it.
     /// **A retry runs the handler again** after the week, after the store has evicted the record,
     /// after a crash in the handler, and while the store is down, unless the handler
-    /// [fails closed](crate::OnStoreFailure::Closed). A workflow has none of these gaps.
+    /// [fails closed](crate::OnStoreFailure::Closed).
+    ///
+    /// A transaction holds the key only until the transaction fails, for example because a
+    /// statement fails outside a savepoint, or because its connection is lost. The record is still
+    /// stored afterwards, but a waiting duplicate can take the key first and run the handler again.
+    ///
+    /// A workflow has none of these gaps.
     OutcomeUnknown,
 }
