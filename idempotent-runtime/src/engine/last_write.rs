@@ -12,7 +12,7 @@ use crate::{
 pub(super) enum LastWrite {
     /// The handler has succeeded, or its outcome is unknown: store this record.
     Complete(Arc<Record>),
-    /// The handler has failed or has not begun: remove the claim.
+    /// The handler has failed or has not begun, or its workflow waits: release the key.
     Release,
 }
 
@@ -67,8 +67,8 @@ impl LastWrite {
             ),
             Self::Release => (
                 "release",
-                "the claim of a failed request is not removed yet, and the removal is sent to the \
-                 store again. Until then a retry may have to wait",
+                "the key is not released yet, and the release is sent to the store again. Until \
+                 then a retry or the next attempt of a workflow may have to wait",
             ),
         };
         events::store_failed(request, operation, error, consequence);

@@ -101,6 +101,16 @@ pub(crate) async fn a_waiting_journal_counts_towards_the_limit_of_its_caller(sho
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_slow_store_does_not_make_the_log_call_a_waiting_request_failed() {
+    let (log, _guard) = Log::begin();
+    let front = Shop::paused().with_script(wait_and_ship).front();
+    front.link.next(Operation::Release, Fault::Delay(SECOND));
+    assert_eq!(front.pay("a").await, "202 unfinished");
+    assert_eq!(log.with("the key is not released yet").len(), 1);
+    assert_eq!(log.with("failed request"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_journals_cost_no_task_and_no_command_until_they_are_due() {
     let shop = Shop::paused().with_script(wait_and_ship);
     let replica = shop.worker();
