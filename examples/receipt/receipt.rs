@@ -118,7 +118,8 @@ impl Receipt {
         if payload != self.payload {
             return Err(ReceiptError::KeyReused);
         }
-        serde_json::from_slice(&json).map_err(ReceiptError::Json)
+        // The error of `serde_json` can quote the result, which must not be logged.
+        serde_json::from_slice(&json).map_err(|_| ReceiptError::UnreadableResult)
     }
 }
 
@@ -159,8 +160,10 @@ pub(crate) enum ReceiptError {
     KeyReused,
     /// The write may have committed. Answer with a 5xx, so that the client retries with its key.
     Database(sqlx::Error),
-    /// The input or the result cannot be converted to JSON, or the stored result cannot be read.
+    /// The input or the result cannot be converted to JSON.
     Json(serde_json::Error),
+    /// The write has committed, but its stored result does not have the expected type.
+    UnreadableResult,
 }
 
 impl fmt::Display for ReceiptError {
@@ -169,6 +172,7 @@ impl fmt::Display for ReceiptError {
             Self::KeyReused => f.write_str("the key was already used with a different payload"),
             Self::Database(error) => write!(f, "the transaction of a receipt has failed: {error}"),
             Self::Json(error) => write!(f, "the JSON of a receipt cannot be converted: {error}"),
+            Self::UnreadableResult => f.write_str("the result in a receipt has an unexpected type"),
         }
     }
 }

@@ -212,6 +212,21 @@ async fn a_retry_succeeds_although_the_balance_is_no_longer_sufficient() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_stored_result_of_another_type_is_not_quoted_in_the_error() {
+    let service = Service::start().await;
+    let receipt = Receipt::new("charge", "ann", "a", &30).unwrap();
+    let old =
+        receipt.write_once::<_, ReceiptError>(&service.pool, async |_| Ok("ch_4242".to_owned()));
+    old.await.unwrap();
+
+    let new = receipt.write_once(&service.pool, async |_| Ok(4242_u64));
+    let error: ReceiptError = new.await.unwrap_err();
+    let text = format!("{error} {error:?}");
+    assert!(!text.contains("ch_4242"), "{text}");
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_rejection_moves_no_money_and_leaves_no_receipt() {
     let service = Service::start().await;
     let full_account = "INSERT INTO accounts VALUES (3, 2, 9223372036854775807)";

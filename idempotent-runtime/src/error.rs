@@ -305,6 +305,18 @@ pub(crate) fn with_sources(error: &(dyn StdError + 'static)) -> String {
     }))
 }
 
+/// Says why JSON cannot be read, without quoting it. Use this instead of the error itself if the
+/// JSON has data of the application, which must not appear in logs or error messages.
+pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    // A syntax error has a fixed text, and the name of a missing field comes from the type.
+    if !error.is_data() || message.starts_with("missing field") {
+        return message;
+    }
+    let (line, column) = (error.line(), error.column());
+    format!("unexpected type or value at line {line} column {column}")
+}
+
 /// Joins the messages of an error and its sources. Many errors already contain the message of their
 /// source, which is then not repeated.
 pub(crate) fn join_messages(chain: impl Iterator<Item = impl fmt::Display>) -> String {

@@ -10,6 +10,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use crate::{
     clock::FOREVER,
     engine::{Admission, Detached, Engine, Lease, Policy, Rejection, Request, StoreClaim, admit},
+    error::describe_json_error,
     key::{Comparison, Fingerprint, Part, Scope, StorageKey},
 };
 
@@ -139,7 +140,7 @@ fn read<T: DeserializeOwned, E>(key: StorageKey, json: Option<&Bytes>) -> Result
     serde_json::from_slice(json).map_err(|error| {
         tracing::error!(
             %key,
-            %error,
+            error = %describe_json_error(&error),
             "the result of `once` cannot be read back from its JSON: change its type so that it can"
         );
         OnceError::ResultUnavailable

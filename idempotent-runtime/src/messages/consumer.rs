@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     clock,
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, describe_json_error},
     settings::MessageBusSettings,
     store::SqlDatabase,
     telemetry::{metrics, spans::OutcomeSpan},
@@ -318,12 +318,7 @@ fn read_json<E: Event + DeserializeOwned>(message: &Message) -> Result<E, Failur
         .strip_prefix(BYTE_ORDER_MARK)
         .unwrap_or(&message.body);
     serde_json::from_slice(json).map_err(|error| {
-        let mut problem = error.to_string();
-        // Only the text "missing field .." is safe. Other error texts of `serde_json` may quote the
-        // body, which must not appear in logs. For the same reason the error is not the source.
-        if !problem.starts_with("missing field") {
-            problem = format!("see line {}, column {}", error.line(), error.column());
-        }
+        let problem = describe_json_error(&error);
         let event_type = E::TYPE;
         Failure::permanent(format!(
             "the body is not a valid event `{event_type}`: {problem}"

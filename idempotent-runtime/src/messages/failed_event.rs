@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     clock,
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, describe_json_error},
     store::SqlDatabase,
 };
 
@@ -314,7 +314,7 @@ fn parse<T: DeserializeOwned>(rows: Result<Vec<String>, Failure>) -> Result<Vec<
     rows.map_err(Cause)
         .map_err(unusable)?
         .iter()
-        .map(|row| serde_json::from_str(row).map_err(unusable))
+        .map(|row| serde_json::from_str(row).map_err(|error| unusable(describe_json_error(&error))))
         .collect()
 }
 

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     clock,
+    error::describe_json_error,
     record::Token,
     store::{
         SqlDatabase,
@@ -392,7 +393,8 @@ fn read(row: OutboxRow) -> (Message, Outcome) {
     let checked = match (&stored.body, &headers) {
         (None, _) => Err(body_too_large()),
         (_, Err(error)) => Err(Failure::permanent(format!(
-            "the headers are not a JSON list of pairs: {error}"
+            "the headers are not a JSON list of pairs: {}",
+            describe_json_error(error)
         ))),
         _ => Ok(()),
     };

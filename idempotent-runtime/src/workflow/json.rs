@@ -8,19 +8,14 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
+use crate::error::describe_json_error;
+
 /// Fails if the JSON is not a `W`, or has a field that `W` would drop. A newer release may have
 /// added this field, and the workflow must not continue without it.
 ///
 /// The error quotes no part of the input, because it is logged and shown to operators.
 pub(super) fn read_input<W: Serialize + DeserializeOwned>(json: &str) -> Result<W, String> {
-    let describe = |error: serde_json::Error| {
-        format!(
-            "an error of the kind `{:?}` at line {}, column {}",
-            error.classify(),
-            error.line(),
-            error.column()
-        )
-    };
+    let describe = |error| describe_json_error(&error);
     let input: W = serde_json::from_str(json).map_err(describe)?;
     if drops_field(json, &input).map_err(describe)? {
         return Err("a field that this release does not know".to_owned());

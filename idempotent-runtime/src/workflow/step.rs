@@ -12,7 +12,7 @@ use super::{
     registry::Point,
 };
 use crate::{
-    error::with_sources,
+    error::{describe_json_error, with_sources},
     store::{self, StoreError, StoreErrorKind, Swap},
     telemetry::spans::OutcomeSpan,
 };
@@ -147,7 +147,8 @@ impl<'a> CurrentStep<'a> {
             Err(error) => {
                 let message = "has a result that cannot be read back from its JSON: change its \
                     type, or correct the result with a decision";
-                Err(self.error_from(StepErrorKind::InvalidResult, message, error))
+                let cause = describe_json_error(&error);
+                Err(self.error_from(StepErrorKind::InvalidResult, message, cause))
             }
         }
     }

@@ -89,7 +89,7 @@ async fn a_failure_says_whether_a_retry_can_help<DB: TestDatabase>(service: Mess
         (
             garbled,
             true,
-            "not a valid event `order.placed`: see line 1, column 13",
+            "not a valid event `order.placed`: unexpected type or value at line 1 column 13",
         ),
         (
             Message::new("3", OrderPlaced::TYPE, "{}"),

@@ -210,7 +210,7 @@ async fn a_message_that_is_never_accepted_is_a_dead_letter<DB: TestDatabase>(
 async fn a_row_that_cannot_be_read_is_a_dead_letter<DB: TestDatabase>(service: MessageService<DB>) {
     service.enqueue(["bad", "good"].map(message)).await;
     service
-        .run("UPDATE outbox_messages SET headers = 'none' WHERE id = 1")
+        .run(r#"UPDATE outbox_messages SET headers = '["secret"]' WHERE id = 1"#)
         .await;
     let broker = Broker::new();
     let relay = start(Relay::new(&service.outbox, broker.clone()));
@@ -219,6 +219,9 @@ async fn a_row_that_cannot_be_read_is_a_dead_letter<DB: TestDatabase>(service: M
     assert_eq!(broker.sent(), ["good"]);
     let dead = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND dead_at IS NOT NULL AND last_error LIKE '%headers%'";
     assert_eq!(service.messages(dead).await, 1);
+    let quoted =
+        "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND last_error LIKE '%secret%'";
+    assert_eq!(service.messages(quoted).await, 0);
 }
 
 /// SQLite stores any value in any column.

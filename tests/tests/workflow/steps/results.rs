@@ -7,6 +7,7 @@ use idempotent_runtime::{
     ErrorKind, RedisStore, StepError, once::OnceError, operator::Decision, workflow::StepErrorKind,
 };
 use idempotent_tests::{
+    log::Log,
     provider::{DAY, KEYS},
     redis::RedisServer,
     shop::{
@@ -162,6 +163,19 @@ pub(crate) async fn the_first_run_of_once_gets_its_result_as_read_back(shop: Sho
     assert_eq!(lossy.await, Ok(READ_BACK));
     let unreadable = runtime.once("fees", async { Ok::<_, ()>(Fees::default()) });
     assert_eq!(unreadable.await, Err(OnceError::ResultUnavailable));
+}
+
+#[tokio::test]
+async fn a_result_of_once_that_has_another_type_is_not_quoted_in_the_log() {
+    let (log, _guard) = Log::begin();
+    let runtime = Shop::leased().replica().runtime;
+    let old = runtime.once("charge", async { Ok::<_, ()>("ch_4242".to_owned()) });
+    old.await.unwrap();
+
+    let new = runtime.once("charge", async { Ok::<_, ()>(4242_u64) });
+    assert_eq!(new.await, Err(OnceError::ResultUnavailable));
+    assert_eq!(log.with("cannot be read back").len(), 1);
+    assert_eq!(log.with("ch_4242"), [""; 0]);
 }
 
 pub(crate) async fn a_monthly_job_keeps_its_result_for_its_whole_retention(shop: Shop) {

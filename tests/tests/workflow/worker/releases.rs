@@ -175,6 +175,29 @@ async fn a_result_with_an_unknown_field_has_a_backoff_after_a_rollback() {
     assert_eq!(replica.finished("a").await, SHIPPED);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_result_of_another_type_is_not_quoted_in_the_log_or_in_the_last_error() {
+    let (log, _guard) = Log::begin();
+    let old = Shop::paused().with_script(async |attempt| {
+        let read = async || Ok::<_, Infallible>("ch_4242".to_owned());
+        attempt.steps.value("charge-id", read).await?;
+        wait_and_ship(attempt).await
+    });
+    let new = old.with_script(async |attempt| {
+        let read = async || Ok::<_, Infallible>(4242_u64);
+        attempt.steps.value("charge-id", read).await?;
+        wait_and_ship(attempt).await
+    });
+    old.front().begin("a").await;
+
+    let replica = new.worker();
+    sleep(HOUR).await;
+    let last_error = replica.failed_with("a", "cannot be read back").await;
+    assert!(!last_error.contains("ch_4242"), "{last_error}");
+    assert_ne!(log.with("cannot be read back"), [""; 0]);
+    assert_eq!(log.with("ch_4242"), [""; 0]);
+}
+
 /// Abandons one more payment, which a new worker must finish within one interval.
 async fn assert_nothing_is_held_up(shop: &Shop) {
     let interval = Duration::from_secs(5);
