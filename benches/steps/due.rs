@@ -10,7 +10,7 @@ use idempotent_runtime::{
     Workflow as _,
     store::{
         Entry, Put,
-        unstable::{JournalEntry, ListPosition, Schedule},
+        unstable::{JournalEntry, JournalList, ListPosition, Schedule},
     },
 };
 
@@ -53,7 +53,9 @@ async fn real_journal() -> JournalEntry {
     let store = Backend::start("memory").await.store();
     Service::new(Arc::clone(&store)).open_journals(1).await;
     let journals = store.journals().expect("a store with journals");
-    let listed = journals.list(ListPosition::START, 1).await;
+    let listed = journals
+        .list(JournalList::Open, ListPosition::START, 1)
+        .await;
     listed.expect("a list").remove(0).1
 }
 

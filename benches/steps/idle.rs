@@ -17,7 +17,7 @@ use std::{
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::store::{
     Entry, Put, Store,
-    unstable::{JournalEntry, ListPosition},
+    unstable::{JournalEntry, JournalList, ListPosition},
 };
 use sqlx::{Executor as _, sqlite::SqlitePoolOptions};
 use tokio::time::sleep;
@@ -68,7 +68,9 @@ async fn waiting_journal() -> JournalEntry {
     service.wait_for_checks(1).await;
     service.stop().await;
     let journals = store.journals().expect("a store with journals");
-    let listed = journals.list(ListPosition::START, 1).await;
+    let listed = journals
+        .list(JournalList::Open, ListPosition::START, 1)
+        .await;
     let (_, mut journal) = listed.expect("a list").remove(0);
     journal.opened_at = None;
     journal.schedule.as_mut().expect("a schedule").due_in = Some(Duration::from_hours(1));

@@ -113,6 +113,7 @@ groups:
           summary: Commands to the idempotency store keep failing.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencystorefailing
 
+      # After a timeout, the task `gauges` waits up to eight minutes. The range must be longer.
       - alert: IdempotencyBackgroundFailing
         expr: sum by (job, task) (rate(idempotency_background_errors[10m])) > 0
         for: 20m

@@ -35,6 +35,14 @@ CREATE INDEX idempotency_records_callers
     ON idempotency_records (namespace, caller) WHERE journal_state <> 'empty';
 CREATE INDEX idempotency_records_due
     ON idempotency_records (namespace, workflow, due_at, key) WHERE due_at IS NOT NULL;
+-- The lists of parked or paused journals, and of journals in doubt. Their queries use the same
+-- spelling with `IS TRUE`, so that the planner cannot choose the index of all open journals.
+CREATE INDEX idempotency_records_stopped
+    ON idempotency_records (namespace, CAST(workflow IS NULL AS integer), opened_at, key)
+    WHERE (journal_state <> 'empty' AND due_at IS NULL) IS TRUE;
+CREATE INDEX idempotency_records_in_doubt
+    ON idempotency_records (namespace, opened_at, key)
+    WHERE (journal_state IN ('in_doubt', 'crashing')) IS TRUE;
 
 -- The name of this column is the version of the table. Its value is always NULL.
 ALTER TABLE idempotency_records ADD COLUMN store_version_1 INTEGER;

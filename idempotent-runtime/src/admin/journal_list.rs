@@ -1,4 +1,4 @@
-//! The list of open journals. It has a total only on request, because counting reads all journals.
+//! The list of open journals. It has a total only on request, because counting can read them all.
 
 use std::time::Duration;
 

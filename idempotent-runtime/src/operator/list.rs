@@ -5,7 +5,7 @@ use std::{fmt, ops::ControlFlow, str::FromStr, time::Duration};
 use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
     error::{Error, ErrorKind},
-    store::{JournalStats, Journals, ListPosition, report_unlisted},
+    store::{JournalList, JournalStats, Journals, ListPosition, report_unlisted},
     workflow::{
         gauges::count_journals,
         journal::{Journal, JournalLabel},
@@ -18,6 +18,10 @@ const BATCH_SIZE: usize = DEFAULT_PAGE_SIZE + 1;
 const MAX_PAGE_SIZE: usize = 1000;
 
 /// Selects a page of open journals. A journal must match all conditions that are set.
+///
+/// The store has indexes for `parked(true)`, `paused(true)` and `in_doubt(true)`, so these are fast
+/// beside any number of other journals. This process checks all other conditions. Without one of
+/// these three, a filter that rarely matches has to read all open journals.
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct JournalFilter {
@@ -126,6 +130,16 @@ impl JournalFilter {
         self
     }
 
+    /// Returns a list of the store that has all matching journals, and usually few others.
+    fn shortest_list(&self) -> JournalList {
+        match (self.parked, self.paused, self.in_doubt) {
+            (Some(true), _, _) => JournalList::Parked,
+            (_, Some(true), _) => JournalList::Paused,
+            (_, _, Some(true)) => JournalList::InDoubt,
+            _ => JournalList::Open,
+        }
+    }
+
     fn matches(&self, journal: &Journal) -> bool {
         let content = &journal.content;
         let workflow = content.workflow.as_ref();
@@ -162,7 +176,7 @@ impl JournalFilter {
         let mut after = self.after.map_or(ListPosition::START, |cursor| cursor.0);
         let mut limit = BATCH_SIZE;
         loop {
-            let batch = store.list(after, limit).await?;
+            let batch = store.list(self.shortest_list(), after, limit).await?;
             for (id, entry) in &batch {
                 after = entry.position(*id).unwrap_or(after);
                 match Journal::read(entry) {
@@ -235,8 +249,8 @@ impl OperatorHandle<'_> {
     /// Counts the open journals that match a filter, whatever its page size. For example, a
     /// [workflow](JournalFilter::workflow) must stay registered until this is zero for its name.
     ///
-    /// This reads all open journals, so do not call it regularly. A journal that this release
-    /// cannot read is logged, and is not counted.
+    /// This [can read all open journals](JournalFilter), so do not call it regularly. A journal
+    /// that this release cannot read is logged, and is not counted.
     ///
     /// # Errors
     ///
@@ -256,8 +270,8 @@ impl OperatorHandle<'_> {
     /// Lists open journals, oldest first, including those of running requests. The list of a store
     /// without journals is empty.
     ///
-    /// The cost does not depend on the number of finished requests. A filter that rarely matches
-    /// has to read many open journals.
+    /// The cost does not depend on the number of finished requests. It can depend on the number of
+    /// open journals: see [`JournalFilter`].
     ///
     /// # Errors
     ///

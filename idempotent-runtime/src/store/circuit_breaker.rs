@@ -17,8 +17,8 @@ use scopeguard::{ScopeGuard, guard};
 use tokio::{sync::watch, time::sleep_until};
 
 use super::{
-    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Put,
-    Store, Swap, journals_of, namespace_of,
+    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+    ListPosition, Put, Store, Swap, journals_of, namespace_of,
 };
 use crate::{
     clock::{self, Instant},
@@ -442,10 +442,11 @@ impl Journals for CircuitBreaker {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        self.query_index(journals_of(&*self.store)?.list(after, limit))
+        self.query_index(journals_of(&*self.store)?.list(list, after, limit))
             .await
     }
 

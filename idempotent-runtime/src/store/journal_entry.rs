@@ -162,6 +162,40 @@ impl JournalState {
     }
 }
 
+/// A list of open journals. A journal can be in several lists.
+///
+/// The enum is exhaustive, because a store must keep every list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum JournalList {
+    /// All open journals.
+    Open,
+    /// The open journals that have a [schedule](JournalEntry::schedule) without a due time.
+    Parked,
+    /// The open journals that have no schedule.
+    Paused,
+    /// The journals that are [in doubt](JournalState::InDoubt), and those that are
+    /// [crashing](JournalState::Crashing), because these may have a step in doubt too.
+    InDoubt,
+}
+
+impl JournalList {
+    /// All lists.
+    pub const ALL: [Self; 4] = [Self::Open, Self::Parked, Self::Paused, Self::InDoubt];
+
+    /// Returns `true` if `journal` belongs in this list.
+    #[must_use]
+    pub fn contains(self, journal: &JournalEntry) -> bool {
+        let state = journal.state;
+        match self {
+            _ if !state.is_open() => false,
+            Self::Open => true,
+            Self::Parked => matches!(journal.schedule, Some(Schedule { due_in: None, .. })),
+            Self::Paused => journal.schedule.is_none(),
+            Self::InDoubt => matches!(state, JournalState::InDoubt | JournalState::Crashing),
+        }
+    }
+}
+
 /// The position of an open journal in a list. Journals are sorted by time, and then by key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListPosition {

@@ -19,8 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task;
 
 use super::{
-    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Put,
-    Record, StorageKey, Store, StoreError, Swap, Token,
+    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+    ListPosition, Put, Record, StorageKey, Store, StoreError, Swap, Token,
 };
 use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
@@ -562,6 +562,7 @@ impl Journals for MemoryStore {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
@@ -569,9 +570,7 @@ impl Journals for MemoryStore {
         let shards: Vec<_> = self.shards.iter().map(Mutex::lock).collect();
         let mut positions = Vec::new();
         for shard in &shards {
-            let later = shard
-                .open_journals
-                .range((Bound::Excluded(after), Bound::Unbounded));
+            let later = shard.positions(list, Bound::Excluded(after));
             positions.extend(later.take(limit).map(|position| (position, shard)));
         }
         positions.sort_by_key(|(position, _)| *position);
@@ -615,7 +614,7 @@ impl Journals for MemoryStore {
         let mut stats = JournalStats::default();
         for shard in &*self.shards {
             let shard = shard.lock();
-            for position in &shard.open_journals {
+            for position in shard.positions(JournalList::Open, Bound::Unbounded) {
                 if let Some(pinned) = shard.pinned.get(&position.key)
                     && let Entry::Journal(journal) = &pinned.entry
                 {
@@ -645,7 +644,7 @@ struct Shard {
     large: LinkedHashSet<StorageKey>,
     /// Journals, and the records that have closed them. They are never evicted.
     pinned: HashMap<StorageKey, PinnedEntry>,
-    open_journals: BTreeSet<ListPosition>,
+    lists: BTreeMap<JournalList, BTreeSet<ListPosition>>,
     open_by_caller: BTreeMap<CallerId, usize>,
     /// The due times of each workflow.
     due_times: BTreeMap<String, BTreeSet<ListPosition>>,
@@ -679,9 +678,22 @@ impl StoredRecord {
 }
 
 impl Shard {
+    fn positions(
+        &self,
+        list: JournalList,
+        start: Bound<ListPosition>,
+    ) -> impl Iterator<Item = &ListPosition> {
+        let positions = self.lists.get(&list).into_iter();
+        positions.flat_map(move |positions| positions.range((start, Bound::Unbounded)))
+    }
+
     fn list(&mut self, key: StorageKey, journal: &JournalEntry) {
         if let Some(position) = journal.position(key) {
-            self.open_journals.insert(position);
+            for list in JournalList::ALL {
+                if list.contains(journal) {
+                    self.lists.entry(list).or_default().insert(position);
+                }
+            }
             if let Some(caller) = journal.caller {
                 *self.open_by_caller.entry(caller).or_default() += 1;
             }
@@ -696,7 +708,9 @@ impl Shard {
 
     fn unlist(&mut self, key: StorageKey, journal: &JournalEntry) {
         if let Some(position) = journal.position(key) {
-            self.open_journals.remove(&position);
+            for positions in self.lists.values_mut() {
+                positions.remove(&position);
+            }
             if let Some(caller) = journal.caller
                 && let Some(count @ 2..) = self.open_by_caller.remove(&caller)
             {

@@ -142,7 +142,9 @@ pub use self::{
 };
 pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
 pub(crate) use self::{
-    journal_entry::{JournalEntry, JournalState, JournalStats, ListPosition, Schedule},
+    journal_entry::{
+        JournalEntry, JournalList, JournalState, JournalStats, ListPosition, Schedule,
+    },
     unstable::{EntryVersion, Journals, Swap},
 };
 pub(crate) use crate::{clock::UnixMillis, key::CallerId};

@@ -7,7 +7,9 @@ use std::{any::Any, time::Duration};
 
 use async_trait::async_trait;
 
-pub use super::journal_entry::{JournalEntry, JournalState, JournalStats, ListPosition, Schedule};
+pub use super::journal_entry::{
+    JournalEntry, JournalList, JournalState, JournalStats, ListPosition, Schedule,
+};
 use super::{Entry, Result, StorageKey, Token};
 pub use crate::{clock::UnixMillis, key::CallerId};
 
@@ -36,14 +38,15 @@ pub trait Journals: Send + Sync {
         lifetime: Duration,
     ) -> Result<Swap>;
 
-    /// Returns the first `limit` open journals that come `after` a position, in the order of their
-    /// [positions](JournalEntry::position). Returns fewer only at the end of the list. The cost
-    /// must not depend on the number of records.
+    /// Returns the first `limit` journals of `list` that come `after` a position, in the order of
+    /// their [positions](JournalEntry::position). Returns fewer only at the end of the list. The
+    /// cost must not depend on the number of records, or of journals that are not in this list.
     ///
     /// A store on a server returns only the first line of each [content](JournalEntry::content), so
     /// that large journals do not slow the list down. **Never write a listed journal back.**
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>>;
@@ -63,8 +66,8 @@ pub trait Journals: Send + Sync {
     /// journals.
     async fn count_open(&self, caller: CallerId) -> Result<usize>;
 
-    /// Counts all journals, as [`JournalEntry::add_to`] does. Every replica calls this every 30
-    /// seconds, so it must read each open journal at most once, and must not delay other commands.
+    /// Counts all journals, as [`JournalEntry::add_to`] does. Every replica calls this regularly,
+    /// so it must read each open journal at most once, and must not delay other commands.
     async fn stats(&self) -> Result<JournalStats>;
 
     /// Returns the name of the service. Provider keys depend on it, so that two services with one

@@ -17,8 +17,8 @@ use crate::{
     key::StorageKey,
     record::Token,
     store::{
-        self, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalStats, Journals,
-        ListPosition, Put, Store, StoreError, Swap, journals_of,
+        self, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
+        Journals, ListPosition, Put, Store, StoreError, Swap, journals_of,
     },
 };
 
@@ -318,12 +318,13 @@ impl<S: Store + ?Sized> Journals for FaultyStore<S> {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
         let store = Arc::clone(&self.store);
-        let list = async move { journals_of(&*store)?.list(after, limit).await };
-        self.send(Operation::Read, list).await
+        let page = async move { journals_of(&*store)?.list(list, after, limit).await };
+        self.send(Operation::Read, page).await
     }
 
     async fn list_due(

@@ -11,8 +11,8 @@ use crate::{
     key::StorageKey,
     record::Token,
     store::{
-        self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
-        Put, Store, StoreError, Swap,
+        self, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+        ListPosition, Put, Store, StoreError, Swap,
     },
 };
 
@@ -163,11 +163,14 @@ impl Journals for LeasedStore {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
         let mut journals = self.all_journals();
-        journals.retain(|(key, journal)| journal.position(*key) > Some(after));
+        journals.retain(|(key, journal)| {
+            list.contains(journal) && journal.position(*key) > Some(after)
+        });
         journals.sort_by_key(|(key, journal)| journal.position(*key));
         journals.truncate(limit);
         Ok(journals)

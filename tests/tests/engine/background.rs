@@ -147,6 +147,23 @@ async fn a_service_with_workflows_keeps_counting() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_gauges_count_for_one_percent_of_the_time() {
+    let store = LeasedStore::new();
+    Payments::on(store.clone()).leave_open("k").await;
+    let replica = Service::on([store]).replica();
+    let slow = Fault::Delay(Duration::from_secs(2));
+    replica.link.always(Operation::Read, slow);
+    wait_minutes(100).await;
+    assert_eq!(replica.link.seen(Operation::Read), 30);
+
+    replica.link.heal();
+    wait_minutes(4).await;
+    let before = replica.link.seen(Operation::Read);
+    wait_minutes(1).await;
+    assert_eq!(replica.link.seen(Operation::Read), before + 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_idle_service_frees_the_memory_of_expired_records() {
     let store = MemoryStore::new();
     let replica = Service::on([store.clone()]).replica();

@@ -4,7 +4,10 @@ use std::{convert::Infallible, time::Duration};
 
 use idempotent_runtime::{
     operator::KeyState,
-    store::{Entry, Put, Store, unstable::ListPosition},
+    store::{
+        Entry, Put, Store,
+        unstable::{JournalList, ListPosition},
+    },
 };
 use idempotent_tests::by_key::ByKey as _;
 use sqlx::Sqlite;
@@ -113,7 +116,10 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     assert_eq!(stats.stuck_age, stats.oldest_age);
     let of_caller = journals.count_open(payment.caller.unwrap()).await;
     assert_eq!(of_caller.unwrap(), 8);
-    let open = journals.list(ListPosition::START, 20).await.unwrap();
+    let open = journals
+        .list(JournalList::Open, ListPosition::START, 20)
+        .await
+        .unwrap();
     let due = journals.list_due("payment", ListPosition::START, 20).await;
     assert_eq!((open.len(), due.unwrap().len()), (8, 5));
 }

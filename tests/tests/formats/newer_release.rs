@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use idempotent_runtime::store::{Entry, StoreErrorKind, unstable::ListPosition};
+use idempotent_runtime::store::{
+    Entry, StoreErrorKind,
+    unstable::{JournalList, ListPosition},
+};
 use idempotent_tests::store::HOUR;
 use redis::Commands as _;
 
@@ -72,7 +75,10 @@ async fn a_journal_of_a_newer_format_stays_in_the_index_of_redis() {
         .list_due("payment", ListPosition::START, 20)
         .await
         .unwrap();
-    journals.list(ListPosition::START, 20).await.unwrap();
+    journals
+        .list(JournalList::Open, ListPosition::START, 20)
+        .await
+        .unwrap();
     let () = redis.set(&keys[0], request.bytes()).unwrap();
     assert_eq!(raw.dump().await, before);
 }

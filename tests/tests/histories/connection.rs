@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use idempotent_runtime::store::{
     Entry, Put, Result, StorageKey, Store, StoreError, Token,
     unstable::{
-        CallerId, EntryVersion, JournalEntry, JournalState, JournalStats, Journals, ListPosition,
-        Swap,
+        CallerId, EntryVersion, JournalEntry, JournalList, JournalState, JournalStats, Journals,
+        ListPosition, Swap,
     },
 };
 use parking_lot::Mutex;
@@ -209,10 +209,11 @@ impl Journals for Connection {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        self.process.world.store.list(after, limit).await
+        self.process.world.store.list(list, after, limit).await
     }
 
     /// Sometimes returns an old list, as if the worker had stood still since it read that list.

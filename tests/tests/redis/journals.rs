@@ -8,7 +8,7 @@ use idempotent_runtime::{
     operator::{JournalFilter, StepOutcome},
     store::{
         StorageKey,
-        unstable::{Journals as _, ListPosition},
+        unstable::{JournalList, Journals as _, ListPosition},
     },
 };
 use idempotent_tests::{
@@ -165,6 +165,35 @@ async fn a_paused_journal_that_is_deleted_by_hand_leaves_the_index() {
     server.cli(&["DEL", &stored(&id)]);
     assert_eq!(payments.listed().await, []);
     assert_eq!(keys(&server), []);
+}
+
+#[tokio::test]
+async fn the_list_of_paused_journals_reads_only_these_and_drops_a_deleted_one() {
+    let server = RedisServer::start();
+    let store = store(&server).await;
+    let payments = Payments::on(store.clone());
+    let mut ids = Vec::new();
+    for key in 0..10 {
+        ids.push(payments.leave_open(&key.to_string()).await);
+    }
+    let (kept, deleted) = (ids[8], ids[9]);
+    for id in [kept, deleted] {
+        payments.runtime.operator().pause(id).await.unwrap();
+    }
+    drop(payments);
+    server.cli(&["DEL", &stored(&deleted)]);
+    let paused = async || {
+        let page = store.list(JournalList::Paused, ListPosition::START, 100);
+        Vec::from_iter(page.await.unwrap().into_iter().map(|(id, _)| id))
+    };
+    assert_eq!(paused().await, [kept]);
+    let stats = store.stats().await.unwrap();
+    assert_eq!((stats.open, stats.in_doubt, stats.paused), (9, 9, 1));
+
+    server.cli(&["CONFIG", "RESETSTAT"]);
+    assert_eq!(paused().await, [kept]);
+    let commands = server.cli(&["INFO", "commandstats"]);
+    assert!(commands.contains("cmdstat_get:calls=1,"), "{commands}");
 }
 
 #[tokio::test]

@@ -42,7 +42,7 @@ async fn the_store_keeps_its_rules_and_indexes_under_another_table_name_in_postg
     let table = Table::new(&format!("billing.{name}")).unwrap();
     PostgresStore::migrate_table(&pool, &table).await.unwrap();
     let indexes = sqlx::query("SELECT FROM pg_indexes WHERE starts_with(indexname, $1)");
-    assert_eq!(indexes.bind(&name).fetch_all(&pool).await.unwrap().len(), 5);
+    assert_eq!(indexes.bind(&name).fetch_all(&pool).await.unwrap().len(), 7);
     let store = PostgresStore::with_table(pool, "tests", table)
         .await
         .unwrap();
@@ -58,7 +58,7 @@ async fn the_store_keeps_its_rules_and_indexes_under_another_table_name_in_sqlit
     SqliteStore::migrate_table(&pool, &table).await.unwrap();
     let indexes =
         sqlx::query("SELECT 1 FROM sqlite_schema WHERE type = 'index' AND instr(name, $1)");
-    assert_eq!(indexes.bind(&name).fetch_all(&pool).await.unwrap().len(), 5);
+    assert_eq!(indexes.bind(&name).fetch_all(&pool).await.unwrap().len(), 7);
     let store = SqliteStore::with_table(pool, "tests", table).await.unwrap();
     testing::contract(async || store.clone()).await;
 }

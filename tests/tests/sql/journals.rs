@@ -1,6 +1,9 @@
 //! Journals as rows of the table.
 
-use idempotent_runtime::store::{Store as _, unstable::ListPosition};
+use idempotent_runtime::store::{
+    Store as _,
+    unstable::{JournalList, ListPosition},
+};
 use idempotent_tests::{on_both, payments::Payments};
 
 use crate::editable_database::EditableDatabase;
@@ -59,7 +62,7 @@ async fn a_page_is_filled_up_after_an_unreadable_row(database: EditableDatabase)
         .next_store()
         .journals()
         .unwrap()
-        .list(ListPosition::START, 1)
+        .list(JournalList::Open, ListPosition::START, 1)
         .await
         .unwrap();
     assert_eq!(page.first().map(|(id, _)| *id), Some(intact));

@@ -9,6 +9,7 @@ mod postgres_settings;
 mod pragmas;
 mod stored;
 mod journals;
+mod lists;
 mod round_trips;
 mod contract;
 mod group_commit;

@@ -38,7 +38,7 @@ async fn analyzed_with(database: &PostgresDatabase, rows: i64, lifetime: &str) -
 }
 
 /// A backend reports its statistics when it ends, so this closes the pool of the store.
-async fn rows_read(database: &PostgresDatabase, store: PostgresStore) -> i64 {
+pub(crate) async fn rows_read(database: &PostgresDatabase, store: PostgresStore) -> i64 {
     store.pool().close().await;
     let admin = database.pool(1);
     let number =

@@ -8,8 +8,8 @@ use idempotent_runtime::{
     store::{
         Entry, Put, Result, StorageKey, Store, Token,
         unstable::{
-            CallerId, EntryVersion, JournalEntry, JournalState, JournalStats, Journals,
-            ListPosition, Schedule, Swap,
+            CallerId, EntryVersion, JournalEntry, JournalList, JournalState, JournalStats,
+            Journals, ListPosition, Schedule, Swap,
         },
     },
     testing::{self, LeasedStore},
@@ -40,6 +40,9 @@ enum Flaw {
     ListSkipsEqualTimes,
     ListIgnoresLimit,
     ListOmitsJournalsInDoubt,
+    ListOmitsCrashing,
+    ListIsNotFiltered,
+    ListIsFilteredAfterLimit,
     CountIgnoresCaller,
     CountIgnoresState,
     CountOmitsParked,
@@ -65,7 +68,7 @@ enum Flaw {
 }
 
 /// A part of the message for each mistake.
-const FOUND: [(Flaw, &str); 41] = [
+const FOUND: [(Flaw, &str); 44] = [
     (
         Flaw::SwapIgnoresKind,
         "swap of the first request's claim for nothing while the first request's record",
@@ -109,9 +112,27 @@ const FOUND: [(Flaw, &str); 41] = [
     (Flaw::OpeningTimeIsReset, "an opening time came back"),
     (Flaw::ReadTimeIsStale, "`get` must set `read_at`"),
     (Flaw::ListIsReversed, "the list is out of order"),
-    (Flaw::ListSkipsEqualTimes, "in the list, with pages of 7"),
+    (
+        Flaw::ListSkipsEqualTimes,
+        "in the list `Open`, with pages of 7",
+    ),
     (Flaw::ListIgnoresLimit, "but its limit is 7"),
-    (Flaw::ListOmitsJournalsInDoubt, "in the list after a swap"),
+    (
+        Flaw::ListOmitsJournalsInDoubt,
+        "in the list `Open` after a swap",
+    ),
+    (
+        Flaw::ListOmitsCrashing,
+        "in the list `InDoubt` after a swap",
+    ),
+    (
+        Flaw::ListIsNotFiltered,
+        "`Parked` has a journal of another list",
+    ),
+    (
+        Flaw::ListIsFilteredAfterLimit,
+        "in the list `Parked`, with pages of 7",
+    ),
     (Flaw::CountIgnoresCaller, "journals of the first caller"),
     (Flaw::CountIgnoresState, "count of journals in doubt"),
     (Flaw::CountOmitsParked, "count of parked journals"),
@@ -188,7 +209,10 @@ async fn the_checks_share_a_store_and_delete_only_their_own_journals() {
     }
     let contract = || testing::contract(async || store.clone());
     tokio::join!(contract(), contract());
-    let left = store.list(ListPosition::START, 10).await.unwrap();
+    let left = store
+        .list(JournalList::Open, ListPosition::START, 10)
+        .await
+        .unwrap();
     let left: Vec<_> = left.into_iter().map(|(key, _)| key).collect();
     assert_eq!(left, [key(1), key(2)]);
 }
@@ -333,10 +357,11 @@ impl Journals for Flawed {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        let mut page = self.store.list(after, usize::MAX).await?;
+        let mut page = self.store.list(list, after, usize::MAX).await?;
         match self.flaw {
             Flaw::ListIsReversed => page.reverse(),
             Flaw::ListSkipsEqualTimes => {
@@ -345,6 +370,16 @@ impl Journals for Flawed {
             Flaw::ListIgnoresLimit => return Ok(page),
             Flaw::ListOmitsJournalsInDoubt => {
                 page.retain(|(_, journal)| journal.state == JournalState::Open);
+            }
+            Flaw::ListOmitsCrashing if list == JournalList::InDoubt => {
+                page.retain(|(_, journal)| journal.state == JournalState::InDoubt);
+            }
+            Flaw::ListIsNotFiltered => {
+                return self.store.list(JournalList::Open, after, limit).await;
+            }
+            Flaw::ListIsFilteredAfterLimit => {
+                page = self.store.list(JournalList::Open, after, limit).await?;
+                page.retain(|(_, journal)| list.contains(journal));
             }
             _ => {}
         }
@@ -358,7 +393,10 @@ impl Journals for Flawed {
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>> {
-        let journals = self.store.list(ListPosition::START, usize::MAX).await?;
+        let journals = self
+            .store
+            .list(JournalList::Open, ListPosition::START, usize::MAX)
+            .await?;
         let mut journals = BTreeMap::from_iter(journals);
         journals.extend(self.stale.lock().clone());
         let mut page: Vec<_> = journals

@@ -9,11 +9,11 @@
 //! stuck <stuck> <id>
 //! caller <caller> <id>
 //! waiting <id>                   only during a wait
-//! in_doubt <id>                  only while a step is in doubt
-//! crashing <id>                  instead, while its attempts keep crashing
+//! in_doubt <opened> <id>         only while a step is in doubt
+//! crashing <opened> <id>         instead, while its attempts keep crashing
 //! due <workflow> <time> <id>     only a workflow with a due time
-//! parked <id>                    only a parked workflow
-//! paused <id>                    only a paused workflow
+//! parked <opened> <id>           only a parked workflow
+//! paused <opened> <id>           only a paused workflow
 //! ```
 
 use std::{any::Any, collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
@@ -31,8 +31,8 @@ use super::{
 use crate::{
     clock,
     store::{
-        self, CallerId, Entry, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
-        StorageKey, StoreErrorKind, Swap, UnixMillis, format,
+        self, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+        ListPosition, StorageKey, StoreErrorKind, Swap, UnixMillis, format,
     },
 };
 
@@ -70,8 +70,23 @@ pub(super) fn hash_tag(key: &StorageKey) -> u8 {
 /// The members of the indexes that make up a list.
 #[derive(Clone, Copy)]
 enum List<'a> {
-    Open,
+    Journals(JournalList),
     Due { workflow: &'a str },
+}
+
+impl List<'_> {
+    /// Each member of the list begins with one of these prefixes, a time and a key.
+    fn prefixes(self) -> Vec<String> {
+        match self {
+            Self::Journals(JournalList::Open) => vec!["open".to_owned()],
+            Self::Journals(JournalList::Parked) => vec!["parked".to_owned()],
+            Self::Journals(JournalList::Paused) => vec!["paused".to_owned()],
+            Self::Journals(JournalList::InDoubt) => {
+                vec!["in_doubt".to_owned(), "crashing".to_owned()]
+            }
+            Self::Due { workflow } => vec![format!("due {workflow}")],
+        }
+    }
 }
 
 /// The counts and the ages that `stats.lua` returns for an index.
@@ -225,7 +240,12 @@ impl RedisStore {
     ) -> store::Result<BTreeMap<ListPosition, String>> {
         // Keys are digests, so an index rarely has much more than its share of a page.
         let share = limit / usize::from(HASH_TAGS) * 2 + 6;
-        let batches = (0..HASH_TAGS).map(|tag| self.read_index(list, tag, after, share));
+        let prefixes = list.prefixes();
+        let mut batches = Vec::new();
+        for prefix in &prefixes {
+            batches
+                .extend((0..HASH_TAGS).map(|tag| self.read_index(list, prefix, tag, after, share)));
+        }
         let batches = try_join_all(batches).await?;
         // The merged list may have gaps after the end of a full batch.
         let full = batches.iter().filter(|batch| batch.len() == share);
@@ -240,24 +260,21 @@ impl RedisStore {
     async fn read_index(
         &self,
         list: List<'_>,
+        prefix: &str,
         tag: u8,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<BTreeMap<ListPosition, String>> {
         let index = self.index(tag);
-        let prefix = match list {
-            List::Open => "open".to_owned(),
-            List::Due { workflow } => format!("due {workflow}"),
-        };
         // `!` is the character after the space.
         let mut start = format!("({prefix} {:015} {}!", after.time, after.key);
         let mut found = BTreeMap::new();
         while found.len() < limit {
             let missing = limit - found.len();
             let members: RedisResult<Vec<String>> = match list {
-                List::Open => {
+                List::Journals(_) => {
                     let mut range = cmd("ZRANGE");
-                    range.arg(&index).arg(&start).arg("(open!");
+                    range.arg(&index).arg(&start).arg(format!("({prefix}!"));
                     range.arg("BYLEX").arg("LIMIT").arg(0).arg(missing);
                     self.connection.send(&range).await
                 }
@@ -273,7 +290,7 @@ impl RedisStore {
             let is_last = members.len() < missing;
             for member in members {
                 start = format!("({member}");
-                if let Some(position) = parse_position(&member, &prefix) {
+                if let Some(position) = parse_position(&member, prefix) {
                     found.insert(position, member);
                 } else {
                     // An error would hide all journals from operators and from the worker.
@@ -320,6 +337,7 @@ impl RedisStore {
 
     async fn read_listed(
         &self,
+        list: JournalList,
         position: ListPosition,
         member: String,
     ) -> store::Result<Option<(StorageKey, JournalEntry)>> {
@@ -330,7 +348,8 @@ impl RedisStore {
             self.connection.run(&GET_LISTED, &[&key], &[], None).await,
         ) {
             Ok(Some(Entry::Journal(journal))) if journal.position(id) == Some(position) => {
-                return Ok(Some((id, *journal)));
+                // A write may have moved the journal to another list since its member was read.
+                return Ok(list.contains(&journal).then_some((id, *journal)));
             }
             Ok(_) => {
                 let keys = [&*key, &*self.index(hash_tag(&id))];
@@ -375,11 +394,12 @@ impl Journals for RedisStore {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
-        let read = |position, member| self.read_listed(position, member);
-        self.page(List::Open, after, limit, read).await
+        let read = |position, member| self.read_listed(list, position, member);
+        self.page(List::Journals(list), after, limit, read).await
     }
 
     async fn list_due(

@@ -18,8 +18,8 @@ use crate::{
     key::{Fingerprint, StorageKey},
     record::Token,
     store::{
-        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalState, JournalStats,
-        ListPosition, Put, Schedule, StoreError, Swap, format, report_unlisted,
+        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalState,
+        JournalStats, ListPosition, Put, Schedule, StoreError, Swap, format, report_unlisted,
     },
 };
 
@@ -348,13 +348,17 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok((!is_locked).then_some(Swap::Rejected { stored }))
     }
 
-    pub(super) async fn list_open(
+    pub(super) async fn list_journals(
         &self,
         connection: &mut DB::Connection,
+        list: JournalList,
         mut after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>, StoreError> {
-        let statement = self.sql(LIST);
+        let text = LIST
+            .sql::<DB>()
+            .replace("{condition}", list_condition(list));
+        let statement = self.table.statement(&text);
         let mut journals = Vec::new();
         // Another query is only needed if a row was unreadable.
         while let missing @ 1.. = limit - journals.len() {
@@ -482,6 +486,23 @@ pub(super) fn reject(entry: &Entry, stored: Option<Entry>) -> Option<Put> {
 
 fn read_token(bytes: Vec<u8>) -> Option<Token> {
     bytes.try_into().ok().map(Token::from_bytes)
+}
+
+/// Each condition has the spelling of its partial index, and can use no other one. It is part of
+/// the text, because a cached plan cannot choose a partial index by a parameter.
+fn list_condition(list: JournalList) -> &'static str {
+    match list {
+        JournalList::Open => "journal_state <> 'empty'",
+        JournalList::Parked => {
+            "(journal_state <> 'empty' AND due_at IS NULL) IS TRUE \
+             AND CAST(workflow IS NULL AS integer) = 0"
+        }
+        JournalList::Paused => {
+            "(journal_state <> 'empty' AND due_at IS NULL) IS TRUE \
+             AND CAST(workflow IS NULL AS integer) = 1"
+        }
+        JournalList::InDoubt => "(journal_state IN ('in_doubt', 'crashing')) IS TRUE",
+    }
 }
 
 fn read_position(row: &FoundRow) -> Option<ListPosition> {

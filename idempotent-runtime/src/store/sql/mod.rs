@@ -95,8 +95,8 @@ use crate::{
     key::{Namespace, StorageKey},
     record::Token,
     store::{
-        self, CallerId, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalStats,
-        Journals, ListPosition, Put, Store, Swap,
+        self, CallerId, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalList,
+        JournalStats, Journals, ListPosition, Put, Store, Swap,
     },
 };
 
@@ -613,11 +613,14 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<(StorageKey, JournalEntry)>> {
         let mut connection = self.reader().await?;
-        let page = self.list_open(&mut connection, after, limit).await;
+        let page = self
+            .list_journals(&mut connection, list, after, limit)
+            .await;
         connection.finish(page)
     }
 

@@ -1,4 +1,4 @@
-//! Checks the list and the counts of open journals. The store may also hold other journals.
+//! Checks the lists and the counts of open journals. The store may also hold other journals.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,7 +8,8 @@ use super::requests::{
     LONG, TestRequest, TestRequests, compare, is_unchanged, new_key, schedule, with_timeout,
 };
 use crate::store::{
-    Entry, JournalEntry, JournalState, JournalStats, ListPosition, StorageKey, Swap, UnixMillis,
+    Entry, JournalEntry, JournalList, JournalState, JournalStats, ListPosition, StorageKey, Swap,
+    UnixMillis,
 };
 
 /// A time in 2001, so these journals come before those of a service. Later times have one more
@@ -57,7 +58,18 @@ fn new_journal(number: UnixMillis) -> Listed {
     if number % 2 == 0 {
         key[0] = 0;
     }
-    let mut journal = TestRequest::new("a request", "a body").journal_entry(JournalState::Open);
+    let state = match number % 5 {
+        0 | 1 => JournalState::InDoubt,
+        2 => JournalState::Crashing,
+        3 => JournalState::Waiting,
+        _ => JournalState::Open,
+    };
+    let mut journal = TestRequest::new("a request", "a body").journal_entry(state);
+    journal.schedule = match number % 3 {
+        0 => None,
+        1 => Some(schedule("contract", None)),
+        _ => Some(schedule("contract", Some(LONG))),
+    };
     journal.opened_at = Some(FIRST_OPENED + number % OPENING_TIMES);
     (StorageKey::from_bytes(key), journal)
 }
@@ -68,13 +80,26 @@ async fn check_pages(requests: &TestRequests, mut journals: Vec<Listed>) -> Resu
         with_timeout(requests.store.put(key, entry, Duration::MAX)).await?;
     }
     journals.sort_by_key(|(key, journal)| journal.position(*key));
+    for list in JournalList::ALL {
+        check_list(requests, list, &journals).await?;
+    }
+    Ok(())
+}
+
+async fn check_list(
+    requests: &TestRequests,
+    list: JournalList,
+    journals: &[Listed],
+) -> Result<(), String> {
+    let mut journals = journals.to_vec();
+    journals.retain(|(_, journal)| list.contains(journal));
     for page_size in PAGE_SIZES {
-        let mut listed = list(requests, page_size).await?;
+        let mut listed = read_list(requests, list, page_size).await?;
         listed.retain(|(key, _)| journals.iter().any(|(own, _)| own == key));
         compare(
-            &format!("journals in the list, with pages of {page_size}"),
+            &format!("journals in the list `{list:?}`, with pages of {page_size}"),
             &listed.len().to_string(),
-            &JOURNALS.to_string(),
+            &journals.len().to_string(),
         )?;
         let mut pairs = journals.iter().zip(&listed);
         if !pairs.all(|((_, written), (_, listed))| is_unchanged(written, listed)) {
@@ -85,11 +110,15 @@ async fn check_pages(requests: &TestRequests, mut journals: Vec<Listed>) -> Resu
 }
 
 /// Reads pages until the list ends or has passed the journals of this check.
-async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, String> {
+async fn read_list(
+    requests: &TestRequests,
+    list: JournalList,
+    page_size: usize,
+) -> Result<Vec<Listed>, String> {
     let mut after = ListPosition::START;
     let mut listed = Vec::new();
     loop {
-        let page = with_timeout(requests.journals()?.list(after, page_size)).await?;
+        let page = with_timeout(requests.journals()?.list(list, after, page_size)).await?;
         let length = page.len();
         if length > page_size {
             return Err(format!(
@@ -98,6 +127,9 @@ async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, 
         }
         for (key, journal) in page {
             let position = journal.position(key).ok_or("an empty journal is listed")?;
+            if !list.contains(&journal) {
+                return Err(format!("the list `{list:?}` has a journal of another list"));
+            }
             if position <= after {
                 let rule = "a page must begin after the given position, and be sorted by time and \
                     then by key";
@@ -112,7 +144,7 @@ async fn list(requests: &TestRequests, page_size: usize) -> Result<Vec<Listed>, 
     }
 }
 
-/// Changes one entry many times. The list and the counts must follow each change.
+/// Changes one entry many times. The lists and the counts must follow each change.
 async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), String> {
     let [first, _, other] = &requests.all;
     let journal = |request: &TestRequest, state, later| {
@@ -177,13 +209,16 @@ async fn check_changes(requests: &TestRequests, key: StorageKey) -> Result<(), S
             &count.to_string(),
             &usize::from(is_own).to_string(),
         )?;
-        let mut listed = list(requests, 100).await?;
-        listed.retain(|(listed, _)| *listed == key);
-        compare(
-            &format!("journals in the list {situation}"),
-            &listed.len().to_string(),
-            &usize::from(open.is_some()).to_string(),
-        )?;
+        for list in JournalList::ALL {
+            let mut listed = read_list(requests, list, 100).await?;
+            listed.retain(|(listed, _)| *listed == key);
+            let is_member = open.is_some_and(|journal| list.contains(journal));
+            compare(
+                &format!("journals in the list `{list:?}` {situation}"),
+                &listed.len().to_string(),
+                &usize::from(is_member).to_string(),
+            )?;
+        }
         stored = new.unwrap_or(stored);
     }
     Ok(())

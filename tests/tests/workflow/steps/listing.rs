@@ -74,6 +74,7 @@ pub(crate) async fn journals_are_listed_oldest_first_in_filtered_pages(shop: Sho
         (all().route("POST /invoices/{id}"), "2 4"),
         (all().last_step("ship").page_size(1), "2 | 5"),
         (all().in_doubt(true), "1 2 4 5"),
+        (all().in_doubt(true).page_size(3), "1 2 4 | 5"),
         (all().in_doubt(false), "3"),
         (all().route(ROUTE).last_step("charge").in_doubt(true), "1"),
         (all().older_than(Duration::from_millis(1)), "1 2 3 4 5"),

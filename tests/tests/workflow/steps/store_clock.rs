@@ -10,7 +10,8 @@ use idempotent_runtime::{
     store::{
         Entry, Put, StorageKey, Store, StoreError, Token,
         unstable::{
-            CallerId, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition, Swap,
+            CallerId, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+            ListPosition, Swap,
         },
     },
     testing::LeasedStore,
@@ -115,10 +116,11 @@ impl Journals for ManualClockStore {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>, StoreError> {
-        self.store.list(after, limit).await
+        self.store.list(list, after, limit).await
     }
 
     async fn list_due(

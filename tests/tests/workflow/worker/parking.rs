@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     CallSafety,
-    operator::{Decision, ParkReason, StepOutcome},
+    operator::{Decision, JournalFilter, ParkReason, StepOutcome},
+    testing::{Fault, Operation},
 };
 use idempotent_tests::{
     log::Log,
     provider::{DAY, Plan},
     service::LEASE,
     shop::{
-        Replica, Shop,
+        Release, Replica, Shop,
         checkout::{CHARGED, CHARGED_AND_REFUNDED, CHARGED_AND_SHIPPED, REFUNDED, SHIPPED},
         jump, let_workers_run,
         script::{Attempt, Outcome},
@@ -162,6 +163,56 @@ async fn parking_has_an_error_a_metric_and_a_log_line() {
     assert!(line.contains(&id) && line.contains("order-7"), "{line}");
     wait_for_gauges().await;
     assert_eq!(metrics.value("journals_parked"), Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_lists_of_parked_paused_and_in_doubt_journals_do_not_search_other_journals() {
+    let shop = Shop::leased();
+    let front = shop.front();
+    // More than one page of the store.
+    front.abandon("older-", 110).await;
+    front.fail_at("ship", "in-doubt", Plan::LoseReply).await;
+    let paused = front
+        .fail_at("ship", "paused", Plan::RefuseConnection)
+        .await;
+    front.runtime.operator().pause(paused).await.unwrap();
+    shop.provider.next("charge parked", Plan::LoseReply);
+    let without_keys = shop.with_script(charge_without_keys).front();
+    without_keys.pay("parked").await;
+    front.parked("parked").await;
+
+    for (filter, references) in [
+        (JournalFilter::new().parked(true), "parked"),
+        (JournalFilter::new().paused(true), "paused"),
+        (JournalFilter::new().in_doubt(true), "in-doubt parked"),
+    ] {
+        let before = front.link.seen(Operation::Read);
+        assert_eq!(front.references(filter).await, references);
+        assert_eq!(front.link.seen(Operation::Read), before + 1, "{references}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parked_workflow_is_reported_although_each_count_times_out() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let shop = Shop::leased().with_script(charge_without_keys);
+    let front = shop.front();
+    shop.provider.next("charge", Plan::LoseReply);
+    front.pay("a").await;
+    front.parked("a").await;
+    drop(front);
+
+    // Without workflows, only the gauges read the store.
+    let replica = shop.with_release(Release::NoWorkflows).front();
+    replica.link.next(Operation::Read, Fault::Hang);
+    sleep(Duration::from_mins(8)).await;
+    assert_eq!(metrics.value("journals_parked"), Some(1));
+    assert_eq!(metrics.value("journals_in_doubt"), Some(1));
+    assert_eq!(metrics.value("journals_open"), None);
+
+    sleep(Duration::from_mins(1)).await;
+    assert_eq!(metrics.value("journals_open"), Some(1), "the next count");
 }
 
 /// Returns how long the journal waits after the lease of the last crash.

@@ -1,4 +1,4 @@
--- A page of open journals, with the columns of `find.sql`.
+-- A page of a list of journals, with the columns of `find.sql`. The store fills in the condition.
 SELECT
     false AS is_written,
     token,
@@ -15,6 +15,6 @@ SELECT
     workflow, due_at - written_at AS due_in, stuck_since,
     CAST(unixepoch('subsec') * 1000 AS INTEGER) AS read_at
 FROM idempotency_records
-WHERE namespace = $1 AND journal_state <> 'empty' AND (opened_at, key) > ($2, $3)
+WHERE namespace = $1 AND {condition} AND (opened_at, key) > ($2, $3)
 ORDER BY opened_at, key
 LIMIT $4
