@@ -27,6 +27,11 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start() -> Self {
+        Self::with(&[])
+    }
+
+    /// Starts a server with further settings, such as `autovacuum=off`.
+    pub(crate) fn with(settings: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         // PostgreSQL does not run as root.
         let user = (fs::metadata(dir.path()).expect("a directory").uid() == 0).then(postgres_user);
@@ -54,6 +59,7 @@ impl Server {
                 "-c",
                 "shared_buffers=256MB",
             ])
+            .args(settings.iter().flat_map(|setting| ["-c", setting]))
             .spawn()
             .expect(INSTALL);
         while !is_ready(port) {

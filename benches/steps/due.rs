@@ -10,7 +10,7 @@ use idempotent_runtime::{
     Workflow as _,
     store::{
         Entry, Put,
-        unstable::{JournalEntry, JournalList, ListPosition, Schedule},
+        unstable::{AgeRange, JournalEntry, JournalList, ListPosition, Schedule},
     },
 };
 
@@ -38,7 +38,8 @@ pub(crate) async fn report() {
                 let journals = store.journals().expect("a store with journals");
                 let start = Instant::now();
                 // With a higher limit, the store must also find out that no other journal is due.
-                let due = journals.list_due(Payment::NAME, ListPosition::START, DUE + 1);
+                let due =
+                    journals.list_due(Payment::NAME, AgeRange::ALL, ListPosition::START, DUE + 1);
                 let due = due.await.expect("a list");
                 times.push(start.elapsed().as_secs_f64());
                 assert_eq!(due.len(), DUE);

@@ -17,6 +17,7 @@ mod abandoned;
 mod idle;
 mod list;
 mod admin;
+mod buffers;
 mod wait_cycle;
 mod service;
 #[path = "../sockets/handler.rs"]
@@ -72,5 +73,8 @@ async fn main() {
     }
     if is_selected("admin") {
         admin::report().await;
+    }
+    if is_selected("buffers") {
+        buffers::report().await;
     }
 }

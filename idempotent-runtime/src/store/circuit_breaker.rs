@@ -17,8 +17,8 @@ use scopeguard::{ScopeGuard, guard};
 use tokio::{sync::watch, time::sleep_until};
 
 use super::{
-    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
-    ListPosition, Put, Store, Swap, journals_of, namespace_of,
+    AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
+    Journals, ListPosition, Put, Store, Swap, journals_of, namespace_of,
 };
 use crate::{
     clock::{self, Instant},
@@ -453,10 +453,11 @@ impl Journals for CircuitBreaker {
     async fn list_due(
         &self,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
-        self.query_index(journals_of(&*self.store)?.list_due(workflow, after, limit))
+        self.query_index(journals_of(&*self.store)?.list_due(workflow, ages, after, limit))
             .await
     }
 

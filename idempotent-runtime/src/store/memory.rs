@@ -19,8 +19,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::task;
 
 use super::{
-    CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
-    ListPosition, Put, Record, StorageKey, Store, StoreError, Swap, Token,
+    AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
+    Journals, ListPosition, Put, Record, StorageKey, Store, StoreError, Swap, Token,
 };
 use crate::{
     clock::{self, Instant, StoreClock, UnixMillis},
@@ -586,6 +586,7 @@ impl Journals for MemoryStore {
     async fn list_due(
         &self,
         workflow: &str,
+        _: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {

@@ -118,6 +118,7 @@ mod memory;
 pub(crate) mod format;
 #[doc(hidden)]
 pub mod unstable;
+pub(crate) mod scan;
 pub(crate) mod claim_rules;
 pub(crate) mod journal_entry;
 pub(crate) mod probe;
@@ -145,6 +146,7 @@ pub(crate) use self::{
     journal_entry::{
         JournalEntry, JournalList, JournalState, JournalStats, ListPosition, Schedule,
     },
+    scan::{AgeRange, Scan, ScanSchedule},
     unstable::{EntryVersion, Journals, Swap},
 };
 pub(crate) use crate::{clock::UnixMillis, key::CallerId};

@@ -10,6 +10,7 @@ use async_trait::async_trait;
 pub use super::journal_entry::{
     JournalEntry, JournalList, JournalState, JournalStats, ListPosition, Schedule,
 };
+pub use super::scan::AgeRange;
 use super::{Entry, Result, StorageKey, Token};
 pub use crate::{clock::UnixMillis, key::CallerId};
 
@@ -55,9 +56,13 @@ pub trait Journals: Send + Sync {
     /// `after` a position, in the order of their [due positions](JournalEntry::due_position).
     /// Returns fewer only at the end of the list. The cost must not depend on the number of other
     /// journals.
+    ///
+    /// The store may leave out a journal if the time since it became due is outside of `ages`. This
+    /// helps a store whose index keeps old entries. Any other store can ignore `ages`.
     async fn list_due(
         &self,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>>;

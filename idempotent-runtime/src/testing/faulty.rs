@@ -17,8 +17,8 @@ use crate::{
     key::StorageKey,
     record::Token,
     store::{
-        self, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
-        Journals, ListPosition, Put, Store, StoreError, Swap, journals_of,
+        self, AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList,
+        JournalStats, Journals, ListPosition, Put, Store, StoreError, Swap, journals_of,
     },
 };
 
@@ -330,6 +330,7 @@ impl<S: Store + ?Sized> Journals for FaultyStore<S> {
     async fn list_due(
         &self,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
@@ -337,7 +338,7 @@ impl<S: Store + ?Sized> Journals for FaultyStore<S> {
         let workflow = workflow.to_owned();
         let list = async move {
             journals_of(&*store)?
-                .list_due(&workflow, after, limit)
+                .list_due(&workflow, ages, after, limit)
                 .await
         };
         self.send(Operation::Read, list).await

@@ -11,8 +11,8 @@ use crate::{
     key::StorageKey,
     record::Token,
     store::{
-        self, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
-        ListPosition, Put, Store, StoreError, Swap,
+        self, AgeRange, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
+        Journals, ListPosition, Put, Store, StoreError, Swap,
     },
 };
 
@@ -179,6 +179,7 @@ impl Journals for LeasedStore {
     async fn list_due(
         &self,
         workflow: &str,
+        _: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {

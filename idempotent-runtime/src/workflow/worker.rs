@@ -24,12 +24,15 @@ use crate::{
     clock::{self, UnixMillis},
     engine::{Engine, Policy, Request, try_admit},
     key::{Scope, StorageKey},
-    store::{self, Entry, ListPosition, journals_of},
+    store::{self, AgeRange, Entry, ListPosition, Scan, ScanSchedule, journals_of},
     telemetry::{background::BackgroundTask, metrics, spans::OutcomeSpan},
 };
 
 const PAGE_SIZE: usize = 100;
-const LAG_INTERVAL: Duration = Duration::from_secs(30);
+const MIN_LAG_INTERVAL: Duration = Duration::from_secs(30);
+const MAX_LAG_INTERVAL: Duration = Duration::from_mins(2);
+/// The lag needs a scan from the start of the index. The interval is this many times its duration.
+const LAG_INTERVAL_FACTOR: u32 = 200;
 
 impl Registry {
     /// Starts the worker and the gauges, unless they run. A request with a workflow calls this too,
@@ -111,32 +114,48 @@ impl Worker {
         let workflow = lane.workflow;
         let task = BackgroundTask::new("worker");
         let consequence = format!("the worker cannot list the due journals of `{workflow}`");
+        let mut schedule = ScanSchedule::new();
         loop {
-            task.attempt(&consequence, self.start_due(lane)).await;
+            for scan in schedule.next_round() {
+                let began = clock::now();
+                let Some(took) = task.attempt(&consequence, self.start_due(lane, scan)).await
+                else {
+                    schedule.failed(scan, began.elapsed());
+                    break;
+                };
+                schedule.succeeded(scan, took);
+            }
             sleep(self.engine.settings.workflows.worker_interval).await;
         }
     }
 
-    /// Starts an attempt for each journal that is due now. Journals that become due meanwhile wait
-    /// for the next pass, so that a pass ends and the worker comes back to all that it has missed.
-    /// The cursor moves past journals that stay due, such as unreadable ones.
-    async fn start_due(self: &Arc<Self>, lane: &Lane) -> store::Result<()> {
+    /// Starts an attempt for each due journal of the `scan`. Journals that become due meanwhile
+    /// wait for the next pass, so that a pass ends and the worker comes back to all that it has
+    /// missed. The cursor moves past journals that stay due, such as unreadable ones.
+    ///
+    /// Returns the time of the slowest query.
+    async fn start_due(self: &Arc<Self>, lane: &Lane, scan: Scan) -> store::Result<Duration> {
         let journals = journals_of(self.engine.store())?;
         // The first read of this pass tells the time on the clock of the store.
         let began_at = Arc::new(OnceLock::new());
         let mut after = ListPosition::START;
+        let mut slowest = Duration::ZERO;
         loop {
-            let page = journals.list_due(lane.workflow, after, PAGE_SIZE).await?;
+            let asked = clock::now();
+            let page = journals
+                .list_due(lane.workflow, scan.ages(), after, PAGE_SIZE)
+                .await?;
+            slowest = slowest.max(asked.elapsed());
             for due in &page {
                 if began_at.get().is_some_and(|began_at| due.time > *began_at) {
-                    return Ok(());
+                    return Ok(slowest);
                 }
                 self.spawn_attempt(lane, due.key, Arc::clone(&began_at))
                     .await;
             }
             match page.last() {
                 Some(last) if page.len() == PAGE_SIZE => after = *last,
-                _ => return Ok(()),
+                _ => return Ok(slowest),
             }
         }
     }
@@ -196,17 +215,23 @@ impl Worker {
         let task = BackgroundTask::new("gauges");
         let consequence =
             format!("the lag of `{workflow}` was not read, so its gauge keeps the old value");
+        let mut interval = MIN_LAG_INTERVAL;
         loop {
-            sleep(LAG_INTERVAL).await;
+            sleep(interval).await;
+            let began = clock::now();
             if let Some(lag) = task.attempt(&consequence, self.lag(workflow)).await {
                 metrics::worker_lag(workflow, lag);
             }
+            interval =
+                (began.elapsed() * LAG_INTERVAL_FACTOR).clamp(MIN_LAG_INTERVAL, MAX_LAG_INTERVAL);
         }
     }
 
     async fn lag(&self, workflow: &str) -> store::Result<Duration> {
         let journals = journals_of(self.engine.store())?;
-        let oldest = journals.list_due(workflow, ListPosition::START, 1).await?;
+        let oldest = journals
+            .list_due(workflow, AgeRange::ALL, ListPosition::START, 1)
+            .await?;
         let lag = oldest
             .first()
             .map_or(0, |due| clock::pausable_unix_millis() - due.time);

@@ -6,7 +6,7 @@ use idempotent_runtime::{
     operator::KeyState,
     store::{
         Entry, Put, Store,
-        unstable::{JournalList, ListPosition},
+        unstable::{AgeRange, JournalList, ListPosition},
     },
 };
 use idempotent_tests::by_key::ByKey as _;
@@ -120,7 +120,9 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
         .list(JournalList::Open, ListPosition::START, 20)
         .await
         .unwrap();
-    let due = journals.list_due("payment", ListPosition::START, 20).await;
+    let due = journals
+        .list_due("payment", AgeRange::ALL, ListPosition::START, 20)
+        .await;
     assert_eq!((open.len(), due.unwrap().len()), (8, 5));
 }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use idempotent_runtime::store::{
     Entry, StoreErrorKind,
-    unstable::{JournalList, ListPosition},
+    unstable::{AgeRange, JournalList, ListPosition},
 };
 use idempotent_tests::store::HOUR;
 use redis::Commands as _;
@@ -72,7 +72,7 @@ async fn a_journal_of_a_newer_format_stays_in_the_index_of_redis() {
         .unwrap();
     let journals = store.journals().unwrap();
     journals
-        .list_due("payment", ListPosition::START, 20)
+        .list_due("payment", AgeRange::ALL, ListPosition::START, 20)
         .await
         .unwrap();
     journals

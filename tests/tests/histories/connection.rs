@@ -6,8 +6,8 @@ use async_trait::async_trait;
 use idempotent_runtime::store::{
     Entry, Put, Result, StorageKey, Store, StoreError, Token,
     unstable::{
-        CallerId, EntryVersion, JournalEntry, JournalList, JournalState, JournalStats, Journals,
-        ListPosition, Swap,
+        AgeRange, CallerId, EntryVersion, JournalEntry, JournalList, JournalState, JournalStats,
+        Journals, ListPosition, Swap,
     },
 };
 use parking_lot::Mutex;
@@ -220,13 +220,14 @@ impl Journals for Connection {
     async fn list_due(
         &self,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>> {
         let Self { process, .. } = self;
         let world = &process.world;
         process.run(self.latency()).await;
-        let mut list = world.store.list_due(workflow, after, limit).await?;
+        let mut list = world.store.list_due(workflow, ages, after, limit).await?;
         let mut old_list = world.old_list.lock();
         if !list.is_empty() {
             old_list.clone_from(&list);

@@ -8,7 +8,7 @@ use idempotent_runtime::{
     operator::{JournalFilter, StepOutcome},
     store::{
         StorageKey,
-        unstable::{JournalList, Journals as _, ListPosition},
+        unstable::{AgeRange, JournalList, Journals as _, ListPosition},
     },
 };
 use idempotent_tests::{
@@ -137,7 +137,7 @@ async fn a_due_journal_that_is_deleted_by_hand_leaves_the_due_index_and_does_not
     let kept = first.leave_open("kept").await;
     let due = async || {
         store
-            .list_due(WORKFLOW, ListPosition::START, 10)
+            .list_due(WORKFLOW, AgeRange::ALL, ListPosition::START, 10)
             .await
             .unwrap()
     };
@@ -213,7 +213,7 @@ async fn a_journal_that_is_deleted_by_hand_is_logged_and_leaves_the_index() {
     assert_eq!(payments.pay("kept").await.status, 200);
     assert_eq!(
         store
-            .list_due(WORKFLOW, ListPosition::START, 10)
+            .list_due(WORKFLOW, AgeRange::ALL, ListPosition::START, 10)
             .await
             .unwrap(),
         []
@@ -265,7 +265,9 @@ async fn one_script_finds_out_that_no_journal_is_due() {
     let in_2200 = format!("due {WORKFLOW} 007258118400000 {id}");
     server.cli(&["ZADD", &index(id), "0", &in_2200]);
 
-    let due = store.list_due(WORKFLOW, ListPosition::START, 10).await;
+    let due = store
+        .list_due(WORKFLOW, AgeRange::ALL, ListPosition::START, 10)
+        .await;
     assert_eq!(due.unwrap(), []);
     let commands = server.cli(&["INFO", "commandstats"]);
     assert!(commands.contains("cmdstat_evalsha:calls=1,"), "{commands}");
@@ -281,7 +283,9 @@ async fn beside_many_journals_one_command_finds_out_that_none_is_due() {
         server.cli(&["ZADD", &index(*id), "0", &in_2200]);
     }
     let due = async |store: &RedisStore| {
-        let due = store.list_due(WORKFLOW, ListPosition::START, 10).await;
+        let due = store
+            .list_due(WORKFLOW, AgeRange::ALL, ListPosition::START, 10)
+            .await;
         due.unwrap().len()
     };
     assert_eq!(due(&store).await, 0);

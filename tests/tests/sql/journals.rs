@@ -2,15 +2,21 @@
 
 use idempotent_runtime::store::{
     Store as _,
-    unstable::{JournalList, ListPosition},
+    unstable::{AgeRange, JournalList, ListPosition},
 };
-use idempotent_tests::{on_both, payments::Payments};
+use idempotent_tests::{
+    log::Log,
+    on_both,
+    payments::{Payments, WORKFLOW},
+    wait::eventually,
+};
 
 use crate::editable_database::EditableDatabase;
 
 on_both! {
     an_unreadable_journal_gives_a_503_and_does_not_hide_other_journals
     a_page_is_filled_up_after_an_unreadable_row
+    a_row_with_a_damaged_key_is_logged_and_hides_no_other_journal
     the_purge_keeps_an_open_journal_for_years
     the_worker_passes_a_due_journal_that_it_cannot_read
 }
@@ -66,6 +72,28 @@ async fn a_page_is_filled_up_after_an_unreadable_row(database: EditableDatabase)
         .await
         .unwrap();
     assert_eq!(page.first().map(|(id, _)| *id), Some(intact));
+}
+
+async fn a_row_with_a_damaged_key_is_logged_and_hides_no_other_journal(database: EditableDatabase) {
+    let (log, _guard) = Log::begin();
+    let payments = payments(&database);
+    payments.leave_open("damaged").await;
+    database.set("key", r"'\xabcd'", "x'abcd'").await;
+    database.set("due_at", "1", "1").await;
+    let intact = payments.leave_open("intact").await;
+    assert_eq!(payments.listed().await, [intact]);
+    assert!(log.with("does not have 32 bytes").concat().contains("abcd"));
+
+    let store = database.service.next_store();
+    let journals = store.journals().unwrap();
+    eventually("a page of one has the intact journal", async || {
+        let page = journals.list_due(WORKFLOW, AgeRange::ALL, ListPosition::START, 1);
+        page.await.unwrap().first().map(|due| due.key) == Some(intact)
+    })
+    .await;
+    let other = Payments::with_worker(database.service.next_store());
+    other.wait_until_finished(intact).await;
+    other.drain().await;
 }
 
 async fn the_purge_keeps_an_open_journal_for_years(database: EditableDatabase) {

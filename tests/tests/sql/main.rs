@@ -22,6 +22,7 @@ mod connections;
 mod serializable;
 mod plans;
 mod purge;
+mod snapshot;
 mod background;
 mod editable_database;
 mod stores;

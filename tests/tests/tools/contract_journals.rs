@@ -8,8 +8,8 @@ use idempotent_runtime::{
     store::{
         Entry, Put, Result, StorageKey, Store, Token,
         unstable::{
-            CallerId, EntryVersion, JournalEntry, JournalList, JournalState, JournalStats,
-            Journals, ListPosition, Schedule, Swap,
+            AgeRange, CallerId, EntryVersion, JournalEntry, JournalList, JournalState,
+            JournalStats, Journals, ListPosition, Schedule, Swap,
         },
     },
     testing::{self, LeasedStore},
@@ -390,6 +390,7 @@ impl Journals for Flawed {
     async fn list_due(
         &self,
         workflow: &str,
+        _: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>> {

@@ -31,8 +31,8 @@ use super::{
 use crate::{
     clock,
     store::{
-        self, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
-        ListPosition, StorageKey, StoreErrorKind, Swap, UnixMillis, format,
+        self, AgeRange, CallerId, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
+        Journals, ListPosition, StorageKey, StoreErrorKind, Swap, UnixMillis, format,
     },
 };
 
@@ -405,6 +405,7 @@ impl Journals for RedisStore {
     async fn list_due(
         &self,
         workflow: &str,
+        _: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {

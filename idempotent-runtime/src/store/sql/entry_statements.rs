@@ -18,7 +18,7 @@ use crate::{
     key::{Fingerprint, StorageKey},
     record::Token,
     store::{
-        CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalState,
+        AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalState,
         JournalStats, ListPosition, Put, Schedule, StoreError, Swap, format, report_unlisted,
     },
 };
@@ -352,28 +352,36 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         &self,
         connection: &mut DB::Connection,
         list: JournalList,
-        mut after: ListPosition,
+        after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>, StoreError> {
         let text = LIST
             .sql::<DB>()
             .replace("{condition}", list_condition(list));
         let statement = self.table.statement(&text);
+        let (mut after_time, mut after_key) = (after.time, after.key.as_bytes().to_vec());
         let mut journals = Vec::new();
         // Another query is only needed if a row was unreadable.
         while let missing @ 1.. = limit - journals.len() {
-            let [namespace, key] = self.primary_key(&after.key);
+            let (namespace, key) = (
+                Value::Text(self.namespace.as_str()),
+                Value::Bytes(&after_key),
+            );
             let count = Value::Number(missing.try_into().unwrap_or(i64::MAX));
-            let values = [namespace, Value::Number(after.time), key, count];
+            let values = [namespace, Value::Number(after_time), key, count];
             let rows = DB::fetch(connection, &statement, &values).await?;
             let is_last_page = rows.len() < missing;
             for row in rows {
                 let EntryRow::Found(row) = row else { continue };
-                after = read_position(&row).ok_or_else(|| format::unreadable(&self.table, &[]))?;
-                match self.read(&after.key, *row) {
-                    Ok(Entry::Journal(journal)) => journals.push((after.key, *journal)),
+                after_time = row.opened_at.unwrap_or(after_time);
+                after_key.clone_from(&row.key);
+                let Some(key) = self.read_key(&row.key) else {
+                    continue;
+                };
+                match self.read(&key, *row) {
+                    Ok(Entry::Journal(journal)) => journals.push((key, *journal)),
                     Ok(_) => {}
-                    Err(error) => report_unlisted(&after.key, &error),
+                    Err(error) => report_unlisted(&key, &error),
                 }
             }
             if is_last_page {
@@ -387,26 +395,50 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         &self,
         connection: &mut DB::Connection,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>, StoreError> {
-        let [namespace, key] = self.primary_key(&after.key);
-        let limit = Value::Number(limit.try_into().unwrap_or(i64::MAX));
-        let values = [
-            namespace,
-            Value::Text(workflow),
-            Value::Number(after.time),
-            key,
-            limit,
-        ];
-        let rows = DB::fetch(connection, &self.sql(LIST_DUE), &values).await?;
-        let positions = rows.into_iter().map(|DueRow { due_at, key }| {
-            let key = StorageKey::from_bytes(key.try_into().ok()?);
-            Some(ListPosition { time: due_at, key })
-        });
-        positions
-            .collect::<Option<_>>()
-            .ok_or_else(|| format::unreadable(&self.table, &[]))
+        let statement = self.sql(LIST_DUE);
+        let (mut after_time, mut after_key) = (after.time, after.key.as_bytes().to_vec());
+        let mut positions = Vec::new();
+        // Another query is only needed if a key was damaged.
+        while let missing @ 1.. = limit - positions.len() {
+            let values = [
+                Value::Text(self.namespace.as_str()),
+                Value::Text(workflow),
+                Value::Number(after_time),
+                Value::Bytes(&after_key),
+                Value::Number(missing.try_into().unwrap_or(i64::MAX)),
+                Value::Number(clock::to_millis(ages.min)),
+                Value::Number(clock::to_millis(ages.max)),
+            ];
+            let rows = DB::fetch(connection, &statement, &values).await?;
+            let is_last_page = rows.len() < missing;
+            for DueRow { due_at, key } in rows {
+                let listed = self.read_key(&key);
+                positions.extend(listed.map(|key| ListPosition { time: due_at, key }));
+                (after_time, after_key) = (due_at, key);
+            }
+            if is_last_page {
+                break;
+            }
+        }
+        Ok(positions)
+    }
+
+    /// Logs a damaged key. An error would hide all journals from operators and from the worker.
+    fn read_key(&self, key: &[u8]) -> Option<StorageKey> {
+        let bytes = key.try_into().ok();
+        if bytes.is_none() {
+            tracing::error!(
+                table = %self.table,
+                key = const_hex::encode(key),
+                "an open journal is left out, because its key does not have 32 bytes: restore or \
+                 delete its row"
+            );
+        }
+        bytes.map(StorageKey::from_bytes)
     }
 
     pub(super) async fn count_by_caller(
@@ -503,13 +535,6 @@ fn list_condition(list: JournalList) -> &'static str {
         }
         JournalList::InDoubt => "(journal_state IN ('in_doubt', 'crashing')) IS TRUE",
     }
-}
-
-fn read_position(row: &FoundRow) -> Option<ListPosition> {
-    Some(ListPosition {
-        time: row.opened_at?,
-        key: StorageKey::from_bytes(row.key.as_slice().try_into().ok()?),
-    })
 }
 
 fn read_claim_or_journal(row: FoundRow) -> Option<Entry> {

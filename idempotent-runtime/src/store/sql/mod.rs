@@ -58,8 +58,10 @@ mod errors;
 use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
+use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 
+use self::purge_limit::MIN_ROWS;
 #[cfg(feature = "postgres")]
 pub(crate) use self::record_statement::RecordStatement;
 #[cfg(feature = "messages")]
@@ -91,12 +93,13 @@ pub(crate) use self::{
 };
 pub use self::{executor::SqlDatabase, migration::Migration, table::Table};
 use crate::{
+    clock,
     error::{Error, StoreError},
     key::{Namespace, StorageKey},
     record::Token,
     store::{
-        self, CallerId, Claim, Entry, EntryVersion, Fingerprint, JournalEntry, JournalList,
-        JournalStats, Journals, ListPosition, Put, Store, Swap,
+        self, AgeRange, CallerId, Claim, Entry, EntryVersion, Fingerprint, JournalEntry,
+        JournalList, JournalStats, Journals, ListPosition, Put, ScanSchedule, Store, Swap,
     },
 };
 
@@ -185,6 +188,7 @@ pub struct SqlStore<DB: SqlDatabase> {
     pub(crate) table: Arc<SqlTable>,
     queues: Arc<Queues>,
     purge_limit: Arc<PurgeLimit>,
+    purge_scans: Arc<Mutex<ScanSchedule>>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
     pub(crate) idle_timeout: Duration,
@@ -287,6 +291,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 new_keys: NewKeyLimit::new(),
             }),
             purge_limit: Arc::new(PurgeLimit::new(DB::MAX_PURGED_ROWS)),
+            purge_scans: Arc::new(Mutex::new(ScanSchedule::new())),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };
@@ -307,10 +312,30 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// The database cannot be reached, or rejects the command.
     pub async fn purge(&self) -> Result<u64, StoreError> {
         let mut all = 0;
-        while let purged @ 1.. = Store::purge(self).await? {
+        while let purged @ 1.. = self.purge_batch(|| AgeRange::ALL).await? {
             all += purged;
         }
         Ok(all)
+    }
+
+    /// Removes rows that have expired `ages` ago. Removes fewer than `MIN_ROWS` only if no other
+    /// such row is left, or if other transactions are changing the rest.
+    async fn purge_batch(&self, ages: impl Fn() -> AgeRange + Copy) -> Result<u64, StoreError> {
+        let purge = |limit: u32| async move {
+            let (mut connection, _permit) = self.writer().await?;
+            let AgeRange { min, max } = ages();
+            // Not prepared, because the table may grow a lot until the next purge.
+            let purge = PURGE
+                .sql::<DB>()
+                .replace("$1", &limit.to_string())
+                .replace("$2", &min.as_secs_f64().to_string())
+                .replace("$3", &max.as_secs_f64().to_string());
+            let purged = DB::run(&mut connection, self.table.statement(&purge)).await;
+            connection.finish(purged)
+        };
+        let purged =
+            retry_while_none(|| async { Ok(unless_conflict(self.purge_limit.run(purge).await)?) });
+        Ok(purged.await?.unwrap_or_default())
     }
 
     /// Fails if the table lacks columns, or if the database user may not write to it. Writes
@@ -565,16 +590,20 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
     }
 
     async fn purge(&self) -> Result<u64, StoreError> {
-        let purge = |limit: u32| async move {
-            let (mut connection, _permit) = self.writer().await?;
-            // Not prepared, because the table may grow a lot until the next purge.
-            let purge = PURGE.sql::<DB>().replace("$1", &limit.to_string());
-            let purged = DB::run(&mut connection, self.table.statement(&purge)).await;
-            connection.finish(purged)
-        };
-        let purged =
-            retry_while_none(|| async { Ok(unless_conflict(self.purge_limit.run(purge).await)?) });
-        Ok(purged.await?.unwrap_or_default())
+        let scans = self.purge_scans.lock().next_round();
+        let mut all = 0;
+        for scan in scans {
+            let began = clock::now();
+            let purged = self.purge_batch(|| scan.ages()).await;
+            match purged {
+                // More rows may be left, so the next purge repeats this scan.
+                Ok(MIN_ROWS..) => return Ok(all + purged?),
+                Ok(_) => self.purge_scans.lock().succeeded(scan, began.elapsed()),
+                Err(_) => self.purge_scans.lock().failed(scan, began.elapsed()),
+            }
+            all += purged?;
+        }
+        Ok(all)
     }
 
     fn timeout(&self) -> Duration {
@@ -627,12 +656,13 @@ impl<DB: SqlDatabase> Journals for SqlStore<DB> {
     async fn list_due(
         &self,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> store::Result<Vec<ListPosition>> {
         let mut connection = self.reader().await?;
         let page = self
-            .list_due_positions(&mut connection, workflow, after, limit)
+            .list_due_positions(&mut connection, workflow, ages, after, limit)
             .await;
         connection.finish(page)
     }
@@ -673,6 +703,7 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
             table: Arc::clone(&self.table),
             queues: Arc::clone(&self.queues),
             purge_limit: Arc::clone(&self.purge_limit),
+            purge_scans: Arc::clone(&self.purge_scans),
             namespace: self.namespace.clone(),
             idle_timeout: self.idle_timeout,
         }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use super::errors::is_timeout;
 
 /// The runtime takes a purge of fewer rows as a sign that none are left, and pauses.
-const MIN_ROWS: u64 = 100;
+pub(super) const MIN_ROWS: u64 = 100;
 
 /// Shrinks after a timeout, and then grows slowly. With a fixed limit, each purge would repeat the
 /// same slow statement, and delete nothing.

@@ -12,7 +12,9 @@ use super::{
 };
 use crate::{
     clock,
-    store::{Entry, JournalEntry, JournalState, ListPosition, Schedule, StorageKey, Token},
+    store::{
+        AgeRange, Entry, JournalEntry, JournalState, ListPosition, Schedule, StorageKey, Token,
+    },
 };
 
 const DUE_JOURNALS: u32 = 30;
@@ -141,7 +143,13 @@ async fn list(
     let mut after = ListPosition::START;
     let mut listed = Vec::new();
     loop {
-        let page = with_timeout(requests.journals()?.list_due(workflow, after, page_size)).await?;
+        let page = with_timeout(requests.journals()?.list_due(
+            workflow,
+            AgeRange::ALL,
+            after,
+            page_size,
+        ))
+        .await?;
         let length = page.len();
         if length > page_size {
             return Err(format!(

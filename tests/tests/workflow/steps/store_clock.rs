@@ -10,7 +10,7 @@ use idempotent_runtime::{
     store::{
         Entry, Put, StorageKey, Store, StoreError, Token,
         unstable::{
-            CallerId, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+            AgeRange, CallerId, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
             ListPosition, Swap,
         },
     },
@@ -126,10 +126,11 @@ impl Journals for ManualClockStore {
     async fn list_due(
         &self,
         workflow: &str,
+        ages: AgeRange,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>, StoreError> {
-        self.store.list_due(workflow, after, limit).await
+        self.store.list_due(workflow, ages, after, limit).await
     }
 
     async fn count_open(&self, caller: CallerId) -> Result<usize, StoreError> {

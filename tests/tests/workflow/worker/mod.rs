@@ -4,6 +4,7 @@ mod finishing;
 mod lifecycle;
 mod attempts;
 mod schedule;
+mod slow_index;
 mod releases;
 mod parking;
 mod incidents;

@@ -1,3 +1,4 @@
+-- SQLite removes an index entry together with its row, so the ages $2 and $3 are not needed.
 DELETE FROM idempotency_records
 WHERE (namespace, key) IN (
     SELECT namespace, key
