@@ -14,7 +14,7 @@ pub(crate) struct Order {
     pub(crate) item: String,
     pub(crate) cents: i64,
     pub(crate) state: String,
-    /// The session that is not released.
+    /// The session that is not closed.
     pub(crate) session: Option<Session>,
 }
 
@@ -48,7 +48,7 @@ impl Orders {
     /// Does not find the order of another customer.
     pub(crate) async fn find(&self, customer: i64, id: i64) -> Result<Option<Order>> {
         let sql = "SELECT item, cents, state, sessions.id AS session, url
-            FROM orders LEFT JOIN sessions ON order_id = orders.id AND NOT is_released
+            FROM orders LEFT JOIN sessions ON order_id = orders.id AND NOT is_closed
             WHERE orders.id = $1 AND customer = $2";
         let query = sqlx::query(sql).bind(id).bind(customer);
         let Some(row) = query.fetch_optional(&self.pool).await? else {
@@ -65,7 +65,7 @@ impl Orders {
         }))
     }
 
-    /// Does nothing if the order has a session that is not released.
+    /// Does nothing if the order has a session that is not closed.
     pub(crate) async fn insert_session(&self, order: i64, session: &Session) -> Result<()> {
         let sql = "INSERT INTO sessions (id, order_id, url) VALUES ($1, $2, $3)
             ON CONFLICT DO NOTHING";
@@ -78,9 +78,9 @@ impl Orders {
         Ok(())
     }
 
-    /// This names the session and not the order, so a late write cannot release the next session.
-    pub(crate) async fn release_session(&self, session: &str) -> Result<()> {
-        sqlx::query("UPDATE sessions SET is_released = true WHERE id = $1 RETURNING id")
+    /// This names the session and not the order, so a late write cannot close the next session.
+    pub(crate) async fn close_session(&self, session: &str) -> Result<()> {
+        sqlx::query("UPDATE sessions SET is_closed = true WHERE id = $1 RETURNING id")
             .bind(session)
             .fetch_one(&self.pool)
             .await?;

@@ -57,7 +57,7 @@ async fn pay(
     };
     match runtime.start(&session.id, checkout).await {
         Ok(()) => {}
-        // A release with another `NAME` has started the workflow of this session.
+        // A version with another `NAME` has started the workflow of this session.
         Err(error) if error.kind() == ErrorKind::WorkflowIdTaken => {}
         Err(error) => return Err(unavailable(error)),
     }

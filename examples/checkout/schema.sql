@@ -24,9 +24,9 @@ CREATE TABLE sessions (
     id TEXT PRIMARY KEY,
     order_id BIGINT NOT NULL REFERENCES orders,
     url TEXT NOT NULL,
-    -- True once the order may get another session. A paid session is never released.
-    is_released BOOLEAN NOT NULL DEFAULT false
+    -- True once the order may get another session. A paid session is never closed.
+    is_closed BOOLEAN NOT NULL DEFAULT false
 );
 
 -- This index is why two tabs get the same link, and why an order is paid at most once.
-CREATE UNIQUE INDEX one_session_per_order ON sessions (order_id) WHERE NOT is_released;
+CREATE UNIQUE INDEX one_session_per_order ON sessions (order_id) WHERE NOT is_closed;

@@ -59,7 +59,7 @@ impl Workflow for Checkout {
             )
             .await?;
         if outcome == PaymentOutcome::Closed {
-            return Ok(self.release(shop, steps).await?);
+            return Ok(self.close_session(shop, steps).await?);
         }
 
         // This is false if the customer has cancelled the order before the payment arrived.
@@ -86,15 +86,15 @@ impl Checkout {
     }
 
     /// Nobody can pay this session any more, so the order may get another one.
-    async fn release(&self, shop: &Shop, steps: &mut Steps) -> Result<(), StepError> {
-        let released = steps
-            .call("release", &self.session, SafeToRepeat, |_key| {
-                shop.orders.release_session(&self.session)
+    async fn close_session(&self, shop: &Shop, steps: &mut Steps) -> Result<(), StepError> {
+        let closed = steps
+            .call("close-session", &self.session, SafeToRepeat, |_key| {
+                shop.orders.close_session(&self.session)
             })
             // After an operator's Cancel, the customer must not get another link.
             .skip_if_cancelled()
             .await?;
-        if released.is_none() {
+        if closed.is_none() {
             steps
                 .call("mark-cancelled", &self.order, SafeToRepeat, |_key| {
                     shop.orders.mark_cancelled(self.order)

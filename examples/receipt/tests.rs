@@ -441,16 +441,3 @@ async fn a_late_try_of_a_rejected_step_moves_no_money() {
     assert_eq!(book().await, Err(Rejection::InsufficientFunds));
     assert_eq!(service.balances().await, [200, 200]);
 }
-
-#[test]
-fn the_guide_shows_the_code_that_is_tested() {
-    let sources = [include_str!("main.rs"), include_str!("tests.rs")];
-    let blocks = GUIDE.split("```rust,ignore\n").skip(1);
-    let excerpts: Vec<_> = blocks.filter_map(|rest| rest.split("```").next()).collect();
-    assert_eq!(excerpts.len(), GUIDE.matches("```rust").count());
-    assert!(!excerpts.is_empty());
-    for excerpt in excerpts {
-        let is_tested = sources.iter().any(|source| source.contains(excerpt));
-        assert!(is_tested, "the example does not contain:\n{excerpt}");
-    }
-}

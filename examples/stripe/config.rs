@@ -11,7 +11,7 @@ use crate::{
     warehouse::Warehouse,
 };
 
-/// All replicas and all releases of the shop must use the same namespace.
+/// All replicas and all versions of the shop must use the same namespace.
 pub(crate) const NAMESPACE: &str = "shop";
 
 /// An open order holds its item, for days if it is a debit. The library's default of 100 would let

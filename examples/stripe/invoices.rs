@@ -13,7 +13,7 @@ use serde::{Serialize, de::IgnoredAny};
 use sqlx::{PgPool, Row as _, postgres::PgRow};
 
 use crate::{
-    billing::{AttemptOutcome, InvoiceAttempt, Invoices},
+    billing::{Collection, CollectionOutcome, Invoices},
     database::query_failed,
     login::Customer,
     shop::Shop,
@@ -25,7 +25,7 @@ pub(crate) struct InvoiceStatus {
     id: i64,
     month: String,
     cents: i64,
-    /// The state of the newest attempt, or `new`.
+    /// The state of the newest collection, or `new`.
     state: String,
 }
 
@@ -35,7 +35,7 @@ pub(crate) async fn list(
 ) -> Result<Json<Vec<InvoiceStatus>>, StatusCode> {
     let rows = sqlx::query_as(
         "SELECT invoices.id, month, invoices.cents, coalesce(
-             (SELECT state FROM invoice_attempts WHERE invoice = invoices.id ORDER BY id DESC LIMIT 1),
+             (SELECT state FROM collections WHERE invoice = invoices.id ORDER BY id DESC LIMIT 1),
              'new'
          )
          FROM invoices JOIN subscriptions ON subscriptions.id = subscription
@@ -55,7 +55,7 @@ pub(crate) async fn list(
 }
 
 /// Puts the invoice first in the queue of the job, which charges the current card of the
-/// subscription. Only the job opens attempts, so a second click cannot charge twice, and the route
+/// subscription. Only the job opens collections, so a second click cannot charge twice, and the route
 /// needs no idempotency key.
 pub(crate) async fn pay_now(
     customer: Customer,
@@ -67,12 +67,12 @@ pub(crate) async fn pay_now(
     let is_payable: Option<bool> = sqlx::query_scalar(
         "WITH own AS (
              SELECT invoices.id, NOT EXISTS (
-                 SELECT FROM invoice_attempts WHERE invoice = $1 AND state IN ('open', 'paid')
+                 SELECT FROM collections WHERE invoice = $1 AND state IN ('open', 'paid')
              ) AS is_payable
              FROM invoices JOIN subscriptions ON subscriptions.id = subscription
              WHERE invoices.id = $1 AND customer = $2
          ), due AS (
-             UPDATE invoices SET next_attempt_at = '-infinity'
+             UPDATE invoices SET next_collection_at = '-infinity'
              FROM own WHERE invoices.id = own.id AND is_payable
          )
          SELECT is_payable FROM own",
@@ -98,26 +98,26 @@ impl InvoiceTables {
         Self { pool }
     }
 
-    /// Earlier attempts have ended and never change, so each call returns the same input.
-    async fn read_open(&self, only_id: Option<i64>) -> Result<Vec<InvoiceAttempt>, BoxError> {
+    /// Earlier collections have ended and never change, so each call returns the same input.
+    async fn read_open(&self, only_id: Option<i64>) -> Result<Vec<Collection>, BoxError> {
         let rows = sqlx::query(
-            "SELECT attempt.id, invoice, cents, stripe_customer, stripe_card, declines, failures
-             FROM invoice_attempts attempt JOIN invoices ON invoices.id = invoice, LATERAL (
+            "SELECT collection.id, invoice, cents, stripe_customer, stripe_card, declines, failures
+             FROM collections collection JOIN invoices ON invoices.id = invoice, LATERAL (
                  SELECT count(*) FILTER (WHERE state = 'declined') AS declines,
                      count(*) FILTER (WHERE state = 'failed') AS failures
-                 FROM invoice_attempts WHERE invoice = attempt.invoice
+                 FROM collections WHERE invoice = collection.invoice
              ) AS earlier
-             WHERE state = 'open' AND ($1 IS NULL OR attempt.id = $1)",
+             WHERE state = 'open' AND ($1 IS NULL OR collection.id = $1)",
         )
         .bind(only_id)
         .fetch_all(&self.pool)
         .await?;
-        rows.iter().map(to_attempt).collect()
+        rows.iter().map(to_collection).collect()
     }
 }
 
-fn to_attempt(row: &PgRow) -> Result<InvoiceAttempt, BoxError> {
-    Ok(InvoiceAttempt {
+fn to_collection(row: &PgRow) -> Result<Collection, BoxError> {
+    Ok(Collection {
         id: row.try_get("id")?,
         invoice: row.try_get("invoice")?,
         cents: row.try_get("cents")?,
@@ -149,23 +149,23 @@ impl Invoices for InvoiceTables {
         Ok(())
     }
 
-    async fn open_next_attempt(&self, max_open: u32) -> Result<Option<InvoiceAttempt>, BoxError> {
-        // If the invoice is paid, the unique index rejects the attempt, and it is no longer due.
+    async fn open_next_collection(&self, max_open: u32) -> Result<Option<Collection>, BoxError> {
+        // If the invoice is paid, the unique index rejects the collection, and it is no longer due.
         let opened: Option<i64> = sqlx::query_scalar(
             "WITH taken AS (
-                 UPDATE invoices SET next_attempt_at = NULL WHERE id = (
+                 UPDATE invoices SET next_collection_at = NULL WHERE id = (
                      SELECT id FROM invoices
-                     WHERE next_attempt_at <= now()
-                         AND id NOT IN (SELECT invoice FROM invoice_attempts WHERE state = 'open')
+                     WHERE next_collection_at <= now()
+                         AND id NOT IN (SELECT invoice FROM collections WHERE state = 'open')
                          AND $1 > (
-                             SELECT count(*) FROM invoice_attempts
+                             SELECT count(*) FROM collections
                              WHERE state = 'open' AND NOT is_waiting
                          )
-                     ORDER BY next_attempt_at LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
+                     ORDER BY next_collection_at LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED
                  )
                  RETURNING id, subscription
              )
-             INSERT INTO invoice_attempts (invoice, stripe_customer, stripe_card)
+             INSERT INTO collections (invoice, stripe_customer, stripe_card)
              SELECT taken.id, stripe_customer, stripe_card
              FROM taken JOIN subscriptions ON subscriptions.id = subscription
              ON CONFLICT DO NOTHING
@@ -180,57 +180,61 @@ impl Invoices for InvoiceTables {
         }
     }
 
-    async fn open_attempts(&self) -> Result<Vec<InvoiceAttempt>, BoxError> {
+    async fn open_collections(&self) -> Result<Vec<Collection>, BoxError> {
         self.read_open(None).await
     }
 
-    async fn link(&self, attempt: i64, intent: Option<&str>) -> Result<Option<String>, BoxError> {
+    async fn link(
+        &self,
+        collection: i64,
+        intent: Option<&str>,
+    ) -> Result<Option<String>, BoxError> {
         let linked = sqlx::query_scalar(
-            "UPDATE invoice_attempts SET payment_intent = coalesce(payment_intent, $2)
+            "UPDATE collections SET payment_intent = coalesce(payment_intent, $2)
              WHERE id = $1 AND state = 'open' RETURNING payment_intent",
         )
-        .bind(attempt)
+        .bind(collection)
         .bind(intent)
         .fetch_one(&self.pool)
         .await?;
         Ok(linked)
     }
 
-    async fn mark_waiting(&self, attempt: i64) -> Result<(), BoxError> {
+    async fn mark_waiting(&self, collection: i64) -> Result<(), BoxError> {
         sqlx::query(
-            "UPDATE invoice_attempts SET is_waiting = true
+            "UPDATE collections SET is_waiting = true
              WHERE id = $1 AND state = 'open' RETURNING id",
         )
-        .bind(attempt)
+        .bind(collection)
         .fetch_one(&self.pool)
         .await?;
         Ok(())
     }
 
-    async fn plan_retry(&self, attempt: i64, delay: Duration) -> Result<(), BoxError> {
+    async fn plan_retry(&self, collection: i64, delay: Duration) -> Result<(), BoxError> {
         sqlx::query(
-            "UPDATE invoices SET next_attempt_at = now() + $2 FROM invoice_attempts attempt
-             WHERE attempt.id = $1 AND state = 'open' AND invoices.id = invoice
+            "UPDATE invoices SET next_collection_at = now() + $2 FROM collections collection
+             WHERE collection.id = $1 AND state = 'open' AND invoices.id = invoice
              RETURNING invoice",
         )
-        .bind(attempt)
+        .bind(collection)
         .bind(delay)
         .fetch_one(&self.pool)
         .await?;
         Ok(())
     }
 
-    async fn close(&self, attempt: i64, outcome: AttemptOutcome) -> Result<(), BoxError> {
+    async fn close(&self, collection: i64, outcome: CollectionOutcome) -> Result<(), BoxError> {
         let state = match outcome {
-            AttemptOutcome::Paid => "paid",
-            AttemptOutcome::Declined => "declined",
-            AttemptOutcome::Failed => "failed",
+            CollectionOutcome::Paid => "paid",
+            CollectionOutcome::Declined => "declined",
+            CollectionOutcome::Failed => "failed",
         };
         sqlx::query(
-            "UPDATE invoice_attempts SET state = $2
+            "UPDATE collections SET state = $2
              WHERE id = $1 AND state IN ('open', $2) RETURNING id",
         )
-        .bind(attempt)
+        .bind(collection)
         .bind(state)
         .fetch_one(&self.pool)
         .await?;

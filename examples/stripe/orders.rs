@@ -56,16 +56,16 @@ impl Order {
         Ok(())
     }
 
-    pub(crate) async fn release_unpaid(self, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
-        self.release(tx, "unpaid", 0).await
+    pub(crate) async fn end_unpaid(self, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+        self.restock(tx, "unpaid", 0).await
     }
 
-    pub(crate) async fn release_refunded(self, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
-        self.release(tx, "refunded", self.cents).await
+    pub(crate) async fn end_refunded(self, tx: &mut Tx<Postgres>) -> sqlx::Result<()> {
+        self.restock(tx, "refunded", self.cents).await
     }
 
     /// Ends the order, and puts its item back into the stock.
-    async fn release(self, tx: &mut Tx<Postgres>, state: &str, refunded: i64) -> sqlx::Result<()> {
+    async fn restock(self, tx: &mut Tx<Postgres>, state: &str, refunded: i64) -> sqlx::Result<()> {
         sqlx::query(
             "WITH ended AS (
                  UPDATE orders SET state = $2, refunded_cents = $3 WHERE id = $1 RETURNING item

@@ -1,4 +1,4 @@
-//! The workflow of an order: reserve, take the payment, and ship. Without a payment it releases the
+//! The workflow of an order: reserve, take the payment, and ship. Without a payment it returns the
 //! stock, and without a shipment it also refunds.
 
 use axum::{Json, http::StatusCode};
@@ -42,7 +42,7 @@ impl Workflow for Purchase {
 
         let Some(intent) = payment::collect(shop, steps, order, &self.payment_method).await? else {
             steps
-                .transaction("release", async |tx| order.release_unpaid(tx).await)
+                .transaction("restock", async |tx| order.end_unpaid(tx).await)
                 .await?;
             return Ok(response(StatusCode::PAYMENT_REQUIRED, order, "unpaid"));
         };
@@ -107,7 +107,7 @@ async fn refund(
             .await?;
     }
     steps
-        .transaction("release", async |tx| order.release_refunded(tx).await)
+        .transaction("restock", async |tx| order.end_refunded(tx).await)
         .await?;
     Ok(response(StatusCode::GONE, order, "refunded"))
 }

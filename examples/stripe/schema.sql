@@ -49,15 +49,15 @@ CREATE TABLE IF NOT EXISTS invoices (
     -- Such as '2030-01'.
     month TEXT NOT NULL,
     cents BIGINT NOT NULL,
-    -- NULL if no attempt is planned: one is open, the invoice is paid, or the shop has given up.
-    next_attempt_at TIMESTAMPTZ DEFAULT now(),
+    -- NULL if no collection is planned: one is open, the invoice is paid, or the shop has given up.
+    next_collection_at TIMESTAMPTZ DEFAULT now(),
     UNIQUE (subscription, month)
 );
 
-CREATE INDEX IF NOT EXISTS due_invoices ON invoices (next_attempt_at)
-    WHERE next_attempt_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS due_invoices ON invoices (next_collection_at)
+    WHERE next_collection_at IS NOT NULL;
 
-CREATE TABLE IF NOT EXISTS invoice_attempts (
+CREATE TABLE IF NOT EXISTS collections (
     id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     invoice BIGINT NOT NULL REFERENCES invoices,
     -- Copied from the subscription, so that a new card does not change the input of a workflow.
@@ -66,15 +66,15 @@ CREATE TABLE IF NOT EXISTS invoice_attempts (
     payment_intent TEXT UNIQUE,
     -- True if the payment had no outcome right after its confirmation.
     is_waiting BOOLEAN NOT NULL DEFAULT false,
-    -- Only the workflow of the attempt changes this.
+    -- Only the workflow of the collection changes this.
     state TEXT NOT NULL DEFAULT 'open' CHECK (state IN ('open', 'paid', 'declined', 'failed'))
 );
 
 -- This index is what prevents a second charge for an invoice.
-CREATE UNIQUE INDEX IF NOT EXISTS one_open_or_paid_attempt ON invoice_attempts (invoice)
+CREATE UNIQUE INDEX IF NOT EXISTS one_open_or_paid_collection ON collections (invoice)
     WHERE state IN ('open', 'paid');
-CREATE INDEX IF NOT EXISTS attempts_of_invoice ON invoice_attempts (invoice);
-CREATE INDEX IF NOT EXISTS open_attempts ON invoice_attempts (id) WHERE state = 'open';
+CREATE INDEX IF NOT EXISTS collections_of_invoice ON collections (invoice);
+CREATE INDEX IF NOT EXISTS open_collections ON collections (id) WHERE state = 'open';
 
 -- The consumer of the event `order.shipped` writes here.
 CREATE TABLE IF NOT EXISTS notifications (

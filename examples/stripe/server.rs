@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use crate::{
-    billing::{self, InvoiceAttempt},
+    billing::{self, Collection},
     checkout, config, events, invoices, login, page,
     partial_refund::{self, PartialRefund},
     payment,
@@ -44,7 +44,7 @@ pub(crate) async fn serve() -> Result<(), BoxError> {
         .store(PostgresStore::new(shop.pool.clone(), config::NAMESPACE).await?)
         .workflow::<Purchase>(shop.clone())
         .workflow::<PartialRefund>(shop.clone())
-        .workflow::<InvoiceAttempt>(billing.clone())
+        .workflow::<Collection>(billing.clone())
         .build()?;
     let (stop_relay, relay_stopped) = oneshot::channel::<()>();
     let relay = tokio::spawn(events::relay(&shop).await?.run(relay_stopped));

@@ -59,7 +59,7 @@ impl CallError {
 pub(crate) struct Services {
     /// Replace this with an HTTP client that neither retries nor follows redirects. Otherwise a
     /// refused connection does not prove that nothing was sent.
-    api: FakeApi,
+    pub(crate) api: FakeApi,
 }
 
 impl Services {

@@ -246,6 +246,24 @@ async fn two_tabs_pay_an_order_once_also_after_a_declined_card() {
 }
 
 #[tokio::test]
+async fn a_crash_never_charges_or_ships_twice() {
+    let set_up = async || {
+        let store = open_database().await.unwrap();
+        let services = Services::new(FakeApi::default());
+        (store, services, checkout())
+    };
+    crash_test(set_up, async |services, response| {
+        let effects = services.api.effects().await;
+        match response {
+            Some(_) => assert_eq!(effects, ["/charges/1", "/shipments/2"]),
+            // The crash came before the first stored step, so nothing may have happened.
+            None => assert!(effects.is_empty()),
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn each_path_survives_a_crash_at_any_point() {
     let paths: [(Faults<'_>, _, _); 3] = [
         (&[], "shipped", SHIPPED),

@@ -12,7 +12,9 @@
 //! # use tower::ServiceExt;
 //!
 //! #[derive(Clone)]
-//! struct User { id: u64 } // from your authentication middleware
+//! struct User {
+//!     id: u64,
+//! } // from your authentication middleware
 //!
 //! #[idempotent(subject = user.id)] // Each user has separate keys.
 //! async fn create_order(Extension(user): Extension<User>, item: String) -> (StatusCode, String) {

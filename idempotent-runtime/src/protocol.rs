@@ -27,9 +27,11 @@ pub(crate) fn remove_own_headers(headers: &mut HeaderMap, settings: &Settings) {
 /// ```
 /// use idempotent_runtime::{Caller, IdempotencyRuntime, protocol::Protocol};
 ///
-/// let protocol = Protocol::ucp()
-///     .error_body(|problem| serde_json::json!({ "error": problem.name }).to_string());
-/// let runtime = IdempotencyRuntime::builder(Caller::subject()).protocol(protocol).build()?;
+/// let protocol =
+///     Protocol::ucp().error_body(|problem| serde_json::json!({ "error": problem.name }).to_string());
+/// let runtime = IdempotencyRuntime::builder(Caller::subject())
+///     .protocol(protocol)
+///     .build()?;
 /// # drop(runtime);
 /// # Ok::<(), idempotent_runtime::Error>(())
 /// ```

@@ -154,7 +154,9 @@ impl IdempotencyRuntime {
     /// # }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), BoxError> {
-    /// let runtime = IdempotencyRuntime::builder(Caller::shared()).workflow::<Renewal>(()).build()?;
+    /// let runtime = IdempotencyRuntime::builder(Caller::shared())
+    ///     .workflow::<Renewal>(())
+    ///     .build()?;
     /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
     /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
     ///
@@ -246,8 +248,12 @@ impl IdempotencyRuntime {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), OnceError<std::io::Error>> {
     /// let runtime = IdempotencyRuntime::in_memory(Caller::shared());
-    /// let report = runtime.once("nightly-report/2026-12-21", build("2026-12-21")).await?;
-    /// let again = runtime.once("nightly-report/2026-12-21", build("another day")).await?;
+    /// let report = runtime
+    ///     .once("nightly-report/2026-12-21", build("2026-12-21"))
+    ///     .await?;
+    /// let again = runtime
+    ///     .once("nightly-report/2026-12-21", build("another day"))
+    ///     .await?;
     /// assert_eq!(report, again);
     /// # Ok(())
     /// # }
@@ -283,7 +289,11 @@ impl IdempotencyRuntime {
     ///
     /// async fn ready(State(runtime): State<IdempotencyRuntime>) -> StatusCode {
     ///     let is_ready = runtime.health().await.is_guarded();
-    ///     if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
+    ///     if is_ready {
+    ///         StatusCode::OK
+    ///     } else {
+    ///         StatusCode::SERVICE_UNAVAILABLE
+    ///     }
     /// }
     /// # drop(ready);
     /// ```
@@ -308,7 +318,9 @@ impl IdempotencyRuntime {
     /// # -> Result<(), Box<dyn std::error::Error>> {
     /// # let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     /// let interrupted = async { drop(tokio::signal::ctrl_c().await) };
-    /// axum::serve(listener, app).with_graceful_shutdown(interrupted).await?;
+    /// axum::serve(listener, app)
+    ///     .with_graceful_shutdown(interrupted)
+    ///     .await?;
     /// runtime.drain(std::time::Duration::from_secs(30)).await?;
     /// # Ok(())
     /// # }
@@ -465,7 +477,11 @@ impl RuntimeBuilder {
     ///
     /// let builder = IdempotencyRuntime::builder(Caller::shared()).verdict(|response| {
     ///     let is_final = response.status.is_success() || response.status == 402;
-    ///     if is_final { Verdict::Store } else { Verdict::Release }
+    ///     if is_final {
+    ///         Verdict::Store
+    ///     } else {
+    ///         Verdict::Release
+    ///     }
     /// });
     /// # drop(builder);
     /// ```

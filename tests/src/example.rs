@@ -39,7 +39,7 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["--profile", "test", "--workspace", "--all-features"])
         // This selects no target, but makes Cargo include the features of dev-dependencies.
         .arg("--examples")
-        .args(["--bin", "checkout"])
+        .args(["--bin", "checkout", "--bin", "first-workflow"])
         .args(["--bin", "hello", "--bin", "orders"])
         .args(["--bin", "transaction", "--bin", "redis-store"])
         .args(["--bin", "workflow", "--bin", "production"])

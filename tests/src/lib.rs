@@ -61,10 +61,10 @@ struct OwnTransaction;
 #[doc = include_str!("../../idempotent-runtime/src/guide/workflows.md")]
 struct Workflows;
 
-/// Compiles the examples of the guide's page about payments.
+/// Compiles the examples of the reference for workflows.
 #[cfg(doctest)]
-#[doc = include_str!("../../idempotent-runtime/src/guide/payments.md")]
-struct Payments;
+#[doc = include_str!("../../idempotent-runtime/src/guide/workflow_reference.md")]
+struct WorkflowReference;
 
 /// Compiles the recipes of the guide.
 #[cfg(doctest)]

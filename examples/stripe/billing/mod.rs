@@ -1,9 +1,9 @@
-//! Charges the invoices of subscriptions. The job opens an attempt at each due invoice, and a
-//! workflow takes the payment of that attempt. No customer is waiting, so nothing here has a
+//! Charges the invoices of subscriptions. The job opens a collection of each due invoice, and a
+//! workflow takes the payment of that collection. No customer is waiting, so nothing here has a
 //! deadline: a fault of Stripe only delays an invoice.
 
 mod job;
-mod attempt;
+mod collection;
 mod rate_limit;
 
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
@@ -13,7 +13,7 @@ use idempotent_runtime::BoxError;
 
 use self::rate_limit::{REQUESTS_PER_SECOND, RateLimited, RateLimiter};
 pub(crate) use self::{
-    attempt::{AttemptOutcome, InvoiceAttempt},
+    collection::{Collection, CollectionOutcome},
     job::run_job,
 };
 use crate::stripe::{Stripe, Transport};
@@ -43,29 +43,30 @@ impl Billing {
     }
 }
 
-/// The invoices and their attempts. The shop has them in PostgreSQL, and its simulation in memory.
+/// The invoices and their collections. The shop has them in PostgreSQL, and its simulation in memory.
 ///
-/// A write for an attempt is safe to repeat, and has no effect if it arrives after the end of that
-/// attempt. A missing row is an error.
+/// A write for a collection is safe to repeat, and has no effect if it arrives after the end of that
+/// collection. A missing row is an error.
 #[async_trait]
 pub(crate) trait Invoices: Send + Sync {
     /// Gives each subscription its invoice for this month.
     async fn issue(&self) -> Result<(), BoxError>;
 
-    /// Opens an attempt at the invoice that has been due longest, unless `max_open` attempts are
-    /// open and not waiting. An invoice with an open or paid attempt gets no other one.
-    async fn open_next_attempt(&self, max_open: u32) -> Result<Option<InvoiceAttempt>, BoxError>;
+    /// Opens a collection of the invoice that has been due longest, unless `max_open` collections are
+    /// open and not waiting. An invoice with an open or paid collection gets no other one.
+    async fn open_next_collection(&self, max_open: u32) -> Result<Option<Collection>, BoxError>;
 
-    async fn open_attempts(&self) -> Result<Vec<InvoiceAttempt>, BoxError>;
+    async fn open_collections(&self) -> Result<Vec<Collection>, BoxError>;
 
-    /// Stores the intent, unless the attempt has one already. Returns the intent of the attempt.
-    async fn link(&self, attempt: i64, intent: Option<&str>) -> Result<Option<String>, BoxError>;
+    /// Stores the intent, unless the collection has one already. Returns the intent of the collection.
+    async fn link(&self, collection: i64, intent: Option<&str>)
+    -> Result<Option<String>, BoxError>;
 
-    /// From now on, this attempt does not count towards `max_open`.
-    async fn mark_waiting(&self, attempt: i64) -> Result<(), BoxError>;
+    /// From now on, this collection does not count towards `max_open`.
+    async fn mark_waiting(&self, collection: i64) -> Result<(), BoxError>;
 
-    /// Makes the invoice of this open attempt due again after `delay`.
-    async fn plan_retry(&self, attempt: i64, delay: Duration) -> Result<(), BoxError>;
+    /// Makes the invoice of this open collection due again after `delay`.
+    async fn plan_retry(&self, collection: i64, delay: Duration) -> Result<(), BoxError>;
 
-    async fn close(&self, attempt: i64, outcome: AttemptOutcome) -> Result<(), BoxError>;
+    async fn close(&self, collection: i64, outcome: CollectionOutcome) -> Result<(), BoxError>;
 }

@@ -15,7 +15,7 @@ use crate::stripe::{Request, StripeError, Transport};
 /// For all replicas together. Stripe allows an account 100 requests a second in live mode.
 pub(super) const REQUESTS_PER_SECOND: u32 = 40;
 
-/// Stripe also allows each endpoint only 25 requests a second. Attempts that start together reach
+/// Stripe also allows each endpoint only 25 requests a second. Collections that start together reach
 /// the same endpoint together, so the limit above is not enough.
 const REQUESTS_PER_SECOND_AND_ENDPOINT: u32 = 12;
 
@@ -75,7 +75,7 @@ impl<T> RateLimited<T> {
 #[async_trait]
 impl<T: Transport> Transport for RateLimited<T> {
     async fn send(&self, request: Request) -> Result<Value, StripeError> {
-        // The queue is long only when many attempts are repeated after a fault. This error leaves
+        // The queue is long only when many collections are repeated after a fault. This error leaves
         // no doubt, unlike a call that times out.
         timeout(LIMITER_TIMEOUT, self.acquire(&request))
             .await

@@ -40,17 +40,27 @@ const SCRIPT: &str = include_str!("../../templates/admin/script.js");
 /// Builds the router with the pages and the JSON API.
 ///
 /// ```
-/// use axum::{Router, http::{StatusCode, request::Parts}};
-/// use idempotent_runtime::{IdempotencyRuntime, admin::{Admin, Operator}};
+/// use axum::{
+///     Router,
+///     http::{StatusCode, request::Parts},
+/// };
+/// use idempotent_runtime::{
+///     IdempotencyRuntime,
+///     admin::{Admin, Operator},
+/// };
 ///
 /// /// Your authentication middleware inserts this value.
 /// #[derive(Clone)]
-/// struct Staff { email: String }
+/// struct Staff {
+///     email: String,
+/// }
 ///
 /// fn mount(app: Router, runtime: IdempotencyRuntime) -> Router {
 ///     let admin = Admin::new(runtime, async |request: Parts| {
 ///         let staff = request.extensions.get::<Staff>();
-///         staff.map(|staff| Operator::reader(&staff.email)).ok_or(StatusCode::FORBIDDEN)
+///         staff
+///             .map(|staff| Operator::reader(&staff.email))
+///             .ok_or(StatusCode::FORBIDDEN)
 ///     });
 ///     app.nest_service("/admin", admin.into_router())
 /// }

@@ -61,7 +61,11 @@ const STORED_HEADERS: [HeaderName; 5] = [
 /// use idempotent_runtime::client::Intent;
 ///
 /// let http = reqwest::Client::new();
-/// let request = http.post("https://shop.example/orders").bearer_auth("secret").body("tea").build()?;
+/// let request = http
+///     .post("https://shop.example/orders")
+///     .bearer_auth("secret")
+///     .body("tea")
+///     .build()?;
 /// let intent = Intent::new(&request)?;
 ///
 /// let stored = serde_json::to_string(&intent)?; // .. into a file or a table

@@ -5,16 +5,23 @@
 //! The server does the work once, and every attempt gets the same response.
 //!
 //! ```
-//! use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 //! use axum::{Extension, Router, http::StatusCode, routing::post};
-//! use idempotent_runtime::{Caller, IdempotencyRuntime, client::{ResponseExt, Retry}, idempotent};
+//! use idempotent_runtime::{
+//!     Caller, IdempotencyRuntime,
+//!     client::{ResponseExt, Retry},
+//!     idempotent,
+//! };
 //! use reqwest_middleware::ClientBuilder;
+//! use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 //!
 //! static ORDERS: AtomicU32 = AtomicU32::new(0);
 //!
 //! #[idempotent]
 //! async fn create_order(item: String) -> (StatusCode, String) {
-//!     (StatusCode::CREATED, format!("order {} of {item}", ORDERS.fetch_add(1, Relaxed) + 1))
+//!     (
+//!         StatusCode::CREATED,
+//!         format!("order {} of {item}", ORDERS.fetch_add(1, Relaxed) + 1),
+//!     )
 //! }
 //!
 //! # #[tokio::main]
@@ -24,14 +31,22 @@
 //! let app = Router::new()
 //!     .route("/orders", post(create_order))
 //!     .layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())))
-//!     .layer(axum::middleware::map_response(async |response: axum::response::Response| {
-//!         if LOST.fetch_add(1, Relaxed) == 0 { Err(StatusCode::BAD_GATEWAY) } else { Ok(response) }
-//!     }));
+//!     .layer(axum::middleware::map_response(
+//!         async |response: axum::response::Response| {
+//!             if LOST.fetch_add(1, Relaxed) == 0 {
+//!                 Err(StatusCode::BAD_GATEWAY)
+//!             } else {
+//!                 Ok(response)
+//!             }
+//!         },
+//!     ));
 //! let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
 //! let url = format!("http://{}/orders", listener.local_addr()?);
 //! tokio::spawn(async { axum::serve(listener, app).await });
 //!
-//! let client = ClientBuilder::new(reqwest::Client::new()).with(Retry::new()).build();
+//! let client = ClientBuilder::new(reqwest::Client::new())
+//!     .with(Retry::new())
+//!     .build();
 //! let response = client.post(url).body("tea").send().await?;
 //!
 //! assert_eq!(response.status(), StatusCode::CREATED);
@@ -56,7 +71,9 @@
 //! use idempotent_runtime::IdempotencyKey;
 //!
 //! let key: IdempotencyKey = "order-2024-117".parse()?;
-//! let request = client.post("https://shop.example/orders").with_extension(key);
+//! let request = client
+//!     .post("https://shop.example/orders")
+//!     .with_extension(key);
 //! # drop(request);
 //! # Ok(())
 //! # }
@@ -125,7 +142,9 @@
 //!     307 | 308 if redirect.previous().len() < 10 => redirect.follow(),
 //!     _ => redirect.stop(),
 //! });
-//! let http = reqwest::Client::builder().redirect(same_request_only).build()?;
+//! let http = reqwest::Client::builder()
+//!     .redirect(same_request_only)
+//!     .build()?;
 //! # drop(http);
 //! # Ok::<(), reqwest::Error>(())
 //! ```

@@ -38,14 +38,16 @@ pub(super) type LostAt = Arc<Mutex<Option<Instant>>>;
 /// key in the `default_headers` of the client, and sends a random key instead.
 ///
 /// ```
-/// use std::time::Duration;
 /// use idempotent_runtime::client::Retry;
 /// use reqwest_middleware::ClientBuilder;
+/// use std::time::Duration;
 ///
 /// let retry = Retry::new()
 ///     .timeout(Duration::from_secs(5))
 ///     .deadline(Duration::from_mins(10));
-/// let client = ClientBuilder::new(reqwest::Client::new()).with(retry).build();
+/// let client = ClientBuilder::new(reqwest::Client::new())
+///     .with(retry)
+///     .build();
 /// # drop(client);
 /// ```
 ///

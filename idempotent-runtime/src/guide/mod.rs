@@ -65,6 +65,10 @@ pub mod receipts {}
 pub mod workflows {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("workflow_reference.md"))]
+pub mod workflow_reference {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(not(doctest), doc = include_str!("payments.md"))]
 pub mod payments {}
 

@@ -34,7 +34,11 @@ use crate::{
 ///
 /// #[idempotent]
 /// async fn create_order(context: IdempotencyContext) -> &'static str {
-///     if context.is_guarded() { "a retry is safe" } else { "a retry may run again" }
+///     if context.is_guarded() {
+///         "a retry is safe"
+///     } else {
+///         "a retry may run again"
+///     }
 /// }
 /// ```
 ///

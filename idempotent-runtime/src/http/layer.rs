@@ -37,9 +37,9 @@ use crate::{
 /// instead is safe only if authentication runs outside the layer.
 ///
 /// ```
-/// use std::time::Duration;
 /// use axum::{Router, routing::post};
 /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime};
+/// use std::time::Duration;
 ///
 /// # let authentication = tower::layer::util::Identity::new();
 /// let runtime = IdempotencyRuntime::in_memory(Caller::subject());

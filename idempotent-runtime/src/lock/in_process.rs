@@ -24,14 +24,16 @@ use crate::error::StoreError;
 /// Clones share their locks.
 ///
 /// ```
-/// use std::time::Duration;
 /// use idempotent_runtime::lock::{DistributedLock, InProcessLock};
+/// use std::time::Duration;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let lock = InProcessLock::new();
 /// let ttl = Duration::from_secs(30);
-/// let guard = lock.try_acquire("report-2026-12", ttl, Duration::ZERO).await?;
+/// let guard = lock
+///     .try_acquire("report-2026-12", ttl, Duration::ZERO)
+///     .await?;
 /// assert!(guard.is_some());
 /// assert_eq!(lock.len(), 1);
 /// drop(guard);

@@ -5,8 +5,8 @@
 //! is unavailable, for example because Redis is down, `try_acquire` returns an error.
 //!
 //! ```
-//! use std::time::Duration;
 //! use idempotent_runtime::lock::{DistributedLock, InProcessLock};
+//! use std::time::Duration;
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -14,14 +14,21 @@
 //! let ttl = Duration::from_secs(30);
 //! let wait = Duration::from_millis(5);
 //!
-//! let guard = lock.try_acquire("invoice-run", ttl, wait).await?.expect("the lock is free");
+//! let guard = lock
+//!     .try_acquire("invoice-run", ttl, wait)
+//!     .await?
+//!     .expect("the lock is free");
 //! assert!(lock.try_acquire("invoice-run", ttl, wait).await?.is_none());
 //! assert!(lock.try_acquire("another-key", ttl, wait).await?.is_some());
 //!
 //! assert!(guard.renew(ttl).await?);
 //! // .. the work that only one replica may do at a time, then:
 //! assert!(guard.release().await?, "the lock was held all the time");
-//! assert!(lock.try_acquire("invoice-run", ttl, Duration::ZERO).await?.is_some());
+//! assert!(
+//!     lock.try_acquire("invoice-run", ttl, Duration::ZERO)
+//!         .await?
+//!         .is_some()
+//! );
 //! # Ok(())
 //! # }
 //! ```

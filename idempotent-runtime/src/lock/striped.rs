@@ -25,8 +25,8 @@ const STRIPES: usize = 256;
 /// the keys of other clients. The `ttl` has no effect. Clones share their locks.
 ///
 /// ```
-/// use std::time::Duration;
 /// use idempotent_runtime::lock::{DistributedLock, StripedLock};
+/// use std::time::Duration;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -34,7 +34,11 @@ const STRIPES: usize = 256;
 /// let ttl = Duration::from_secs(30);
 /// let guard = lock.try_acquire("order-1", ttl, Duration::ZERO).await?;
 /// assert!(guard.is_some());
-/// assert!(lock.try_acquire("order-1", ttl, Duration::ZERO).await?.is_none());
+/// assert!(
+///     lock.try_acquire("order-1", ttl, Duration::ZERO)
+///         .await?
+///         .is_none()
+/// );
 /// # Ok(())
 /// # }
 /// ```

@@ -52,7 +52,9 @@ const MAX_COUNTED_MESSAGES: usize = 1024;
 /// # use sqlx::sqlite::SqlitePoolOptions;
 ///
 /// #[derive(Serialize, Deserialize)]
-/// struct OrderPlaced { order: i64 }
+/// struct OrderPlaced {
+///     order: i64,
+/// }
 ///
 /// impl Event for OrderPlaced {
 ///     const TYPE: &'static str = "order.placed";
@@ -63,17 +65,22 @@ const MAX_COUNTED_MESSAGES: usize = 1024;
 /// # let pool = SqlitePoolOptions::new().max_connections(1).connect("sqlite::memory:").await?;
 /// # sqlx::raw_sql("CREATE TABLE invoices (order_id INTEGER)").execute(&pool).await?;
 /// # Inbox::migrate(&pool).await?;
-/// let billing = Consumer::new(Inbox::new(pool.clone(), "billing").await?, MessageBusSettings::default())?
-///     .on(|placed: Delivery<OrderPlaced>, mut tx| async move {
-///         let insert = sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)");
-///         insert.bind(placed.order).execute(&mut *tx).await?;
-///         Ok(())
-///     });
+/// let billing = Consumer::new(
+///     Inbox::new(pool.clone(), "billing").await?,
+///     MessageBusSettings::default(),
+/// )?
+/// .on(|placed: Delivery<OrderPlaced>, mut tx| async move {
+///     let insert = sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)");
+///     insert.bind(placed.order).execute(&mut *tx).await?;
+///     Ok(())
+/// });
 ///
 /// let message = Message::from_event(&OrderPlaced { order: 17 })?;
 /// assert_eq!(billing.deliver(&message).await, Ok(()));
 /// assert_eq!(billing.deliver(&message).await, Ok(())); // a duplicate, which is skipped
-/// let invoices: i64 = sqlx::query_scalar("SELECT count(*) FROM invoices").fetch_one(&pool).await?;
+/// let invoices: i64 = sqlx::query_scalar("SELECT count(*) FROM invoices")
+///     .fetch_one(&pool)
+///     .await?;
 /// assert_eq!(invoices, 1);
 /// # Ok(())
 /// # }

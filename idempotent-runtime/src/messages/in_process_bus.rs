@@ -34,13 +34,15 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 ///
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
+/// use idempotent_runtime::messages::{Consumer, Delivery, Event, InProcessBus, Inbox, Outbox, Relay};
 /// use idempotent_runtime::messages::{MessageBusSettings, Transport};
-/// use idempotent_runtime::messages::{Consumer, Delivery, Event, Inbox, InProcessBus, Outbox, Relay};
 /// use serde::{Deserialize, Serialize};
 /// # use sqlx::sqlite::SqlitePoolOptions;
 ///
 /// #[derive(Serialize, Deserialize)]
-/// struct OrderPlaced { order: i64 }
+/// struct OrderPlaced {
+///     order: i64,
+/// }
 ///
 /// impl Event for OrderPlaced {
 ///     const TYPE: &'static str = "order.placed";
@@ -67,7 +69,9 @@ const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
 /// tokio::spawn(Relay::new(&outbox, bus).run(tokio::signal::ctrl_c()));
 ///
 /// let mut transaction = pool.begin().await?;
-/// outbox.publish(&mut transaction, &OrderPlaced { order: 17 }).await?;
+/// outbox
+///     .publish(&mut transaction, &OrderPlaced { order: 17 })
+///     .await?;
 /// transaction.commit().await?;
 /// # assert_eq!(invoiced.await?, 17);
 /// # Ok(())

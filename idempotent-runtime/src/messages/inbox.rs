@@ -73,7 +73,10 @@ const MAX_HANDLER_TIMEOUT: Duration = Duration::from_mins(25);
 ///         let insert = sqlx::query("INSERT INTO invoices (order_id) VALUES (17)");
 ///         insert.execute(&mut *tx).await.map(drop)
 ///     });
-///     let is_first = processed.await.map_err(|failure| failure.to_string())?.is_some();
+///     let is_first = processed
+///         .await
+///         .map_err(|failure| failure.to_string())?
+///         .is_some();
 ///     assert_eq!(is_first, delivery == 1);
 /// }
 /// # Ok(())

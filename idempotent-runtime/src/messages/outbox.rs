@@ -60,23 +60,34 @@ pub type SqliteOutbox = Outbox<sqlx::Sqlite>;
 #[cfg_attr(feature = "sqlite", doc = "```")]
 #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
 /// use axum::{extract::State, http::StatusCode};
-/// use idempotent_runtime::{Tx, idempotent, messages::{Event, Outbox}};
+/// use idempotent_runtime::{
+///     Tx, idempotent,
+///     messages::{Event, Outbox},
+/// };
 /// use serde::{Deserialize, Serialize};
 /// use sqlx::Sqlite;
 ///
 /// #[derive(Serialize, Deserialize)]
-/// struct OrderPlaced { item: String }
+/// struct OrderPlaced {
+///     item: String,
+/// }
 ///
 /// impl Event for OrderPlaced {
 ///     const TYPE: &'static str = "order.placed";
 /// }
 ///
 /// #[idempotent(transaction)]
-/// async fn create_order(State(outbox): State<Outbox<Sqlite>>, mut tx: Tx<Sqlite>) -> Result<StatusCode, StatusCode> {
+/// async fn create_order(
+///     State(outbox): State<Outbox<Sqlite>>,
+///     mut tx: Tx<Sqlite>,
+/// ) -> Result<StatusCode, StatusCode> {
 ///     let failed = |_| StatusCode::INTERNAL_SERVER_ERROR;
 ///     let insert = sqlx::query("INSERT INTO orders (item) VALUES ('tea')");
 ///     insert.execute(&mut *tx).await.map_err(failed)?;
-///     outbox.publish(&mut tx, &OrderPlaced { item: "tea".into() }).await.map_err(failed)?;
+///     outbox
+///         .publish(&mut tx, &OrderPlaced { item: "tea".into() })
+///         .await
+///         .map_err(failed)?;
 ///     Ok(StatusCode::CREATED) // the order, the event and the response are one commit
 /// }
 /// # fn is_handler<H: axum::handler::Handler<T, Outbox<Sqlite>>, T>(_: H) {}

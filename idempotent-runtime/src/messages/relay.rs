@@ -47,7 +47,10 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// consumer skips it.
 ///
 /// ```no_run
-/// use idempotent_runtime::{messages::{Outbox, Publisher, Relay}, store::SqlDatabase};
+/// use idempotent_runtime::{
+///     messages::{Outbox, Publisher, Relay},
+///     store::SqlDatabase,
+/// };
 ///
 /// # fn start<DB: SqlDatabase>(outbox: &Outbox<DB>, broker: impl Publisher) {
 /// tokio::spawn(Relay::new(outbox, broker).run(tokio::signal::ctrl_c()));

@@ -81,7 +81,10 @@ impl Decision {
     ///
     /// ```
     /// # use idempotent_runtime::operator::Decision;
-    /// assert_eq!(Decision::step_result_json(r#""ch_1""#), Decision::step_result("ch_1"));
+    /// assert_eq!(
+    ///     Decision::step_result_json(r#""ch_1""#),
+    ///     Decision::step_result("ch_1")
+    /// );
     /// let balance = Decision::step_result_json("25000000000000000001");
     /// ```
     #[must_use]

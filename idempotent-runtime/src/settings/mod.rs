@@ -151,8 +151,8 @@ settings! {
     /// are strings with a unit, such as `"24h"`, `"5s"` or `"1h 30m"`:
     ///
     /// ```
-    /// use std::time::Duration;
     /// use idempotent_runtime::{OnStoreFailure, Settings};
+    /// use std::time::Duration;
     ///
     /// let file = r#"{
     ///     "retention": "48h",
@@ -161,10 +161,13 @@ settings! {
     /// }"#;
     /// let settings: Settings = serde_json::from_str(file)?;
     ///
-    /// assert_eq!(settings, Settings::default()
-    ///     .retention(Duration::from_hours(48))
-    ///     .on_store_failure(OnStoreFailure::Closed)
-    ///     .workflows(|workflows| workflows.call_timeout(Duration::from_secs(10))));
+    /// assert_eq!(
+    ///     settings,
+    ///     Settings::default()
+    ///         .retention(Duration::from_hours(48))
+    ///         .on_store_failure(OnStoreFailure::Closed)
+    ///         .workflows(|workflows| workflows.call_timeout(Duration::from_secs(10)))
+    /// );
     /// # Ok::<(), serde_json::Error>(())
     /// ```
     Settings with workflows: WorkflowSettings {

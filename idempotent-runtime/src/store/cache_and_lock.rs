@@ -118,13 +118,17 @@ pub trait Cache: Send + Sync + 'static {
 /// # Examples
 ///
 /// ```
-/// use std::{collections::HashMap, sync::{Arc, Mutex}, time::{Duration, Instant}};
 /// use axum::{Extension, Router, body::Body, http::Request, routing::post};
 /// use bytes::Bytes;
 /// use idempotent_runtime::{
 ///     Caller, IdempotencyRuntime, idempotent,
 ///     lock::InProcessLock,
 ///     store::{Cache, LockedStore, StoreError},
+/// };
+/// use std::{
+///     collections::HashMap,
+///     sync::{Arc, Mutex},
+///     time::{Duration, Instant},
 /// };
 /// use tower::ServiceExt;
 ///
@@ -134,19 +138,30 @@ pub trait Cache: Send + Sync + 'static {
 ///
 /// impl Cache for MyCache {
 ///     async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
-///         let values = self.0.lock().map_err(|_| StoreError::unavailable("poisoned"))?;
-///         let value = values.get(key).filter(|(_, expires)| *expires > Instant::now());
+///         let values = self
+///             .0
+///             .lock()
+///             .map_err(|_| StoreError::unavailable("poisoned"))?;
+///         let value = values
+///             .get(key)
+///             .filter(|(_, expires)| *expires > Instant::now());
 ///         Ok(value.map(|(value, _)| value.clone()))
 ///     }
 ///
 ///     async fn set(&self, key: &str, value: Bytes, expiry: Duration) -> Result<(), StoreError> {
-///         let mut values = self.0.lock().map_err(|_| StoreError::unavailable("poisoned"))?;
+///         let mut values = self
+///             .0
+///             .lock()
+///             .map_err(|_| StoreError::unavailable("poisoned"))?;
 ///         values.insert(key.to_owned(), (value, Instant::now() + expiry));
 ///         Ok(())
 ///     }
 ///
 ///     async fn remove(&self, key: &str) -> Result<(), StoreError> {
-///         self.0.lock().map_err(|_| StoreError::unavailable("poisoned"))?.remove(key);
+///         self.0
+///             .lock()
+///             .map_err(|_| StoreError::unavailable("poisoned"))?
+///             .remove(key);
 ///         Ok(())
 ///     }
 /// }
@@ -160,10 +175,18 @@ pub trait Cache: Send + Sync + 'static {
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// // With several replicas, use a lock that all of them share.
 /// let store = LockedStore::new(MyCache::default()).lock(InProcessLock::new());
-/// let runtime = IdempotencyRuntime::builder(Caller::shared()).store(store).build()?;
-/// let app = Router::new().route("/shout", post(shout)).layer(Extension(runtime));
+/// let runtime = IdempotencyRuntime::builder(Caller::shared())
+///     .store(store)
+///     .build()?;
+/// let app = Router::new()
+///     .route("/shout", post(shout))
+///     .layer(Extension(runtime));
 ///
-/// let attempt = || Request::post("/shout").header("Idempotency-Key", "k").body(Body::from("tea"));
+/// let attempt = || {
+///     Request::post("/shout")
+///         .header("Idempotency-Key", "k")
+///         .body(Body::from("tea"))
+/// };
 /// let first = app.clone().oneshot(attempt()?).await?;
 /// let again = app.oneshot(attempt()?).await?;
 /// assert!(!first.headers().contains_key("x-idempotent-replay"));

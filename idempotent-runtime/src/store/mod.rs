@@ -34,18 +34,28 @@
 //! them in a map:
 //!
 //! ```
-//! use std::{collections::HashMap, sync::{Mutex, PoisonError}, time::{Duration, Instant}};
 //! use idempotent_runtime::async_trait;
 //! use idempotent_runtime::store::{Entry, Put, StorageKey, Store, StoreError, Token};
+//! use std::{
+//!     collections::HashMap,
+//!     sync::{Mutex, PoisonError},
+//!     time::{Duration, Instant},
+//! };
 //!
 //! #[derive(Default)]
 //! struct MapStore(Mutex<HashMap<StorageKey, Stored>>);
 //!
-//! struct Stored { bytes: Vec<u8>, written: Instant, lifetime: Duration }
+//! struct Stored {
+//!     bytes: Vec<u8>,
+//!     written: Instant,
+//!     lifetime: Duration,
+//! }
 //!
 //! /// Returns `None` if the entry has expired.
 //! fn read(stored: Option<&Stored>) -> Result<Option<Entry>, StoreError> {
-//!     let Some(stored) = stored else { return Ok(None) };
+//!     let Some(stored) = stored else {
+//!         return Ok(None);
+//!     };
 //!     let time_left = stored.lifetime.saturating_sub(stored.written.elapsed());
 //!     if time_left.is_zero() {
 //!         return Ok(None);
@@ -72,17 +82,22 @@
 //!             Some(stored) if !entry.may_replace(&stored) => Ok(Put::Rejected { stored }),
 //!             stored => {
 //!                 let bytes = entry.to_bytes().into();
-//!                 entries.insert(*key, Stored { bytes, written: Instant::now(), lifetime });
-//!                 Ok(Put::Written { replaced: stored.map(|claim| claim.token()) })
+//!                 entries.insert(
+//!                     *key,
+//!                     Stored {
+//!                         bytes,
+//!                         written: Instant::now(),
+//!                         lifetime,
+//!                     },
+//!                 );
+//!                 Ok(Put::Written {
+//!                     replaced: stored.map(|claim| claim.token()),
+//!                 })
 //!             }
 //!         }
 //!     }
 //!
-//!     async fn remove(
-//!         &self,
-//!         key: &StorageKey,
-//!         token: Token,
-//!     ) -> Result<Option<Entry>, StoreError> {
+//!     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>, StoreError> {
 //!         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
 //!         let stored = read(entries.get(key))?;
 //!         if matches!(&stored, Some(Entry::Claim(claim)) if claim.token == token) {

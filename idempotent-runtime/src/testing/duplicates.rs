@@ -46,8 +46,12 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {
 /// let runtime = IdempotencyRuntime::in_memory(Caller::shared());
-/// let app = Router::new().route("/orders", post(create_order)).layer(Extension(runtime));
-/// let request = Request::post("/orders").header("Idempotency-Key", "k").body(Body::from("tea"));
+/// let app = Router::new()
+///     .route("/orders", post(create_order))
+///     .layer(Extension(runtime));
+/// let request = Request::post("/orders")
+///     .header("Idempotency-Key", "k")
+///     .body(Body::from("tea"));
 /// let response = assert_idempotent(app, request.unwrap()).await;
 /// assert_eq!(response.status(), 200);
 /// # }

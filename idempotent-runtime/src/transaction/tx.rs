@@ -52,10 +52,18 @@ use crate::store::sql::CommitGuard;
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), sqlx::Error> {
 /// // A unit test lends the handler a transaction, and looks at what was written.
-/// let mut transaction = SqlitePool::connect("sqlite::memory:").await?.begin().await?;
-/// sqlx::raw_sql("CREATE TABLE orders (item TEXT)").execute(&mut *transaction).await?;
+/// let mut transaction = SqlitePool::connect("sqlite::memory:")
+///     .await?
+///     .begin()
+///     .await?;
+/// sqlx::raw_sql("CREATE TABLE orders (item TEXT)")
+///     .execute(&mut *transaction)
+///     .await?;
 /// let (tx, receiver) = Tx::lend(transaction);
-/// assert_eq!(create_order(tx.into()).into_inner().await, Ok(StatusCode::CREATED));
+/// assert_eq!(
+///     create_order(tx.into()).into_inner().await,
+///     Ok(StatusCode::CREATED)
+/// );
 ///
 /// let mut transaction = receiver.take().expect("the handler has returned");
 /// let count = sqlx::query_scalar("SELECT count(*) FROM orders");

@@ -74,11 +74,11 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 /// [`start`](crate::IdempotencyRuntime::start) instead.
 ///
 /// ```
-/// use std::time::Duration;
 /// use axum::{Extension, Json, http::StatusCode};
-/// use idempotent_runtime::{BoxError, CallSafety, Caller, IdempotencyRuntime, Steps, Workflow};
 /// use idempotent_runtime::idempotent;
+/// use idempotent_runtime::{BoxError, CallSafety, Caller, IdempotencyRuntime, Steps, Workflow};
 /// use serde::{Deserialize, Serialize};
+/// use std::time::Duration;
 ///
 /// # #[derive(Clone)]
 /// # struct User { id: u64 }
@@ -98,11 +98,17 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 ///     if cents == 0 {
 ///         return Err(StatusCode::BAD_REQUEST);
 ///     }
-///     Ok(TopUp { user: user.id, cents })
+///     Ok(TopUp {
+///         user: user.id,
+///         cents,
+///     })
 /// }
 ///
 /// #[derive(Serialize, Deserialize)]
-/// struct TopUp { user: u64, cents: u64 }
+/// struct TopUp {
+///     user: u64,
+///     cents: u64,
+/// }
 ///
 /// impl Workflow for TopUp {
 ///     const NAME: &str = "top-up";
@@ -116,7 +122,9 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 ///             return Ok(StatusCode::PAYMENT_REQUIRED);
 ///         };
 ///         steps.set_reference(charge_id);
-///         steps.call("credit", &sent, KEYS, |key| shop.credit(key, sent)).await?;
+///         steps
+///             .call("credit", &sent, KEYS, |key| shop.credit(key, sent))
+///             .await?;
 ///         Ok(StatusCode::CREATED)
 ///     }
 /// }
@@ -136,17 +144,11 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 /// From then on, a retry does not run the handler. The input is in plain text until the workflow
 /// ends, so it must not contain a credential or the security code of a card.
 ///
-/// # Releases
+/// # Changes
 ///
-/// A journal can outlive a release, and an old replica can continue a journal that a new one has
-/// begun. So **any change of the steps, the input or the results needs a new [name](Self::NAME)**:
-///
-/// 1. Register the new workflow beside the old one, and deploy.
-/// 2. In the next release, let your handlers and jobs use the new workflow. Now every replica can
-///    continue it, also after a rollback.
-/// 3. Remove the old workflow when its journals have ended.
-///
-/// The [guide](crate::guide::workflows) explains each kind of step.
+/// An old replica can continue a journal that a new one has begun. So any change of the steps, the
+/// input or the results needs a new [name](Self::NAME). The guide says
+/// [how to deploy it](crate::guide::workflow_reference#changing-a-workflow).
 pub trait Workflow: Serialize + DeserializeOwned + Send + 'static {
     /// The name by which a journal finds its workflow: 1 to 64 ASCII letters, digits, `.`, `_` or
     /// `-`. It must not change while journals with this name are open.

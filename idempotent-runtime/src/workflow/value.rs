@@ -20,7 +20,9 @@ impl Steps {
     /// # use idempotent_runtime::{StepError, Steps};
     /// # async fn exchange_rate(_: &str) -> std::io::Result<u64> { Ok(5) }
     /// # async fn pay(steps: &mut Steps) -> Result<u64, StepError> {
-    /// let rate = steps.value("exchange-rate", || exchange_rate("EUR")).await?;
+    /// let rate = steps
+    ///     .value("exchange-rate", || exchange_rate("EUR"))
+    ///     .await?;
     /// # Ok(rate)
     /// # }
     /// ```

@@ -46,7 +46,9 @@ impl Steps {
     ///         let decision = read_decision(request).await?;
     ///         Ok::<_, io::Error>(decision.or(is_late.then_some(false)))
     ///     };
-    ///     steps.wait("approval", Duration::from_hours(72), check).await
+    ///     steps
+    ///         .wait("approval", Duration::from_hours(72), check)
+    ///         .await
     /// }
     /// ```
     ///

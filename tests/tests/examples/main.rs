@@ -7,6 +7,7 @@
 )]
 
 mod hello;
+mod first_workflow;
 mod demos;
 mod production;
 mod orders;

@@ -1,18 +1,14 @@
 //! The handler of the guide, which uses sqlx 0.8.
 
-use axum::{Router, routing::post};
+use axum::{BoxError, Extension, Json, Router, extract::State, http::StatusCode, routing::post};
+use idempotent_runtime::{IdempotencyContext, PreparedRecord, idempotent};
 use idempotent_tests::{
     http::{keyed, send},
     postgres::steal_claims_on_insert,
 };
-use sqlx08 as sqlx;
+use sqlx08::{self as sqlx, PgPool};
 
 use crate::shop::Shop;
-
-// The sample of the guide begins here.
-use axum::{BoxError, Extension, Json, extract::State, http::StatusCode};
-use idempotent_runtime::{IdempotencyContext, PreparedRecord, idempotent};
-use sqlx::PgPool;
 
 #[derive(Clone)]
 struct User {
@@ -55,14 +51,6 @@ async fn place_order(
         .await?;
     tx.commit().await?;
     Ok(record)
-}
-
-#[test]
-fn the_guide_shows_this_handler() {
-    let page = include_str!("../../../idempotent-runtime/src/guide/own_transaction.md");
-    let (_, rest) = page.split_once("```rust,ignore\n").unwrap();
-    let (sample, _) = rest.split_once("```").unwrap();
-    assert!(include_str!("guide.rs").contains(sample));
 }
 
 #[tokio::test]

@@ -65,14 +65,14 @@ impl Shop {
 
     /// `paid` has the payments that belong to no order.
     async fn assert_invoices_balance(&self, statuses: &BTreeMap<String, String>, paid: &[Value]) {
-        let sql = "SELECT invoice::text, state, payment_intent FROM invoice_attempts";
+        let sql = "SELECT invoice::text, state, payment_intent FROM collections";
         let select = sqlx::query_as::<_, (String, String, Option<String>)>(sql);
         let mut expected = Vec::new();
         for (invoice, state, intent) in select.fetch_all(&self.pool).await.unwrap() {
             match (state.as_str(), intent.map(|id| statuses[&id].as_str())) {
                 ("paid", Some("succeeded")) => expected.push(invoice),
                 ("declined" | "failed", None | Some("canceled")) => {}
-                facts => unreachable!("an attempt at invoice {invoice}: {facts:?}"),
+                facts => unreachable!("a collection of invoice {invoice}: {facts:?}"),
             }
         }
         let invoice = |intent: &Value| {

@@ -16,7 +16,7 @@ use crate::{
 async fn the_jobs_of_all_replicas_charge_a_subscription_once_a_month() {
     let shop = subscribed(&[Method::Card, Method::DeclinedCard]).await;
     tokio::join!(shop.start_replica(), shop.start_replica());
-    until_attempts(&shop, &["paid", "declined"]).await;
+    until_collections(&shop, &["paid", "declined"]).await;
     shop.assert_books_balance().await;
 
     // After a week, the library has forgotten the ids.
@@ -24,13 +24,12 @@ async fn the_jobs_of_all_replicas_charge_a_subscription_once_a_month() {
     // The third subscription shows that the job of another replica has run.
     shop.subscribe(1, Method::Card).await;
     shop.start_replica().await;
-    until_attempts(&shop, &["paid", "declined", "paid"]).await;
+    until_collections(&shop, &["paid", "declined", "paid"]).await;
 
     // Three days pass. Not even a wrong due date charges a paid invoice again.
-    let sql =
-        "UPDATE invoices SET next_attempt_at = coalesce(next_attempt_at - '72h'::interval, now())";
+    let sql = "UPDATE invoices SET next_collection_at = coalesce(next_collection_at - '72h'::interval, now())";
     execute(&shop, sql).await;
-    until_attempts(&shop, &["paid", "declined", "declined", "paid"]).await;
+    until_collections(&shop, &["paid", "declined", "declined", "paid"]).await;
     shop.assert_books_balance().await;
 }
 
@@ -38,7 +37,7 @@ async fn the_jobs_of_all_replicas_charge_a_subscription_once_a_month() {
 async fn a_new_card_is_charged_once_although_the_customer_and_two_jobs_try_at_the_same_time() {
     let shop = subscribed(&[Method::DeclinedCard]).await;
     tokio::join!(shop.start_replica(), shop.start_replica());
-    until_attempts(&shop, &["declined"]).await;
+    until_collections(&shop, &["declined"]).await;
     let (_, invoices) = reply(shop.get("ada", "/invoices")).await;
     assert_eq!(invoices[0]["state"], "declined");
     let path = format!("/invoices/{}/pay", invoices[0]["id"]);
@@ -53,40 +52,40 @@ async fn a_new_card_is_charged_once_although_the_customer_and_two_jobs_try_at_th
     assert_eq!(reply(shop.post("ada", &path, "k")).await.0, 415);
     // The retry of the job is three days away.
     assert_eq!(pay("ada").await, 202);
-    until_attempts(&shop, &["declined", "declined"]).await;
+    until_collections(&shop, &["declined", "declined"]).await;
 
     let card = shop.world.emulator.payment_method(Method::Card).await;
     let update = sqlx::query("UPDATE subscriptions SET stripe_card = $1").bind(card);
     update.execute(&shop.pool).await.unwrap();
     shop.world.faults.plan(&[(Confirm, Held)]);
-    let make_due = || execute(&shop, "UPDATE invoices SET next_attempt_at = now()");
+    let make_due = || execute(&shop, "UPDATE invoices SET next_collection_at = now()");
     tokio::join!(make_due(), pay("ada"), pay("ada"), pay("ada"));
-    until_attempts(&shop, &["declined", "declined", "open"]).await;
+    until_collections(&shop, &["declined", "declined", "open"]).await;
     make_due().await;
     assert_eq!(pay("ada").await, 409);
     shop.world.faults.release();
-    until_attempts(&shop, &["declined", "declined", "paid"]).await;
+    until_collections(&shop, &["declined", "declined", "paid"]).await;
     assert_eq!(pay("ada").await, 409);
     shop.assert_books_balance().await;
 }
 
 #[tokio::test]
-async fn an_attempt_whose_replica_died_before_the_start_is_charged() {
+async fn a_collection_whose_replica_died_before_the_start_is_charged() {
     let shop = subscribed(&[Method::Card]).await;
     let sql = "WITH invoice AS (
-            INSERT INTO invoices (subscription, month, cents, next_attempt_at)
+            INSERT INTO invoices (subscription, month, cents, next_collection_at)
             VALUES (1, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM'), 500, NULL) RETURNING id
         )
-        INSERT INTO invoice_attempts (invoice, stripe_customer, stripe_card)
+        INSERT INTO collections (invoice, stripe_customer, stripe_card)
         SELECT invoice.id, stripe_customer, stripe_card FROM invoice, subscriptions";
     execute(&shop, sql).await;
     shop.start_replica().await;
-    until_attempts(&shop, &["paid"]).await;
+    until_collections(&shop, &["paid"]).await;
     shop.assert_books_balance().await;
 }
 
 #[tokio::test]
-async fn no_fault_of_stripe_ends_an_attempt() {
+async fn no_fault_of_stripe_ends_a_collection() {
     let shop = subscribed(&[
         Method::Card,
         Method::Card,
@@ -104,12 +103,12 @@ async fn no_fault_of_stripe_ends_an_attempt() {
         (Cancel, Stored503WithEffect),
     ]);
     shop.start_replica().await;
-    until_attempts(&shop, &["paid", "paid", "paid", "declined"]).await;
+    until_collections(&shop, &["paid", "paid", "paid", "declined"]).await;
     shop.assert_books_balance().await;
 }
 
 #[tokio::test]
-async fn a_hundred_attempts_that_wait_do_not_hold_up_the_next_invoice() {
+async fn a_hundred_collections_that_wait_do_not_hold_up_the_next_invoice() {
     let shop = Shop::start(WEBHOOKS_ONLY).await;
     shop.world.faults.plan(&[(Confirm, Rejected(400)); 100]);
     shop.subscribe(1, Method::Card).await;
@@ -117,7 +116,7 @@ async fn a_hundred_attempts_that_wait_do_not_hold_up_the_next_invoice() {
         SELECT 1, year || '-01', 500 FROM generate_series(1900, 2000) AS year";
     execute(&shop, sql).await;
     let is_one_paid = async || {
-        let sql = "SELECT EXISTS (SELECT FROM invoice_attempts WHERE state = 'paid')";
+        let sql = "SELECT EXISTS (SELECT FROM collections WHERE state = 'paid')";
         let query = sqlx::query_scalar(sql).fetch_one(&shop.pool);
         query.await.unwrap()
     };
@@ -138,13 +137,13 @@ async fn execute(shop: &Shop, sql: &'static str) {
     sqlx::query(sql).execute(&shop.pool).await.unwrap();
 }
 
-/// `expected` has the states of all attempts, in the order of their subscriptions.
-async fn until_attempts(shop: &Shop, expected: &[&str]) {
-    let sql = "SELECT state FROM invoice_attempts attempt JOIN invoices ON invoices.id = invoice
-        ORDER BY subscription, attempt.id";
+/// `expected` has the states of all collections, in the order of their subscriptions.
+async fn until_collections(shop: &Shop, expected: &[&str]) {
+    let sql = "SELECT state FROM collections collection JOIN invoices ON invoices.id = invoice
+        ORDER BY subscription, collection.id";
     let has_states = async || {
         let states = sqlx::query_scalar::<_, String>(sql).fetch_all(&shop.pool);
         states.await.unwrap() == expected
     };
-    eventually(&format!("the attempts are {expected:?}"), has_states).await;
+    eventually(&format!("the collections are {expected:?}"), has_states).await;
 }

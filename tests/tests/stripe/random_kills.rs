@@ -105,8 +105,7 @@ async fn run(deliveries: &[Delivery]) -> Shop {
     let (refunds, ()) = join!(buyers, run.kill_replicas(random));
 
     let is_billed = async || {
-        let count =
-            sqlx::query_scalar::<_, i64>("SELECT count(payment_intent) FROM invoice_attempts");
+        let count = sqlx::query_scalar::<_, i64>("SELECT count(payment_intent) FROM collections");
         usize::try_from(count.fetch_one(&shop.pool).await.unwrap()) == Ok(KILLS)
     };
     eventually("each invoice has a payment", is_billed).await;
@@ -124,7 +123,7 @@ async fn run(deliveries: &[Delivery]) -> Shop {
         world.webhooks.out_of_order(),
     );
     assert_eq!(states.values().sum::<usize>(), PAYMENTS - KILLS);
-    let paid = sqlx::query_scalar("SELECT count(*) FROM invoice_attempts WHERE state = 'paid'");
+    let paid = sqlx::query_scalar("SELECT count(*) FROM collections WHERE state = 'paid'");
     let paid: i64 = paid.fetch_one(&shop.pool).await.unwrap();
     assert_eq!(usize::try_from(paid), Ok(KILLS * 2 / 3), "each good card");
     let sql = "SELECT count(*) FROM orders WHERE item = 'tea' AND state = 'refunded'";

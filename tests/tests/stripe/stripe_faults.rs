@@ -103,7 +103,7 @@ async fn an_order_that_ends_unpaid_without_a_decline_is_reported_as_a_lost_sale(
 }
 
 #[tokio::test]
-async fn the_stock_is_released_only_after_a_cancel_has_had_its_effect() {
+async fn the_stock_is_returned_only_after_a_cancel_has_had_its_effect() {
     let shop = Shop::start(IMPATIENT).await;
     shop.world.webhooks.deliver(&[Delivery::Lost]);
     for faults in [

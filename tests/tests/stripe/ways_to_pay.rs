@@ -30,7 +30,7 @@ async fn a_card_ships_once_although_its_webhooks_and_a_retry_arrive_too() {
 }
 
 #[tokio::test]
-async fn a_declined_or_made_up_card_releases_the_stock_at_once() {
+async fn a_declined_or_made_up_card_returns_the_stock_at_once() {
     let shop = Shop::start(WEBHOOKS_ONLY).await;
     for method in [Method::DeclinedCard, Method::MadeUp] {
         assert_eq!(shop.buy("tea", method).await.0, 402, "{method:?}");

@@ -1,4 +1,5 @@
-//! The tools that tests use, the structure of the source code, and the links of the documents.
+//! The tools that tests use, the structure of the source code, and the links and samples of
+//! the documents.
 
 #![expect(
     clippy::expect_used,
@@ -12,6 +13,7 @@ mod contract_journals;
 mod faulty;
 mod markdown;
 mod proxy;
+mod samples;
 mod source;
 // Cargo downloads the dependencies of all features for it.
 #[cfg(feature = "servers")]

@@ -25,7 +25,10 @@ use crate::{
 /// as a replica, reading a missing key is an error: the master may have this key.
 ///
 /// ```no_run
-/// use idempotent_runtime::{Caller, IdempotencyRuntime, store::{LockedStore, RedisCache}};
+/// use idempotent_runtime::{
+///     Caller, IdempotencyRuntime,
+///     store::{LockedStore, RedisCache},
+/// };
 ///
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let cache = RedisCache::connect("redis://127.0.0.1", "orders-api").await?;

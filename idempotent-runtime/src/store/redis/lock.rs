@@ -36,12 +36,19 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// The Redis user needs the same permissions as for a [`RedisStore`].
 ///
 /// ```no_run
-/// use std::time::Duration;
 /// use idempotent_runtime::{lock::DistributedLock, store::RedisLock};
+/// use std::time::Duration;
 ///
 /// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 /// let lock = RedisLock::connect("redis://127.0.0.1", "billing").await?;
-/// match lock.try_acquire("invoice-run", Duration::from_secs(30), Duration::from_secs(5)).await? {
+/// match lock
+///     .try_acquire(
+///         "invoice-run",
+///         Duration::from_secs(30),
+///         Duration::from_secs(5),
+///     )
+///     .await?
+/// {
 ///     Some(guard) => {
 ///         // .. the work that only one replica may do at a time, then:
 ///         guard.release().await?;

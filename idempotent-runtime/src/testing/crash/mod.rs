@@ -35,14 +35,16 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 /// database, such as an SQLite file.
 ///
 /// ```
-/// use std::{collections::HashSet, convert::Infallible, sync::Mutex, time::Duration};
 /// use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
+/// use std::{collections::HashSet, convert::Infallible, sync::Mutex, time::Duration};
 ///
 /// /// A fake provider, which charges once for each key.
 /// type Charges = Mutex<HashSet<String>>;
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]
-/// struct Payment { cents: u64 }
+/// struct Payment {
+///     cents: u64,
+/// }
 ///
 /// impl Workflow for Payment {
 ///     const NAME: &str = "payment";
@@ -61,7 +63,13 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {
-/// let set_up = async || (MemoryStore::new(), Charges::default(), Payment { cents: 500 });
+/// let set_up = async || {
+///     (
+///         MemoryStore::new(),
+///         Charges::default(),
+///         Payment { cents: 500 },
+///     )
+/// };
 /// testing::crash_test(set_up, async |charges, response| {
 ///     let charges = charges.lock().unwrap().len();
 ///     assert_eq!(charges, if response.is_some() { 1 } else { 0 });
@@ -95,14 +103,16 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 /// A crash test, with its options. Returned by [`crash_test`].
 ///
 /// ```
-/// use std::{convert::Infallible, sync::Mutex, time::Duration};
 /// use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
+/// use std::{convert::Infallible, sync::Mutex, time::Duration};
 ///
 /// /// The row of an invoice.
 /// type Status = Mutex<&'static str>;
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]
-/// struct Invoice { id: u64 }
+/// struct Invoice {
+///     id: u64,
+/// }
 ///
 /// impl Workflow for Invoice {
 ///     const NAME: &str = "invoice";
@@ -114,12 +124,16 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 ///             let is_paid = *status.lock().unwrap() == "paid";
 ///             Ok::<_, Infallible>((is_paid || is_late).then_some(is_paid))
 ///         };
-///         let is_paid = steps.wait("payment", Duration::from_hours(24), check).await?;
+///         let is_paid = steps
+///             .wait("payment", Duration::from_hours(24), check)
+///             .await?;
 ///         let close = async |_key| {
 ///             *status.lock().unwrap() = if is_paid { "settled" } else { "overdue" };
 ///             Ok::<_, Infallible>(())
 ///         };
-///         Ok(steps.call("close", &self.id, CallSafety::SafeToRepeat, close).await?)
+///         Ok(steps
+///             .call("close", &self.id, CallSafety::SafeToRepeat, close)
+///             .await?)
 ///     }
 /// }
 ///
@@ -128,18 +142,22 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 /// let set_up = async || (MemoryStore::new(), Mutex::new("open"), Invoice { id: 17 });
 ///
 /// // The customer pays after five minutes.
-/// testing::crash_test(set_up, async |status, _| assert_eq!(*status.lock().unwrap(), "settled"))
-///     .start("invoice-17")
-///     .while_waiting(async |status, _wait| {
-///         *status.lock().unwrap() = "paid";
-///         Duration::from_mins(5)
-///     })
-///     .await;
+/// testing::crash_test(set_up, async |status, _| {
+///     assert_eq!(*status.lock().unwrap(), "settled")
+/// })
+/// .start("invoice-17")
+/// .while_waiting(async |status, _wait| {
+///     *status.lock().unwrap() = "paid";
+///     Duration::from_mins(5)
+/// })
+/// .await;
 ///
 /// // The customer never pays.
-/// testing::crash_test(set_up, async |status, _| assert_eq!(*status.lock().unwrap(), "overdue"))
-///     .start("invoice-17")
-///     .await;
+/// testing::crash_test(set_up, async |status, _| {
+///     assert_eq!(*status.lock().unwrap(), "overdue")
+/// })
+/// .start("invoice-17")
+/// .await;
 /// # }
 /// ```
 #[must_use = "the test begins when you `.await` it"]

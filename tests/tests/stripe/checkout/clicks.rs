@@ -97,7 +97,7 @@ impl Workflow for OlderCheckout {
 }
 
 #[tokio::test]
-async fn a_release_with_a_new_name_hands_out_the_link_of_the_older_workflow() {
+async fn a_version_with_a_new_name_hands_out_the_link_of_the_older_workflow() {
     let shop = Shop::start(POLLING).await;
     let order = shop.order("tea").await;
     let link = crash_before_start(&shop, order).await;

@@ -32,11 +32,11 @@ async fn a_write_that_lands_after_later_steps_changes_nothing() {
     };
 
     insert("expired").await;
-    orders.release_session("expired").await.unwrap();
+    orders.close_session("expired").await.unwrap();
     insert("paid").await;
     assert!(orders.mark_paid(1).await.unwrap());
     orders.mark_shipped(1).await.unwrap();
-    orders.release_session("expired").await.unwrap();
+    orders.close_session("expired").await.unwrap();
     insert("of a slow click").await;
     orders.mark_paid(1).await.unwrap();
     assert!(!orders.mark_cancelled(1).await.unwrap());
@@ -52,5 +52,5 @@ async fn a_write_that_lands_after_later_steps_changes_nothing() {
     assert_eq!(orders.find(1, 2).await.unwrap().unwrap().state, "refunded");
 
     assert!(orders.mark_paid(3).await.is_err(), "a missing row");
-    assert!(orders.release_session("missing").await.is_err());
+    assert!(orders.close_session("missing").await.is_err());
 }

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    billing::{AttemptOutcome, InvoiceAttempt, Invoices},
+    billing::{Collection, CollectionOutcome, Invoices},
     stripe::PaymentMethod,
 };
 
@@ -22,18 +22,18 @@ pub(super) struct InvoiceModel(Arc<Mutex<Tables>>);
 #[derive(Default)]
 struct Tables {
     invoices: Vec<Invoice>,
-    attempts: Vec<Attempt>,
+    collections: Vec<Row>,
     due: BTreeSet<(Instant, usize)>,
-    /// The open attempt of each invoice.
+    /// The open collection of each invoice.
     open: BTreeMap<usize, usize>,
 }
 
 struct Invoice {
     card: &'static str,
-    outcomes: Vec<AttemptOutcome>,
+    outcomes: Vec<CollectionOutcome>,
 }
 
-struct Attempt {
+struct Row {
     invoice: usize,
     card: &'static str,
     intent: Option<String>,
@@ -52,46 +52,51 @@ impl InvoiceModel {
         self.0.lock().invoices[invoice].card = card;
     }
 
-    /// How the attempts at this invoice have ended.
-    pub(super) fn outcomes(&self, invoice: usize) -> Vec<AttemptOutcome> {
+    /// How the collections of this invoice have ended.
+    pub(super) fn outcomes(&self, invoice: usize) -> Vec<CollectionOutcome> {
         self.0.lock().invoices[invoice].outcomes.clone()
     }
 
-    /// True if no attempt is open, and none is due until this time.
+    /// True if no collection is open, and none is due until this time.
     pub(super) fn is_idle_until(&self, time: Instant) -> bool {
         let tables = self.0.lock();
         tables.open.is_empty() && tables.due.first().is_none_or(|(due, _)| *due > time)
     }
 
     pub(super) fn intents(&self) -> Vec<String> {
-        let attempts = &self.0.lock().attempts;
-        attempts.iter().filter_map(|it| it.intent.clone()).collect()
+        let collections = &self.0.lock().collections;
+        collections
+            .iter()
+            .filter_map(|it| it.intent.clone())
+            .collect()
     }
 }
 
 impl Tables {
-    fn input(&self, id: usize) -> InvoiceAttempt {
-        let attempt = &self.attempts[id];
-        let earlier = &self.invoices[attempt.invoice].outcomes;
+    fn input(&self, id: usize) -> Collection {
+        let collection = &self.collections[id];
+        let earlier = &self.invoices[collection.invoice].outcomes;
         let count = |outcome| earlier.iter().filter(|&&own| own == outcome).count();
-        InvoiceAttempt {
+        Collection {
             id: id.try_into().unwrap(),
-            invoice: attempt.invoice.try_into().unwrap(),
+            invoice: collection.invoice.try_into().unwrap(),
             cents: 500,
             card: PaymentMethod::SavedCard {
-                id: attempt.card.to_owned(),
+                id: collection.card.to_owned(),
                 stripe_customer: "cus_1".to_owned(),
             },
-            earlier_declines: count(AttemptOutcome::Declined).try_into().unwrap(),
-            earlier_failures: count(AttemptOutcome::Failed).try_into().unwrap(),
+            earlier_declines: count(CollectionOutcome::Declined).try_into().unwrap(),
+            earlier_failures: count(CollectionOutcome::Failed).try_into().unwrap(),
         }
     }
 
-    fn open_attempt(&mut self, id: i64) -> Result<&mut Attempt, BoxError> {
+    fn open_collection(&mut self, id: i64) -> Result<&mut Row, BoxError> {
         let id = usize::try_from(id)?;
-        let attempt = self.attempts.get_mut(id);
-        let is_open = |attempt: &&mut Attempt| self.open.get(&attempt.invoice) == Some(&id);
-        Ok(attempt.filter(is_open).ok_or("no such open attempt")?)
+        let collection = self.collections.get_mut(id);
+        let is_open = |collection: &&mut Row| self.open.get(&collection.invoice) == Some(&id);
+        Ok(collection
+            .filter(is_open)
+            .ok_or("no such open collection")?)
     }
 }
 
@@ -101,19 +106,19 @@ impl Invoices for InvoiceModel {
         Ok(())
     }
 
-    async fn open_next_attempt(&self, max_open: u32) -> Result<Option<InvoiceAttempt>, BoxError> {
+    async fn open_next_collection(&self, max_open: u32) -> Result<Option<Collection>, BoxError> {
         let tables = &mut *self.0.lock();
-        let running = (tables.open.values()).filter(|&&id| !tables.attempts[id].is_waiting);
+        let running = (tables.open.values()).filter(|&&id| !tables.collections[id].is_waiting);
         let has_room = running.count() < max_open.try_into()?;
         let mut due =
             (tables.due.iter()).take_while(|(time, _)| has_room && *time <= Instant::now());
         let Some(&(time, invoice)) = due.find(|(_, id)| !tables.open.contains_key(id)) else {
             return Ok(None);
         };
-        let id = tables.attempts.len();
+        let id = tables.collections.len();
         tables.due.remove(&(time, invoice));
         tables.open.insert(invoice, id);
-        tables.attempts.push(Attempt {
+        tables.collections.push(Row {
             invoice,
             card: tables.invoices[invoice].card,
             intent: None,
@@ -122,33 +127,37 @@ impl Invoices for InvoiceModel {
         Ok(Some(tables.input(id)))
     }
 
-    async fn open_attempts(&self) -> Result<Vec<InvoiceAttempt>, BoxError> {
+    async fn open_collections(&self) -> Result<Vec<Collection>, BoxError> {
         let tables = self.0.lock();
         Ok(tables.open.values().map(|&id| tables.input(id)).collect())
     }
 
-    async fn link(&self, attempt: i64, intent: Option<&str>) -> Result<Option<String>, BoxError> {
+    async fn link(
+        &self,
+        collection: i64,
+        intent: Option<&str>,
+    ) -> Result<Option<String>, BoxError> {
         let mut tables = self.0.lock();
-        let linked = &mut tables.open_attempt(attempt)?.intent;
+        let linked = &mut tables.open_collection(collection)?.intent;
         *linked = linked.take().or_else(|| intent.map(str::to_owned));
         Ok(linked.clone())
     }
 
-    async fn mark_waiting(&self, attempt: i64) -> Result<(), BoxError> {
-        self.0.lock().open_attempt(attempt)?.is_waiting = true;
+    async fn mark_waiting(&self, collection: i64) -> Result<(), BoxError> {
+        self.0.lock().open_collection(collection)?.is_waiting = true;
         Ok(())
     }
 
-    async fn plan_retry(&self, attempt: i64, delay: Duration) -> Result<(), BoxError> {
+    async fn plan_retry(&self, collection: i64, delay: Duration) -> Result<(), BoxError> {
         let mut tables = self.0.lock();
-        let invoice = tables.open_attempt(attempt)?.invoice;
+        let invoice = tables.open_collection(collection)?.invoice;
         tables.due.insert((Instant::now() + delay, invoice));
         Ok(())
     }
 
-    async fn close(&self, attempt: i64, outcome: AttemptOutcome) -> Result<(), BoxError> {
+    async fn close(&self, collection: i64, outcome: CollectionOutcome) -> Result<(), BoxError> {
         let mut tables = self.0.lock();
-        let invoice = tables.open_attempt(attempt)?.invoice;
+        let invoice = tables.open_collection(collection)?.invoice;
         tables.open.remove(&invoice);
         tables.invoices[invoice].outcomes.push(outcome);
         Ok(())

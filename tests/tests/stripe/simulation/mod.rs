@@ -23,8 +23,9 @@ use self::{
 };
 use crate::{
     billing::{
-        AttemptOutcome::{Declined, Failed, Paid},
-        Billing, InvoiceAttempt, Invoices as _, run_job,
+        Billing, Collection,
+        CollectionOutcome::{Declined, Failed, Paid},
+        Invoices as _, run_job,
     },
     stripe::{Creation, NewIntent, PaymentMethod, Purpose, Status, Stripe, StripeError},
     world::Call::{self, Cancel, Confirm, Create, Read},
@@ -168,7 +169,7 @@ fn a_fault_that_lasts_raises_an_alert() {
 }
 
 #[test]
-fn attempts_that_keep_failing_raise_an_alert_and_the_invoice_is_paid_after_the_fix() {
+fn collections_that_keep_failing_raise_an_alert_and_the_invoice_is_paid_after_the_fix() {
     for (call, status) in [(Create, 400), (Create, 404), (Confirm, 400)] {
         on_own_clock(async {
             let mut simulation = Simulation::new(&[GOOD_CARD]);
@@ -277,17 +278,17 @@ async fn an_unpaid_invoice_is_tried_again_and_only_declines_count_towards_giving
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_job_logs_a_taken_id_and_starts_the_next_attempt_that_has_no_workflow() {
+async fn the_job_logs_a_taken_id_and_starts_the_next_collection_that_has_no_workflow() {
     let (log, _guard) = Log::begin();
     let mut simulation = Simulation::new(&[GOOD_CARD; 3]);
     let invoices = simulation.invoices.clone();
-    let mut taken = invoices.open_next_attempt(2).await.unwrap().unwrap();
-    invoices.open_next_attempt(2).await.unwrap().unwrap();
-    // Another release has started the first attempt with another input.
+    let mut taken = invoices.open_next_collection(2).await.unwrap().unwrap();
+    invoices.open_next_collection(2).await.unwrap().unwrap();
+    // Another version has started the first collection with another input.
     taken.earlier_failures += 1;
-    let (_, other_release) = simulation.replica(1);
-    other_release
-        .start("invoice-0-attempt-0", taken)
+    let (_, other_version) = simulation.replica(1);
+    other_version
+        .start("invoice-0-collection-0", taken)
         .await
         .unwrap();
 
@@ -359,7 +360,7 @@ impl Simulation {
         let billing = Billing::new(self.stripe.clone(), self.invoices.clone(), replicas);
         let runtime = IdempotencyRuntime::builder(Caller::subject())
             .store(self.store.clone())
-            .workflow::<InvoiceAttempt>(billing.clone())
+            .workflow::<Collection>(billing.clone())
             .build();
         (billing, runtime.unwrap())
     }

@@ -18,7 +18,7 @@ pub(crate) struct Model(pub(super) Arc<Mutex<State>>);
 
 pub(super) struct State {
     pub(super) order: &'static str,
-    pub(super) is_released: bool,
+    pub(super) is_closed: bool,
     pub(super) payment: PaymentStatus,
     pub(super) refund: RefundStatus,
     pub(super) parcels: HashSet<String>,
@@ -49,7 +49,7 @@ impl Model {
     pub(super) fn new(payment: PaymentStatus) -> Self {
         Self(Arc::new(Mutex::new(State {
             order: "unpaid",
-            is_released: false,
+            is_closed: false,
             payment,
             refund: RefundStatus::Missing,
             parcels: HashSet::new(),
@@ -110,8 +110,8 @@ impl Model {
         })
     }
 
-    pub(crate) async fn release_session(&self, _: &str) -> Result<(), BoxError> {
-        self.0.lock().is_released = true;
+    pub(crate) async fn close_session(&self, _: &str) -> Result<(), BoxError> {
+        self.0.lock().is_closed = true;
         Ok(())
     }
 

@@ -68,7 +68,7 @@ fn assert_ended_as(model: &Model, order: &str) {
     assert_eq!(state.parcels.len(), usize::from(order == "shipped"));
     let is_refunded = state.refund == RefundStatus::Succeeded;
     assert_eq!(is_refunded, order == "refunded");
-    assert!(order == "cancelled" || state.is_released != is_paid);
+    assert!(order == "cancelled" || state.is_closed != is_paid);
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn a_fault_that_lasts_has_an_alert_and_the_order_ends_soon_after_it() {
             let runtime = start(&model, item, Settings::default()).await;
             let stats = stats_after(&runtime, 95).await;
             assert!(stats.stuck_age > ALERT_AGE, "{call:?} {status}: {stats:?}");
-            assert!(!model.0.lock().is_released);
+            assert!(!model.0.lock().is_closed);
 
             model.0.lock().fault = None;
             assert_eq!(stats_after(&runtime, 6).await.open, 0, "{call:?} {status}");

@@ -1,5 +1,6 @@
-//! The workflow of one attempt at an invoice. The attempt stays open until its payment, if it has
-//! one, reads paid or closed. Only then can the invoice get another attempt.
+//! A collection is one effort to get an invoice paid. It has a row and this workflow, and stays open
+//! until its payment, if it has one, reads paid or closed. Only then can the invoice get another
+//! collection.
 
 use std::time::Duration;
 
@@ -20,20 +21,20 @@ const PAYMENT_EXPIRY: Duration = Duration::from_hours(1);
 /// The job gives up an invoice after this number of declines.
 const MAX_DECLINES: u32 = 4;
 const DELAY_AFTER_DECLINE: Duration = Duration::from_hours(72);
-/// The delay doubles with each failed attempt.
+/// The delay doubles with each failed collection.
 const MIN_DELAY_AFTER_FAILURE: Duration = Duration::from_mins(15);
 /// With `PAYMENT_EXPIRY`, this charges an invoice within two hours after a fault of Stripe.
 const MAX_DELAY_AFTER_FAILURE: Duration = Duration::from_mins(30);
 /// An invalid request, such as one with a deleted card, stays invalid until a person acts.
 const MAX_DELAY_AFTER_INVALID: Duration = Duration::from_hours(24);
 
-/// A failed attempt ends its workflow, so no alert of the library sees it. This counter has the
-/// failed attempts at an invoice that follow the tolerated ones. `README.md` has its alert.
+/// A failed collection ends its workflow, so no alert of the library sees it. This counter has the
+/// failed collections of an invoice that follow the tolerated ones. `README.md` has its alert.
 pub(super) const REPEATED_FAILURES: &str = "billing.repeated_failures";
 const TOLERATED_FAILURES: u32 = 2;
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct InvoiceAttempt {
+pub(crate) struct Collection {
     pub(crate) id: i64,
     pub(crate) invoice: i64,
     pub(crate) cents: i64,
@@ -43,7 +44,7 @@ pub(crate) struct InvoiceAttempt {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub(crate) enum AttemptOutcome {
+pub(crate) enum CollectionOutcome {
     Paid,
     /// The bank has declined the card.
     Declined,
@@ -51,9 +52,9 @@ pub(crate) enum AttemptOutcome {
     Failed,
 }
 
-impl Workflow for InvoiceAttempt {
+impl Workflow for Collection {
     // Any change of the steps, the input or the results needs a new name.
-    const NAME: &str = "invoice-attempt";
+    const NAME: &str = "collection";
     type State = Billing;
     type Response = ();
 
@@ -63,8 +64,8 @@ impl Workflow for InvoiceAttempt {
         let creation = self.create_payment(billing, steps).await?;
         let outcome = match self.link(billing, steps, creation.as_ref()).await? {
             Some(intent) => self.charge(billing, steps, &intent).await?,
-            None if creation == Some(Creation::Declined) => AttemptOutcome::Declined,
-            None => AttemptOutcome::Failed,
+            None if creation == Some(Creation::Declined) => CollectionOutcome::Declined,
+            None => CollectionOutcome::Failed,
         };
 
         if let Some(delay) = self.retry_delay(outcome, creation.as_ref()) {
@@ -81,17 +82,17 @@ impl Workflow for InvoiceAttempt {
                 invoices.close(self.id, outcome)
             })
             .await?;
-        if outcome != AttemptOutcome::Paid {
+        if outcome != CollectionOutcome::Paid {
             tracing::warn!(invoice = self.invoice, ?outcome, "an invoice is not paid");
         }
-        if outcome == AttemptOutcome::Failed && self.earlier_failures >= TOLERATED_FAILURES {
+        if outcome == CollectionOutcome::Failed && self.earlier_failures >= TOLERATED_FAILURES {
             metrics::counter!(REPEATED_FAILURES).increment(1);
         }
         Ok(())
     }
 }
 
-impl InvoiceAttempt {
+impl Collection {
     /// Returns `None` after an operator's Cancel.
     async fn create_payment(
         &self,
@@ -114,7 +115,7 @@ impl InvoiceAttempt {
             .await
     }
 
-    /// Returns the intent that the row of this attempt has. No other intent is ever confirmed.
+    /// Returns the intent that the row of this collection has. No other intent is ever confirmed.
     async fn link(
         &self,
         billing: &Billing,
@@ -137,7 +138,7 @@ impl InvoiceAttempt {
         billing: &Billing,
         steps: &mut Steps,
         intent: &str,
-    ) -> Result<AttemptOutcome, StepError> {
+    ) -> Result<CollectionOutcome, StepError> {
         let stripe = &billing.stripe;
         let confirmation = steps
             .call("confirm", intent, SafeToRepeat, |_| {
@@ -163,27 +164,27 @@ impl InvoiceAttempt {
             )
             .await?;
         Ok(match (payment, confirmation) {
-            (PaymentOutcome::Paid, _) => AttemptOutcome::Paid,
+            (PaymentOutcome::Paid, _) => CollectionOutcome::Paid,
             // A card that needs 3-D Secure cannot pay without the customer.
             (_, Some(Confirmation::Declined | Confirmation::RequiresAction)) => {
-                AttemptOutcome::Declined
+                CollectionOutcome::Declined
             }
-            _ => AttemptOutcome::Failed,
+            _ => CollectionOutcome::Failed,
         })
     }
 
     /// Returns `None` if the job must not try this invoice again.
     fn retry_delay(
         &self,
-        outcome: AttemptOutcome,
+        outcome: CollectionOutcome,
         creation: Option<&Creation>,
     ) -> Option<Duration> {
         match outcome {
-            AttemptOutcome::Paid => None,
-            AttemptOutcome::Declined => {
+            CollectionOutcome::Paid => None,
+            CollectionOutcome::Declined => {
                 (self.earlier_declines + 1 < MAX_DECLINES).then_some(DELAY_AFTER_DECLINE)
             }
-            AttemptOutcome::Failed => {
+            CollectionOutcome::Failed => {
                 let max_delay = match creation {
                     Some(Creation::Invalid) => MAX_DELAY_AFTER_INVALID,
                     _ => MAX_DELAY_AFTER_FAILURE,
