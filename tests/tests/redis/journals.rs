@@ -184,7 +184,11 @@ async fn the_list_of_paused_journals_reads_only_these_and_drops_a_deleted_one() 
     server.cli(&["DEL", &stored(&deleted)]);
     let paused = async || {
         let page = store.list(JournalList::Paused, ListPosition::START, 100);
-        Vec::from_iter(page.await.unwrap().into_iter().map(|(id, _)| id))
+        page.await
+            .unwrap()
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect::<Vec<_>>()
     };
     assert_eq!(paused().await, [kept]);
     let stats = store.stats().await.unwrap();

@@ -14,8 +14,8 @@ use idempotent_runtime::{
     store::{
         Entry, Put, Result, StorageKey, Store, Token,
         unstable::{
-            AgeRange, CallerId, EntryVersion, JournalEntry, JournalStats, Journals, ListPosition,
-            Swap,
+            AgeRange, CallerId, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
+            ListPosition, Swap,
         },
     },
     testing::LeasedStore,
@@ -74,10 +74,11 @@ impl Journals for SlowIndex {
 
     async fn list(
         &self,
+        list: JournalList,
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<(StorageKey, JournalEntry)>> {
-        self.store.list(after, limit).await
+        self.store.list(list, after, limit).await
     }
 
     async fn list_due(
