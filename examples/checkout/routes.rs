@@ -57,7 +57,8 @@ async fn pay(
     };
     match runtime.start(&session.id, checkout).await {
         Ok(()) => {}
-        // A version with another `NAME` has started the workflow of this session.
+        // This session has a workflow with another `NAME`, from another version of the shop. Another
+        // input has the same error, so an order with a session must never change.
         Err(error) if error.kind() == ErrorKind::WorkflowIdTaken => {}
         Err(error) => return Err(unavailable(error)),
     }

@@ -47,36 +47,10 @@
 //!
 //! The [guide] begins with the four pages that everybody needs. It goes on to
 //! [transactions](guide::transactions), [workflows](guide::workflows) and
-//! [payments](guide::payments).
+//! [payments](guide::payments). The [glossary](guide::glossary) explains terms such as claim, lease
+//! and journal.
 //!
 //! The crate `idempotent` on crates.io is another, unrelated project.
-//!
-//! # Terminology
-//!
-//! - **Claim**: an entry in the store that says "a request with this key is running". Only the
-//!   request that has the claim may run its handler, unless the handler fails open.
-//! - **Lease**: the time for which a claim is valid. The process renews the lease while the handler
-//!   runs. If the process dies, the lease expires, and a retry can run the handler.
-//! - **Record**: the stored response of a successful request. A retry gets this response, and the
-//!   handler does not run.
-//! - **Fingerprint**: a digest of the **payload**: path, query and body. The same key with a
-//!   different payload is rejected.
-//! - **Workflow**: work that a handler returns or a job starts, and that the library finishes, with
-//!   or without the client. Each run of a workflow is an **attempt**.
-//! - **Step**: a part of a workflow, such as a call to a payment provider. Later attempts get its
-//!   stored result, and the step does not run again. A call without a result is **in doubt**.
-//! - **Wait**: a step that repeats a **check** until it has a result, such as an approval. A
-//!   **wake-up** makes it check now. The wait for a [payment](guide::payments) ends when the payment
-//!   is **paid**, or **closed** so that nobody can pay it.
-//! - **Journal**: the entry that records the input and the steps of a workflow. It is open until
-//!   the workflow has a final response, and does not expire before.
-//! - **Worker**: the task in each replica that continues open journals. It does not run a
-//!   **parked** journal, which waits for an operator.
-//! - **Unknown outcome**: a request or a step may or may not have taken effect, for example after a
-//!   timeout of a payment provider. Retries are rejected until an operator decides.
-//! - **Fail open**: while the store is down, the handler runs without a claim, so a duplicate may
-//!   run too. A handler that **fails closed** does not run, and the client gets a 503.
-//! - **Guarded**: a request is guarded if it has a claim, so that no duplicate can run.
 //!
 //! # Features
 //!

@@ -17,7 +17,7 @@
 //!
 //! The function [`admit`](admit()) does everything before the run. If the request may run, it
 //! returns a [`Lease`]. Each command for a key goes through the [`KeyHolder`] of its request.
-//! The documentation of the crate has the terminology.
+//! The glossary of the guide explains the terms.
 
 mod admit;
 mod lease;

@@ -185,5 +185,9 @@ pub mod admin {}
 pub mod upgrades {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("glossary.md")]
+pub mod glossary {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("how_it_works.md")]
 pub mod how_it_works {}
