@@ -162,20 +162,20 @@ impl ScanSchedule {
             // The store may be down, or there may be too many recent entries for one scan.
             self.position = self.position.max(scan.to - SHORT_SPAN);
             self.paused_rounds = 0;
+            if scan.kind == ScanKind::Full {
+                self.unread = None;
+            }
             self.mark_old_entries_unread();
         }
     }
 
+    /// Does not extend a full scan that is under way in slices. With frequent failures it would never
+    /// end, and nothing would read the start of the index again.
     fn mark_old_entries_unread(&mut self) {
-        let to = self.position;
-        let all = Unread {
+        self.unread.get_or_insert_with(|| Unread {
             from: START,
-            to,
+            to: self.position,
             slice: clock::to_millis(clock::FOREVER),
-        };
-        self.unread = Some(Unread {
-            to,
-            ..self.unread.unwrap_or(all)
         });
     }
 

@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use idempotent_runtime::{
     store::{
-        Entry, Put, Result, StorageKey, Store, Token,
+        Entry, Put, Result, StorageKey, Store, StoreError, Token,
         unstable::{
             AgeRange, CallerId, EntryVersion, JournalEntry, JournalList, JournalStats, Journals,
             ListPosition, Swap,
@@ -38,6 +38,9 @@ struct SlowIndex {
     snapshot_age: Duration,
     /// No journal is listed, as if its commit were late.
     hides_journals: AtomicBool,
+    /// Each query waits for a connection.
+    is_overloaded: AtomicBool,
+    fails_next_poll: AtomicBool,
     query_times: Mutex<Vec<Duration>>,
 }
 
@@ -88,6 +91,12 @@ impl Journals for SlowIndex {
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>> {
+        if ages.min.is_zero() && self.fails_next_poll.swap(false, SeqCst) {
+            return Err(StoreError::busy("no free connection"));
+        }
+        if self.is_overloaded.load(SeqCst) {
+            sleep(SECOND / 4).await;
+        }
         let mut page = Vec::new();
         for due in self.store.list_due(workflow, ages, after, limit).await? {
             if let Some(Entry::Journal(journal)) = self.get(&due.key).await? {
@@ -172,4 +181,20 @@ async fn old_journals_are_found_although_each_full_scan_times_out() {
     let _worker = shop.worker();
     sleep(30 * MINUTE).await;
     assert_eq!(shop.provider.calls("ship"), 6);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_journal_behind_the_last_poll_is_found_although_polls_keep_failing() {
+    let (index, shop) = shop_with_snapshot(HOUR);
+    index.is_overloaded.store(true, SeqCst);
+    index.hides_journals.store(true, SeqCst);
+    shop.front().fail_at("ship", "a", Plan::LoseReply).await;
+    let _worker = shop.worker();
+    for round in 0..36 {
+        // The journal appears after an hour.
+        index.hides_journals.store(round < 12, SeqCst);
+        index.fails_next_poll.store(true, SeqCst);
+        sleep(5 * MINUTE).await;
+    }
+    assert_eq!(shop.provider.calls("ship a"), 2);
 }
