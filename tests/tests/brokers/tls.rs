@@ -74,7 +74,7 @@ async fn use_rabbitmq() {
     install_provider();
     let queue = RabbitMq::new(&url, "billing").unwrap();
     let queue = queue.bind("encrypted", PAID);
-    let encrypted = publisher(&url).unwrap().exchange("encrypted");
+    let encrypted = publisher(&url).unwrap().try_exchange("encrypted").unwrap();
     assert_delivers(encrypted, queue).await;
     // Without TLS, the password would be readable on the network.
     let no_tls = publisher(&plain.replace("amqp:", "amqps:")).unwrap();

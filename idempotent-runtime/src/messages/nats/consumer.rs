@@ -226,7 +226,6 @@ impl Nats {
         consumer.check()?;
         let bounds = Duration::from_secs(1)..=Duration::from_hours(1);
         in_bounds("Nats::ack_wait", self.ack_wait, bounds)?;
-        self.connection.options.check()?;
         self.name.insert_str(0, &consumer.settings.endpoint_prefix);
         check_name("consumer name", &self.name)?;
         if self.bindings.is_empty() {

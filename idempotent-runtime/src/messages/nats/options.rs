@@ -28,7 +28,6 @@ use crate::{error::Error, messages::outcome::Failure, tls};
 pub struct NatsOptions {
     client: ConnectOptions,
     credentials_file: Option<PathBuf>,
-    reply_prefix: Option<String>,
     requires_tls: bool,
 }
 
@@ -99,25 +98,19 @@ impl NatsOptions {
     /// Receives replies and messages on subjects with this prefix instead of `_INBOX`. Set it if
     /// the user may subscribe only to its own subjects.
     ///
-    /// The prefix must have 1 to 200 letters, digits, `-` and `_`, with dots only between words.
-    /// Otherwise [`Nats::run`](super::Nats::run) fails, and a publisher reports an outage.
-    #[must_use]
-    pub fn reply_prefix(mut self, prefix: &str) -> Self {
-        self.reply_prefix = Some(prefix.to_owned());
-        self
-    }
-
-    pub(super) fn check(&self) -> Result<(), Error> {
-        let prefix = self.reply_prefix.as_deref();
-        prefix.map_or(Ok(()), |prefix| check_name("reply prefix", prefix))
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the prefix has 1 to 200 letters,
+    /// digits, `-` and `_`, with dots only between words.
+    pub fn try_reply_prefix(mut self, prefix: &str) -> Result<Self, Error> {
+        check_name("reply prefix", prefix)?;
+        self.client = self.client.custom_inbox_prefix(prefix);
+        Ok(self)
     }
 
     /// Returns the options of the client library for one new connection.
     pub(super) async fn for_client(&self) -> Result<ConnectOptions, Failure> {
         let mut client = self.client.clone();
-        if let Some(prefix) = &self.reply_prefix {
-            client = client.custom_inbox_prefix(prefix);
-        }
         if let Some(file) = &self.credentials_file {
             client = client.credentials_file(file).await.map_err(|error| {
                 Failure::permanent(format!("{error}: check the `credentials_file` for NATS"))

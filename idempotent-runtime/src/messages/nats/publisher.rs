@@ -82,39 +82,33 @@ impl NatsPublisher {
 
     /// Begins the subjects with this prefix instead of `events`.
     ///
-    /// The prefix must have 1 to 200 letters, digits, `-` and `_`, with dots only between words.
-    /// Otherwise each call of `publish` reports an [outage](Failure::Outage).
-    #[must_use]
-    pub fn prefix(mut self, prefix: &str) -> Self {
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) unless the prefix has 1 to 200 letters,
+    /// digits, `-` and `_`, with dots only between words.
+    pub fn try_prefix(mut self, prefix: &str) -> Result<Self, Error> {
+        check_name("subject prefix", prefix)?;
         prefix.clone_into(&mut self.prefix);
-        self
+        Ok(self)
     }
 
     /// How long NATS may take to confirm a message. Default 10 s. After that the message counts as
     /// failed and is published again, although NATS may have stored it.
     ///
-    /// The time must be at least 1 ms. Otherwise each call of `publish` reports an
-    /// [outage](Failure::Outage).
-    #[must_use]
-    pub fn confirm_timeout(mut self, limit: Duration) -> Self {
-        self.confirm_timeout = limit;
-        self
-    }
-
-    fn check_options(&self) -> Result<(), Error> {
-        check_name("subject prefix", &self.prefix)?;
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
+    pub fn try_confirm_timeout(mut self, limit: Duration) -> Result<Self, Error> {
         let min = Duration::from_millis(1);
-        at_least("NatsPublisher::confirm_timeout", self.confirm_timeout, &min)?;
-        self.connection.options.check()
+        self.confirm_timeout = at_least("NatsPublisher::try_confirm_timeout", limit, &min)?;
+        Ok(self)
     }
 }
 
 #[async_trait]
 impl Publisher for NatsPublisher {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
-        // An invalid option or wrong credentials must not make dead letters.
-        self.check_options()
-            .map_err(|error| Failure::outage(error.to_string()))?;
+        // Wrong credentials must not make dead letters.
         let jetstream = self.connection.jetstream().await;
         let mut jetstream = jetstream
             .map_err(|failure| Failure::outage(failure.to_string()).with_source_of(failure))?;

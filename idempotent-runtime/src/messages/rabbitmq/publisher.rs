@@ -93,34 +93,28 @@ impl RabbitPublisher {
     /// Publishes to this exchange instead of `events`. If it does not exist, a durable exchange of
     /// the type `topic` is created.
     ///
-    /// The name must have at most 255 bytes. Otherwise each call of `publish` reports an
-    /// [outage](Failure::Outage).
-    #[must_use]
-    pub fn exchange(mut self, name: &str) -> Self {
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration): the name is longer than 255 bytes.
+    pub fn try_exchange(mut self, name: &str) -> Result<Self, Error> {
+        if name.len() > MAX_NAME_LENGTH {
+            let reason = format!("the name of this exchange is longer than 255 bytes: {name:?}");
+            return Err(Error::new(error::ErrorKind::Configuration, reason));
+        }
         name.clone_into(&mut self.exchange);
-        self
+        Ok(self)
     }
 
     /// How long RabbitMQ may take to confirm a message. Default 10 s. After that the message counts
     /// as failed and is published again, although RabbitMQ may have stored it.
     ///
-    /// The time must be at least 1 ms. Otherwise each call of `publish` reports an
-    /// [outage](Failure::Outage).
-    #[must_use]
-    pub fn confirm_timeout(mut self, limit: Duration) -> Self {
-        self.confirm_timeout = limit;
-        self
-    }
-
-    fn check_options(&self) -> Result<(), Error> {
-        let name = &self.exchange;
-        if name.len() > MAX_NAME_LENGTH {
-            let reason = format!("the name of this exchange is longer than 255 bytes: {name:?}");
-            return Err(Error::new(error::ErrorKind::Configuration, reason));
-        }
+    /// # Errors
+    ///
+    /// [`Configuration`](crate::ErrorKind::Configuration) if the time is below 1 ms.
+    pub fn try_confirm_timeout(mut self, limit: Duration) -> Result<Self, Error> {
         let min = Duration::from_millis(1);
-        let limit = self.confirm_timeout;
-        at_least("RabbitPublisher::confirm_timeout", limit, &min).map(drop)
+        self.confirm_timeout = at_least("RabbitPublisher::try_confirm_timeout", limit, &min)?;
+        Ok(self)
     }
 
     /// Publishes the messages, and returns the outcome of each one, in the same order.
@@ -313,9 +307,6 @@ fn failure(error: &lapin::Error) -> Failure {
 #[async_trait]
 impl Publisher for RabbitPublisher {
     async fn publish(&self, messages: &[Message]) -> Result<Vec<Outcome>, Failure> {
-        // An invalid option must not make dead letters.
-        self.check_options()
-            .map_err(|error| Failure::outage(error.to_string()))?;
         let events: Result<Vec<_>, _> = messages.iter().map(Publishing::event).collect();
         self.send(&events?).await
     }

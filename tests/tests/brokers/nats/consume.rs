@@ -119,7 +119,7 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
         { user: billing, password: secret, permissions: { subscribe: "_INBOX_billing.>" } }
     ] }"#;
     let options = none().user_and_password("billing", "secret");
-    assert_logs_in(user, options.reply_prefix("_INBOX_billing")).await;
+    assert_logs_in(user, options.try_reply_prefix("_INBOX_billing").unwrap()).await;
 
     let error = Nats::new("nats://user:secret@host", "billing").unwrap_err();
     assert!(!format!("{error:?}").contains("secret"));
@@ -128,34 +128,31 @@ async fn credentials_come_from_the_options_and_are_not_shown() {
 #[tokio::test]
 async fn an_invalid_option_is_reported_before_the_first_connection() {
     let url = "nats://127.0.0.1:1";
-    let options = NatsOptions::default().reply_prefix("two words");
     let payments = Payments::new().await;
-    let nats = || Nats::new(url, "billing").unwrap();
-    for (name, nats) in [
-        ("ack_wait", nats().ack_wait(Duration::ZERO)),
-        ("reply prefix", nats().options(options.clone())),
-    ] {
-        let consumer = payments.consumer("billing", settings(2)).await;
-        let error = nats
-            .run(consumer, sleep(Duration::from_mins(1)))
-            .await
-            .unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Configuration);
-        assert!(error.to_string().contains(name), "{error}");
-    }
-
+    let consumer = payments.consumer("billing", settings(2)).await;
+    let nats = Nats::new(url, "billing").unwrap().ack_wait(Duration::ZERO);
+    let run = nats.run(consumer, sleep(Duration::from_mins(1))).await;
     let publisher = || NatsPublisher::new(url).unwrap();
-    for (name, publisher) in [
-        ("subject prefix", publisher().prefix("two words")),
+    for (name, result) in [
+        ("ack_wait", run),
+        (
+            "reply prefix",
+            NatsOptions::default()
+                .try_reply_prefix("two words")
+                .map(drop),
+        ),
+        (
+            "subject prefix",
+            publisher().try_prefix("two words").map(drop),
+        ),
         (
             "confirm_timeout",
-            publisher().confirm_timeout(Duration::ZERO),
+            publisher().try_confirm_timeout(Duration::ZERO).map(drop),
         ),
-        ("reply prefix", publisher().options(options)),
     ] {
-        let failure = publisher.publish(&[new_message("paid")]).await.unwrap_err();
-        assert!(matches!(failure, Failure::Outage { .. }), "{failure}");
-        assert!(failure.to_string().contains(name), "{failure}");
+        let error = result.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Configuration);
+        assert!(error.to_string().contains(name), "{error}");
     }
 }
 

@@ -208,7 +208,9 @@ async fn a_publisher_says_why_the_server_stores_nothing() {
     ] {
         let server = NatsServer::with_config(config);
         let publisher = NatsPublisher::new(&server.url()).unwrap();
-        let publisher = publisher.confirm_timeout(Duration::from_secs(3));
+        let publisher = publisher
+            .try_confirm_timeout(Duration::from_secs(3))
+            .unwrap();
         let failure = publish(&publisher, [PAID]).await.remove(0).unwrap_err();
         assert!(failure.to_string().contains(reason), "{failure}");
     }

@@ -104,8 +104,11 @@ impl Broker for TestStream {
     }
 
     fn publisher(&self, url: &str, confirm_timeout: Duration) -> NatsPublisher {
-        let publisher = NatsPublisher::new(url).unwrap().prefix(self.name());
-        publisher.confirm_timeout(confirm_timeout)
+        let publisher = NatsPublisher::new(url).unwrap().try_prefix(self.name());
+        publisher
+            .unwrap()
+            .try_confirm_timeout(confirm_timeout)
+            .unwrap()
     }
 
     async fn send(&self, message: &Message) {

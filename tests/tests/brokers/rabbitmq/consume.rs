@@ -171,7 +171,9 @@ async fn messages_are_consumed_while_the_memory_of_rabbitmq_is_full() {
     })
     .await;
     let publisher = RabbitPublisher::new(&server.url()).unwrap();
-    let publisher = publisher.confirm_timeout(Duration::from_secs(1));
+    let publisher = publisher
+        .try_confirm_timeout(Duration::from_secs(1))
+        .unwrap();
     eventually("the publisher reports an outage", async || {
         let outcome = publisher.publish(&[new_message("paid")]).await;
         matches!(outcome, Err(Failure::Outage { .. }))

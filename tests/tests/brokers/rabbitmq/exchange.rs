@@ -185,8 +185,11 @@ impl Broker for TestExchange {
     }
 
     fn publisher(&self, url: &str, confirm_timeout: Duration) -> RabbitPublisher {
-        let publisher = RabbitPublisher::new(url).unwrap().exchange(&self.name);
-        publisher.confirm_timeout(confirm_timeout)
+        let publisher = RabbitPublisher::new(url).unwrap().try_exchange(&self.name);
+        publisher
+            .unwrap()
+            .try_confirm_timeout(confirm_timeout)
+            .unwrap()
     }
 
     async fn send(&self, message: &Message) {

@@ -15,7 +15,7 @@ use crate::broker::{Broker as _, is_temporary, new_message, publish};
 
 fn publisher(exchange: &TestExchange, url: &str) -> RabbitPublisher {
     let publisher = RabbitPublisher::new(url).unwrap();
-    publisher.exchange(exchange.name())
+    publisher.try_exchange(exchange.name()).unwrap()
 }
 
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
     let mut exchange = TestExchange::new().await;
     // An address can end with a slash.
     let publisher = publisher(&exchange, &format!("{}/", exchange.url()));
-    let publisher = publisher.confirm_timeout(Duration::MAX);
+    let publisher = publisher.try_confirm_timeout(Duration::MAX).unwrap();
     let [Err(Failure::Temporary { reason, .. })] = &*publish(&publisher, ["paid"]).await else {
         panic!("no queue receives the message");
     };
@@ -39,22 +39,6 @@ async fn a_message_is_published_when_a_queue_has_stored_it() {
         Ok(vec![Ok(())])
     );
     assert_eq!(exchange.receive("billing").await.data, b"{}");
-}
-
-#[tokio::test]
-async fn an_invalid_option_is_reported_before_the_first_connection() {
-    let publisher = || RabbitPublisher::new("amqp://127.0.0.1:1").unwrap();
-    for (name, publisher) in [
-        ("255 bytes", publisher().exchange(&"x".repeat(256))),
-        (
-            "confirm_timeout",
-            publisher().confirm_timeout(Duration::ZERO),
-        ),
-    ] {
-        let failure = publisher.publish(&[new_message("paid")]).await.unwrap_err();
-        assert!(matches!(failure, Failure::Outage { .. }), "{failure}");
-        assert!(failure.to_string().contains(name), "{failure}");
-    }
 }
 
 /// An administrator can add the permission later.
@@ -73,7 +57,8 @@ async fn a_message_without_permission_is_a_temporary_failure() {
     declared.await.unwrap();
     let publisher = RabbitPublisher::new(exchange.url())
         .unwrap()
-        .exchange(&name);
+        .try_exchange(&name)
+        .unwrap();
     let outcomes = publish(&publisher, ["paid", "paid"]).await;
     assert!(outcomes.iter().all(is_temporary), "{outcomes:?}");
     let deleted = channel.exchange_delete(name.as_str().into(), ExchangeDeleteOptions::default());
@@ -86,7 +71,9 @@ async fn a_queue_without_confirmations_does_not_delay_others() {
     let mut exchange = TestExchange::new().await;
     exchange.bind("stuck", "few", None).await;
     exchange.bind("billing", "paid", None).await;
-    let publisher = publisher(&exchange, exchange.url()).confirm_timeout(Duration::from_secs(5));
+    let publisher = publisher(&exchange, exchange.url())
+        .try_confirm_timeout(Duration::from_secs(5))
+        .unwrap();
     assert_eq!(publish(&publisher, ["few"]).await, [Ok(())]);
     exchange
         .server
@@ -123,4 +110,19 @@ async fn a_message_without_an_id_fails_permanently() {
         matches!(rejected, Err(Failure::Permanent { .. })),
         "{rejected:?}"
     );
+}
+
+#[test]
+fn an_invalid_option_is_reported_before_the_first_connection() {
+    let publisher = || RabbitPublisher::new("amqp://127.0.0.1:1").unwrap();
+    for (name, result) in [
+        ("255 bytes", publisher().try_exchange(&"x".repeat(256))),
+        (
+            "confirm_timeout",
+            publisher().try_confirm_timeout(Duration::ZERO),
+        ),
+    ] {
+        let error = result.unwrap_err();
+        assert!(error.to_string().contains(name), "{error}");
+    }
 }
