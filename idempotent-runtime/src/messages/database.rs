@@ -85,7 +85,7 @@ impl<DB: SqlDatabase> Database<DB> {
             let values = [values, &[Value::Number(limit.into())]].concat();
             self.try_write(statement, &values, DB::execute).await
         };
-        self.purge_limit.run(write).await.map_err(outage)
+        Ok(self.purge_limit.run(write).await.map_err(outage)?.rows)
     }
 
     async fn try_write<T>(

@@ -82,6 +82,7 @@ pub(crate) struct ScanSchedule {
     position: UnixMillis,
     /// This many rounds read only the recent entries.
     paused_rounds: u32,
+    max_paused_rounds: u32,
     unread: Option<Unread>,
 }
 
@@ -101,7 +102,16 @@ impl ScanSchedule {
             clock,
             position: clock.now(),
             paused_rounds: 0,
+            max_paused_rounds: MAX_PAUSED_ROUNDS,
             unread: None,
+        }
+    }
+
+    /// For rounds with this `interval`. Full scans pause for at most `max_pause`.
+    pub(crate) fn with_max_pause(max_pause: Duration, interval: Duration) -> Self {
+        Self {
+            max_paused_rounds: MAX_PAUSED_ROUNDS.min(whole_rounds(max_pause, interval)),
+            ..Self::new()
         }
     }
 
@@ -180,7 +190,11 @@ impl ScanSchedule {
     }
 
     fn pause(&mut self, took: Duration) {
-        let rounds = took.as_millis() / SCAN_TIME_PER_ROUND.as_millis();
-        self.paused_rounds = MAX_PAUSED_ROUNDS.min(rounds.try_into().unwrap_or(u32::MAX));
+        self.paused_rounds = whole_rounds(took, SCAN_TIME_PER_ROUND).min(self.max_paused_rounds);
     }
+}
+
+fn whole_rounds(time: Duration, round: Duration) -> u32 {
+    let rounds = time.as_nanos() / round.as_nanos();
+    rounds.try_into().unwrap_or(u32::MAX)
 }

@@ -29,6 +29,8 @@ use crate::{
 };
 
 const PAGE_SIZE: usize = 100;
+/// Limits the delay of a journal that a poll has missed, or that the worker could not take over.
+const MAX_FULL_SCAN_PAUSE: Duration = Duration::from_mins(2);
 const MIN_LAG_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_LAG_INTERVAL: Duration = Duration::from_mins(2);
 /// The lag needs a scan from the start of the index. The interval is this many times its duration.
@@ -114,7 +116,8 @@ impl Worker {
         let workflow = lane.workflow;
         let task = BackgroundTask::new("worker");
         let consequence = format!("the worker cannot list the due journals of `{workflow}`");
-        let mut schedule = ScanSchedule::new();
+        let interval = self.engine.settings.workflows.worker_interval;
+        let mut schedule = ScanSchedule::with_max_pause(MAX_FULL_SCAN_PAUSE, interval);
         loop {
             for scan in schedule.next_round() {
                 let began = clock::now();
@@ -125,7 +128,7 @@ impl Worker {
                 };
                 schedule.succeeded(scan, took);
             }
-            sleep(self.engine.settings.workflows.worker_interval).await;
+            sleep(interval).await;
         }
     }
 

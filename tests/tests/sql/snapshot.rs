@@ -33,8 +33,9 @@ struct Table {
 
 impl Table {
     async fn with_old_entries() -> Self {
-        // A table of this size would be read without an index.
-        let database = PostgresDatabase::with(&["enable_seqscan = off"]).await;
+        // A table of this size would be read without an index. The first setting makes the start-up
+        // check look so expensive that PostgreSQL would spend seconds on compiling it.
+        let database = PostgresDatabase::with(&["enable_seqscan = off", "jit = off"]).await;
         let store = stores::postgres(database.pool(2)).await;
         let admin = database.pool(3);
         let insert = format!(
@@ -138,6 +139,19 @@ async fn purges_after_a_slow_one_skip_the_old_entries_and_a_late_commit_is_still
     }
     assert_eq!(purge().await, 1);
     assert_eq!(table.full_scans().await, 2);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_full_scan_that_has_purged_many_rows_is_not_repeated() {
+    let table = Table::with_old_entries().await;
+    for minutes in 1..=150 {
+        table.insert_expired(&format!("{minutes} minutes")).await;
+    }
+    let purge = async || Store::purge(&table.store).await.unwrap();
+    assert_eq!(table.slow_down(purge()).await, 150);
+    assert_eq!(purge().await, 0);
+    assert_eq!(table.full_scans().await, 1);
 }
 
 #[tokio::test]

@@ -61,7 +61,7 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 
-use self::purge_limit::MIN_ROWS;
+use self::purge_limit::Purged;
 #[cfg(feature = "postgres")]
 pub(crate) use self::record_statement::RecordStatement;
 #[cfg(feature = "messages")]
@@ -312,15 +312,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// The database cannot be reached, or rejects the command.
     pub async fn purge(&self) -> Result<u64, StoreError> {
         let mut all = 0;
-        while let purged @ 1.. = self.purge_batch(|| AgeRange::ALL).await? {
+        while let purged @ 1.. = self.purge_batch(|| AgeRange::ALL).await?.rows {
             all += purged;
         }
         Ok(all)
     }
 
-    /// Removes rows that have expired `ages` ago. Removes fewer than `MIN_ROWS` only if no other
-    /// such row is left, or if other transactions are changing the rest.
-    async fn purge_batch(&self, ages: impl Fn() -> AgeRange + Copy) -> Result<u64, StoreError> {
+    /// Removes rows that have expired `ages` ago. Skips those that another transaction is changing.
+    async fn purge_batch(&self, ages: impl Fn() -> AgeRange + Copy) -> Result<Purged, StoreError> {
         let purge = |limit: u32| async move {
             let (mut connection, _permit) = self.writer().await?;
             let AgeRange { min, max } = ages();
@@ -595,13 +594,14 @@ impl<DB: SqlDatabase> Store for SqlStore<DB> {
         for scan in scans {
             let began = clock::now();
             let purged = self.purge_batch(|| scan.ages()).await;
-            match purged {
-                // More rows may be left, so the next purge repeats this scan.
-                Ok(MIN_ROWS..) => return Ok(all + purged?),
-                Ok(_) => self.purge_scans.lock().succeeded(scan, began.elapsed()),
-                Err(_) => self.purge_scans.lock().failed(scan, began.elapsed()),
+            let mut schedule = self.purge_scans.lock();
+            let purged = purged.inspect_err(|_| schedule.failed(scan, began.elapsed()))?;
+            all += purged.rows;
+            if purged.has_more {
+                // The next purge repeats this scan.
+                break;
             }
-            all += purged?;
+            schedule.succeeded(scan, began.elapsed());
         }
         Ok(all)
     }

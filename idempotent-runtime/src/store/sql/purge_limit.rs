@@ -5,7 +5,15 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use super::errors::is_timeout;
 
 /// The runtime takes a purge of fewer rows as a sign that none are left, and pauses.
-pub(super) const MIN_ROWS: u64 = 100;
+const MIN_ROWS: u64 = 100;
+
+/// What one call of [`PurgeLimit::run`] has done.
+#[derive(Debug, Default)]
+pub(crate) struct Purged {
+    pub(crate) rows: u64,
+    /// The last statement has reached its limit, so more rows may be left.
+    pub(crate) has_more: bool,
+}
 
 /// Shrinks after a timeout, and then grows slowly. With a fixed limit, each purge would repeat the
 /// same slow statement, and delete nothing.
@@ -24,12 +32,11 @@ impl PurgeLimit {
     }
 
     /// Calls `statement` with the limit, until it has changed `MIN_ROWS` rows or none are left.
-    /// Returns the number of changed rows.
-    pub(crate) async fn run<F>(&self, statement: impl Fn(u32) -> F) -> sqlx::Result<u64>
+    pub(crate) async fn run<F>(&self, statement: impl Fn(u32) -> F) -> sqlx::Result<Purged>
     where
         F: Future<Output = sqlx::Result<u64>>,
     {
-        let mut all = 0;
+        let mut rows = 0;
         loop {
             let limit = self.rows.load(Relaxed);
             match statement(limit).await {
@@ -40,9 +47,10 @@ impl PurgeLimit {
                 Ok(changed) => {
                     self.rows
                         .store(self.max.min(limit + limit / 8 + 1), Relaxed);
-                    all += changed;
-                    if changed < limit.into() || all >= MIN_ROWS {
-                        return Ok(all);
+                    rows += changed;
+                    let has_more = changed >= limit.into();
+                    if !has_more || rows >= MIN_ROWS {
+                        return Ok(Purged { rows, has_more });
                     }
                 }
             }

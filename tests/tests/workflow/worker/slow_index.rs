@@ -158,17 +158,21 @@ async fn most_polls_leave_out_the_old_entries_and_a_due_journal_waits_for_one_po
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_journal_that_appears_behind_the_last_poll_waits_for_at_most_25_polls() {
-    let (index, shop) = shop_with_snapshot(HOUR);
-    index.hides_journals.store(true, SeqCst);
-    shop.front().fail_at("ship", "a", Plan::LoseReply).await;
-    advance(MINUTE).await;
-    let _worker = shop.worker();
-    sleep(SECOND).await;
+async fn a_journal_that_appears_behind_the_last_poll_waits_for_two_minutes_and_one_poll() {
+    for interval in [5 * SECOND, MINUTE, HOUR] {
+        let (index, shop) = shop_with_snapshot(HOUR);
+        let shop =
+            shop.with_settings(|settings| settings.workflows(|it| it.worker_interval(interval)));
+        index.hides_journals.store(true, SeqCst);
+        shop.front().fail_at("ship", "a", Plan::LoseReply).await;
+        advance(MINUTE).await;
+        let _worker = shop.worker();
+        sleep(SECOND).await;
 
-    index.hides_journals.store(false, SeqCst);
-    sleep(25 * 5 * SECOND + 2 * SECOND).await;
-    assert_eq!(shop.provider.calls("ship a"), 2);
+        index.hides_journals.store(false, SeqCst);
+        sleep(2 * MINUTE + interval + 2 * SECOND).await;
+        assert_eq!(shop.provider.calls("ship a"), 2, "{interval:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
