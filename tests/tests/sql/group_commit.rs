@@ -491,13 +491,30 @@ async fn a_request_runs_once_if_a_connection_dies_right_after_its_batch() {
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
     let service = Service::on([store.clone()]);
-    let replica = service.replica_with(Settings::default());
+    let replica = service.replica_with(Settings::default().store_grace_period(SOON * 5));
     open_both_connections(&store).await;
     assert_claimed(&store, 0..1).await;
     proxy.strand();
-    replica.send("/", "tea").await.assert_fresh(201);
+    // The claim waits for the timeout of a command, and is then sent on another connection.
+    let reply = timeout(Duration::from_secs(20), replica.send("/", "tea")).await;
+    reply.unwrap().assert_fresh(201);
     replica.send("/", "tea").await.assert_replayed(201);
     assert_eq!(service.runs.count(), 1);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_connection_is_tested_again_after_the_process_has_stalled() {
+    let database = PostgresDatabase::new().await;
+    let (proxy, pool) = proxied(database.url(), 5);
+    let store = stores::postgres(pool).await;
+    open_both_connections(&store).await;
+    assert_claimed(&store, 0..1).await;
+    proxy.strand();
+    // This blocks the only thread of the runtime.
+    std::thread::sleep(Duration::from_millis(100));
+    let next = assert_claimed(&store, 1..2);
+    timeout(SOON * 2, next).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

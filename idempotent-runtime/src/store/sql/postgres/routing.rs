@@ -140,7 +140,10 @@ impl SqlPool<Postgres> for PostgresPool {
     async fn linger(&self, next_write: impl Future + Send) -> bool {
         // The server may allow only one own connection, so a command may be waiting for this one.
         let is_spare_needed = self.spare_permits.available_permits() < self.limits.spare as usize;
-        !is_spare_needed && timeout(LINGER, next_write).await.is_ok()
+        let began = clock::now();
+        let has_write = !is_spare_needed && timeout(LINGER, next_write).await.is_ok();
+        // If this process has stalled, `timeout` also accepts a write that has come much later.
+        has_write && began.elapsed() < 2 * LINGER
     }
 
     async fn begin(
