@@ -56,26 +56,33 @@ pub(super) async fn update_gauges(engine: Weak<Engine>) {
             ]);
             metrics::journal_ages(stats.oldest_age, stats.stuck_age);
         } else if interval > MIN_INTERVAL {
-            let listed = task.attempt(consequence, count_lists(&*store)).await;
-            // If these small queries fail too, the cause is an outage, and not the size of the table.
-            if listed.is_none() {
-                interval = MIN_INTERVAL;
+            // With millions of waits, each count can time out. The alerts must still notice a journal
+            // that needs an operator. These journals have their own lists, without the waits.
+            match task.attempt(consequence, report_stopped(&*store)).await {
+                Some(()) => _ = task.attempt(consequence, report_in_doubt(&*store)).await,
+                // These queries are small, so the cause is an outage, and not the size of the table.
+                None => interval = MIN_INTERVAL,
             }
         }
     }
 }
 
-/// With millions of waits, each count can time out. The alerts must still notice a journal that
-/// needs an operator. These journals have their own lists, whose cost does not depend on the waits.
-async fn count_lists(store: &dyn Store) -> store::Result<()> {
+async fn report_stopped(store: &dyn Store) -> store::Result<()> {
     let parked = count_list(store, JournalList::Parked).await?;
     let paused = count_list(store, JournalList::Paused).await?;
+    metrics::journal_counts([
+        ("idempotency.journals_parked", parked.parked),
+        ("idempotency.journals_paused", paused.paused),
+    ]);
+    Ok(())
+}
+
+/// Every call passes through this list, so it can be slow while a snapshot keeps its old entries.
+async fn report_in_doubt(store: &dyn Store) -> store::Result<()> {
     let in_doubt = count_list(store, JournalList::InDoubt).await?;
     metrics::journal_counts([
         ("idempotency.journals_in_doubt", in_doubt.in_doubt),
         ("idempotency.journals_crashing", in_doubt.crashing),
-        ("idempotency.journals_parked", parked.parked),
-        ("idempotency.journals_paused", paused.paused),
     ]);
     Ok(())
 }

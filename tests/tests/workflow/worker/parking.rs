@@ -192,19 +192,36 @@ async fn the_lists_of_parked_paused_and_in_doubt_journals_do_not_search_other_jo
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_parked_workflow_is_reported_although_each_count_times_out() {
-    let metrics = Metrics::new();
-    let _recording = metrics.record();
+/// This replica has no workflows, so only its gauges read the store.
+async fn replica_beside_a_parked_workflow() -> Replica {
     let shop = Shop::leased().with_script(charge_without_keys);
     let front = shop.front();
     shop.provider.next("charge", Plan::LoseReply);
     front.pay("a").await;
     front.parked("a").await;
-    drop(front);
+    shop.with_release(Release::NoWorkflows).front()
+}
 
-    // Without workflows, only the gauges read the store.
-    let replica = shop.with_release(Release::NoWorkflows).front();
+#[tokio::test(start_paused = true)]
+async fn a_parked_workflow_is_reported_although_the_list_in_doubt_times_out_too() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let replica = replica_beside_a_parked_workflow().await;
+    // The count, and the lists of parked journals, paused journals and journals in doubt.
+    let answer = Fault::Delay(Duration::ZERO);
+    for fault in [Fault::Hang, answer, answer, Fault::Hang] {
+        replica.link.next(Operation::Read, fault);
+    }
+    sleep(Duration::from_mins(8)).await;
+    assert_eq!(metrics.value("journals_parked"), Some(1));
+    assert_eq!(replica.link.seen(Operation::Read), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_parked_workflow_is_reported_although_each_count_times_out() {
+    let metrics = Metrics::new();
+    let _recording = metrics.record();
+    let replica = replica_beside_a_parked_workflow().await;
     replica.link.next(Operation::Read, Fault::Hang);
     sleep(Duration::from_mins(8)).await;
     assert_eq!(metrics.value("journals_parked"), Some(1));
