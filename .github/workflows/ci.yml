@@ -8,10 +8,10 @@ on:
 permissions:
   contents: read
 
-# A new push cancels the run of the previous one.
+# A new push to a pull request cancels the run of the previous one.
 concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
-  cancel-in-progress: true
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 env:
   CARGO_INCREMENTAL: 0

@@ -121,10 +121,15 @@ async fn each_message_has_one_effect_when_its_consumers_are_killed<B: Broker>() 
     let (mut broker, payments) = (B::new().await, Payments::on(database.pool(5)).await);
     let arguments = Arguments::new(&database, &mut broker, &payments.pool).await;
 
-    let mut running = arguments.start_consumer().await;
+    // A consumer that ran already could handle all messages before the first kill.
+    let consumer = payments
+        .consumer("billing", MessageBusSettings::default())
+        .await;
+    broker.create_queues("billing", consumer).await;
     for n in 0..MESSAGES {
         broker.publish(&n.to_string(), &paid(&n.to_string())).await;
     }
+    let mut running = arguments.start_consumer().await;
     for kill in 0..KILLS {
         let before = attempts(&payments.pool).await;
         eventually("the consumer is running", async || {

@@ -109,6 +109,7 @@ fn visible(program: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs rustfmt")]
 fn each_sample_is_formatted() {
     let mut samples = samples(&workspace());
     samples.retain(|sample| sample.is_rust() && sample.source().is_none());
