@@ -97,7 +97,7 @@ fn flag(name: &str, field: &str) -> Result<Option<bool>, Problem> {
 }
 
 #[derive(Serialize)]
-pub(super) struct JournalList {
+pub(super) struct JournalListView {
     journals: Vec<JournalView>,
     next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -109,7 +109,7 @@ pub(super) struct JournalList {
 struct ListPage<'a> {
     layout: &'a Layout,
     query: ListQuery,
-    list: Option<JournalList>,
+    list: Option<JournalListView>,
 }
 
 pub(super) async fn page(
@@ -128,18 +128,18 @@ pub(super) async fn page(
 pub(super) async fn json(
     State(admin): State<Admin>,
     query: Result<Query<ListQuery>, QueryRejection>,
-) -> Result<Json<JournalList>, Problem> {
+) -> Result<Json<JournalListView>, Problem> {
     read(&admin, &query?.0).await.map(Json)
 }
 
-async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalList, Problem> {
+async fn read(admin: &Admin, query: &ListQuery) -> Result<JournalListView, Problem> {
     let (operator, filter) = (admin.runtime.operator(), query.parse()?);
     let total = match flag("count", &query.count)? {
         Some(true) => Some(operator.count(&filter).await?),
         _ => None,
     };
     let page = operator.journals(&filter).await?;
-    Ok(JournalList {
+    Ok(JournalListView {
         journals: page
             .journals
             .into_iter()

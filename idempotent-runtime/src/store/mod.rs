@@ -202,8 +202,9 @@ pub trait Store: Any + Send + Sync {
     /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
-    /// Renews a claim that this store has confirmed before. The result is that of
-    /// [`put`](Self::put), which this method calls by default.
+    /// Puts the claim of a request whose handler is already running. This method must behave like
+    /// [`put`](Self::put), which it calls by default. The key may be free, for example because the
+    /// handler has failed open.
     ///
     /// A store whose writes wait in a queue sends a renewal before the claims of new keys. Otherwise
     /// a flood of new keys could let the lease of a running request expire. So a store that wraps

@@ -29,8 +29,7 @@ use crate::{
 pub enum Operation {
     /// The request puts its claim. It retries this command if it gets no reply.
     Claim,
-    /// The request puts its claim again, to renew the lease. The store has confirmed the claim
-    /// before.
+    /// The request puts its claim again while its handler runs, to renew the lease.
     Renew,
     /// A journal is changed: by a step, a takeover, a decision, or at the end of an attempt.
     Journal,

@@ -258,7 +258,8 @@ async fn swap_entry<DB: SqlDatabase>(
     check_savepoints::<DB>(transaction)?;
     let has_other_roles = &store.table.locate(&*store.pool).await?.has_other_roles;
     // SQLite has no roles, but only `leave` notices that its transaction has ended.
-    let role = if DB::DIALECT == Dialect::Sqlite || has_other_roles.load(Relaxed) {
+    let leaves_role = DB::DIALECT == Dialect::Sqlite || has_other_roles.load(Relaxed);
+    let role = if leaves_role {
         HandlerRole::leave(store, transaction).await?
     } else {
         HandlerRole(None)
@@ -273,7 +274,7 @@ async fn swap_entry<DB: SqlDatabase>(
         }
     };
     Err(match source(&error) {
-        Some(denied) if is_access_denied(denied) => {
+        Some(denied) if !leaves_role && is_access_denied(denied) => {
             has_other_roles.store(true, Relaxed);
             StoreError::busy(format!("{}. {NEW_ROLE}", reason(denied))).with_source_of(error)
         }

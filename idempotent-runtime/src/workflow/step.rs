@@ -1,5 +1,7 @@
 //! What all kinds of steps do: match the journal, write to it, and read the result back.
 
+use std::any::type_name;
+
 use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -147,7 +149,8 @@ impl<'a> CurrentStep<'a> {
             Err(error) => {
                 let message = "has a result that cannot be read back from its JSON: change its \
                     type, or correct the result with a decision";
-                let cause = describe_json_error(&error);
+                let problem = describe_json_error(&error);
+                let cause = format!("{problem}, expected {}", type_name::<T>());
                 Err(self.error_from(StepErrorKind::InvalidResult, message, cause))
             }
         }
