@@ -57,8 +57,8 @@ async fn pay(
     };
     match runtime.start(&session.id, checkout).await {
         Ok(()) => {}
-        // This session has a workflow with another `NAME`, from another version of the shop. Another
-        // input has the same error, so an order with a session must never change.
+        // Another version of the shop has already started a workflow for this session. A changed
+        // order would cause this error too, so never change an order that has a session.
         Err(error) if error.kind() == ErrorKind::WorkflowIdTaken => {}
         Err(error) => return Err(unavailable(error)),
     }

@@ -133,16 +133,22 @@ impl Caller {
     /// If the function returns a response, the client gets this response unchanged. Nothing is
     /// stored, and the handler does not run.
     ///
+    /// Use only what your authentication has verified. If the function believed a header that any
+    /// client can set, a client could get the responses of another caller.
+    ///
     /// ```
     /// use axum::{http::StatusCode, response::IntoResponse};
     /// use idempotent_runtime::{Caller, Subject};
     ///
-    /// let caller = Caller::from_fn(|parts| match parts.headers.get("x-account") {
-    ///     Some(account) => match account.to_str() {
-    ///         Ok(account) => Ok(Some(Subject::new(account))),
-    ///         Err(_) => Err(StatusCode::BAD_REQUEST.into_response()),
-    ///     },
-    ///     None => Ok(None),
+    /// /// Your authentication middleware inserts this value.
+    /// #[derive(Clone)]
+    /// struct Account {
+    ///     id: String,
+    /// }
+    ///
+    /// let caller = Caller::from_fn(|parts| match parts.extensions.get::<Account>() {
+    ///     Some(account) => Ok(Some(Subject::new(&account.id))),
+    ///     None => Err(StatusCode::UNAUTHORIZED.into_response()),
     /// });
     /// # drop(caller);
     /// ```
