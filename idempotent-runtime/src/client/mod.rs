@@ -4,46 +4,44 @@
 //! that sends such a request again, with the same key and the same body, until there is a response.
 //! The server does the work once, and every attempt gets the same response.
 //!
+//! In this example, the server at `url` creates the order, but a gateway replaces its first
+//! response with a 502. The client retries, and gets the replay:
+//!
 //! ```
-//! use axum::{Extension, Router, http::StatusCode, routing::post};
-//! use idempotent_runtime::{
-//!     Caller, IdempotencyRuntime,
-//!     client::{ResponseExt, Retry},
-//!     idempotent,
-//! };
+//! use idempotent_runtime::client::{ResponseExt, Retry};
+//! use reqwest::StatusCode;
 //! use reqwest_middleware::ClientBuilder;
-//! use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 //!
-//! static ORDERS: AtomicU32 = AtomicU32::new(0);
-//!
-//! #[idempotent]
-//! async fn create_order(item: String) -> (StatusCode, String) {
-//!     (
-//!         StatusCode::CREATED,
-//!         format!("order {} of {item}", ORDERS.fetch_add(1, Relaxed) + 1),
-//!     )
-//! }
-//!
+//! # use axum::{Extension, Router, routing::post};
+//! # use idempotent_runtime::{Caller, IdempotencyRuntime, idempotent};
+//! # use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+//! # static ORDERS: AtomicU32 = AtomicU32::new(0);
+//! # #[idempotent]
+//! # async fn create_order(item: String) -> (StatusCode, String) {
+//! #     (
+//! #         StatusCode::CREATED,
+//! #         format!("order {} of {item}", ORDERS.fetch_add(1, Relaxed) + 1),
+//! #     )
+//! # }
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // A server whose first response is lost after the work is done.
-//! static LOST: AtomicU32 = AtomicU32::new(0);
-//! let app = Router::new()
-//!     .route("/orders", post(create_order))
-//!     .layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())))
-//!     .layer(axum::middleware::map_response(
-//!         async |response: axum::response::Response| {
-//!             if LOST.fetch_add(1, Relaxed) == 0 {
-//!                 Err(StatusCode::BAD_GATEWAY)
-//!             } else {
-//!                 Ok(response)
-//!             }
-//!         },
-//!     ));
-//! let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-//! let url = format!("http://{}/orders", listener.local_addr()?);
-//! tokio::spawn(async { axum::serve(listener, app).await });
-//!
+//! # // A server whose first response is lost after the work is done.
+//! # static LOST: AtomicU32 = AtomicU32::new(0);
+//! # let app = Router::new()
+//! #     .route("/orders", post(create_order))
+//! #     .layer(Extension(IdempotencyRuntime::in_memory(Caller::shared())))
+//! #     .layer(axum::middleware::map_response(
+//! #         async |response: axum::response::Response| {
+//! #             if LOST.fetch_add(1, Relaxed) == 0 {
+//! #                 Err(StatusCode::BAD_GATEWAY)
+//! #             } else {
+//! #                 Ok(response)
+//! #             }
+//! #         },
+//! #     ));
+//! # let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+//! # let url = format!("http://{}/orders", listener.local_addr()?);
+//! # tokio::spawn(async { axum::serve(listener, app).await });
 //! let client = ClientBuilder::new(reqwest::Client::new())
 //!     .with(Retry::new())
 //!     .build();

@@ -53,11 +53,6 @@ pub mod own_transaction {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("receipts.md")]
-///
-/// ## The file to copy
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/receipt.rs")]
-/// ```
 pub mod receipts {}
 
 #[doc = include_str!("rustdoc_links.txt")]
@@ -78,31 +73,6 @@ pub mod messages {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(not(doctest), doc = include_str!("recipes.md"))]
-///
-/// ## A Stripe webhook
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/stripe.rs")]
-/// ```
-/// All webhook recipes check signatures with this module:
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/signature.rs")]
-/// ```
-/// ## A GitHub webhook
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/github.rs")]
-/// ```
-/// ## Standard Webhooks
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/standard_webhooks.rs")]
-/// ```
-/// ## A nightly job on several replicas
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/nightly.rs")]
-/// ```
-/// ## A checkout of the Agentic Commerce Protocol
-/// ```rust,ignore
-#[doc = include_str!("../../recipes/acp.rs")]
-/// ```
 pub mod recipes {}
 
 #[doc = include_str!("rustdoc_links.txt")]

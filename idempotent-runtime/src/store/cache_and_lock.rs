@@ -117,82 +117,56 @@ pub trait Cache: Send + Sync + 'static {
 ///
 /// # Examples
 ///
+/// Implement [`Cache`] for the cache that your service has already. Here, a map stands in for it:
+///
 /// ```
-/// use axum::{Extension, Router, body::Body, http::Request, routing::post};
 /// use bytes::Bytes;
-/// use idempotent_runtime::{
-///     Caller, IdempotencyRuntime, idempotent,
-///     lock::InProcessLock,
-///     store::{Cache, LockedStore, StoreError},
-/// };
+/// use idempotent_runtime::store::{Cache, StoreError};
 /// use std::{
 ///     collections::HashMap,
-///     sync::{Arc, Mutex},
 ///     time::{Duration, Instant},
 /// };
-/// use tower::ServiceExt;
+/// use tokio::sync::Mutex;
 ///
-/// /// The cache that the service has already.
-/// #[derive(Default)]
 /// struct MyCache(Mutex<HashMap<String, (Bytes, Instant)>>);
 ///
 /// impl Cache for MyCache {
 ///     async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
-///         let values = self
-///             .0
-///             .lock()
-///             .map_err(|_| StoreError::unavailable("poisoned"))?;
-///         let value = values
-///             .get(key)
-///             .filter(|(_, expires)| *expires > Instant::now());
-///         Ok(value.map(|(value, _)| value.clone()))
+///         match self.0.lock().await.get(key) {
+///             Some((value, expires)) if *expires > Instant::now() => Ok(Some(value.clone())),
+///             _ => Ok(None),
+///         }
 ///     }
 ///
 ///     async fn set(&self, key: &str, value: Bytes, expiry: Duration) -> Result<(), StoreError> {
-///         let mut values = self
-///             .0
-///             .lock()
-///             .map_err(|_| StoreError::unavailable("poisoned"))?;
+///         let mut values = self.0.lock().await;
 ///         values.insert(key.to_owned(), (value, Instant::now() + expiry));
 ///         Ok(())
 ///     }
 ///
 ///     async fn remove(&self, key: &str) -> Result<(), StoreError> {
-///         self.0
-///             .lock()
-///             .map_err(|_| StoreError::unavailable("poisoned"))?
-///             .remove(key);
+///         self.0.lock().await.remove(key);
 ///         Ok(())
 ///     }
 /// }
+/// ```
 ///
-/// #[idempotent]
-/// async fn shout(text: String) -> String {
-///     text.to_uppercase()
-/// }
+/// Then combine the cache with a lock, and give this store to the runtime:
 ///
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// // With several replicas, use a lock that all of them share.
-/// let store = LockedStore::new(MyCache::default()).lock(InProcessLock::new());
-/// let runtime = IdempotencyRuntime::builder(Caller::shared())
-///     .store(store)
-///     .build()?;
-/// let app = Router::new()
-///     .route("/shout", post(shout))
-///     .layer(Extension(runtime));
-///
-/// let attempt = || {
-///     Request::post("/shout")
-///         .header("Idempotency-Key", "k")
-///         .body(Body::from("tea"))
+/// ```
+/// use idempotent_runtime::{
+///     Caller, Error, IdempotencyRuntime,
+///     lock::InProcessLock,
+///     store::{Cache, LockedStore},
 /// };
-/// let first = app.clone().oneshot(attempt()?).await?;
-/// let again = app.oneshot(attempt()?).await?;
-/// assert!(!first.headers().contains_key("x-idempotent-replay"));
-/// assert_eq!(again.headers()["x-idempotent-replay"], "true");
-/// # Ok(())
-/// # }
+///
+/// fn runtime(cache: impl Cache) -> Result<IdempotencyRuntime, Error> {
+///     // With several replicas, use a lock that all of them share.
+///     let store = LockedStore::new(cache).lock(InProcessLock::new());
+///     IdempotencyRuntime::builder(Caller::subject())
+///         .store(store)
+///         .build()
+/// }
 /// ```
 pub struct LockedStore<C> {
     cache: Arc<C>,

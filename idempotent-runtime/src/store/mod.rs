@@ -34,11 +34,10 @@
 //! them in a map:
 //!
 //! ```
-//! use idempotent_runtime::async_trait;
-//! use idempotent_runtime::store::{Entry, Put, StorageKey, Store, StoreError, Token};
+//! use idempotent_runtime::store::{Entry, StorageKey, StoreError};
 //! use std::{
 //!     collections::HashMap,
-//!     sync::{Mutex, PoisonError},
+//!     sync::Mutex,
 //!     time::{Duration, Instant},
 //! };
 //!
@@ -62,8 +61,39 @@
 //!     }
 //!     Entry::from_bytes(stored.bytes.clone(), time_left, 0).map(Some)
 //! }
+//! ```
 //!
-//! #[async_trait]
+//! `put` and `remove` read the stored entry before they change it. If another request could write
+//! in between, two requests could claim one key. So each method holds the lock throughout:
+//!
+//! ```
+//! # use idempotent_runtime::store::{Entry, StorageKey, StoreError};
+//! # use std::{
+//! #     collections::HashMap,
+//! #     sync::Mutex,
+//! #     time::{Duration, Instant},
+//! # };
+//! # #[derive(Default)]
+//! # struct MapStore(Mutex<HashMap<StorageKey, Stored>>);
+//! # struct Stored {
+//! #     bytes: Vec<u8>,
+//! #     written: Instant,
+//! #     lifetime: Duration,
+//! # }
+//! # /// Returns `None` if the entry has expired.
+//! # fn read(stored: Option<&Stored>) -> Result<Option<Entry>, StoreError> {
+//! #     let Some(stored) = stored else {
+//! #         return Ok(None);
+//! #     };
+//! #     let time_left = stored.lifetime.saturating_sub(stored.written.elapsed());
+//! #     if time_left.is_zero() {
+//! #         return Ok(None);
+//! #     }
+//! #     Entry::from_bytes(stored.bytes.clone(), time_left, 0).map(Some)
+//! # }
+//! # use idempotent_runtime::store::{Put, Store, Token};
+//! # use std::sync::PoisonError;
+//! #[idempotent_runtime::async_trait]
 //! impl Store for MapStore {
 //!     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>, StoreError> {
 //!         let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -81,18 +111,14 @@
 //!         match stored {
 //!             Some(stored) if !entry.may_replace(&stored) => Ok(Put::Rejected { stored }),
 //!             stored => {
-//!                 let bytes = entry.to_bytes().into();
-//!                 entries.insert(
-//!                     *key,
-//!                     Stored {
-//!                         bytes,
-//!                         written: Instant::now(),
-//!                         lifetime,
-//!                     },
-//!                 );
-//!                 Ok(Put::Written {
-//!                     replaced: stored.map(|claim| claim.token()),
-//!                 })
+//!                 let new = Stored {
+//!                     bytes: entry.to_bytes().into(),
+//!                     written: Instant::now(),
+//!                     lifetime,
+//!                 };
+//!                 entries.insert(*key, new);
+//!                 let replaced = stored.map(|claim| claim.token());
+//!                 Ok(Put::Written { replaced })
 //!             }
 //!         }
 //!     }

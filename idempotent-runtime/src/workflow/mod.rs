@@ -69,19 +69,14 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 /// - `Ok` is final, for a step and for the workflow: a declined card is an `Ok`.
 /// - After an `Err` or a crash, the library tries again, with or without the client.
 ///
-/// A handler with the option `workflow` reads and validates, and returns a value of this type. The
-/// value is the input of the workflow. A job passes the value to
-/// [`start`](crate::IdempotencyRuntime::start) instead.
+/// This workflow charges a card, and then credits an account. The last lines register it:
 ///
 /// ```
-/// use axum::{Extension, Json, http::StatusCode};
-/// use idempotent_runtime::idempotent;
+/// use axum::http::StatusCode;
 /// use idempotent_runtime::{BoxError, CallSafety, Caller, IdempotencyRuntime, Steps, Workflow};
 /// use serde::{Deserialize, Serialize};
 /// use std::time::Duration;
 ///
-/// # #[derive(Clone)]
-/// # struct User { id: u64 }
 /// # struct Shop;
 /// # impl Shop {
 /// #     async fn charge(&self, _: String, _: (u64, u64))
@@ -89,20 +84,6 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 /// #     async fn credit(&self, _: String, _: (u64, u64)) -> std::io::Result<()> { Ok(()) }
 /// # }
 /// const KEYS: CallSafety = CallSafety::KeyValidFor(Duration::from_hours(23));
-///
-/// #[idempotent(workflow, subject = user.id)]
-/// async fn top_up(
-///     Extension(user): Extension<User>,
-///     Json(cents): Json<u64>,
-/// ) -> Result<TopUp, StatusCode> {
-///     if cents == 0 {
-///         return Err(StatusCode::BAD_REQUEST);
-///     }
-///     Ok(TopUp {
-///         user: user.id,
-///         cents,
-///     })
-/// }
 ///
 /// #[derive(Serialize, Deserialize)]
 /// struct TopUp {
@@ -133,9 +114,43 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 /// # async fn main() -> Result<(), BoxError> {
 /// let builder = IdempotencyRuntime::builder(Caller::subject());
 /// let runtime = builder.workflow::<TopUp>(Shop).build()?;
-/// # drop((runtime, top_up));
+/// # drop(runtime);
 /// # Ok(())
 /// # }
+/// ```
+///
+/// A handler with the option `workflow` reads and validates, and returns a value of this type. The
+/// value is the input of the workflow. A job passes the value to
+/// [`start`](crate::IdempotencyRuntime::start) instead.
+///
+/// ```
+/// use axum::{Extension, Json, http::StatusCode};
+/// use idempotent_runtime::idempotent;
+///
+/// # use idempotent_runtime::{BoxError, Steps, Workflow};
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct TopUp { user: u64, cents: u64 }
+/// # impl Workflow for TopUp {
+/// #     const NAME: &str = "top-up";
+/// #     type State = ();
+/// #     type Response = ();
+/// #     async fn run(self, _: &(), _: &mut Steps) -> Result<(), BoxError> { Ok(()) }
+/// # }
+/// # #[derive(Clone)]
+/// # struct User { id: u64 }
+/// #[idempotent(workflow, subject = user.id)]
+/// async fn top_up(
+///     Extension(user): Extension<User>,
+///     Json(cents): Json<u64>,
+/// ) -> Result<TopUp, StatusCode> {
+///     if cents == 0 {
+///         return Err(StatusCode::BAD_REQUEST);
+///     }
+///     Ok(TopUp {
+///         user: user.id,
+///         cents,
+///     })
+/// }
 /// ```
 ///
 /// # The input

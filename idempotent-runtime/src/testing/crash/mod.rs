@@ -102,8 +102,10 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 
 /// A crash test, with its options. Returned by [`crash_test`].
 ///
+/// This workflow waits a day for the payment of an invoice, and then closes the invoice:
+///
 /// ```
-/// use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
+/// use idempotent_runtime::{BoxError, CallSafety, Steps, Workflow};
 /// use std::{convert::Infallible, sync::Mutex, time::Duration};
 ///
 /// /// The row of an invoice.
@@ -136,7 +138,41 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 ///             .await?)
 ///     }
 /// }
+/// ```
 ///
+/// It has two paths, so it needs two tests. [`start`](Self::start) begins the workflow without a
+/// request, and [`while_waiting`](Self::while_waiting) plays the customer:
+///
+/// ```
+/// # use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
+/// # use std::{convert::Infallible, sync::Mutex, time::Duration};
+/// # /// The row of an invoice.
+/// # type Status = Mutex<&'static str>;
+/// # #[derive(serde::Serialize, serde::Deserialize)]
+/// # struct Invoice {
+/// #     id: u64,
+/// # }
+/// # impl Workflow for Invoice {
+/// #     const NAME: &str = "invoice";
+/// #     type State = Status;
+/// #     type Response = ();
+/// #     async fn run(self, status: &Status, steps: &mut Steps) -> Result<(), BoxError> {
+/// #         let check = async |is_late: bool| {
+/// #             let is_paid = *status.lock().unwrap() == "paid";
+/// #             Ok::<_, Infallible>((is_paid || is_late).then_some(is_paid))
+/// #         };
+/// #         let is_paid = steps
+/// #             .wait("payment", Duration::from_hours(24), check)
+/// #             .await?;
+/// #         let close = async |_key| {
+/// #             *status.lock().unwrap() = if is_paid { "settled" } else { "overdue" };
+/// #             Ok::<_, Infallible>(())
+/// #         };
+/// #         Ok(steps
+/// #             .call("close", &self.id, CallSafety::SafeToRepeat, close)
+/// #             .await?)
+/// #     }
+/// # }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {
 /// let set_up = async || (MemoryStore::new(), Mutex::new("open"), Invoice { id: 17 });
