@@ -86,7 +86,7 @@ jobs:
   external-types:
     runs-on: ubuntu-24.04
     env:
-      # Each release of the tool reads the rustdoc JSON of one nightly. Change both together.
+      # Each version of the tool reads the rustdoc JSON of one nightly. Change both together.
       TOOL: cargo-check-external-types@0.5.0
       NIGHTLY: nightly-2026-03-20
     steps:
@@ -104,14 +104,14 @@ jobs:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - id: release
-        name: Find the last release
+      - id: version
+        name: Find the last published version
         run: echo "tag=$(git tag --list 'v*' --merged HEAD --sort=-version:refname | head -n 1)" >>"$GITHUB_OUTPUT"
-      - if: steps.release.outputs.tag
+      - if: steps.version.outputs.tag
         uses: obi1kenobi/cargo-semver-checks-action@v2
         with:
           package: idempotent-runtime
-          baseline-rev: ${{ steps.release.outputs.tag }}
+          baseline-rev: ${{ steps.version.outputs.tag }}
 
   postgres-versions:
     runs-on: ubuntu-24.04

@@ -1,5 +1,5 @@
-# Other crates release without a change here, so these jobs run on a schedule.
-name: Newest releases
+# Other crates publish new versions without a change here, so these jobs run on a schedule.
+name: Newest versions
 
 on:
   schedule:

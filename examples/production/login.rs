@@ -17,7 +17,7 @@ use subtle::ConstantTimeEq;
 
 use crate::database::query_failed;
 
-/// An authenticated customer. An extractor runs for each retry, so it also protects replays.
+/// An authenticated customer. An extractor runs for each attempt, so it also protects replays.
 pub(crate) struct Customer {
     pub(crate) id: i64,
 }

@@ -24,7 +24,7 @@ use tokio::{
     time::timeout,
 };
 
-/// All replicas and all releases of the service must use the same namespace.
+/// All replicas and all versions of the service must use the same namespace.
 const NAMESPACE: &str = "shop";
 
 /// How long the service waits for its clients, and then again for its own work. Keep this above

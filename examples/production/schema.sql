@@ -18,5 +18,5 @@ CREATE TABLE IF NOT EXISTS orders (
     cents BIGINT NOT NULL
 );
 
--- A product for a first try.
+-- A sample product.
 INSERT INTO products VALUES ('tea', 500) ON CONFLICT DO NOTHING;

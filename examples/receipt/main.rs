@@ -35,7 +35,7 @@ use self::{
     receipt::{Receipt, ReceiptError},
 };
 
-/// Data for a first try: Ada owns account 1, and Bob owns account 2.
+/// Sample data: Ada owns account 1, and Bob owns account 2.
 const DEMO_ACCOUNTS: &str = "
     INSERT INTO accounts (id, owner, balance) VALUES (1, 1, 100), (2, 2, 100)
     ON DUPLICATE KEY UPDATE id = id";

@@ -41,7 +41,7 @@ enum Command {
     },
     /// Serves requests until SIGTERM.
     Serve,
-    /// Runs a warehouse for a first try. It accepts tea, refuses vases, and ships nothing.
+    /// Runs a demo warehouse. It accepts tea, refuses vases, and ships nothing.
     DemoWarehouse { address: String },
 }
 

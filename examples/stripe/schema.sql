@@ -81,5 +81,5 @@ CREATE TABLE IF NOT EXISTS notifications (
     order_id BIGINT NOT NULL REFERENCES orders
 );
 
--- Products for a first try.
+-- Sample products.
 INSERT INTO products VALUES ('tea', 500, 1000), ('vase', 3000, 1000) ON CONFLICT DO NOTHING;

@@ -177,7 +177,7 @@ pub use self::{
 #[cfg(feature = "postgres")]
 pub use self::{http::PreparedRecord, store::PostgresStore};
 
-/// Only for the code that the attributes generate. Every release may change these items.
+/// Only for the code that the attributes generate. Every version may change these items.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::__idempotent_database as database;

@@ -179,7 +179,7 @@ impl IdempotencyRuntime {
     /// # Errors
     ///
     /// - [`WorkflowIdTaken`](ErrorKind::WorkflowIdTaken): a workflow with another name or input has
-    ///   this id. That is expected after a release with a new [name](Workflow::NAME), so a job
+    ///   this id. That is expected after a deployment with a new [name](Workflow::NAME), so a job
     ///   should log this error and go on with its next row.
     /// - [`Store`](ErrorKind::Store): the store cannot be used. The workflow may still have been
     ///   started, so repeat the call with the same id.
@@ -497,7 +497,7 @@ impl RuntimeBuilder {
     /// same key are independent if these headers have different values. Default: none.
     ///
     /// The order and the case of the names do not matter, nor does a header that a request does
-    /// not have. **If a release adds or removes a header that a request has, a retry of that
+    /// not have. **If a deployment adds or removes a header that a request has, a retry of that
     /// request runs again.** A request with a key gets a 400 if it has one of these headers twice.
     pub fn scope_headers<I>(mut self, names: I) -> Self
     where

@@ -109,7 +109,7 @@ pub fn migration_sql<DB: SqlDatabase>(render: Render<DB>, table: &str) -> String
     migrations.map(|migration| migration.sql).collect()
 }
 
-/// A migration of a future release. It adds the columns `region` and `priority`, and an index.
+/// A migration of a future version. It adds the columns `region` and `priority`, and an index.
 ///
 /// # Panics
 ///

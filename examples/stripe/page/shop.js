@@ -60,12 +60,13 @@ async function buy() {
   else say(state === "unavailable" ? "This item is sold out." : `The shop answered ${response.status}.`);
 }
 
-// An error is not the end of a purchase, and a new key would buy again. So each try has the same key.
+// An error is not the end of a purchase, and a new key would buy again. So each attempt has the
+// same key.
 async function checkout(form) {
   const headers = { "Content-Type": "application/json", "Idempotency-Key": crypto.randomUUID() };
   for (let backoff = 1000, isRetry = false; ; backoff = Math.min(2 * backoff, 30000), isRetry = true) {
     const response = await fetch("/orders", { method: "POST", headers, body: JSON.stringify(form) }).catch(() => null);
-    // A proxy can reject a retry whose first try has bought.
+    // A proxy can reject a retry although the first attempt has bought.
     const isOpen = (status) => status >= 500 || status === 409 || (isRetry && [408, 429].includes(status));
     if (response && !isOpen(response.status)) return response;
     say("We are working on your order. Please do not order again.");

@@ -203,7 +203,7 @@ impl ClientExt for ClientWithMiddleware {
 }
 
 /// An [`Intent`], which is a request with its key, in the form that `serde` writes and reads.
-/// Without a field of a newer release, the same key could be sent with a different request.
+/// Without a field of a newer version, the same key could be sent with a different request.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredIntent {

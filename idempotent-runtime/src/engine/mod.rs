@@ -177,7 +177,7 @@ pub(crate) enum Rejection {
     OutcomeUnknown,
     /// The workflow of this key is parked or paused.
     WorkflowParked,
-    /// The key belongs to a workflow that this release cannot run.
+    /// The key belongs to a workflow that this replica cannot run.
     WorkflowUnavailable,
     /// The caller has too many unfinished workflows.
     TooManyWorkflows,

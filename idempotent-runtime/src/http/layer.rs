@@ -157,8 +157,8 @@ impl IdempotencyLayer {
 
     /// Decides which responses are stored, unless a response carries its own [`Verdict`].
     ///
-    /// **The function also decides a 408 and a 504.** Release them only if a cancelled handler may
-    /// run again.
+    /// **The function also decides a 408 and a 504.** Release their key only if a cancelled handler
+    /// may run again.
     ///
     /// ```
     /// use idempotent_runtime::{Caller, IdempotencyLayer, IdempotencyRuntime, Verdict};

@@ -39,7 +39,7 @@ impl PreparedRecord {
         self.statement.sql.as_str()
     }
 
-    /// The parameter of the statement. Bind it as text. Its content may change in any release.
+    /// The parameter of the statement. Bind it as text. Its content may change in any version.
     #[must_use]
     pub fn value(&self) -> &str {
         &self.statement.value

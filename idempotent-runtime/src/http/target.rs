@@ -1,7 +1,7 @@
 //! The path and the query of a request, as the client has sent them and as they were routed.
 //!
 //! Nesting alone changes neither the storage key nor the fingerprint. So a retry still finds its
-//! record after a new release has nested its routers in another way.
+//! record after a new version of the service has nested its routers in another way.
 
 use axum::{
     extract::{FromRequestParts, NestedPath, OriginalUri, RawPathParams},

@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 ///   each attempt.
 /// - If the handler has the option `ignore(..)`, JSON is compared without the ignored fields,
 ///   without whitespace and without the order of fields. Two bodies with the same bytes always
-///   count as equal, even if a new release of the service ignores other fields.
+///   count as equal, even if a new version of the service ignores other fields.
 ///
 /// A store does not have to compare fingerprints, and must never compare them with `==`: if a retry
 /// changes an ignored field, its fingerprint is not equal to the fingerprint of the first request.
@@ -31,7 +31,7 @@ const RAW: u8 = 1;
 /// The `scheme` for handlers with `ignore(..)`. The first half of the digest is the first half of
 /// the `RAW` digest. The second half comes from a digest of the path, the query and the canonical
 /// JSON. If the body is not JSON, the whole digest is the `RAW` digest. Two requests count as equal
-/// if one of the two halves is equal. So equal bytes are recognized even if a new release ignores
+/// if one of the two halves is equal. So equal bytes are recognized even if a new version ignores
 /// other fields.
 const JSON: u8 = 2;
 /// Like `JSON`, but numbers with the same value are equal, such as `1` and `1.0`. Some protocols
@@ -56,7 +56,7 @@ impl Fingerprint {
         Self { scheme, digest }
     }
 
-    /// Says how the digest was computed. A later release may compute digests in another way.
+    /// Says how the digest was computed. A later version may compute digests in another way.
     pub(crate) const fn scheme(&self) -> u8 {
         self.scheme
     }
@@ -148,7 +148,7 @@ pub(crate) enum Payloads {
     /// One request is a retry of the other.
     Same,
     Different,
-    /// Another release of this library has computed a digest in a way that this release does not
+    /// Another version of this library has computed a digest in a way that this version does not
     /// know.
     Incomparable,
 }

@@ -56,7 +56,7 @@ pub enum Decision {
     /// Ends the request. Retries get this response for a week, and no further step runs. This
     /// is rejected while a call of a workflow is in doubt.
     ///
-    /// **This refunds and releases nothing.** For a workflow it is the last resort: try
+    /// **This refunds nothing and frees no stock.** For a workflow it is the last resort: try
     /// [`cancel`](OperatorHandle::cancel) first. If you refund by hand, do so after the close. A
     /// close also ends a wait, so cancel the payment at its provider first, or the customer can
     /// still pay.

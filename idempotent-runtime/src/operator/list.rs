@@ -250,7 +250,7 @@ impl OperatorHandle<'_> {
     /// [workflow](JournalFilter::workflow) must stay registered until this is zero for its name.
     ///
     /// This [can read all open journals](JournalFilter), so do not call it regularly. A journal
-    /// that this release cannot read is logged, and is not counted.
+    /// that this replica cannot read is logged, and is not counted.
     ///
     /// # Errors
     ///

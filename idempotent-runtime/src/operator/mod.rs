@@ -82,7 +82,7 @@ impl fmt::Debug for OperatorHandle<'_> {
 }
 
 impl<'a> OperatorHandle<'a> {
-    /// Returns the entry of each store that has one. A key is in several stores if a release has
+    /// Returns the entry of each store that has one. A key is in several stores if a deployment has
     /// added the option `transaction` to its handler, or removed it.
     async fn entries(self, id: StorageKey) -> Result<Vec<(&'a dyn Store, Entry)>, Error> {
         let mut entries = Vec::new();

@@ -36,7 +36,7 @@ impl OperatorHandle<'_> {
 
     /// Skips every further call with [`skip_after`](crate::workflow::Call::skip_after) or
     /// [`skip_if_cancelled`](crate::workflow::Call::skip_if_cancelled), so that the workflow's own
-    /// code refunds and releases. This cannot be undone.
+    /// code refunds the money and frees the stock. This cannot be undone.
     ///
     /// Recorded results stay, a running call stores its result, and all other steps still run. So
     /// the workflow may still succeed. If a call with one of these options is in doubt, it is not

@@ -37,7 +37,7 @@ pub(crate) const RECORD: &str = "IDP1C";
 pub(crate) const JOURNAL: &str = "IDP1J";
 pub(crate) const FIRST_LINE: usize = 107;
 
-/// The second line of a record, as JSON. Unknown fields are ignored, so that a later release can
+/// The second line of a record, as JSON. Unknown fields are ignored, so that a later version can
 /// add fields. No field is lost, because a record is never rewritten.
 #[derive(Serialize, Deserialize)]
 struct Response<'a> {
@@ -71,7 +71,7 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Entry {
     /// Encodes this entry for a store. Keep the bytes unchanged: then the store also keeps the
-    /// fields that later releases add, and these releases can still read the entry.
+    /// fields that later versions add, and these versions can still read the entry.
     ///
     /// The store must handle what depends on its clock:
     ///
@@ -306,7 +306,8 @@ pub(crate) fn unreadable(location: impl fmt::Display, value: &[u8]) -> StoreErro
     let reason = match value.strip_prefix(b"IDP") {
         None => "another program has written this value: give each service its own namespace",
         Some([b'1', b'J', ..]) => {
-            "this journal is damaged, or a newer release wrote it: keep it, and upgrade all replicas"
+            "this journal is damaged, or a newer version of the library wrote it: keep it, and \
+             upgrade all replicas"
         }
         Some([b'1', ..]) => "this value is damaged: delete it if its request can safely run again",
         Some(_) => "another version of this library wrote this value: upgrade all replicas",

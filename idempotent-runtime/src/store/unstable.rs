@@ -1,6 +1,6 @@
 //! The contract between the library and a store that keeps journals.
 //!
-//! **This module is exempt from semantic versioning: every release may change it.** If you use it,
+//! **This module is exempt from semantic versioning: every version may change it.** If you use it,
 //! depend on an exact version of this crate.
 
 use std::{any::Any, time::Duration};

@@ -166,7 +166,7 @@ impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, true, MAY_SKIP> {
 impl<'a, T, E, const HAS_NO_EFFECT_IF: bool> Call<'a, T, E, HAS_NO_EFFECT_IF, false> {
     /// Skips the call and returns `None` if its first try would begin later than `limit` after the
     /// first stored step, or if an operator has [cancelled](crate::operator::OperatorHandle::cancel)
-    /// the workflow. The workflow then refunds or releases what it has done so far. Every later
+    /// the workflow. Your code can then undo what the workflow has done so far. Every later
     /// attempt gets `None` too. After a [wait](Steps::wait) whose check has returned `None` at least
     /// once, `limit` counts from the end of that wait.
     ///
@@ -297,7 +297,7 @@ async fn write_ahead(
             .call_margin(),
     );
     let step = &mut current.step;
-    // If a release has changed these values between two tries, the safer ones count.
+    // If a deployment has changed these values between two tries, the safer ones count.
     step.margin_ms = step.margin_ms.max(margin);
     step.key_lifetime_ms = if was_in_doubt {
         step.key_lifetime_ms.min(key_lifetime)

@@ -49,7 +49,8 @@ pub enum StepErrorKind {
     ShuttingDown,
     /// The result is larger than [`max_response_bytes`](crate::Settings::max_response_bytes), or
     /// does not round-trip through JSON. Or the stored result has another type or a further field,
-    /// because a release has changed it. A call whose result cannot be stored stays in doubt. 500.
+    /// because a deployment has changed it. A call whose result cannot be stored stays in doubt.
+    /// 500.
     InvalidResult,
     /// The service uses the API incorrectly. The message says what to change. 500.
     Misuse,

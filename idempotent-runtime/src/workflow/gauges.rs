@@ -24,7 +24,7 @@ const INTERVAL_FACTOR: u32 = 100;
 const MAX_LISTED: usize = 1000;
 
 /// Runs until the engine is dropped. A replica without workflows counts too, so that an alert
-/// notices journals that no release continues. It stops while it is idle and no journal is open.
+/// notices journals that no replica continues. It stops while it is idle and no journal is open.
 pub(super) async fn update_gauges(engine: Weak<Engine>) {
     let task = BackgroundTask::new("gauges");
     let mut activity = Activity::default();

@@ -1,4 +1,4 @@
-//! Reads stored JSON, and notices the fields that a newer release has added.
+//! Reads stored JSON, and notices the fields that a newer version of the service has added.
 
 use std::{
     collections::HashMap,
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::error::describe_json_error;
 
-/// Fails if the JSON is not a `W`, or has a field that `W` would drop. A newer release may have
+/// Fails if the JSON is not a `W`, or has a field that `W` would drop. A newer version may have
 /// added this field, and the workflow must not continue without it.
 ///
 /// The error quotes no part of the input, because it is logged and shown to operators.
@@ -18,13 +18,13 @@ pub(super) fn read_input<W: Serialize + DeserializeOwned>(json: &str) -> Result<
     let describe = |error| describe_json_error(&error);
     let input: W = serde_json::from_str(json).map_err(describe)?;
     if drops_field(json, &input).map_err(describe)? {
-        return Err("a field that this release does not know".to_owned());
+        return Err("a field that this version of the service does not know".to_owned());
     }
     Ok(input)
 }
 
 /// Returns the JSON of `result`, without the fields that reading it back would drop, such as an
-/// optional `null`. They would look like the fields of a newer release.
+/// optional `null`. They would look like the fields of a newer version.
 pub(super) fn write_result<T: Serialize + DeserializeOwned>(
     result: &T,
 ) -> serde_json::Result<String> {

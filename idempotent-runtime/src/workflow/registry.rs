@@ -181,21 +181,24 @@ impl Registry {
         self.workflows.iter().find(|workflow| workflow.name == name)
     }
 
-    /// Fails with the reason and its cure if this release cannot continue the workflow.
+    /// Fails with the reason and its cure if this replica cannot continue the workflow.
     pub(super) fn check(&self, stored: &StoredWorkflow) -> Result<(), String> {
         let Some(workflow) = self.find(&stored.name) else {
             return Err(
-                "this release does not run its workflow: keep the registration until all \
-                its journals have ended"
+                "this version of the service does not run its workflow: keep the registration \
+                until all its journals have ended"
                     .to_owned(),
             );
         };
-        workflow.runner.check_input(&stored.input).map_err(|reason| {
-            format!(
-                "this release cannot read its input, because of {reason}: keep running a release \
-                 that can"
-            )
-        })
+        workflow
+            .runner
+            .check_input(&stored.input)
+            .map_err(|reason| {
+                format!(
+                    "this version of the service cannot read its input, because of {reason}: keep \
+                 running a version that can"
+                )
+            })
     }
 
     /// Returns an error message for each name that is malformed or used twice.

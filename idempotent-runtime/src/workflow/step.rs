@@ -142,8 +142,9 @@ impl<'a> CurrentStep<'a> {
         match read {
             Ok((false, result)) => Ok(result),
             Ok((true, _)) => {
-                let message = "has a result with a field that this release does not know: keep \
-                    running a release that knows it, and give each changed workflow a new `NAME`";
+                let message = "has a result with a field that this version of the service does \
+                    not know: keep running a version that knows it, and give each changed \
+                    workflow a new `NAME`";
                 Err(self.error(StepErrorKind::InvalidResult, message))
             }
             Err(error) => {
@@ -300,8 +301,8 @@ impl<'a> CurrentStep<'a> {
         };
         let message = format!(
             "did not run, because this attempt has diverged: an earlier attempt {difference}. Roll \
-             back a release that has changed the steps without a new `NAME`, or read what can change \
-             in `steps.value`"
+             back a deployment that has changed the steps without a new `NAME`, or read what can \
+             change in `steps.value`"
         );
         self.error(StepErrorKind::Diverged, &message)
     }

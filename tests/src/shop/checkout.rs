@@ -33,7 +33,7 @@ pub const SHIP_WITHIN: Duration = Duration::from_hours(2);
 /// How long [`delay_and_ship`] waits.
 pub const SHIPPING_DELAY: Duration = Duration::from_hours(6);
 
-/// Only the input of `Release::Coupons` has this value.
+/// Only the input of `ShopVersion::Coupons` has this value.
 pub const COUPON: &str = "SECRET-COUPON";
 
 /// Two plain calls. Each error leaves its call in doubt.
@@ -121,7 +121,7 @@ impl Workflow for Checkout {
     }
 }
 
-/// What a later release has made of [`Checkout`].
+/// What a later version has made of [`Checkout`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct CouponCheckout {
     order: Order,

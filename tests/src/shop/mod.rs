@@ -56,7 +56,7 @@ pub const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The workflows that a replica knows, and its handler for `/checkout`.
 #[derive(Clone, Copy)]
-pub enum Release {
+pub enum ShopVersion {
     /// The default.
     Checkouts,
     /// `/checkout` starts a checkout, and the worker also runs top-ups.
@@ -78,7 +78,7 @@ pub struct Shop {
     pub cart: Arc<Mutex<u32>>,
     script: BoxedScript,
     sets_reference: bool,
-    release: Release,
+    version: ShopVersion,
     route: Option<MethodRouter>,
     caller: Caller,
     configure: Arc<dyn Fn(RuntimeBuilder) -> RuntimeBuilder + Send + Sync>,
@@ -92,7 +92,7 @@ impl From<Service> for Shop {
             cart: Arc::new(Mutex::new(5)),
             script: boxed(checkout::ship_or_refund),
             sets_reference: true,
-            release: Release::Checkouts,
+            version: ShopVersion::Checkouts,
             route: None,
             caller: Caller::subject(),
             configure: Arc::new(|builder| builder),
@@ -153,9 +153,9 @@ impl Shop {
     }
 
     /// Chooses the workflows that the replicas know.
-    pub fn with_release(&self, release: Release) -> Self {
+    pub fn with_version(&self, version: ShopVersion) -> Self {
         let shop = self.clone();
-        Self { release, ..shop }
+        Self { version, ..shop }
     }
 
     /// Replaces the handler. It can extract the shop or its provider as an `Extension`.
@@ -202,20 +202,22 @@ impl Shop {
             .settings(self.service.settings.clone())
             .store(store);
         let shop = self.clone();
-        let (builder, route) = match self.release {
-            Release::Checkouts => (builder.workflow::<Checkout>(shop), post(checkout::checkout)),
-            Release::CheckoutsAndTopUps => (
+        let (builder, route) = match self.version {
+            ShopVersion::Checkouts => {
+                (builder.workflow::<Checkout>(shop), post(checkout::checkout))
+            }
+            ShopVersion::CheckoutsAndTopUps => (
                 builder
                     .workflow::<Checkout>(shop.clone())
                     .workflow::<TopUp>(shop),
                 post(checkout::checkout),
             ),
-            Release::Coupons => (
+            ShopVersion::Coupons => (
                 builder.workflow::<CouponCheckout>(shop),
                 post(checkout::coupon_checkout),
             ),
-            Release::OnlyTopUps => (builder.workflow::<TopUp>(shop), post(checkout::top_up)),
-            Release::NoWorkflows => (builder, post(checkout::decline)),
+            ShopVersion::OnlyTopUps => (builder.workflow::<TopUp>(shop), post(checkout::top_up)),
+            ShopVersion::NoWorkflows => (builder, post(checkout::decline)),
         };
         let runtime = (self.configure)(builder).build().unwrap();
         let route = self.route.clone().unwrap_or(route);

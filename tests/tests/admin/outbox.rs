@@ -19,7 +19,7 @@ on_both! {
     failed_events_are_listed_with_their_escaped_error_and_without_their_payload
     retried_dead_letters_keep_their_order_among_themselves
     only_a_dead_letter_gets_its_retries_again
-    discarding_a_stuck_event_releases_its_ordering_key
+    discarding_a_stuck_event_unblocks_its_ordering_key
     leased_healthy_and_foreign_events_are_skipped
     a_rejected_change_keeps_the_events_and_the_input
     the_next_page_has_the_remaining_events
@@ -92,7 +92,7 @@ async fn only_a_dead_letter_gets_its_retries_again<DB: SqlDatabase>(mut relay: S
     }
 }
 
-async fn discarding_a_stuck_event_releases_its_ordering_key<DB: SqlDatabase>(
+async fn discarding_a_stuck_event_unblocks_its_ordering_key<DB: SqlDatabase>(
     mut relay: ScriptedRelay<DB>,
 ) {
     let (log, _guard) = Log::begin();

@@ -226,8 +226,8 @@ async fn early_return() {
         for _ in 0..2 {
             let key = format!("early-{status}");
             let answer = Post::json("/h", body).send(&router, Some(&key)).await;
-            assert_eq!(answer.status, status, "an error is released: {body}");
-            assert!(!answer.replayed, "an error is released: {body}");
+            assert_eq!(answer.status, status, "an error releases the key: {body}");
+            assert!(!answer.replayed, "an error releases the key: {body}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Messages that an earlier release has left in a broker. Never change a file in `fixtures` to make
+//! Messages that an earlier version has left in a broker. Never change a file in `fixtures` to make
 //! a test pass: brokers in production have these messages.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

@@ -25,7 +25,7 @@ async fn pay() -> Payment {
     Payment
 }
 
-/// The route in the release before it got its workflow.
+/// The route in the version before it got its workflow.
 #[idempotent(required)]
 async fn pay_without_workflow() {}
 

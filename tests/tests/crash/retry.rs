@@ -17,7 +17,7 @@ use crate::{
     service::Arguments,
 };
 
-/// The limit for all retries of a request.
+/// The limit for all attempts of a request.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// More requests than the service has connections to its database.
 const OTHER_REQUESTS: usize = 5;

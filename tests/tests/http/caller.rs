@@ -326,7 +326,7 @@ async fn scope_headers_separate_tenants() {
     assert_eq!(runs.count(), 4);
 }
 
-/// Each call is another release of a service on the same store.
+/// Each call is another version of a service on the same store.
 fn scoped_by(names: &[&str], store: &MemoryStore, runs: &Runs) -> Router {
     let runtime = IdempotencyRuntime::builder(Caller::shared())
         .store(store.clone())

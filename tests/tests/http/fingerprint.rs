@@ -148,9 +148,9 @@ async fn ignored_members_may_change_between_attempts() {
     assert_eq!(runs.count(), 2);
 }
 
-/// The next release of the service may ignore other members, or none.
+/// The next version of the service may ignore other members, or none.
 #[tokio::test]
-async fn a_retry_is_recognized_by_a_release_that_ignores_other_members() {
+async fn a_retry_is_recognized_by_a_version_that_ignores_other_members() {
     #[idempotent(name = "lenient", ignore("/sentAt"))]
     async fn other(State(runs): State<Runs>, body: String) -> String {
         format!("{} {body}", runs.add())
@@ -161,24 +161,24 @@ async fn a_retry_is_recognized_by_a_release_that_ignores_other_members() {
     }
     let runs = Runs::default();
     let in_memory = InMemory::shared();
-    let releases = [post(lenient), post(other), post(strict)].map(|handler| {
+    let versions = [post(lenient), post(other), post(strict)].map(|handler| {
         let router = Router::new().route("/", handler);
         in_memory.on(router.with_state(runs.clone()))
     });
-    for (n, first) in releases.iter().enumerate() {
+    for (n, first) in versions.iter().enumerate() {
         let (key, body) = (n.to_string(), r#"{"a":1,"sentAt":"09:00"}"#);
         send(first, keyed("/", &key, body)).await.assert_fresh(200);
-        for later in &releases {
+        for later in &versions {
             assert!(send(later, keyed("/", &key, body)).await.is_replay(), "{n}");
             let reply = send(later, keyed("/", &key, r#"{"a":2,"sentAt":"09:00"}"#)).await;
             assert_eq!(reply.status, 422, "{n}");
         }
         let reply = send(
-            &releases[2],
+            &versions[2],
             keyed("/", &key, r#"{"a":1,"sentAt":"09:01"}"#),
         )
         .await;
-        assert_eq!(reply.status, 422, "{n}: this release ignores nothing");
+        assert_eq!(reply.status, 422, "{n}: this version ignores nothing");
     }
     assert_eq!(runs.count(), 3);
 }

@@ -120,7 +120,7 @@ async fn nested_routers_and_fallbacks_do_not_share_keys() {
     assert_eq!(runs.count(), paths.len());
 }
 
-/// A retry may arrive after the next release of the service.
+/// A retry may arrive after the next deployment of the service.
 #[tokio::test]
 async fn a_route_keeps_its_keys_when_it_moves_into_a_nested_router() {
     let runs = Runs::default();
@@ -170,7 +170,7 @@ async fn a_route_with_parameters_keeps_its_keys_in_a_nested_router() {
             .route(path, post(create))
             .with_state(runs.clone())
     };
-    let releases = [
+    let versions = [
         here("/shops/{shop}/orders"),
         Router::new().nest("/shops/{id}", here("/orders")),
         Router::new().nest_service("/shops", here("/{id}/orders")),
@@ -178,8 +178,8 @@ async fn a_route_with_parameters_keeps_its_keys_in_a_nested_router() {
         Router::new().nest_service("/shops/{id}/orders", here("/")),
         Router::new().fallback_service(here("/shops/{id}/orders")),
     ];
-    for (n, release) in releases.into_iter().enumerate() {
-        let reply = send(&in_memory.on(release), keyed("/shops/7/orders", "k", "")).await;
+    for (n, version) in versions.into_iter().enumerate() {
+        let reply = send(&in_memory.on(version), keyed("/shops/7/orders", "k", "")).await;
         assert_eq!(reply.outcome(), Outcome::new(200, n > 0), "{n}");
     }
 }
@@ -256,7 +256,7 @@ async fn an_absolute_uri_is_the_same_request_as_its_path() {
     }
 }
 
-/// The next release of the service may rename a parameter.
+/// The next version of the service may rename a parameter.
 #[tokio::test]
 async fn a_route_keeps_its_keys_when_a_parameter_is_renamed() {
     let runs = Runs::default();
@@ -273,13 +273,13 @@ async fn a_route_keeps_its_keys_when_a_parameter_is_renamed() {
     .into_iter()
     .enumerate()
     {
-        let release = |route| {
+        let version = |route| {
             let routes = Router::new().route(route, post(create));
             in_memory.on(routes.with_state(runs.clone()))
         };
-        let first = send(&release(before), keyed(path, "k", "")).await;
+        let first = send(&version(before), keyed(path, "k", "")).await;
         assert_eq!(first.outcome(), Fresh(200), "{before}");
-        let again = send(&release(after), keyed(path, "k", "")).await;
+        let again = send(&version(after), keyed(path, "k", "")).await;
         assert_eq!(again.outcome(), Replayed(200), "{after}");
         assert_eq!(runs.count(), n + 1);
     }

@@ -30,12 +30,14 @@ on_both! {
 
 /// Three relays publish the messages, and the broker often fails.
 async fn messages_of_a_key_keep_their_order<DB: TestDatabase>(service: MessageService<DB>) {
-    let tries = AtomicU32::new(0);
-    let broker = Broker::answering(move |_| match tries.fetch_add(1, Ordering::Relaxed) % 11 {
-        3 => Err(Failure::outage("away")),
-        7 => Err(Failure::temporary("no queue")),
-        _ => Ok(()),
-    });
+    let attempts = AtomicU32::new(0);
+    let broker = Broker::answering(
+        move |_| match attempts.fetch_add(1, Ordering::Relaxed) % 11 {
+            3 => Err(Failure::outage("away")),
+            7 => Err(Failure::temporary("no queue")),
+            _ => Ok(()),
+        },
+    );
     let messages = (0..10).flat_map(|number| {
         ["a", "b", "c"].map(|key| message(format!("{key}{number}")).ordered_by(key))
     });

@@ -9,7 +9,7 @@ use idempotent_tests::{
     log::Log,
     redis::RedisServer,
     service::Service,
-    shop::{Release, Shop, checkout::SHIPPED},
+    shop::{Shop, ShopVersion, checkout::SHIPPED},
     store::{claim, key},
     wait::eventually,
 };
@@ -146,7 +146,7 @@ async fn a_server_without_appendonly_gets_one_warning_if_a_workflow_is_registere
     let server = RedisServer::start();
     let store = store(&server).await;
     let shop = Shop::on(store.clone());
-    let without_workflows = shop.with_release(Release::NoWorkflows).worker();
+    let without_workflows = shop.with_version(ShopVersion::NoWorkflows).worker();
     assert_eq!(without_workflows.pay("a").await, "402");
     assert_eq!(log.with("appendonly"), [""; 0]);
 

@@ -72,7 +72,7 @@ async fn a_value_that_cannot_be_read_is_an_error_and_is_not_changed() {
 }
 
 #[tokio::test]
-async fn fields_of_a_later_release_are_ignored() {
+async fn fields_of_a_later_version_are_ignored() {
     let server = RedisServer::start();
     let store = store(&server).await;
     let client = Client {

@@ -31,7 +31,7 @@ const FOLDER: &str = concat!(
     "/../idempotent-runtime/migrations"
 );
 /// The FNV-1a hash of each file. Add a line for a new file, and never change a line.
-const RELEASED: &[(&str, u64)] = &[
+const PUBLISHED: &[(&str, u64)] = &[
     ("postgres/0001_create_store.sql", 0x089d_c56d_29ec_25f0),
     ("postgres/0002_create_outbox.sql", 0x13f4_dde4_34ef_544d),
     ("postgres/0003_create_inbox.sql", 0x652c_fc7d_a577_0464),
@@ -59,8 +59,8 @@ fn tables<DB: Backend>() -> [(Render<DB>, &'static str); 3] {
 }
 
 #[test]
-fn a_released_migration_never_changes() {
-    for (name, checksum) in RELEASED {
+fn a_published_migration_never_changes() {
+    for (name, checksum) in PUBLISHED {
         let bytes = fs::read(format!("{FOLDER}/{name}")).unwrap();
         let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -84,7 +84,7 @@ fn each_file_is_embedded_pinned_and_linked_from_the_guide() {
                     path.contains(&format!("/{:04}_", migration.version)),
                     "{path}"
                 );
-                assert!(RELEASED.iter().any(|(name, _)| *name == path), "{path}");
+                assert!(PUBLISHED.iter().any(|(name, _)| *name == path), "{path}");
                 assert!(guide.contains(&path), "{path}");
                 let sql = migration.sql.replace(&format!("\"{table}\""), table);
                 embedded.insert(migration.file_name.to_owned(), sql);

@@ -77,7 +77,7 @@ pub(crate) async fn work_that_has_failed_can_run_again(service: Service) {
     );
 }
 
-/// A result of another type stands for a release that has changed the type.
+/// A result of another type stands for a deployment that has changed the type.
 pub(crate) async fn work_without_a_readable_result_does_not_run_again(service: Service) {
     let (one, two) = (service.replica(), service.replica());
     let large = async || {

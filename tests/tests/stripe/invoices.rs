@@ -63,7 +63,7 @@ async fn a_new_card_is_charged_once_although_the_customer_and_two_jobs_try_at_th
     until_collections(&shop, &["declined", "declined", "open"]).await;
     make_due().await;
     assert_eq!(pay("ada").await, 409);
-    shop.world.faults.release();
+    shop.world.faults.unblock();
     until_collections(&shop, &["declined", "declined", "paid"]).await;
     assert_eq!(pay("ada").await, 409);
     shop.assert_books_balance().await;

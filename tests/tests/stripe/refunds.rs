@@ -150,7 +150,7 @@ async fn a_refund_that_outlives_its_replica_happens_once() {
     shop.start_replica().await;
     eventually("a 409 for the repeat", async || world.conflicts() > 0).await;
     assert_eq!(shop.order(1).await["state"], "paid");
-    world.faults.release();
+    world.faults.unblock();
     shop.until(1, "refunded").await;
     shop.assert_books_balance().await;
 }

@@ -142,7 +142,7 @@ async fn a_confirmation_that_outlives_its_replica_charges_once() {
 
     shop.start_replica().await;
     shop.until(1, "shipped").await;
-    world.faults.release();
+    world.faults.unblock();
     eventually("the first confirmation ends", async || {
         world.interrupted() > 0
     })

@@ -1,4 +1,4 @@
-//! The two things for which `sqlx` has no documented API. Even a patch release of `sqlx-core` may
+//! The two things for which `sqlx` has no documented API. Even a patch version of `sqlx-core` may
 //! change them, so the weekly job tests transactions with the newest one.
 //!
 //! Both follow from [`Tx::transaction`](crate::Tx::transaction). Applications pass this

@@ -1,4 +1,4 @@
-//! A table: its name, where it is, and whether this release can use it.
+//! A table: its name, where it is, and whether this version of the library can use it.
 
 use std::{fmt, sync::OnceLock};
 

@@ -27,7 +27,7 @@ pub(crate) struct Schema {
     pub(crate) default_name: &'static str,
     /// How the names of the version columns begin. So an inbox does not pass for a store.
     pub(crate) version_prefix: &'static str,
-    /// Oldest first. A released file never changes.
+    /// Oldest first. A published file never changes.
     pub(crate) files: &'static [MigrationFile],
 }
 
@@ -53,7 +53,7 @@ macro_rules! migration_file {
 pub(crate) use migration_file;
 
 impl Schema {
-    /// Accepts a table that has all migrations of this release. It may have later ones too.
+    /// Accepts a table that has all migrations of this library version. It may have later ones too.
     ///
     /// # Errors
     ///
@@ -70,7 +70,7 @@ impl Schema {
                     return Ok(());
                 }
                 format!(
-                    "its version {version} is too old for this release. \
+                    "its version {version} is too old for this version of the library. \
                     Call `migrate`, or apply {} with your own tool",
                     names.join(", ")
                 )

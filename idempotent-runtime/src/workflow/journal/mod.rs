@@ -8,7 +8,8 @@
 //! only this summary.
 //!
 //! Each write replaces the whole journal, so fields that have their default are left out. A journal
-//! with an unknown field is unreadable: otherwise an older release would delete this field.
+//! with an unknown field is unreadable: otherwise an older version of the library would delete this
+//! field.
 
 mod rules;
 

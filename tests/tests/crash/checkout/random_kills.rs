@@ -126,8 +126,8 @@ impl Run<'_> {
     async fn buy(&self, order: Order, mut random: Random) -> bool {
         let mut arrived = self.arrived.subscribe();
         arrived.wait_for(|&count| count > order.0).await.unwrap();
-        let tries = if order.0.is_multiple_of(2) { 1 } else { 500 };
-        for _ in 0..tries {
+        let attempts = if order.0.is_multiple_of(2) { 1 } else { 500 };
+        for _ in 0..attempts {
             sleep(Duration::from_millis(random.between(0, 200))).await;
             let mut urls = self.urls.borrow().clone();
             let url = urls.swap_remove(random.below(urls.len()));
@@ -136,7 +136,7 @@ impl Run<'_> {
             }
         }
         assert_eq!(
-            tries,
+            attempts,
             1,
             "{:#?}",
             self.deployment.open_journals().await.get(&order)

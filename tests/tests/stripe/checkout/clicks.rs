@@ -17,12 +17,12 @@ async fn two_tabs_on_two_replicas_get_one_link_and_pay_once() {
     let order = shop.order("tea").await;
     // All four clicks find no session, and create one.
     shop.world.faults.plan(&[(Call::Create, Fault::Held); 4]);
-    let release = async {
+    let unblock = async {
         let have_arrived = async || shop.world.faults.planned().is_empty();
         eventually("all clicks reach Stripe", have_arrived).await;
-        shop.world.faults.release();
+        shop.world.faults.unblock();
     };
-    let (links, ()) = tokio::join!(join_all((0..4).map(|_| shop.link(order))), release);
+    let (links, ()) = tokio::join!(join_all((0..4).map(|_| shop.link(order))), unblock);
     let link = shop.link(order).await;
     assert_eq!(links, [link.as_str(); 4]);
     assert_eq!(shop.world.sessions.of_order(order).len(), 4);
@@ -127,7 +127,7 @@ async fn clicks_cause_a_bounded_number_of_requests_at_stripe() {
     eventually("the first check ends", is_idle).await;
     // These faults only count the reads. The worker may add a regular check.
     faults.plan(&[(Call::Read, Fault::Held); 50]);
-    faults.release();
+    faults.unblock();
     for _ in 0..50 {
         assert_eq!(shop.link(order).await, link);
     }

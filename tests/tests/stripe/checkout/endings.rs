@@ -103,7 +103,7 @@ async fn a_payment_that_overtakes_the_expire_call_of_a_cancel_is_refunded() {
     let has_arrived = async || faults.planned().is_empty();
     eventually("the expire call is on its way", has_arrived).await;
     shop.pay(&link, Method::Card).await;
-    faults.release();
+    faults.unblock();
     shop.until(order, "refunded").await;
     shop.assert_books_balance().await;
 }

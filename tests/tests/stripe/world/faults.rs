@@ -35,14 +35,14 @@ pub(crate) enum Fault {
     PendingRefund,
     /// The customer passes 3-D Secure just before the request runs.
     CustomerPaysFirst,
-    /// The request stays in flight until the test releases it.
+    /// The request stays in flight until the test unblocks it.
     Held,
 }
 
 #[derive(Default)]
 pub(crate) struct Faults {
     state: Mutex<State>,
-    is_released: watch::Sender<bool>,
+    is_unblocked: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -73,8 +73,8 @@ impl Faults {
         self.state.lock().random = Some(random);
     }
 
-    pub(crate) fn release(&self) {
-        self.is_released.send_replace(true);
+    pub(crate) fn unblock(&self) {
+        self.is_unblocked.send_replace(true);
     }
 
     /// How often each fault has happened.
@@ -113,9 +113,9 @@ impl Faults {
         sleep(Duration::from_millis(millis.unwrap_or(0))).await;
     }
 
-    pub(super) async fn until_released(&self) {
-        let mut is_released = self.is_released.subscribe();
-        is_released.wait_for(|&is| is).await.unwrap();
+    pub(super) async fn until_unblocked(&self) {
+        let mut is_unblocked = self.is_unblocked.subscribe();
+        is_unblocked.wait_for(|&is| is).await.unwrap();
     }
 }
 

@@ -153,7 +153,7 @@ async fn run(world: &World, request: &Request, fault: Option<Fault>) -> Answer {
             return error(500, "api_error");
         }
         Some(Fault::CustomerPaysFirst) => world.pay_during_cancel(&request.intent()).await,
-        Some(Fault::Held) => world.faults.until_released().await,
+        Some(Fault::Held) => world.faults.until_unblocked().await,
         _ => {}
     }
     let mut answer = world.execute(request).await;

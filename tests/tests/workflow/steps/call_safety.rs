@@ -160,7 +160,7 @@ pub(crate) async fn a_call_without_keys_runs_again_if_it_had_no_effect(shop: Sho
     assert_eq!(shop.provider.all_effects(), "charge 5");
 }
 
-pub(crate) async fn a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt(shop: Shop) {
+pub(crate) async fn a_new_version_cannot_extend_the_key_lifetime_of_a_call_in_doubt(shop: Shop) {
     shop.replica().fail_at("charge", "a", Plan::LoseReply).await;
     advance(Duration::from_hours(25)).await;
     let replica = shop.replica_with(async |mut attempt| {
@@ -173,7 +173,7 @@ pub(crate) async fn a_release_cannot_extend_the_key_lifetime_of_a_call_in_doubt(
     assert_eq!(shop.provider.all_effects(), "charge 5");
 }
 
-pub(crate) async fn a_release_can_say_that_a_call_in_doubt_has_no_keys(shop: Shop) {
+pub(crate) async fn a_new_version_can_say_that_a_call_in_doubt_has_no_keys(shop: Shop) {
     shop.replica().fail_at("charge", "a", Plan::LoseReply).await;
     let replica = shop.replica_with(async |mut attempt| {
         attempt.call_with("charge", CallSafety::AtMostOnce).await?;

@@ -148,7 +148,7 @@ pub(crate) async fn a_problem_has_the_reference_and_not_the_error(shop: Shop) {
         attempt.steps.set_reference("order 7");
         charge_then_error(attempt).await
     });
-    // This release sets no reference, so it comes from the journal.
+    // This version sets no reference, so it comes from the journal.
     let diverges = shop.without_reference().replica_with(async |_| Ok(402));
     for (replica, status) in [(fails, 502), (diverges, 409)] {
         let reply = send(&replica.app, from_user(CUSTOMER, "a")).await;

@@ -32,7 +32,7 @@ trait Input: Serialize + DeserializeOwned + Send + Sync + 'static {}
 
 impl<T: Serialize + DeserializeOwned + Send + Sync + 'static> Input for T {}
 
-/// Each `T` is the input of another release of the same workflow.
+/// Each `T` is the input of another version of the same workflow.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 struct Order<T>(T);
@@ -104,21 +104,21 @@ pub(crate) async fn a_retry_does_not_run_the_handler(shop: Shop) {
 
 pub(crate) async fn the_name_in_the_journal_decides_what_continues(shop: Shop) {
     shop.replica().fail_at("ship", "a", Plan::ServerError).await;
-    let new_release = replica_for(&shop, || json!({}));
-    assert_eq!(new_release.pay("a").await, "201");
-    assert_eq!(new_release.pay("next").await, "200");
+    let upgraded = replica_for(&shop, || json!({}));
+    assert_eq!(upgraded.pay("a").await, "201");
+    assert_eq!(upgraded.pay("next").await, "200");
     assert_eq!(shop.provider.all_effects(), "charge 5, ship 5, charge 5");
 }
 
 pub(crate) async fn a_replica_that_does_not_know_the_name_writes_nothing(shop: Shop) {
-    let new_release = replica_for(&shop, || json!({}));
-    new_release.fail_at("charge", "a", Plan::LoseReply).await;
-    let id = new_release.only_journal().await.id;
-    let version = async || new_release.link.get(&id).await.unwrap().unwrap().token();
+    let upgraded = replica_for(&shop, || json!({}));
+    upgraded.fail_at("charge", "a", Plan::LoseReply).await;
+    let id = upgraded.only_journal().await.id;
+    let version = async || upgraded.link.get(&id).await.unwrap().unwrap().token();
     let before = version().await;
     assert_eq!(shop.replica().pay("a").await, "503 workflow-unavailable");
     assert_eq!(version().await, before);
-    assert_eq!(new_release.pay("a").await, "200");
+    assert_eq!(upgraded.pay("a").await, "200");
     assert_eq!(shop.provider.all_effects(), "charge 5");
 }
 
@@ -232,7 +232,7 @@ struct WithFlattened {
     address: Address,
 }
 
-/// A [`Nested`] from a release that did not have the added fields.
+/// A [`Nested`] from a version that did not have the added fields.
 fn nested() -> Value {
     json!({
         "address": { "zip": 1 },
@@ -259,7 +259,7 @@ pub(crate) async fn an_input_is_read_by_a_type_with_further_optional_fields(shop
     assert_eq!(shop.provider.all_effects(), "charge 5");
 }
 
-/// Stores the input, and retries on a release that cannot read it. Returns its log line.
+/// Stores the input, and retries on a version that cannot read it. Returns its log line.
 async fn assert_unreadable(shop: &Shop, key: &str, input: Value) -> String {
     let (log, _guard) = Log::begin();
     let writer = replica_for(shop, move || input.clone());
@@ -273,7 +273,7 @@ async fn assert_unreadable(shop: &Shop, key: &str, input: Value) -> String {
     assert_eq!(workflow.parked, None);
     let [error] = log.with("cannot read its input").try_into().unwrap();
     assert_eq!(log.with("secret"), [""; 0]);
-    // Another release can still finish the workflow.
+    // Another version can still finish the workflow.
     assert_eq!(writer.pay(key).await, "200");
     error
 }

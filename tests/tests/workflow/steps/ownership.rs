@@ -5,7 +5,7 @@ use idempotent_runtime::idempotent;
 use idempotent_tests::{
     provider::{Plan, Provider},
     service::LEASE,
-    shop::{Release, Shop, checkout::Checkout, close},
+    shop::{Shop, ShopVersion, checkout::Checkout, close},
 };
 
 use super::{
@@ -137,7 +137,7 @@ pub(crate) async fn the_record_of_a_run_without_steps_does_not_replace_a_journal
     assert_eq!(replica.steps().await, "charge: 5, ship: in doubt");
 }
 
-pub(crate) async fn a_release_without_the_workflow_leaves_its_journal_alone(shop: Shop) {
+pub(crate) async fn a_version_without_the_workflow_leaves_its_journal_alone(shop: Shop) {
     #[idempotent]
     async fn pay(provider: Extension<Provider>, _number: Json<String>) -> StatusCode {
         charge_without_steps(&provider).await
@@ -149,7 +149,9 @@ pub(crate) async fn a_release_without_the_workflow_leaves_its_journal_alone(shop
     let without_option = shop.with_route(post(pay));
     for old in [
         without_option.replica(),
-        without_option.with_release(Release::NoWorkflows).replica(),
+        without_option
+            .with_version(ShopVersion::NoWorkflows)
+            .replica(),
     ] {
         assert_eq!(old.pay("a").await, "503 workflow-unavailable");
         assert_eq!(replica.only_journal().await.version, before.version);

@@ -18,7 +18,7 @@ use idempotent_tests::{
     log::Log,
     provider::Plan,
     redis::RedisServer,
-    shop::{Release, Replica, Shop, checkout::Checkout, payment},
+    shop::{Replica, Shop, ShopVersion, checkout::Checkout, payment},
 };
 use serde::{Deserialize, Serialize};
 
@@ -100,7 +100,7 @@ async fn assert_misconfigured(replica: Replica, mut request: Request, advice: &[
 pub(crate) async fn a_workflow_must_be_registered(shop: Shop) {
     let replica = shop
         .with_route(post(counting))
-        .with_release(Release::NoWorkflows)
+        .with_version(ShopVersion::NoWorkflows)
         .replica();
     let advice = [
         "not registered",
@@ -113,7 +113,7 @@ pub(crate) async fn another_type_with_the_same_name_does_not_count_as_registered
     let shop = shop.with_builder(|builder| builder.workflow::<OtherCheckout>(()));
     let replica = shop
         .with_route(post(counting))
-        .with_release(Release::NoWorkflows)
+        .with_version(ShopVersion::NoWorkflows)
         .replica();
     assert_misconfigured(replica, keyed("/checkout", "a", ""), &["not registered"]).await;
 }

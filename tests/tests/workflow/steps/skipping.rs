@@ -55,13 +55,13 @@ pub(crate) async fn a_skip_is_stored(shop: Shop) {
     assert_eq!(impatient.pay("a").await, "502 workflow-failed");
     assert_eq!(impatient.steps().await, "charge: 5, ship: skipped");
     assert_eq!(impatient.only_journal().await.step_in_doubt(), None);
-    // For this release it would not be too late.
+    // For this version it would not be too late.
     assert_eq!(shop.replica_with(purchase).pay("a").await, "409");
     assert_eq!(shop.provider.calls("ship"), 0);
     assert_eq!(shop.provider.all_effects(), "charge 5, refund 5");
 }
 
-pub(crate) async fn a_release_without_skip_after_does_not_run_a_skipped_call(shop: Shop) {
+pub(crate) async fn a_version_without_skip_after_does_not_run_a_skipped_call(shop: Shop) {
     let replica = shop.replica_with(purchase);
     replica.fail_at("ship", "a", Plan::RefuseConnection).await;
     advance(2 * SHIP_WITHIN).await;

@@ -161,9 +161,9 @@ async fn key_at(now: i64) -> String {
     shop.provider.keys("charge").remove(0)
 }
 
-/// If a release changes this value, a charge that is in doubt during the deployment runs twice.
+/// If a version changes this value, a charge that is in doubt during the deployment runs twice.
 #[tokio::test(start_paused = true)]
-async fn a_provider_key_is_the_same_in_every_release() {
+async fn a_provider_key_is_the_same_in_every_version() {
     assert_eq!(key_at(START).await, "8f89088b-9d5a-447e-909e-3a58983b6556");
 }
 

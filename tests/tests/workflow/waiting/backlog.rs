@@ -4,7 +4,7 @@ use idempotent_runtime::MemoryStore;
 use idempotent_tests::{
     provider::{Plan, order},
     shop::{
-        Release, Shop,
+        Shop, ShopVersion,
         checkout::{TopUp, charge_and_ship},
         pending::wait_and_ship,
         waiting::{MINUTE, SECOND},
@@ -19,7 +19,7 @@ async fn a_backlog_delays_no_other_workflow_and_a_woken_journal_by_one_call_time
     let shop = Shop::on(MemoryStore::new())
         .with_defaults()
         .with_settings(|settings| settings.workflows(|it| it.call_timeout(call_timeout)))
-        .with_release(Release::CheckoutsAndTopUps)
+        .with_version(ShopVersion::CheckoutsAndTopUps)
         .with_script(async |attempt| {
             if attempt.order.number.starts_with("renewal") {
                 charge_and_ship(attempt).await

@@ -12,7 +12,7 @@ use idempotent_tests::{
     http::Runs,
     provider::{DAY, Plan, order},
     shop::{
-        Release, Replica, Shop,
+        Replica, Shop, ShopVersion,
         checkout::{self, CHARGED_AND_SHIPPED, Checkout, SHIPPED, TopUp},
         pending::{PAID_AND_SHIPPED, wait_and_ship},
         waiting::{MINUTE, SECOND, key_of, settle},
@@ -107,7 +107,7 @@ pub(crate) async fn the_local_worker_runs_a_started_workflow_at_once(shop: Shop)
 }
 
 pub(crate) async fn a_taken_id_changes_nothing(shop: Shop) {
-    let shop = billing(&shop).with_release(Release::CheckoutsAndTopUps);
+    let shop = billing(&shop).with_version(ShopVersion::CheckoutsAndTopUps);
     let job = shop.front();
     let start_again = async |state: &str| {
         job.start("a").await;

@@ -12,7 +12,7 @@ use idempotent_tests::{
     provider::Plan,
     service::LEASE,
     shop::{
-        Release, Replica, Shop,
+        Replica, Shop, ShopVersion,
         checkout::SHIPPED,
         pending::{PAID_AND_SHIPPED, wait_and_ship},
         waiting::{HOUR, MINUTE, SECOND, settle},
@@ -156,7 +156,7 @@ pub(crate) async fn a_wake_up_costs_four_checks_within_a_minute_and_the_schedule
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_cannot_run_the_workflow_makes_it_due_for_the_others() {
     let shop = Shop::paused();
-    let unaware = shop.with_release(Release::OnlyTopUps).worker();
+    let unaware = shop.with_version(ShopVersion::OnlyTopUps).worker();
     let drained = shop.worker();
     drained.runtime.drain(MINUTE).await.unwrap();
     let front = shop.front();

@@ -11,7 +11,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     provider::{DAY, Plan, is_refused},
     shop::{
-        CUSTOMER, Release, Replica, Shop,
+        CUSTOMER, Replica, Shop, ShopVersion,
         checkout::{CHARGED, CHARGED_AND_SHIPPED, SHIPPED},
         script::{Attempt, Outcome},
     },
@@ -281,7 +281,7 @@ async fn a_customer_whose_payments_hang_delays_another_by_three_minutes_at_most(
 #[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
 async fn old_replicas_leave_an_input_with_a_new_field_to_the_new_one() {
     let (old, orders) = (shop(), numbers(40));
-    let new = old.with_release(Release::Coupons);
+    let new = old.with_version(ShopVersion::Coupons);
     leave_paid(&new, &orders).await;
     let old_replicas = [(); 9].map(|()| old.worker());
     sleep(10 * MINUTE).await;

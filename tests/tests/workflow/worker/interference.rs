@@ -391,7 +391,7 @@ async fn pay_invoice(form: Json<NewInvoice>) -> NewInvoice {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_old_release_does_not_drop_a_new_field_that_another_item_of_the_list_has() {
+async fn an_old_version_does_not_drop_a_new_field_that_another_item_of_the_list_has() {
     let provider = Provider::default();
     let store = FaultyStore::new(LeasedStore::new());
     let builder = || IdempotencyRuntime::builder(Caller::subject()).store(store.clone());

@@ -7,7 +7,7 @@ use idempotent_tests::{
     provider::Plan,
     service::LEASE,
     shop::{
-        INTERVAL, Release, Replica, Shop,
+        INTERVAL, Replica, Shop, ShopVersion,
         checkout::{CHARGED, CHARGED_AND_SHIPPED, SHIPPED},
         let_workers_run,
     },
@@ -48,7 +48,9 @@ async fn only_a_retry_continues_a_payment_while_the_worker_is_off() {
 
 #[tokio::test(start_paused = true)]
 async fn a_runtime_without_workflows_starts_no_worker() {
-    let replica = Shop::leased().with_release(Release::NoWorkflows).worker();
+    let replica = Shop::leased()
+        .with_version(ShopVersion::NoWorkflows)
+        .worker();
     // The gauges are first updated after 30 seconds.
     sleep(Duration::from_secs(20)).await;
     assert_eq!(replica.commands(), 0);
@@ -59,7 +61,7 @@ async fn a_runtime_without_workflows_starts_no_worker() {
 #[tokio::test(start_paused = true)]
 async fn an_idle_worker_sends_one_list_for_each_workflow_and_interval() {
     let worker = Shop::leased()
-        .with_release(Release::CheckoutsAndTopUps)
+        .with_version(ShopVersion::CheckoutsAndTopUps)
         .with_settings(|settings| {
             settings.workflows(|workflows| workflows.worker_interval(Duration::from_secs(1)))
         })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use idempotent_tests::{
     provider::Plan,
     shop::{
-        Release, Shop,
+        Shop, ShopVersion,
         checkout::{SHIPPED, SHIPPING_DELAY, delay_and_ship},
     },
 };
@@ -59,7 +59,7 @@ async fn attempts_are_counted_by_workflow_and_outcome() {
     assert_eq!(replica.finished("a").await, SHIPPED);
     assert_eq!(replica.pay("a").await, "201 replay");
 
-    let top_ups = shop.with_release(Release::OnlyTopUps).worker();
+    let top_ups = shop.with_version(ShopVersion::OnlyTopUps).worker();
     top_ups.fail_at("ship", "b", Plan::RefuseConnection).await;
     shop.provider.next("paid b", Plan::WaitAtGate);
     shop.provider.wait_for_calls("paid b", 2).await;
@@ -92,7 +92,7 @@ async fn gauges_show_paused_journals_and_a_worker_that_does_not_run() {
         .map(|series| metrics.value(series).unwrap())
     };
     let shop = Shop::leased()
-        .with_release(Release::CheckoutsAndTopUps)
+        .with_version(ShopVersion::CheckoutsAndTopUps)
         .with_settings(|settings| {
             settings.workflows(|workflows| workflows.max_backoff(Duration::from_millis(500)))
         });
@@ -192,7 +192,7 @@ async fn a_wait_is_stuck_if_no_replica_knows_its_workflow() {
     let _recording = metrics.record();
     let shop = waiting_shop();
     assert_eq!(shop.front().pay("a").await, "202 unfinished");
-    let _replica = shop.with_release(Release::NoWorkflows).worker();
+    let _replica = shop.with_version(ShopVersion::NoWorkflows).worker();
     sleep(2 * HOUR).await;
     assert!(metrics.value("stuck_journal_age").unwrap() > 7100);
 }

@@ -5,7 +5,7 @@ mod lifecycle;
 mod attempts;
 mod schedule;
 mod slow_index;
-mod releases;
+mod versions;
 mod parking;
 mod incidents;
 mod pause;
@@ -32,7 +32,7 @@ stores! {
         finishing::a_call_that_lasts_three_leases_is_not_taken_over,
         finishing::a_retry_waits_for_the_attempt_of_the_worker,
         schedule::only_the_worker_waits_for_the_due_time,
-        releases::a_replica_that_does_not_know_the_workflow_writes_nothing,
+        versions::a_replica_that_does_not_know_the_workflow_writes_nothing,
         parking::a_call_without_an_effect_runs_again_after_the_decision,
         parking::a_panic_is_an_ordinary_error,
         pause::a_pause_takes_the_journal_from_a_running_attempt,

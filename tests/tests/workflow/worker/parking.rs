@@ -12,7 +12,7 @@ use idempotent_tests::{
     provider::{DAY, Plan},
     service::LEASE,
     shop::{
-        Release, Replica, Shop,
+        Replica, Shop, ShopVersion,
         checkout::{CHARGED, CHARGED_AND_REFUNDED, CHARGED_AND_SHIPPED, REFUNDED, SHIPPED},
         jump, let_workers_run,
         script::{Attempt, Outcome},
@@ -199,7 +199,7 @@ async fn replica_beside_a_parked_workflow() -> Replica {
     shop.provider.next("charge", Plan::LoseReply);
     front.pay("a").await;
     front.parked("a").await;
-    shop.with_release(Release::NoWorkflows).front()
+    shop.with_version(ShopVersion::NoWorkflows).front()
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use idempotent_runtime::{
 use idempotent_tests::{
     provider::{DAY, Plan},
     shop::{
-        INTERVAL, Release, Shop,
+        INTERVAL, Shop, ShopVersion,
         checkout::{CHARGED_AND_REFUNDED, CHARGED_AND_SHIPPED, REFUNDED, SHIPPED},
         jump, let_workers_run,
     },
@@ -231,20 +231,20 @@ async fn an_attempt_may_run_for_long_if_its_steps_end() {
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_of_one_workflow_holds_up_no_other() {
-    let releases = [Release::Checkouts, Release::OnlyTopUps];
-    for [busy, other] in [releases, [releases[1], releases[0]]] {
+    let versions = [ShopVersion::Checkouts, ShopVersion::OnlyTopUps];
+    for [busy, other] in [versions, [versions[1], versions[0]]] {
         let shop = Shop::leased().with_settings(|settings| {
             settings.workflows(|workflows| workflows.call_timeout(SECOND))
         });
-        shop.with_release(busy).front().abandon("busy-", 300).await;
+        shop.with_version(busy).front().abandon("busy-", 300).await;
         let_workers_run().await;
         shop.provider.always("ship", Plan::Hang);
-        let _worker = shop.with_release(Release::CheckoutsAndTopUps).worker();
+        let _worker = shop.with_version(ShopVersion::CheckoutsAndTopUps).worker();
         sleep(SECOND).await;
 
         // The backlog takes 37 seconds, and then all its journals are due again.
         shop.provider.always("ship other", Plan::Succeed);
-        let front = shop.with_release(other).front();
+        let front = shop.with_version(other).front();
         front.fail_at("ship", "other", Plan::LoseReply).await;
         let failed = Instant::now();
         assert_eq!(front.finished("other").await, SHIPPED);

@@ -1,4 +1,4 @@
-//! A rehearsal of an upgrade: the next release migrates the table under the running service.
+//! A rehearsal of an upgrade: the next version migrates the table under the running service.
 
 use idempotent_runtime::store::SqlStore;
 use idempotent_tests::{
@@ -15,10 +15,10 @@ use sqlx::Pool;
 use super::transactions::{Database, with_stock};
 
 databases! {
-    every_payment_finishes_if_the_table_is_migrated_under_the_old_release,
+    every_payment_finishes_if_the_table_is_migrated_under_the_old_version,
 }
 
-async fn every_payment_finishes_if_the_table_is_migrated_under_the_old_release<DB: Backend>(
+async fn every_payment_finishes_if_the_table_is_migrated_under_the_old_version<DB: Backend>(
     database: Database<DB>,
 ) {
     let (shop, provider) = (&database.shop, &database.shop.provider);
@@ -50,7 +50,7 @@ async fn every_payment_finishes_if_the_table_is_migrated_under_the_old_release<D
         WHERE journal_state <> 'empty' AND priority = 0";
     assert_eq!(database.query(open.into()).await.len(), stuck.len() + 1);
 
-    // The connections of the old release have prepared their statements before the migration.
+    // The connections of the old version have prepared their statements before the migration.
     provider.open_gate();
     assert_eq!(running.await.unwrap(), "201");
     assert_eq!(old.pay("finished").await, "201 replay");
@@ -67,7 +67,7 @@ async fn every_payment_finishes_if_the_table_is_migrated_under_the_old_release<D
         assert_eq!(database.events(order).await, "reserve", "{order}");
     }
 
-    // The old release can also start again, as after a crash or a rollback.
+    // The old version can also start again, as after a crash or a rollback.
     SqlStore::migrate(&database.pool).await.unwrap();
     let store = SqlStore::new(database.pool.clone(), "shop").await.unwrap();
     let restarted = Shop::on(store).with_script(with_stock::<DB>).front();

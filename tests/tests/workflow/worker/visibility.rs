@@ -11,7 +11,7 @@ use idempotent_tests::{
     log::Log,
     provider::{DAY, Plan},
     shop::{
-        CUSTOMER, Release, Shop,
+        CUSTOMER, Shop, ShopVersion,
         checkout::{CHARGED, Checkout, REFUNDED, SHIPPED, delay_and_ship},
         describe, let_workers_run,
     },
@@ -50,7 +50,7 @@ async fn the_last_error_is_bounded() {
 pub(crate) async fn journals_are_found_by_subject_reference_workflow_and_parking(shop: Shop) {
     shop.provider.always("ship", Plan::RefuseConnection);
     let front = shop.front();
-    let top_ups = shop.with_release(Release::OnlyTopUps).front();
+    let top_ups = shop.with_version(ShopVersion::OnlyTopUps).front();
     for (replica, customer, order) in [
         (&front, "ann", "a"),
         (&front, "ann", "ab"),
@@ -205,7 +205,7 @@ pub(crate) async fn waiting_journals_are_shown_found_and_counted(shop: Shop) {
     let waiting = shop.with_script(delay_and_ship);
     let front = waiting.front();
     assert_eq!(front.pay("a").await, "202 unfinished");
-    let top_ups = waiting.with_release(Release::OnlyTopUps).front();
+    let top_ups = waiting.with_version(ShopVersion::OnlyTopUps).front();
     assert_eq!(top_ups.pay("b").await, "202 unfinished");
     let operator = front.runtime.operator();
 

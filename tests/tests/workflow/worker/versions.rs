@@ -1,4 +1,4 @@
-//! A journal meets a replica of another release.
+//! A journal meets a replica with another version of the service.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -10,7 +10,7 @@ use idempotent_tests::{
     log::Log,
     provider::Plan,
     shop::{
-        Release, Shop,
+        Shop, ShopVersion,
         checkout::{CHARGED, CHARGED_AND_SHIPPED, COUPON, NOT_PAID, SHIPPED, ship_or_refund},
         let_workers_run,
         pending::wait_and_ship,
@@ -28,12 +28,12 @@ async fn with_fraud_check(mut attempt: Attempt<'_>) -> Outcome {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_release_with_a_further_step_and_field_finishes_the_payment() {
+async fn a_new_version_with_a_further_step_and_field_finishes_the_payment() {
     let shop = Shop::leased();
     shop.crash_at("charge", "a").await;
 
     let new = shop
-        .with_release(Release::Coupons)
+        .with_version(ShopVersion::Coupons)
         .with_script(async |mut attempt| {
             let steps = &mut *attempt.steps;
             let status = ship_or_refund(Attempt { steps, ..attempt }).await?;
@@ -48,7 +48,7 @@ async fn a_new_release_with_a_further_step_and_field_finishes_the_payment() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_inserts_a_step_has_no_effect_until_the_rollback() {
+async fn a_version_that_inserts_a_step_has_no_effect_until_the_rollback() {
     let shop = Shop::leased();
     shop.crash_at("charge", "a").await;
 
@@ -65,7 +65,7 @@ async fn a_release_that_inserts_a_step_has_no_effect_until_the_rollback() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_that_declines_before_a_recorded_charge_gives_no_final_response() {
+async fn a_version_that_declines_before_a_recorded_charge_gives_no_final_response() {
     let shop = Shop::leased();
     shop.front().fail_at("ship", "a", Plan::ServerError).await;
 
@@ -88,8 +88,8 @@ pub(crate) async fn a_replica_that_does_not_know_the_workflow_writes_nothing(sho
     };
     let before = stored().await;
 
-    let others = [Release::OnlyTopUps, Release::NoWorkflows];
-    let others = others.map(|release| shop.with_release(release).worker());
+    let others = [ShopVersion::OnlyTopUps, ShopVersion::NoWorkflows];
+    let others = others.map(|version| shop.with_version(version).worker());
     let_workers_run().await;
     for other in &others {
         assert_eq!(other.pay("a").await, "503 workflow-unavailable");
@@ -102,10 +102,10 @@ pub(crate) async fn a_replica_that_does_not_know_the_workflow_writes_nothing(sho
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreadable_input_waits_for_a_release_that_can_read_it() {
+async fn an_unreadable_input_waits_for_a_version_that_can_read_it() {
     let (log, _guard) = Log::begin();
     let old = Shop::leased();
-    let new = old.with_release(Release::Coupons);
+    let new = old.with_version(ShopVersion::Coupons);
     new.front().fail_at("ship", "a", Plan::ServerError).await;
 
     let replica = old.worker();
@@ -126,7 +126,7 @@ async fn an_unreadable_input_waits_for_a_release_that_can_read_it() {
 async fn an_old_replica_that_gets_the_webhook_neither_ends_nor_delays_a_workflow_with_a_new_name() {
     let old = Shop::paused().with_script(wait_and_ship);
     let new = old
-        .with_release(Release::OnlyTopUps)
+        .with_version(ShopVersion::OnlyTopUps)
         .with_script(async |mut attempt| {
             let steps = &mut *attempt.steps;
             let status = wait_and_ship(Attempt { steps, ..attempt }).await?;
@@ -164,7 +164,9 @@ async fn a_result_with_an_unknown_field_has_a_backoff_after_a_rollback() {
     let replica = old.worker();
     sleep(HOUR).await;
     // Nine attempts until the backoff is five minutes, and then at most two in that time.
-    let attempts = log.with("a field that this release does not know").len();
+    let attempts = log
+        .with("a field that this version of the service does not know")
+        .len();
     assert!((12..=33).contains(&attempts), "{attempts}");
     assert_eq!(replica.journal_writes(), 2 * attempts);
     drop(replica);
@@ -218,9 +220,9 @@ async fn assert_nothing_is_held_up(shop: &Shop) {
 
 #[tokio::test(start_paused = true)]
 async fn unreadable_inputs_and_unknown_workflows_hold_up_no_other_journal() {
-    for release in [Release::Coupons, Release::OnlyTopUps] {
+    for version in [ShopVersion::Coupons, ShopVersion::OnlyTopUps] {
         let shop = Shop::leased();
-        shop.with_release(release)
+        shop.with_version(version)
             .front()
             .abandon("new-", 300)
             .await;
