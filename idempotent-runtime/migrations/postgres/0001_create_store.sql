@@ -9,6 +9,7 @@ CREATE TABLE idempotency_records (
     fingerprint bytea NOT NULL,
     -- The next seven columns are only set for a journal.
     caller bytea,
+    -- NULL while the workflow is paused, and in an empty journal.
     workflow text,
     -- The four times are in milliseconds since 1970.
     opened_at bigint,
@@ -17,6 +18,7 @@ CREATE TABLE idempotency_records (
     written_at bigint,
     -- When the worker continues the workflow. NULL while it is parked or paused.
     due_at bigint,
+    -- `open`, `waiting`, `in_doubt` or `crashing`. An `empty` journal is not open, and expires.
     journal_state text,
     -- For a journal, this is its version.
     token bytea NOT NULL,

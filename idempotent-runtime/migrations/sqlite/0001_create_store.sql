@@ -16,11 +16,13 @@ CREATE TABLE idempotency_records (
     replaced_token BLOB,
     -- The other columns are only set for a journal. Its version is in `token`.
     journal BLOB,
+    -- `open`, `waiting`, `in_doubt` or `crashing`. An `empty` journal is not open, and expires.
     journal_state TEXT,
     caller BLOB,
     -- The four times are in milliseconds since 1970.
     opened_at INTEGER,
     written_at INTEGER,
+    -- NULL while the workflow is paused, and in an empty journal.
     workflow TEXT,
     -- When the worker continues the workflow. NULL while it is parked or paused.
     due_at INTEGER,

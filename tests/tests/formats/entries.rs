@@ -53,10 +53,12 @@ async fn stored_entries_are_read(raw: impl RawStore) {
 async fn entries_are_stored_as_in_the_fixtures(raw: impl RawStore) {
     let store = raw.open().await;
     for request in requests_for(&*store) {
-        let entry = request.entry();
-        let is_open = matches!(&entry, Entry::Journal(journal) if journal.state.is_open());
-        let lifetime = if is_open { Duration::MAX } else { DECADES };
-        let put = store.put(&request.key(), entry, lifetime).await;
+        let lifetime = if request.is_open() {
+            Duration::MAX
+        } else {
+            DECADES
+        };
+        let put = store.put(&request.key(), request.entry(), lifetime).await;
         assert_eq!(put.unwrap(), Put::Written { replaced: None });
     }
     let written = raw.dump().await;
@@ -111,8 +113,8 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
         panic!("not a journal");
     };
     let stats = journals.stats().await.unwrap();
-    assert_eq!([stats.open, stats.in_doubt, stats.crashing], [8, 6, 1]);
-    assert_eq!([stats.parked, stats.paused], [2, 1]);
+    assert_eq!([stats.open, stats.in_doubt, stats.crashing], [9, 6, 1]);
+    assert_eq!([stats.parked, stats.paused, stats.waiting], [2, 1, 1]);
     assert_eq!(stats.stuck_age, stats.oldest_age);
     let of_caller = journals.count_open(payment.caller.unwrap()).await;
     assert_eq!(of_caller.unwrap(), 8);
@@ -123,7 +125,15 @@ async fn stored_journals_are_listed_and_counted(raw: impl RawStore) {
     let due = journals
         .list_due("payment", AgeRange::ALL, ListPosition::START, 20)
         .await;
-    assert_eq!((open.len(), due.unwrap().len()), (8, 5));
+    assert_eq!((open.len(), due.unwrap().len()), (9, 5));
+    for (list, count) in [
+        (JournalList::Parked, 2),
+        (JournalList::Paused, 1),
+        (JournalList::InDoubt, 7),
+    ] {
+        let listed = journals.list(list, ListPosition::START, 20).await;
+        assert_eq!(listed.unwrap().len(), count, "{list:?}");
+    }
 }
 
 #[tokio::test]

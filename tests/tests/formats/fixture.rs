@@ -17,10 +17,10 @@ pub(crate) fn json<T: DeserializeOwned>(path: &str) -> T {
     serde_json::from_str(&text(path)).unwrap()
 }
 
-/// A request that has left an entry in each store.
+/// A request or a started workflow that has left an entry in each store.
 #[derive(Deserialize)]
 pub(crate) struct Request {
-    /// The idempotency key, and the name of the file in `entries`.
+    /// The name of the file in `entries`. For a request, also its idempotency key.
     pub(crate) name: String,
     storage_key: String,
     /// The calls that finish the payment, each as its step and its provider key.
@@ -52,6 +52,10 @@ impl Request {
 
     pub(crate) fn is_journal(&self) -> bool {
         matches!(self.entry(), Entry::Journal(_))
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.entry(), Entry::Journal(journal) if journal.state.is_open())
     }
 
     /// Compares a new entry with the fixture, except for tokens, salts and times.

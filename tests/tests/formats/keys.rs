@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use axum::{
     Extension, Router,
-    extract::{ConnectInfo, Path},
+    extract::{ConnectInfo, OriginalUri, Path},
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, MemoryStore, idempotent,
+    Caller, IdempotencyLayer, IdempotencyRuntime, MemoryStore, idempotent,
     protocol::Protocol,
     store::{Entry, Store as _},
 };
@@ -25,6 +25,8 @@ use crate::fixture::{self, encoded};
 struct Case {
     runtime: String,
     target: String,
+    /// The target that the client has sent, if a layer has rewritten it.
+    original_target: Option<String>,
     headers: BTreeMap<String, String>,
     body: String,
     storage_key: String,
@@ -57,15 +59,22 @@ impl Case {
             "keys_per_path" => shared.protocol(Protocol::default().keys_per_path(true)),
             other => panic!("no runtime {other}"),
         };
+        let runtime = builder.store(store.clone()).build().unwrap();
+        let layer = IdempotencyLayer::new(runtime.clone());
         let app = Router::new()
             .route("/orders/{id}", post(plain))
             .route("/files/{*path}", post(plain))
             .route("/named", post(named))
             .route("/lenient", post(lenient))
             .route("/events/{id}", post(event))
-            .layer(Extension(builder.store(store.clone()).build().unwrap()));
+            .route("/layered/{id}", post(async || ()).layer(layer))
+            .nest("/shops/{shop}", Router::new().route("/orders", post(plain)))
+            .layer(Extension(runtime));
         let peer = ConnectInfo(SocketAddr::from(([192, 0, 2, 1], 4711)));
         let mut request = http::post(&self.target).extension(peer);
+        if let Some(target) = &self.original_target {
+            request = request.extension(OriginalUri(target.parse().unwrap()));
+        }
         for (name, value) in &self.headers {
             request = request.header(name, value);
         }

@@ -1,4 +1,4 @@
-//! What a release stores, the next release must read. `fixtures/1` has the bytes of format 1.
+//! What a version stores, the next version must read. `fixtures/1` has the bytes of format 1.
 //!
 //! Never change a fixture to make a test pass: stores in production have these bytes. A new format
 //! gets a new folder, and the old folder stays as long as the old format is read.
@@ -14,7 +14,9 @@ mod keys;
 mod entries;
 mod payments;
 mod waits;
-mod newer_release;
+mod checkout;
+mod postgres;
+mod newer_version;
 mod messages;
 mod intent;
 mod recorded_service;

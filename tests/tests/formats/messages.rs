@@ -13,6 +13,7 @@ use crate::store::Database;
 databases! {
     stored_events_are_published_unless_they_are_dead_letters,
     an_event_is_stored_as_in_the_fixture,
+    a_statement_stores_its_event_as_in_the_fixture,
     the_inbox_recognizes_stored_ids_and_facts,
     a_handled_message_is_stored_as_in_the_fixture,
 }
@@ -87,6 +88,18 @@ async fn an_event_is_stored_as_in_the_fixture<DB: Backend>(database: Database<DB
     let mut transaction = database.pool.begin().await.unwrap();
     outbox.send(&mut transaction, &event("new")).await.unwrap();
     transaction.commit().await.unwrap();
+    assert_event_is_in_fixture(&database).await;
+}
+
+async fn a_statement_stores_its_event_as_in_the_fixture<DB: Backend>(database: Database<DB>) {
+    let statement = outbox(&database).await.statement(&event("new")).unwrap();
+    let value = format!("'{}'", statement.value());
+    let sql = statement.sql().replace("$1", &value).replace("?1", &value);
+    database.query(&sql).await;
+    assert_event_is_in_fixture(&database).await;
+}
+
+async fn assert_event_is_in_fixture<DB: Backend>(database: &Database<DB>) {
     let written = database.run("dump_outbox.sql").await;
     database.query("DELETE FROM outbox_messages").await;
     database.run("outbox.sql").await;

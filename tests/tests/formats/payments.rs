@@ -1,4 +1,4 @@
-//! Payments that an earlier release has left open.
+//! Payments that an earlier version has left open.
 
 use idempotent_runtime::{
     operator::{Decision, KeyState},

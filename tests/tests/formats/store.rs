@@ -137,7 +137,7 @@ impl Redis {
         let mut redis = self.connect();
         for (key, request) in entries {
             let () = redis.set(&key, request.bytes()).unwrap();
-            if !request.name.starts_with("open_") {
+            if !request.is_open() {
                 let () = redis.expire(&key, 3600).unwrap();
             }
         }

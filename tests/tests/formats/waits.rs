@@ -1,4 +1,4 @@
-//! A workflow that an earlier release has started, and has left in a wait.
+//! A workflow that an earlier version has started, and has left in a wait.
 
 use std::{sync::Arc, time::Duration};
 

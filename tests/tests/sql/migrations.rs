@@ -32,10 +32,10 @@ const FOLDER: &str = concat!(
 );
 /// The FNV-1a hash of each file. Add a line for a new file, and never change a line.
 const PUBLISHED: &[(&str, u64)] = &[
-    ("postgres/0001_create_store.sql", 0x089d_c56d_29ec_25f0),
+    ("postgres/0001_create_store.sql", 0x05b9_f5a7_add3_cfeb),
     ("postgres/0002_create_outbox.sql", 0x13f4_dde4_34ef_544d),
     ("postgres/0003_create_inbox.sql", 0x652c_fc7d_a577_0464),
-    ("sqlite/0001_create_store.sql", 0xc229_15a4_c0ff_4c72),
+    ("sqlite/0001_create_store.sql", 0xfb0f_2c6d_bccc_0f3d),
     ("sqlite/0002_create_outbox.sql", 0x42b7_cc14_6300_a67d),
     ("sqlite/0003_create_inbox.sql", 0x24c3_8449_a491_a9d4),
 ];

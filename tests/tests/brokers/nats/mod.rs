@@ -1,6 +1,7 @@
 //! Behaviour that only NATS has.
 
 mod consume;
+mod formats;
 mod publish;
 mod setup;
 mod stream;

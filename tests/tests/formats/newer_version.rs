@@ -1,4 +1,4 @@
-//! This release meets what a newer release has written, during a deployment or after a rollback.
+//! This version meets what a newer version has written, during a deployment or after a rollback.
 
 use std::{sync::Arc, time::Duration};
 

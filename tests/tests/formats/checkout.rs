@@ -1,0 +1,151 @@
+//! A started workflow that waits for payments, at each stage. The other modules check how each store
+//! keeps a journal, so these tests use a store in memory and a paused clock.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use idempotent_runtime::{
+    BoxError, CallSafety, Caller, IdempotencyRuntime, PaymentStatus, Steps, Workflow,
+    operator::OperatorHandle,
+    store::{Entry, StorageKey, Store as _},
+    testing::LeasedStore,
+};
+use idempotent_tests::store::HOUR;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::fixture::{self, encoded, masked};
+
+const ID: &str = "order-7";
+const STEP_TIME: Duration = Duration::from_secs(2);
+/// The last step and its provider key, in the week of the fixtures.
+const SHIP: &str = "ship 0a2a39b3-47f5-4e38-9b6b-a02445bae29a";
+
+#[derive(Clone, Default)]
+struct Provider {
+    requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl Provider {
+    async fn answer<T>(&self, request: String, answer: T) -> Result<T, Infallible> {
+        self.requests.lock().push(request);
+        sleep(STEP_TIME).await;
+        Ok(answer)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Checkout {
+    note: String,
+}
+
+impl Workflow for Checkout {
+    const NAME: &str = "checkout";
+    type State = Provider;
+    type Response = ();
+
+    async fn run(self, provider: &Provider, steps: &mut Steps) -> Result<(), BoxError> {
+        let mut outcomes = Vec::new();
+        for (name, status) in [
+            ("card", PaymentStatus::Closed),
+            ("debit", PaymentStatus::Paid),
+        ] {
+            let read = move || provider.answer(name.to_owned(), status);
+            let cancel = |_| provider.answer("cancel".to_owned(), ());
+            outcomes.push(steps.wait_for_payment(name, HOUR, read, cancel).await?);
+        }
+        let ship = |key| provider.answer(format!("ship {key}"), ());
+        steps
+            .call("ship", &outcomes, CallSafety::SafeToRepeat, ship)
+            .await?;
+        Ok(())
+    }
+}
+
+struct Shop {
+    store: LeasedStore,
+    runtime: IdempotencyRuntime,
+    provider: Provider,
+}
+
+impl Shop {
+    fn new() -> Self {
+        let (store, provider) = (LeasedStore::new(), Provider::default());
+        let runtime = IdempotencyRuntime::builder(Caller::shared())
+            .store(store.clone())
+            .workflow::<Checkout>(provider.clone())
+            .build()
+            .unwrap();
+        Self {
+            store,
+            runtime,
+            provider,
+        }
+    }
+
+    async fn entry(&self) -> String {
+        encoded(&self.store.get(&key()).await.unwrap().unwrap())
+    }
+
+    async fn assert_like(&self, name: &str) {
+        let entry = self.entry().await;
+        assert_eq!(masked(&entry, 10), masked(&stage(name), 10), "{name}");
+    }
+}
+
+fn key() -> StorageKey {
+    OperatorHandle::id_of_workflow(ID).unwrap()
+}
+
+fn stage(name: &str) -> String {
+    fixture::text(&format!("checkout/{name}.txt"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_checkout_writes_what_the_fixtures_have() {
+    let shop = Shop::new();
+    shop.runtime.start(ID, Checkout::default()).await.unwrap();
+    shop.assert_like("started").await;
+
+    sleep(STEP_TIME + STEP_TIME / 2).await;
+    shop.runtime.wake(ID).await.unwrap();
+    shop.assert_like("woken_during_check").await;
+
+    sleep(STEP_TIME).await;
+    shop.assert_like("shipping").await;
+    // The comparison above leaves out long numbers.
+    let safe_to_repeat = r#""key_lifetime_ms":9223372036854775807,"#;
+    assert!(shop.entry().await.contains(safe_to_repeat));
+
+    shop.runtime.operator().cancel(key()).await.unwrap();
+    sleep(STEP_TIME).await;
+    shop.assert_like("closed_after_cancel").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_large_journal_has_the_summary_of_the_fixture() {
+    let shop = Shop::new();
+    let note = "x".repeat(4096);
+    shop.runtime.start(ID, Checkout { note }).await.unwrap();
+    shop.assert_like("with_summary").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_worker_finishes_a_stored_checkout_with_the_same_provider_key() {
+    for (name, requests) in [
+        ("started", &["card", "debit", SHIP][..]),
+        ("with_summary", &["card", "debit", SHIP]),
+        ("woken_during_check", &["debit", SHIP]),
+        ("shipping", &[SHIP]),
+        ("closed_after_cancel", &[]),
+    ] {
+        let shop = Shop::new();
+        let entry = Entry::from_bytes(stage(name), HOUR, 0).unwrap();
+        shop.store.put(&key(), entry, Duration::MAX).await.unwrap();
+        sleep(HOUR).await;
+
+        assert_eq!(*shop.provider.requests.lock(), requests, "{name}");
+        let closed = shop.runtime.operator().closed_journal(key()).await;
+        assert_eq!(closed.unwrap().unwrap().steps.len(), 3, "{name}");
+    }
+}
