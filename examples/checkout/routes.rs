@@ -57,8 +57,8 @@ async fn pay(
     };
     match runtime.start(&session.id, checkout).await {
         Ok(()) => {}
-        // Another version of the shop has already started a workflow for this session. A changed
-        // order would cause this error too, so never change an order that has a session.
+        // A second click gets `Ok`. This error means that another version of the shop has already
+        // started a workflow for this session, with another `NAME` or input.
         Err(error) if error.kind() == ErrorKind::WorkflowIdTaken => {}
         Err(error) => return Err(unavailable(error)),
     }

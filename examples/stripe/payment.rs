@@ -41,7 +41,7 @@ pub(crate) async fn collect(
         .call("create", &new, CallSafety::SafeToRepeat, |_| {
             stripe.create(&new)
         })
-        // Nobody can pay an intent whose id has not arrived, so no error leaves a doubt.
+        // After an error we have no id, so we never confirm the intent of that try.
         .no_effect_if(|_| true)
         .skip_after(MAX_CHARGE_DELAY)
         .await?;

@@ -35,7 +35,7 @@ pub(crate) fn route(secret: &str) -> Result<MethodRouter, BoxError> {
 }
 
 /// All hooks that subscribe to an event get the same delivery id, possibly with different payloads.
-/// So the subject names the hook, and the path for a route such as `/github/{project}`.
+/// So the subject includes the hook. The path separates the projects in `/github/{project}`.
 #[idempotent(key = delivery.id, subject = format!("{} {}", uri.path(), delivery.hook_id))]
 async fn handle_delivery(OriginalUri(uri): OriginalUri, delivery: Delivery) -> String {
     // Do the work here. Return a 2xx also for the events that you ignore, such as `ping`.

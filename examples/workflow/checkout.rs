@@ -106,7 +106,7 @@ impl Checkout {
             .call("charge", &body, PROVIDER_KEYS, |key| {
                 services.charge(key, &body)
             })
-            // A 400 counts as a declined card, but only if no earlier try can have charged.
+            // A 400 counts as a declined card, but only if no earlier try is in doubt.
             .no_effect_if(CallError::is_invalid)
             .or_result(Charge::Declined)
             .no_effect_if(CallError::had_no_effect)

@@ -45,7 +45,7 @@ fn lasting(fault: Fault) -> Vec<Fault> {
 }
 
 /// The faults that say nothing about the payment or the parcel.
-fn passing_faults() -> impl Iterator<Item = Fault> {
+fn transient_faults() -> impl Iterator<Item = Fault> {
     let rejections = [401, 403, 409, 429, 500, 503].map(reject);
     rejections
         .into_iter()
@@ -136,8 +136,8 @@ impl Sale {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_passing_fault_of_any_call_changes_no_outcome() {
-    for fault in passing_faults() {
+async fn a_transient_fault_of_any_call_changes_no_outcome() {
+    for fault in transient_faults() {
         println!("{fault:?}");
         let twice = &[fault; 2];
         let sale = Sale::start(&[("/charges", twice), ("/shipments", twice)]).await;
@@ -150,7 +150,7 @@ async fn a_passing_fault_of_any_call_changes_no_outcome() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fault_of_an_hour_counts_as_stuck_and_then_the_card_is_charged_once() {
-    for fault in passing_faults() {
+    for fault in transient_faults() {
         println!("{fault:?}");
         let sale = Sale::start(&[("/charges", &lasting(fault))]).await;
         sleep(HOUR).await;
@@ -256,7 +256,7 @@ async fn a_crash_never_charges_or_ships_twice() {
         let effects = services.api.effects().await;
         match response {
             Some(_) => assert_eq!(effects, ["/charges/1", "/shipments/2"]),
-            // The crash came before the first stored step, so nothing may have happened.
+            // The crash came before the first stored step, so there must be no effect.
             None => assert!(effects.is_empty()),
         }
     })

@@ -1,4 +1,4 @@
-//! A collection is one effort to get an invoice paid. It has a row and this workflow, and stays open
+//! A collection is one round of getting an invoice paid. It has a row and this workflow, and stays open
 //! until its payment, if it has one, reads paid or closed. Only then can the invoice get another
 //! collection.
 
@@ -109,7 +109,7 @@ impl Collection {
             .call("create", &new, SafeToRepeat, |_| {
                 billing.stripe.create(&new)
             })
-            // Nobody can pay an intent whose id has not arrived, so no error leaves a doubt.
+            // After an error we have no id, so we never confirm the intent of that try.
             .no_effect_if(|_| true)
             .skip_if_cancelled()
             .await

@@ -117,7 +117,7 @@ impl Message {
     ///
     /// **The key orders the publishing, not the handling.** A broker does not receive the key. Its
     /// consumers handle several messages at a time, and later messages overtake a failed one,
-    /// unless you [keep the order](crate::guide::messages#order) there too.
+    /// unless you [keep the order](crate::guide::messages#message-ordering) there too.
     #[must_use]
     pub fn ordered_by(mut self, key: impl Into<String>) -> Self {
         self.ordering_key = Some(key.into());

@@ -163,7 +163,7 @@ impl Nats {
 
     /// Handles one message at a time across all replicas, in the order of the stream. Later
     /// messages wait for a failed one until it succeeds or is a dead letter. Default: no order.
-    /// [The guide](crate::guide::messages#order) has the details.
+    /// [The guide](crate::guide::messages#message-ordering) has the details.
     ///
     /// This needs a single [binding](Self::bind), such as `.bind("events", "order.>")`. Its durable
     /// consumer is created with `max_ack_pending: 1`, and an existing one must have this setting.

@@ -179,7 +179,7 @@ impl RabbitMq {
 
     /// Handles one message at a time across all replicas, in the order of the queue. Later messages
     /// wait for a failed one until it succeeds or is a dead letter. Default: no order.
-    /// [The guide](crate::guide::messages#order) has the details.
+    /// [The guide](crate::guide::messages#message-ordering) has the details.
     ///
     /// The queue is created as a quorum queue with a single active consumer. RabbitMQ cannot add
     /// this to an existing queue, so [`run`](Self::run) rejects a queue with other properties. For
