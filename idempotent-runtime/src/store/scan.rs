@@ -6,7 +6,8 @@
 //!
 //! So the rounds after a slow full scan read only the recent entries. A row can still appear before
 //! them, because its commit was late, it was locked, or the clock was set. The next full scan finds
-//! that row. If a full scan fails, the following rounds read the index in slices.
+//! that row. If a full scan fails, the following rounds read the index in slices. The failure
+//! may have had another cause than the size of the index, so the full scan is also retried.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::clock::{self, StoreClock, UnixMillis};
 const OVERLAP: Duration = Duration::from_secs(5);
 /// A full scan or a slice is followed by one recent round for each such time that it has taken.
 const SCAN_TIME_PER_ROUND: Duration = Duration::from_millis(10);
-/// Limits how long a row before the recent entries waits for a full scan.
+/// After one slow scan, at most this many rounds read only the recent entries.
 const MAX_PAUSED_ROUNDS: u32 = 24;
 /// One scan can usually read the entries of this many milliseconds without a timeout.
 const SHORT_SPAN: i64 = 60_000;
@@ -82,7 +83,10 @@ pub(crate) struct ScanSchedule {
     position: UnixMillis,
     /// This many rounds read only the recent entries.
     paused_rounds: u32,
-    max_paused_rounds: u32,
+    max_pause: Duration,
+    /// The latest time for the next full scan. After a failed one, this is `None` until a slice has
+    /// been attempted, so that full scans cannot take every round.
+    full_scan_deadline: Option<UnixMillis>,
     unread: Option<Unread>,
 }
 
@@ -96,22 +100,16 @@ struct Unread {
 }
 
 impl ScanSchedule {
-    pub(crate) fn new() -> Self {
+    /// `max_pause` limits how long a row before the recent entries waits for a full scan.
+    pub(crate) fn new(max_pause: Duration) -> Self {
         let clock = StoreClock::default();
         Self {
             clock,
             position: clock.now(),
             paused_rounds: 0,
-            max_paused_rounds: MAX_PAUSED_ROUNDS,
+            max_pause,
+            full_scan_deadline: None,
             unread: None,
-        }
-    }
-
-    /// For rounds with this `interval`. Full scans pause for at most `max_pause`.
-    pub(crate) fn with_max_pause(max_pause: Duration, interval: Duration) -> Self {
-        Self {
-            max_paused_rounds: MAX_PAUSED_ROUNDS.min(whole_rounds(max_pause, interval)),
-            ..Self::new()
         }
     }
 
@@ -126,15 +124,22 @@ impl ScanSchedule {
             to,
         };
         let recent = scan(ScanKind::Recent, self.position, now);
-        if self.paused_rounds > 0 {
+        let full = scan(ScanKind::Full, START, now);
+        let is_full_scan_due = self.full_scan_deadline.is_some_and(|time| time <= now);
+        if self.paused_rounds > 0 && !is_full_scan_due {
             return vec![recent];
         }
-        if let Some(Unread { from, to, slice }) = self.unread {
-            return vec![recent, scan(ScanKind::Slice, from, to.min(from + slice))];
+        match self.unread {
+            Some(_) if is_full_scan_due => vec![recent, full],
+            Some(Unread { from, to, slice }) => {
+                vec![recent, scan(ScanKind::Slice, from, to.min(from + slice))]
+            }
+            None => {
+                // The caller may be cancelled, so all entries are unread until it reports success.
+                self.mark_unread(now);
+                vec![full]
+            }
         }
-        // The caller may be cancelled, so the old entries count as unread until it reports success.
-        self.mark_old_entries_unread();
-        vec![scan(ScanKind::Full, START, now)]
     }
 
     /// The scan has read all its entries, and its slowest query `took` this long.
@@ -143,6 +148,7 @@ impl ScanSchedule {
             ScanKind::Full => {
                 self.position = scan.to;
                 self.unread = None;
+                self.full_scan_deadline = None;
                 self.pause(took);
             }
             ScanKind::Recent => {
@@ -165,7 +171,7 @@ impl ScanSchedule {
     /// The scan has failed after it `took` this long.
     pub(crate) fn failed(&mut self, scan: Scan, took: Duration) {
         if let (ScanKind::Slice, Some(unread)) = (scan.kind, &mut self.unread) {
-            // The store has just answered for the recent entries, so the slice was too long.
+            // The store has just answered for the recent entries, so the slice may be too long.
             unread.slice = ((scan.to - scan.from) / 4).max(1);
             self.pause(took);
         } else {
@@ -173,28 +179,26 @@ impl ScanSchedule {
             self.position = self.position.max(scan.to - SHORT_SPAN);
             self.paused_rounds = 0;
             if scan.kind == ScanKind::Full {
-                self.unread = None;
+                self.full_scan_deadline = None;
             }
-            self.mark_old_entries_unread();
+            self.mark_unread(scan.to);
         }
     }
 
     /// Does not extend a full scan that is under way in slices. With frequent failures it would never
     /// end, and nothing would read the start of the index again.
-    fn mark_old_entries_unread(&mut self) {
+    fn mark_unread(&mut self, to: UnixMillis) {
         self.unread.get_or_insert_with(|| Unread {
             from: START,
-            to: self.position,
+            to,
             slice: clock::to_millis(clock::FOREVER),
         });
     }
 
     fn pause(&mut self, took: Duration) {
-        self.paused_rounds = whole_rounds(took, SCAN_TIME_PER_ROUND).min(self.max_paused_rounds);
+        let rounds = took.as_millis() / SCAN_TIME_PER_ROUND.as_millis();
+        self.paused_rounds = MAX_PAUSED_ROUNDS.min(rounds.try_into().unwrap_or(u32::MAX));
+        let deadline = self.clock.now() + clock::to_millis(self.max_pause);
+        self.full_scan_deadline.get_or_insert(deadline);
     }
-}
-
-fn whole_rounds(time: Duration, round: Duration) -> u32 {
-    let rounds = time.as_nanos() / round.as_nanos();
-    rounds.try_into().unwrap_or(u32::MAX)
 }

@@ -116,8 +116,7 @@ impl Worker {
         let workflow = lane.workflow;
         let task = BackgroundTask::new("worker");
         let consequence = format!("the worker cannot list the due journals of `{workflow}`");
-        let interval = self.engine.settings.workflows.worker_interval;
-        let mut schedule = ScanSchedule::with_max_pause(MAX_FULL_SCAN_PAUSE, interval);
+        let mut schedule = ScanSchedule::new(MAX_FULL_SCAN_PAUSE);
         loop {
             for scan in schedule.next_round() {
                 let began = clock::now();
@@ -128,7 +127,7 @@ impl Worker {
                 };
                 schedule.succeeded(scan, took);
             }
-            sleep(interval).await;
+            sleep(self.engine.settings.workflows.worker_interval).await;
         }
     }
 

@@ -119,6 +119,8 @@ const SCHEMA: Schema = Schema {
 };
 const RESTART_LEASE: Statement = statement!("restart_lease.sql");
 const PURGE: Statement = statement!("purge.sql");
+/// Limits how long an expired row stays if a purge has missed it.
+const MAX_FULL_PURGE_PAUSE: Duration = Duration::from_mins(24);
 /// The server ends a transaction after this time without a statement.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The connections for commands outside of a batch, while the pool of the application is full.
@@ -291,7 +293,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
                 new_keys: NewKeyLimit::new(),
             }),
             purge_limit: Arc::new(PurgeLimit::new(DB::MAX_PURGED_ROWS)),
-            purge_scans: Arc::new(Mutex::new(ScanSchedule::new())),
+            purge_scans: Arc::new(Mutex::new(ScanSchedule::new(MAX_FULL_PURGE_PAUSE))),
             namespace: Namespace::new(namespace)?,
             idle_timeout: IDLE_TIMEOUT,
         };

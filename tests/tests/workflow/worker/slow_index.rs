@@ -2,6 +2,7 @@
 
 use std::{
     any::Any,
+    collections::VecDeque,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::SeqCst},
@@ -41,6 +42,8 @@ struct SlowIndex {
     /// Each query waits for a connection.
     is_overloaded: AtomicBool,
     fails_next_poll: AtomicBool,
+    /// Whether each of the next queries fails.
+    failures: Mutex<VecDeque<bool>>,
     query_times: Mutex<Vec<Duration>>,
 }
 
@@ -91,7 +94,8 @@ impl Journals for SlowIndex {
         after: ListPosition,
         limit: usize,
     ) -> Result<Vec<ListPosition>> {
-        if ages.min.is_zero() && self.fails_next_poll.swap(false, SeqCst) {
+        let fails = self.failures.lock().pop_front().unwrap_or(false);
+        if fails || (ages.min.is_zero() && self.fails_next_poll.swap(false, SeqCst)) {
             return Err(StoreError::busy("no free connection"));
         }
         if self.is_overloaded.load(SeqCst) {
@@ -200,5 +204,18 @@ async fn a_journal_behind_the_last_poll_is_found_although_polls_keep_failing() {
         index.fails_next_poll.store(true, SeqCst);
         sleep(5 * MINUTE).await;
     }
+    assert_eq!(shop.provider.calls("ship a"), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_scan_that_has_failed_is_retried_after_two_minutes() {
+    let (index, shop) = shop_with_snapshot(Duration::ZERO);
+    shop.front().fail_at("ship", "a", Plan::LoseReply).await;
+    sleep(20 * SECOND).await;
+    index.is_overloaded.store(true, SeqCst);
+    // The full scan, the recent entries, and the first slice.
+    index.failures.lock().extend([true, false, true]);
+    let _worker = shop.worker();
+    sleep(2 * MINUTE + 15 * SECOND).await;
     assert_eq!(shop.provider.calls("ship a"), 2);
 }
