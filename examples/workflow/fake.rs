@@ -24,6 +24,13 @@ pub(crate) enum Fault {
     LoseReply,
 }
 
+/// A charge, a shipment or a refund that a search has found.
+pub(crate) struct Found {
+    pub(crate) id: String,
+    /// A real provider also lists the charges and refunds that are pending or have failed.
+    pub(crate) has_succeeded: bool,
+}
+
 #[derive(Clone, Default)]
 pub(crate) struct FakeApi(Arc<Mutex<Books>>);
 
@@ -82,14 +89,15 @@ impl FakeApi {
         Ok((status, books.id_of(key).unwrap_or_default()))
     }
 
-    /// Returns the id of what a request with this key has created. If your provider cannot search
+    /// Searches for what a request with this key has created. If your provider cannot search
     /// by key, also send the key as a reference in the body, and search for that.
-    pub(crate) async fn find(&self, key: &str) -> io::Result<Option<String>> {
+    pub(crate) async fn find(&self, key: &str) -> io::Result<Option<Found>> {
         let mut books = self.0.lock().await;
-        match books.next_fault("/search") {
-            Some(_) => Err(io::ErrorKind::ConnectionRefused.into()),
-            None => Ok(books.id_of(key)),
+        if books.next_fault("/search").is_some() {
+            return Err(io::ErrorKind::ConnectionRefused.into());
         }
+        let has_succeeded = books.answers.get(key) != Some(&StatusCode::ACCEPTED);
+        Ok(books.id_of(key).map(|id| Found { id, has_succeeded }))
     }
 
     /// Returns the ids of all effects, in their order.

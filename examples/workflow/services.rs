@@ -97,9 +97,10 @@ impl Services {
         // for the effect. Finding nothing is no proof, because the service may still act. Then the
         // call stays in doubt: an alert fires after an hour, and an operator decides.
         if status.is_server_error()
-            && let Ok(Some(id)) = self.api.find(key).await
+            && let Ok(Some(found)) = self.api.find(key).await
+            && found.has_succeeded
         {
-            return Ok(id);
+            return Ok(found.id);
         }
         Err(CallError::Status(status))
     }

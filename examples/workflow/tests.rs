@@ -190,6 +190,16 @@ async fn a_read_resolves_a_stored_500_whose_call_has_taken_effect() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pending_charge_that_a_search_finds_ships_nothing() {
+    let pending = Fault::StoreAfterEffect(StatusCode::ACCEPTED);
+    let sale = Sale::start(&[("/charges", &[pending, reject(503)])]).await;
+    sleep(HOUR).await;
+    assert_eq!(sale.api.effects().await, CHARGED);
+    sale.open_journal(JournalFilter::new().stuck_for(HOUR))
+        .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_stored_500_without_a_charge_ships_nothing_until_an_operator_decides() {
     let sale = Sale::start(&[("/charges", &[STORED_500])]).await;
     sleep(HOUR).await;

@@ -66,8 +66,8 @@ async function checkout(form) {
   const headers = { "Content-Type": "application/json", "Idempotency-Key": crypto.randomUUID() };
   for (let backoff = 1000, isRetry = false; ; backoff = Math.min(2 * backoff, 30000), isRetry = true) {
     const response = await fetch("/orders", { method: "POST", headers, body: JSON.stringify(form) }).catch(() => null);
-    // A proxy can reject a retry although the first attempt has bought.
-    const isOpen = (status) => status >= 500 || status === 409 || (isRetry && [408, 429].includes(status));
+    // The purchase goes on after a 408. A proxy can reject a retry although the first attempt has bought.
+    const isOpen = (status) => status >= 500 || [408, 409].includes(status) || (isRetry && status === 429);
     if (response && !isOpen(response.status)) return response;
     say("We are working on your order. Please do not order again.");
     await sleep(backoff);

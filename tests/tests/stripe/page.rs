@@ -9,6 +9,7 @@ use axum::{
     Router,
     extract::State,
     http::{self, HeaderMap, StatusCode, Uri, header},
+    middleware::map_response,
     response::{IntoResponse as _, Response},
     routing::{get, post},
 };
@@ -65,7 +66,7 @@ struct Gateway {
 }
 
 /// Logs in as Ada, and replaces Stripe.js. It loses the answer to the first checkout, and its rate
-/// limit rejects the retry.
+/// limit rejects the retry. The second checkout gets a 408 after it has reached the shop.
 async fn serve_gateway(shop: &Arc<Shop>) -> String {
     let script = || async {
         let script = include_str!("stripe.js");
@@ -78,6 +79,10 @@ async fn serve_gateway(shop: &Arc<Shop>) -> String {
         .route("/stripe.js", get(script))
         .route("/authenticate", post(authenticate))
         .fallback(forward)
+        // On a connection that it has used before, the browser itself would retry after a 408.
+        .layer(map_response(async |response: Response| {
+            ([(header::CONNECTION, "close")], response)
+        }))
         .with_state(Arc::new(Gateway {
             shop: Arc::clone(shop),
             checkouts: AtomicU32::new(0),
@@ -104,8 +109,10 @@ async fn forward(
     let request = shop.client.request(method, shop.url(uri.path()));
     let request = request.headers(headers).basic_auth("ada", Some(PASSWORD));
     let response = request.body(body).send().await.unwrap();
-    if checkout == Some(0) {
-        return StatusCode::GATEWAY_TIMEOUT.into_response();
+    match checkout {
+        Some(0) => return StatusCode::GATEWAY_TIMEOUT.into_response(),
+        Some(3) => return StatusCode::REQUEST_TIMEOUT.into_response(),
+        _ => {}
     }
     let (status, mut headers) = (response.status(), response.headers().clone());
     headers.remove(header::CONTENT_LENGTH);
