@@ -16,6 +16,8 @@ pub(crate) struct Order {
     pub(crate) state: String,
     /// The session that is not closed.
     pub(crate) session: Option<Session>,
+    /// True if the workflow of this session was started.
+    pub(crate) has_workflow: bool,
 }
 
 #[derive(Clone)]
@@ -47,7 +49,8 @@ impl Orders {
 
     /// Does not find the order of another customer.
     pub(crate) async fn find(&self, customer: i64, id: i64) -> Result<Option<Order>> {
-        let sql = "SELECT item, cents, state, sessions.id AS session, url
+        let sql = "SELECT item, cents, state, sessions.id AS session, url,
+                has_workflow IS TRUE AS has_workflow
             FROM orders LEFT JOIN sessions ON order_id = orders.id AND NOT is_closed
             WHERE orders.id = $1 AND customer = $2";
         let query = sqlx::query(sql).bind(id).bind(customer);
@@ -62,6 +65,7 @@ impl Orders {
             cents: row.try_get("cents")?,
             state: row.try_get("state")?,
             session: session.map(|(id, url)| Session { id, url }),
+            has_workflow: row.try_get("has_workflow")?,
         }))
     }
 
@@ -74,6 +78,14 @@ impl Orders {
             .bind(order)
             .bind(&session.url)
             .execute(&self.pool)
+            .await?;
+        Ok(())
+    }
+
+    pub(crate) async fn mark_started(&self, session: &str) -> Result<()> {
+        sqlx::query("UPDATE sessions SET has_workflow = true WHERE id = $1 RETURNING id")
+            .bind(session)
+            .fetch_one(&self.pool)
             .await?;
         Ok(())
     }

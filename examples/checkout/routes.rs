@@ -46,9 +46,12 @@ async fn pay(
         order = unpaid_order(&shop, &customer, id).await?;
     }
     let session = order.session.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
+    if order.has_workflow {
+        return Ok(Json(json!({ "url": session.url })));
+    }
 
-    // Every click starts the workflow, because the click that stored the session may have crashed
-    // before this line. So each link that a customer receives has a workflow.
+    // The click that stored the session may have crashed before this line. Then the next click
+    // starts the workflow. So each link that a customer receives has a workflow.
     let checkout = Checkout {
         session: session.id.clone(),
         order: order.id,
@@ -57,11 +60,14 @@ async fn pay(
     };
     match runtime.start(&session.id, checkout).await {
         Ok(()) => {}
-        // A second click gets `Ok`. This error means that another version of the shop has already
+        // A second `start` is `Ok`. This error means that another version of the shop has already
         // started a workflow for this session, with another `NAME` or input.
         Err(error) if error.kind() == ErrorKind::WorkflowIdTaken => {}
         Err(error) => return Err(unavailable(error)),
     }
+    // The library forgets the id a week after the workflow has ended, so the row remembers it.
+    let marked = shop.orders.mark_started(&session.id).await;
+    marked.map_err(unavailable)?;
     Ok(Json(json!({ "url": session.url })))
 }
 

@@ -24,6 +24,8 @@ CREATE TABLE sessions (
     id TEXT PRIMARY KEY,
     order_id BIGINT NOT NULL REFERENCES orders,
     url TEXT NOT NULL,
+    -- True once `start` has succeeded. No customer gets the link before.
+    has_workflow BOOLEAN NOT NULL DEFAULT false,
     -- True once the order may get another session. A paid session is never closed.
     is_closed BOOLEAN NOT NULL DEFAULT false
 );

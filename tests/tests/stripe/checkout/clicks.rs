@@ -57,6 +57,28 @@ async fn the_next_click_starts_the_workflow_that_a_crash_has_lost() {
     shop.assert_books_balance().await;
 }
 
+#[tokio::test]
+async fn a_click_does_not_start_a_workflow_again_whose_id_has_expired() {
+    let shop = Shop::start(WEBHOOKS_ONLY).await;
+    let order = shop.order("tea").await;
+    let link = shop.link(order).await;
+    until_first_check_ends(&shop, &link).await;
+    // This is the state a week after an operator has closed the workflow, and has refunded by hand.
+    let expire = sqlx::query("DELETE FROM idempotency_records");
+    expire.execute(&shop.pool).await.unwrap();
+
+    assert_eq!(shop.link(order).await, link);
+    assert!(shop.journal(&link).await.is_none());
+}
+
+async fn until_first_check_ends(shop: &Shop, link: &str) {
+    eventually("the first check ends", async || {
+        let journal = shop.journal(link).await.unwrap();
+        journal.waiting_step().is_some() && !journal.is_running
+    })
+    .await;
+}
+
 /// Kills the replicas while the insert of a click waits for a lock. The insert then commits.
 /// Returns the stored link.
 async fn crash_before_start(shop: &Shop, order: i64) -> String {
@@ -120,11 +142,7 @@ async fn clicks_cause_a_bounded_number_of_requests_at_stripe() {
     let faults = &shop.world.faults;
     let order = shop.order("tea").await;
     let link = shop.link(order).await;
-    let is_idle = async || {
-        let journal = shop.journal(&link).await.unwrap();
-        journal.waiting_step().is_some() && !journal.is_running
-    };
-    eventually("the first check ends", is_idle).await;
+    until_first_check_ends(&shop, &link).await;
     // These faults only count the reads. The worker may add a regular check.
     faults.plan(&[(Call::Read, Fault::Held); 50]);
     faults.unblock();
