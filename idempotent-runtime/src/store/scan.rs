@@ -47,6 +47,7 @@ impl AgeRange {
 pub(crate) struct Scan {
     kind: ScanKind,
     clock: StoreClock,
+    round_began: UnixMillis,
     from: UnixMillis,
     to: UnixMillis,
 }
@@ -120,6 +121,7 @@ impl ScanSchedule {
         let scan = |kind, from, to| Scan {
             kind,
             clock,
+            round_began: now,
             from,
             to,
         };
@@ -149,7 +151,7 @@ impl ScanSchedule {
                 self.position = scan.to;
                 self.unread = None;
                 self.full_scan_deadline = None;
-                self.pause(took);
+                self.pause(scan, took);
             }
             ScanKind::Recent => {
                 self.position = scan.to;
@@ -163,7 +165,7 @@ impl ScanSchedule {
                     // Most entries are near the end, so a slice takes at most half of the rest.
                     slice: (slice * 2).min(SHORT_SPAN.max((to - scan.to) / 2)),
                 });
-                self.pause(took);
+                self.pause(scan, took);
             }
         }
     }
@@ -173,7 +175,7 @@ impl ScanSchedule {
         if let (ScanKind::Slice, Some(unread)) = (scan.kind, &mut self.unread) {
             // The store has just answered for the recent entries, so the slice may be too long.
             unread.slice = ((scan.to - scan.from) / 4).max(1);
-            self.pause(took);
+            self.pause(scan, took);
         } else {
             // The store may be down, or there may be too many recent entries for one scan.
             self.position = self.position.max(scan.to - SHORT_SPAN);
@@ -195,10 +197,10 @@ impl ScanSchedule {
         });
     }
 
-    fn pause(&mut self, took: Duration) {
+    fn pause(&mut self, scan: Scan, took: Duration) {
         let rounds = took.as_millis() / SCAN_TIME_PER_ROUND.as_millis();
         self.paused_rounds = MAX_PAUSED_ROUNDS.min(rounds.try_into().unwrap_or(u32::MAX));
-        let deadline = self.clock.now() + clock::to_millis(self.max_pause);
+        let deadline = scan.round_began + clock::to_millis(self.max_pause);
         self.full_scan_deadline.get_or_insert(deadline);
     }
 }

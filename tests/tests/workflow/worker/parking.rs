@@ -121,7 +121,7 @@ async fn a_result_of_the_wrong_type_is_shown_and_can_be_corrected() {
     front
         .decide("a", Decision::step_result(json!("ch_1")))
         .await;
-    let error = front.failed_with("a", "provider::Answer").await;
+    let error = front.failed_with("a", "Option<u32>").await;
     assert!(error.contains("`charge`"), "{error}");
     assert_eq!(shop.provider.effects("a"), CHARGED);
 
