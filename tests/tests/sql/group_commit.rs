@@ -509,6 +509,7 @@ async fn a_connection_is_tested_again_after_the_process_has_stalled() {
     let (proxy, pool) = proxied(database.url(), 5);
     let store = stores::postgres(pool).await;
     open_both_connections(&store).await;
+    stores::until_idle().await;
     assert_claimed(&store, 0..1).await;
     proxy.strand();
     // This blocks the only thread of the runtime.
