@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use serde::Serialize;
 use serde_json::{Value as Json, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::{
     database::{Database, Statement, Value, statement},
@@ -44,6 +45,9 @@ const TAKEOVER: &str = "the lease has expired without an outcome: the process ma
 const CRASH: &str = "the process has crashed again, while it published this message alone";
 /// One year. The database could not store the date at which a much longer backoff ends.
 const MAX_BACKOFF_IN_TABLE: Duration = Duration::from_hours(365 * 24);
+/// How often, and at which interval, a statement is retried for the rows that it has skipped.
+const SKIPPED_ROW_RETRIES: u32 = 10;
+const SKIPPED_ROW_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The leased messages of one relay. After a method has failed or was cancelled, it can be called
 /// again.
@@ -258,8 +262,7 @@ impl<DB: SqlDatabase> Leases<DB> {
     /// Deletes the published messages, and stores the failures of the others.
     pub(super) async fn write_outcomes(&mut self) -> Outcome {
         if !self.published.is_empty() {
-            let deleted = self.write(DELETE, json!(self.published)).await?;
-            let left = (self.published.len() as u64).saturating_sub(deleted);
+            let left = self.end_leases(DELETE, &self.published).await?;
             self.published.clear();
             if left > 0 {
                 metrics::background_errors("relay").increment(1);
@@ -271,7 +274,7 @@ impl<DB: SqlDatabase> Leases<DB> {
             }
         }
         if !self.failed.is_empty() {
-            self.write(WRITE_FAILURES, json!(self.failed)).await?;
+            self.end_leases(WRITE_FAILURES, &self.failed).await?;
             self.failed.clear();
         }
         Ok(())
@@ -293,11 +296,30 @@ impl<DB: SqlDatabase> Leases<DB> {
         Ok(())
     }
 
-    /// Returns the number of changed rows. The statement changes only rows of this relay.
-    async fn write(&self, statement: Statement, rows: Json) -> Result<u64, Failure> {
-        let rows = rows.to_string();
+    /// Runs a statement that ends the leases of these rows, and returns how many it has not changed.
+    ///
+    /// The statement skips locked rows. If two relays try to lease a row at the same time, PostgreSQL
+    /// lets the loser lock it too, until its own statement ends. Without the retries, that row would
+    /// wait for the end of its lease, and would then be published a second time.
+    async fn end_leases(
+        &self,
+        statement: Statement,
+        rows: &[impl Serialize + Sync],
+    ) -> Result<u64, Failure> {
+        let mut left = rows.len() as u64;
+        let rows = json!(rows).to_string();
         let values = [Value::Bytes(self.relay_id.as_bytes()), Value::Text(&rows)];
-        self.database().write(statement, &values, DB::execute).await
+        let mut retries = 0;
+        loop {
+            let changed = self.database().write(statement, &values, DB::execute);
+            left = left.saturating_sub(changed.await?);
+            if left == 0 || retries == SKIPPED_ROW_RETRIES {
+                return Ok(left);
+            }
+            retries += 1;
+            // No lease is renewed meanwhile, so all pauses together take at most a tenth of it.
+            sleep(SKIPPED_ROW_INTERVAL.min(self.length / 10 / SKIPPED_ROW_RETRIES)).await;
+        }
     }
 
     fn database(&self) -> &Database<DB> {

@@ -300,6 +300,24 @@ async fn a_backlog_needs_no_commit_for_each_message() {
     assert!(deletes < 30, "{deletes}");
 }
 
+/// The trigger stands for another relay, which has the row locked during the first `DELETE`.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_message_whose_row_is_locked_for_a_moment_is_published_once() {
+    let service = MessageService::postgres().await;
+    let skip_once = "CREATE SEQUENCE deletes;
+        CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE TRIGGER skip BEFORE DELETE ON outbox_messages
+            FOR EACH ROW WHEN (nextval('deletes') = 1) EXECUTE FUNCTION skip()";
+    service.run(skip_once).await;
+    service.enqueue([message("tea")]).await;
+    let broker = Broker::new();
+    let relay = start(Relay::new(&service.outbox, broker.clone()));
+    service.until_left(0).await;
+    relay.stop().await;
+    assert_eq!(broker.accepted(), ["tea"]);
+}
+
 /// A trigger or a policy of row security can skip rows without an error.
 #[tokio::test]
 async fn a_published_message_that_is_not_deleted_is_logged() {
