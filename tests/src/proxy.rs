@@ -31,6 +31,7 @@ pub struct Proxy {
     changes: tokio_mpsc::UnboundedSender<Change>,
     round_trips: Arc<AtomicUsize>,
     pings: Arc<AtomicUsize>,
+    preparations: Arc<AtomicUsize>,
     connections: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
@@ -111,9 +112,11 @@ impl Proxy {
             connections: Arc::default(),
             round_trips: Arc::default(),
             pings: Arc::default(),
+            preparations: Arc::default(),
         };
         let round_trips = Arc::clone(&connection.round_trips);
         let pings = Arc::clone(&connection.pings);
+        let preparations = Arc::clone(&connection.preparations);
         let connections = Arc::clone(&connection.connections);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
@@ -134,6 +137,7 @@ impl Proxy {
             changes,
             round_trips,
             pings,
+            preparations,
             connections,
             thread: Some(thread),
         }
@@ -224,6 +228,12 @@ impl Proxy {
     #[must_use]
     pub fn pings(&self) -> usize {
         self.pings.load(Relaxed)
+    }
+
+    /// How many of the round trips to PostgreSQL have logged in or prepared a statement.
+    #[must_use]
+    pub fn preparations(&self) -> usize {
+        self.preparations.load(Relaxed)
     }
 
     /// How many connections the proxy has accepted.
@@ -329,6 +339,7 @@ struct Connection {
     connections: Arc<AtomicUsize>,
     round_trips: Arc<AtomicUsize>,
     pings: Arc<AtomicUsize>,
+    preparations: Arc<AtomicUsize>,
 }
 
 /// What the two directions of a connection share.
@@ -398,6 +409,10 @@ impl Connection {
             self.stall_after(request);
             if dialogue.borrow().server_was_last {
                 dialogue.send_modify(|dialogue| dialogue.server_was_last = false);
+                // A login begins with its length, and a `Parse` message with its type.
+                if let [0 | b'P', ..] = request {
+                    self.preparations.fetch_add(1, Relaxed);
+                }
                 match request {
                     POOL_PING => self.pings.fetch_add(1, Relaxed),
                     _ => self.round_trips.fetch_add(1, Relaxed),

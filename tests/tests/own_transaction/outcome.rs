@@ -327,11 +327,21 @@ async fn a_first_request_needs_two_round_trips_to_the_store() {
     let (proxy, pool) = proxied(shop.database.url(), 1);
     let runtime = shop.runtime_on(pool).await;
     let replica = Replica::new(runtime, shop.pool.clone(), Attempt::place);
-    replica.send("prepares the statements", "tea").await;
-    replica.send("warm", "tea").await.assert_fresh(201);
-    let before = proxy.round_trips();
-    replica.order().await.assert_fresh(201);
-    assert_eq!(proxy.round_trips() - before, 2);
+    // The store has several connections, and each one prepares a statement at its first use.
+    let mut round_trips = None;
+    for key in 0..12 {
+        let (preparations, before) = (proxy.preparations(), proxy.round_trips());
+        replica
+            .send(&key.to_string(), "tea")
+            .await
+            .assert_fresh(201);
+        let used = proxy.round_trips() - before;
+        if proxy.preparations() == preparations {
+            round_trips = Some(used);
+            break;
+        }
+    }
+    assert_eq!(round_trips, Some(2));
 }
 
 async fn place(pool: PgPool, context: IdempotencyContext) -> axum::response::Response {
