@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
 
-use crate::shop::{Paused, Shop, pause_before_statement};
+use crate::shop::{Attempt, Paused, Replica, Shop, pause_before_statement};
 
 const LEVELS: [&str; 2] = ["repeatable read", "serializable"];
 
@@ -11,7 +11,15 @@ const LEVELS: [&str; 2] = ["repeatable read", "serializable"];
 async fn requests_with_different_keys_do_not_conflict() {
     for level in LEVELS {
         let shop = Shop::on(PostgresDatabase::isolated(level).await).await;
-        let replica = &shop.good_replica().await;
+        let pool = shop.database.pool(4);
+        if level == "serializable" {
+            // The next test has a store whose own statements are serializable too.
+            let options = pool.connect_options().as_ref().clone();
+            let default = [("default_transaction_isolation", "read committed")];
+            pool.set_connect_options(options.options(default));
+        }
+        let runtime = shop.runtime_on(pool).await;
+        let replica = &Replica::new(runtime, shop.pool.clone(), Attempt::place);
         let client = async |client| {
             for request in 0..20 {
                 let key = format!("{client}-{request}");
@@ -21,6 +29,27 @@ async fn requests_with_different_keys_do_not_conflict() {
         join_all((0..10).map(client)).await;
         assert_eq!(shop.order_ids().await.len(), 200, "{level}");
     }
+}
+
+/// The guide states this limit.
+#[tokio::test]
+async fn a_conflict_with_a_serializable_store_costs_a_retry_and_writes_nothing_twice() {
+    let shop = Shop::on(PostgresDatabase::isolated("serializable").await).await;
+    let replica = &shop.good_replica().await;
+    let client = async |client| {
+        for request in 0..20 {
+            let key = format!("{client}-{request}");
+            eventually("the request has no conflict", async || {
+                let reply = replica.send(&key, "tea").await;
+                let is_conflict = reply.text().contains("could not serialize");
+                reply.assert_fresh(if is_conflict { 502 } else { 201 });
+                !is_conflict
+            })
+            .await;
+        }
+    };
+    join_all((0..10).map(client)).await;
+    assert_eq!(shop.order_ids().await.len(), 200);
 }
 
 #[tokio::test]
