@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use serde::Serialize;
 use serde_json::{Value as Json, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 
 use super::{
     database::{Database, Statement, Value, statement},
@@ -45,9 +45,9 @@ const TAKEOVER: &str = "the lease has expired without an outcome: the process ma
 const CRASH: &str = "the process has crashed again, while it published this message alone";
 /// One year. The database could not store the date at which a much longer backoff ends.
 const MAX_BACKOFF_IN_TABLE: Duration = Duration::from_hours(365 * 24);
-/// How often, and at which interval, a statement is retried for the rows that it has skipped.
-const SKIPPED_ROW_RETRIES: u32 = 10;
-const SKIPPED_ROW_INTERVAL: Duration = Duration::from_millis(20);
+/// For this time, a statement is retried for the rows that it has skipped.
+const SKIPPED_ROW_TIMEOUT: Duration = Duration::from_millis(200);
+const MIN_SKIPPED_ROW_BACKOFF: Duration = Duration::from_millis(1);
 
 /// The leased messages of one relay. After a method has failed or was cancelled, it can be called
 /// again.
@@ -264,18 +264,12 @@ impl<DB: SqlDatabase> Leases<DB> {
         if !self.published.is_empty() {
             let left = self.end_leases(DELETE, &self.published).await?;
             self.published.clear();
-            if left > 0 {
-                metrics::background_errors("relay").increment(1);
-                tracing::warn!(
-                    "{left} published messages were not deleted from the outbox, and may be \
-                     published again: unless another relay has taken them over, check the locks, \
-                     policies and triggers of the table"
-                );
-            }
+            report_unconfirmed("deletion", left);
         }
         if !self.failed.is_empty() {
-            self.end_leases(WRITE_FAILURES, &self.failed).await?;
+            let left = self.end_leases(WRITE_FAILURES, &self.failed).await?;
             self.failed.clear();
+            report_unconfirmed("failure", left);
         }
         Ok(())
     }
@@ -309,21 +303,36 @@ impl<DB: SqlDatabase> Leases<DB> {
         let mut left = rows.len() as u64;
         let rows = json!(rows).to_string();
         let values = [Value::Bytes(self.relay_id.as_bytes()), Value::Text(&rows)];
-        let mut retries = 0;
+        // No lease is renewed meanwhile, so the retries may use only a small part of it.
+        let deadline = clock::after(SKIPPED_ROW_TIMEOUT.min(self.length / 10));
+        let mut backoff = MIN_SKIPPED_ROW_BACKOFF;
         loop {
+            // Checked before the statement, so that a slow statement is retried too.
+            let is_last = clock::now() >= deadline;
             let changed = self.database().write(statement, &values, DB::execute);
             left = left.saturating_sub(changed.await?);
-            if left == 0 || retries == SKIPPED_ROW_RETRIES {
+            if left == 0 || is_last {
                 return Ok(left);
             }
-            retries += 1;
-            // No lease is renewed meanwhile, so all pauses together take at most a tenth of it.
-            sleep(SKIPPED_ROW_INTERVAL.min(self.length / 10 / SKIPPED_ROW_RETRIES)).await;
+            sleep_until(clock::after(backoff).min(deadline)).await;
+            backoff *= 2;
         }
     }
 
     fn database(&self) -> &Database<DB> {
         &self.outbox.database
+    }
+}
+
+/// The rows may have changed nevertheless, if the reply to an earlier statement was lost.
+fn report_unconfirmed(change: &str, messages: u64) {
+    if messages > 0 {
+        metrics::background_errors("relay").increment(1);
+        tracing::warn!(
+            "the outbox has not confirmed the {change} of {messages} messages, so they may be \
+             published again: unless another relay has taken them over or a connection was lost, \
+             check the locks, policies and triggers of the table"
+        );
     }
 }
 

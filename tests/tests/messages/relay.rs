@@ -318,6 +318,51 @@ async fn a_message_whose_row_is_locked_for_a_moment_is_published_once() {
     assert_eq!(broker.accepted(), ["tea"]);
 }
 
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn each_failure_is_stored_once_if_one_row_is_locked_for_a_moment() {
+    let service = MessageService::postgres().await;
+    let skip_once = "CREATE SEQUENCE failures;
+        CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+        CREATE TRIGGER skip BEFORE UPDATE OF dead_at ON outbox_messages
+            FOR EACH ROW WHEN (nextval('failures') = 1) EXECUTE FUNCTION skip()";
+    service.run(skip_once).await;
+    service.enqueue(numbered(2)).await;
+    let broker = Broker::answering(|_| Err(Failure::permanent("too large")));
+    Relay::new(&service.outbox, broker).run(async {}).await;
+    let dead = "SELECT count(dead_at) FROM outbox_messages WHERE event_type = $1 AND attempts = 1";
+    service.until(dead, 2).await;
+}
+
+/// The relay renews no lease while it retries, so other messages would lose theirs.
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_slow_database_gets_only_one_retry_for_a_locked_row() {
+    let service = MessageService::postgres().await;
+    let skip_slowly = "CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO effects VALUES (TG_OP); PERFORM pg_sleep(0.3); RETURN NULL; END';
+        CREATE TRIGGER skip BEFORE DELETE ON outbox_messages FOR EACH ROW EXECUTE FUNCTION skip()";
+    service.run(skip_slowly).await;
+    service.enqueue([message("tea")]).await;
+    Relay::new(&service.outbox, Broker::new())
+        .run(async {})
+        .await;
+    assert_eq!(service.effects("DELETE").await, 2);
+}
+
+#[tokio::test]
+async fn a_failure_that_is_not_stored_is_logged() {
+    let (log, _guard) = Log::begin();
+    let service = MessageService::sqlite().await;
+    let skip = "CREATE TRIGGER skip BEFORE UPDATE OF dead_at ON outbox_messages
+        BEGIN SELECT RAISE(IGNORE); END";
+    service.run(skip).await;
+    service.enqueue([message("tea")]).await;
+    let broker = Broker::answering(|_| Err(Failure::permanent("too large")));
+    Relay::new(&service.outbox, broker).run(async {}).await;
+    assert_eq!(log.with("has not confirmed the failure").len(), 1);
+}
+
 /// A trigger or a policy of row security can skip rows without an error.
 #[tokio::test]
 async fn a_published_message_that_is_not_deleted_is_logged() {
@@ -330,7 +375,7 @@ async fn a_published_message_that_is_not_deleted_is_logged() {
     Relay::new(&service.outbox, Broker::new())
         .run(async {})
         .await;
-    assert_eq!(log.with("were not deleted").len(), 1);
+    assert_eq!(log.with("has not confirmed the deletion").len(), 1);
 }
 
 async fn a_publisher_that_panics_delays_only_the_message_that_it_panics_at<DB: TestDatabase>(

@@ -1,4 +1,4 @@
--- A row that another program has locked is skipped, so that it holds up no other.
+-- A row that another program has locked is skipped, so that a long lock cannot stop the relay.
 DELETE FROM outbox_messages
 WHERE id = ANY (ARRAY (
     SELECT id FROM outbox_messages

@@ -1,4 +1,4 @@
--- A row that another program has locked is skipped, so that it holds up no other.
+-- A row that another program has locked is skipped, so that a long lock cannot stop the relay.
 UPDATE outbox_messages AS message
 SET leased_by = NULL, last_error = failure.reason, attempts = attempts + 1,
     failures = failure.failures, crashes = failure.crashes, unhandled_ms = failure.unhandled_ms,
