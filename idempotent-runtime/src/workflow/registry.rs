@@ -186,7 +186,7 @@ impl Registry {
         let Some(workflow) = self.find(&stored.name) else {
             return Err(
                 "this version of the service does not run its workflow: keep the registration \
-                until all its journals have ended"
+                 until all its journals have ended"
                     .to_owned(),
             );
         };
@@ -196,7 +196,7 @@ impl Registry {
             .map_err(|reason| {
                 format!(
                     "this version of the service cannot read its input, because of {reason}: keep \
-                 running a version that can"
+                     running a version that can"
                 )
             })
     }

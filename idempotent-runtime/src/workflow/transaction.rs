@@ -37,7 +37,9 @@ impl Steps {
     ///
     /// `work` may change its `search_path` and its role with `SET LOCAL`. Its first statement may
     /// be `SET TRANSACTION ISOLATION LEVEL`. With a level above `READ COMMITTED`, a renewal of the
-    /// lease makes the step fail, so `work` must take less than a third of the `lease`.
+    /// lease makes the step fail, so `work` must take less than a third of the `lease`. If the
+    /// pool is [serializable by default](crate::guide::tenants#if-the-default-is-serializable),
+    /// another workflow can make the step fail too.
     ///
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]

@@ -1,24 +1,28 @@
 //! Transactions above `READ COMMITTED`.
 
 use futures_util::future::join_all;
+use idempotent_runtime::IdempotencyRuntime;
 use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
 
 use crate::shop::{Attempt, Paused, Replica, Shop, pause_before_statement};
 
 const LEVELS: [&str; 2] = ["repeatable read", "serializable"];
 
+async fn runtime_with_store_at(level: &str, shop: &Shop) -> IdempotencyRuntime {
+    let pool = shop.database.pool(4);
+    let options = pool.connect_options().as_ref().clone();
+    pool.set_connect_options(options.options([("default_transaction_isolation", level)]));
+    shop.runtime_on(pool).await
+}
+
 #[tokio::test]
 async fn requests_with_different_keys_do_not_conflict() {
-    for level in LEVELS {
+    for (level, store_level) in [
+        ("repeatable read", "repeatable read"),
+        ("serializable", "read committed"),
+    ] {
         let shop = Shop::on(PostgresDatabase::isolated(level).await).await;
-        let pool = shop.database.pool(4);
-        if level == "serializable" {
-            // The next test has a store whose own statements are serializable too.
-            let options = pool.connect_options().as_ref().clone();
-            let default = [("default_transaction_isolation", "read committed")];
-            pool.set_connect_options(options.options(default));
-        }
-        let runtime = shop.runtime_on(pool).await;
+        let runtime = runtime_with_store_at(store_level, &shop).await;
         let replica = &Replica::new(runtime, shop.pool.clone(), Attempt::place);
         let client = async |client| {
             for request in 0..20 {
@@ -31,7 +35,34 @@ async fn requests_with_different_keys_do_not_conflict() {
     }
 }
 
-/// The guide states this limit.
+/// The guide states this limit, and how to avoid it.
+#[tokio::test]
+async fn only_a_serializable_store_conflicts_with_the_transaction_of_another_key() {
+    for (store_level, status, orders) in [("read committed", 201, 3), ("serializable", 502, 2)] {
+        let shop = Shop::on(PostgresDatabase::isolated("serializable").await).await;
+        let runtime = runtime_with_store_at(store_level, &shop).await;
+        let first = Paused::start_in(runtime.clone(), &shop, async |attempt, pause| {
+            let (mut tx, id) = attempt.insert().await?;
+            sqlx::query("SELECT FROM orders").execute(&mut *tx).await?;
+            pause.here().await;
+            let record = attempt.record(&mut tx, id).await?;
+            tx.commit().await?;
+            Ok(record)
+        })
+        .await;
+        // PostgreSQL aborts a transaction that has two conflicts. The next request changes what the
+        // handler has read. The claim after that reads the index page that the handler will write.
+        let replica = Replica::new(runtime, shop.pool.clone(), Attempt::place);
+        replica.send("second", "tea").await.assert_fresh(201);
+        replica.send("third", "tea").await.assert_fresh(201);
+        first.finish().await.assert_fresh(status);
+        assert_eq!(shop.order_ids().await.len(), orders, "{store_level}");
+
+        assert_eq!(replica.order().await.status, 201);
+        assert_eq!(shop.order_ids().await.len(), 3, "{store_level}");
+    }
+}
+
 #[tokio::test]
 async fn a_conflict_with_a_serializable_store_costs_a_retry_and_writes_nothing_twice() {
     let shop = Shop::on(PostgresDatabase::isolated("serializable").await).await;
