@@ -112,9 +112,24 @@ async fn a_hundred_collections_that_wait_do_not_hold_up_the_next_invoice() {
     let shop = Shop::start(WEBHOOKS_ONLY).await;
     shop.world.faults.plan(&[(Confirm, Rejected(400)); 100]);
     shop.subscribe(1, Method::Card).await;
-    let sql = "INSERT INTO invoices (subscription, month, cents)
-        SELECT 1, year || '-01', 500 FROM generate_series(1900, 2000) AS year";
-    execute(&shop, sql).await;
+    let issue_invoices = async |first_year: i64, last_year: i64| {
+        let sql = "INSERT INTO invoices (subscription, month, cents)
+            SELECT 1, year || '-01', 500 FROM generate_series($1, $2) AS year";
+        let insert = sqlx::query(sql).bind(first_year).bind(last_year);
+        insert.execute(&shop.pool).await.unwrap();
+    };
+    // With all invoices at once, some requests would time out in the rate limiter. This shop has no
+    // worker that would repeat them.
+    for earlier in (0..100).step_by(10) {
+        issue_invoices(1900 + earlier, 1909 + earlier).await;
+        eventually("ten more collections wait", async || {
+            let sql = "SELECT count(*) FROM collections WHERE is_waiting";
+            let waiting = sqlx::query_scalar::<_, i64>(sql).fetch_one(&shop.pool);
+            waiting.await.unwrap() >= earlier + 10
+        })
+        .await;
+    }
+    issue_invoices(2000, 2000).await;
     let is_one_paid = async || {
         let sql = "SELECT EXISTS (SELECT FROM collections WHERE state = 'paid')";
         let query = sqlx::query_scalar(sql).fetch_one(&shop.pool);
