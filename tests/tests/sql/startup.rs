@@ -306,6 +306,20 @@ async fn a_login_that_a_pooler_always_rejects_is_an_error() {
     }
 }
 
+/// With TLS compiled in, as the feature `servers` has it, a login begins with a request for TLS.
+#[cfg(feature = "servers")]
+#[tokio::test]
+async fn a_service_starts_while_the_server_answers_the_request_for_tls_with_an_error() {
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("postgres://{}?sslmode=prefer", server.local_addr().unwrap());
+    let started = PostgresStore::new(PgPool::connect_lazy(&url).unwrap(), "tests");
+    let started = tokio::select! {
+        started = started => started,
+        never = reject_logins(server, "could not fork new process") => match never {},
+    };
+    started.unwrap();
+}
+
 async fn reject_logins(pooler: TcpListener, message: &str) -> Infallible {
     let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
     let length = u32::try_from(4 + fields.len()).unwrap().to_be_bytes();

@@ -38,6 +38,9 @@ impl SqlErrorKind {
             | sqlx::Error::Tls(_)
             | sqlx::Error::WorkerCrashed
             | sqlx::Error::PoolClosed => Self::Outage,
+            // A server that is going down, or cannot start a process, answers the request for TLS
+            // with an error message. `sqlx` reports only its first byte, an `E`.
+            sqlx::Error::Protocol(reason) if reason.contains("SSLRequest: 0x45") => Self::Outage,
             sqlx::Error::PoolTimedOut => Self::NoFreeConnection,
             sqlx::Error::Database(error) if !has_wrong_values(&**error) => {
                 Self::of_code(&error.code().unwrap_or_default())
