@@ -9,7 +9,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use idempotent_runtime::{
-    BoxError, CallSafety, IdempotencyContext, PreparedRecord, Steps, Tx, Workflow, idempotent,
+    BoxError, IdempotencyContext, PreparedRecord, Tx, idempotent,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use serde::{Deserialize, Serialize};
 use sqlx::{AssertSqlSafe, PgConnection, PgPool, Postgres};

@@ -7,11 +7,11 @@ use std::{
 
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
-    Workflow as _,
     store::{
         Entry, Put,
         unstable::{AgeRange, JournalEntry, JournalList, ListPosition, Schedule},
     },
+    workflow::Workflow as _,
 };
 
 use super::{

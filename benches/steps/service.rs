@@ -18,8 +18,9 @@ use axum::{
 };
 use futures_util::{StreamExt as _, stream};
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Subject, Workflow,
-    idempotent, store::Store,
+    BoxError, Caller, IdempotencyRuntime, Settings, Subject, idempotent,
+    store::Store,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

@@ -4,7 +4,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use hmac::{Hmac, KeyInit, Mac};
-use idempotent_runtime::{BoxError, PaymentStatus};
+use idempotent_runtime::{BoxError, workflow::PaymentStatus};
 use reqwest::{Client, RequestBuilder, header::HeaderMap};
 use serde::{
     Deserialize, Serialize,

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use idempotent_runtime::{
     BoxError,
-    CallSafety::{self, KeyValidFor, SafeToRepeat},
-    PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+    workflow::{
+        CallSafety::{self, KeyValidFor, SafeToRepeat},
+        PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+    },
 };
 use serde::{Deserialize, Serialize};
 

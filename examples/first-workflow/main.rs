@@ -6,7 +6,8 @@
 use std::{future, io, time::Duration};
 
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, SqliteStore, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime, SqliteStore,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,11 @@
 
 use axum::extract::Request;
 use futures_util::future::join_all;
-use idempotent_runtime::{CallSafety, MemoryStore, Steps, Workflow, testing::crash_test};
+use idempotent_runtime::{
+    MemoryStore,
+    testing::crash_test,
+    workflow::{CallSafety, Steps, Workflow},
+};
 use idempotent_tests::{
     http::{Reply, keyed, send},
     mariadb::MariaDatabase,

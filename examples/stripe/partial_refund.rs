@@ -3,7 +3,10 @@
 use std::num::NonZeroU32;
 
 use axum::{Json, extract::Path, http::StatusCode};
-use idempotent_runtime::{BoxError, Steps, Tx, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, Tx, idempotent,
+    workflow::{Steps, Workflow},
+};
 use serde::{Deserialize, Serialize};
 use sqlx::Postgres;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use axum::{Json, http::StatusCode};
-use idempotent_runtime::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps};
+use idempotent_runtime::workflow::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps};
 use serde_json::json;
 
 use crate::{

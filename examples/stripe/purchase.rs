@@ -2,7 +2,10 @@
 //! stock, and without a shipment it also refunds.
 
 use axum::{Json, http::StatusCode};
-use idempotent_runtime::{BoxError, Steps, Tx, Workflow};
+use idempotent_runtime::{
+    BoxError, Tx,
+    workflow::{Steps, Workflow},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sqlx::Postgres;

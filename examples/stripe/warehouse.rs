@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::{Json, Router, routing::post};
-use idempotent_runtime::{BoxError, CallSafety};
+use idempotent_runtime::{BoxError, workflow::CallSafety};
 use reqwest::{Client, StatusCode};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;

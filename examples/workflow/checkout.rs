@@ -5,7 +5,10 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use idempotent_runtime::{BoxError, StepError, Steps, Tx, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, Tx, idempotent,
+    workflow::{StepError, Steps, Workflow},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sqlx::{Sqlite, SqlitePool};

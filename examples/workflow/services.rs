@@ -6,7 +6,7 @@
 use std::{io, time::Duration};
 
 use axum::http::StatusCode;
-use idempotent_runtime::CallSafety;
+use idempotent_runtime::workflow::CallSafety;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

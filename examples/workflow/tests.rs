@@ -4,9 +4,10 @@ use std::{cell::RefCell, iter::repeat_n, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, MemoryStore, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime, MemoryStore,
     operator::{Decision, JournalFilter, OpenJournal},
     testing::crash_test,
+    workflow::{Steps, Workflow},
 };
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::sleep};

@@ -206,7 +206,7 @@ impl AttributeOptions {
                     ),
                 ];
                 let level = choice(meta, &levels)?;
-                quote!(#runtime::IsolationLevel::#level)
+                quote!(#runtime::transaction::IsolationLevel::#level)
             }
             "ignore" => return json_pointers(meta),
             "on_store_failure" => {

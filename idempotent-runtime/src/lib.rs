@@ -141,7 +141,7 @@ pub use idempotent_macros::{idempotent, non_idempotent};
 #[doc(no_inline)]
 pub use async_trait::async_trait;
 
-/// Any error. A [`Workflow`] returns it.
+/// Any error.
 #[doc(no_inline)]
 pub use axum::BoxError;
 
@@ -169,10 +169,9 @@ pub use self::{
     http::{IdempotencyContext, IdempotencyLayer},
     key::{Caller, IdempotencyKey, Subject},
     runtime::{IdempotencyRuntime, RuntimeBuilder},
-    settings::{IsolationLevel, OnStoreFailure, Settings, WorkflowSettings},
+    settings::{OnStoreFailure, Settings},
     store::MemoryStore,
     verdict::Verdict,
-    workflow::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow},
 };
 #[cfg(feature = "postgres")]
 pub use self::{http::PreparedRecord, store::PostgresStore};

@@ -143,7 +143,10 @@ impl IdempotencyRuntime {
     /// same input has this `id` already, the call succeeds and changes nothing.
     ///
     /// ```
-    /// # use idempotent_runtime::{BoxError, Caller, ErrorKind, IdempotencyRuntime, Steps, Workflow};
+    /// # use idempotent_runtime::{
+    /// #     BoxError, Caller, ErrorKind, IdempotencyRuntime,
+    /// #     workflow::{Steps, Workflow},
+    /// # };
     /// # #[derive(serde::Serialize, serde::Deserialize)]
     /// # struct Renewal { invoice: u64 }
     /// # impl Workflow for Renewal {
@@ -195,12 +198,12 @@ impl IdempotencyRuntime {
         workflows.start(engine, id, workflow).await
     }
 
-    /// Makes the workflow with this [id](crate::Steps::id) check its [wait](crate::Steps::wait) now.
+    /// Makes the workflow with this [id](crate::workflow::Steps::id) check its [wait](crate::workflow::Steps::wait) now.
     /// This call does not wait for the check. The worker of this replica begins it at once, if it
     /// runs and has no backlog. Otherwise the next pass of any worker does.
     ///
     /// If that check has no result, up to three more follow, within a minute at the default
-    /// [`worker_interval`](crate::WorkflowSettings::worker_interval). So a wake-up may come
+    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval). So a wake-up may come
     /// shortly before its change can be read, such as before your commit.
     ///
     /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,

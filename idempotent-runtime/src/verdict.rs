@@ -21,7 +21,7 @@
 ///
 /// The verdict of the response comes first, then the option `verdict` of the handler or the layer,
 /// then [`RuntimeBuilder::verdict`](crate::RuntimeBuilder::verdict). The response of a
-/// [`Workflow`](crate::Workflow) is stored whatever they say.
+/// [`Workflow`](crate::workflow::Workflow) is stored whatever they say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {

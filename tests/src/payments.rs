@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use axum::{BoxError, Extension, Router, extract::Path, routing::post};
 use idempotent_runtime::{
-    CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Subject, Workflow, idempotent,
+    Caller, IdempotencyRuntime, Settings, Subject, idempotent,
     operator::{JournalFilter, KeyState},
     store::{StorageKey, Store},
+    workflow::{CallSafety, Steps, Workflow},
 };
 use serde::{Deserialize, Serialize};
 

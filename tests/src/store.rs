@@ -59,7 +59,7 @@ pub fn record(bytes: usize) -> Arc<Record> {
 pub fn journal(state: JournalState) -> Box<JournalEntry> {
     let (version, digest) = ("00".repeat(16), "07".repeat(32));
     let bytes = format!("IDP1J {version} now 0 now empty none 1 {digest} none\n");
-    let Ok(Entry::Journal(mut journal)) = Entry::from_bytes(bytes, HOUR, 0) else {
+    let Ok(Entry::Journal(mut journal)) = Entry::from_bytes(bytes, HOUR) else {
         panic!("the bytes are not a journal");
     };
     journal.version = Token::unique();

@@ -6,10 +6,11 @@
 use std::{collections::BTreeSet, fs, time::Duration};
 
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, MemoryStore, Settings, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime, MemoryStore, Settings,
     messages::{
         Consumer, Delivery, Event, InProcessBus, Inbox, Message, MessageBusSettings, Outbox, Relay,
     },
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{example::workspace, http::until, sqlite::SqliteFile};
 use metrics_exporter_prometheus::PrometheusBuilder;

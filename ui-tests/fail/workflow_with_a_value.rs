@@ -1,5 +1,8 @@
 use axum::{Router, http::StatusCode, routing::post};
-use idempotent_runtime::{BoxError, Steps, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, idempotent,
+    workflow::{Steps, Workflow},
+};
 
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Checkout;

@@ -1,5 +1,8 @@
 use axum::{Router, http::StatusCode, routing::post};
-use idempotent_runtime::{BoxError, Steps, Tx, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, Tx, idempotent,
+    workflow::{Steps, Workflow},
+};
 use sqlx::Postgres;
 
 #[derive(serde::Serialize, serde::Deserialize)]

@@ -32,7 +32,10 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::IntoResponse,
 };
-use idempotent_runtime::{BoxError, Steps, Tx, Workflow, idempotent, non_idempotent};
+use idempotent_runtime::{
+    BoxError, Tx, idempotent, non_idempotent,
+    workflow::{Steps, Workflow},
+};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sqlx::{Connection, Postgres};
 

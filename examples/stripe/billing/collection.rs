@@ -5,7 +5,10 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    BoxError, CallSafety::SafeToRepeat, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+    BoxError,
+    workflow::{
+        CallSafety::SafeToRepeat, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+    },
 };
 use serde::{Deserialize, Serialize};
 

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use axum::http::Method;
-use idempotent_runtime::CallSafety;
+use idempotent_runtime::workflow::CallSafety;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -27,7 +27,7 @@ use crate::{
 /// Make the context an argument of the handler. If the handler extracts the context from a
 /// `Request` instead, the context does not know the key. Then [`key`](Self::key) is `None`, as for
 /// a request without a key or a handler without `#[idempotent]`. To get a key for a call to another
-/// service, use a [`Workflow`](crate::Workflow).
+/// service, use a [`Workflow`](crate::workflow::Workflow).
 ///
 /// ```
 /// use idempotent_runtime::{IdempotencyContext, idempotent};

@@ -57,7 +57,8 @@ const SMALL_BODY: usize = 1024;
 /// ```
 ///
 /// `KEY_IS_ARGUMENT` is true if the attribute has the option `key`. Then the request needs no
-/// header with a key.
+/// header with a key. This parameter is
+/// [exempt from semantic versioning](crate::handler#stability).
 pub struct Idempotent<L, const KEY_IS_ARGUMENT: bool = false> {
     pub(super) inner: L,
     pub(super) key: Key,

@@ -49,7 +49,8 @@ pin_project! {
     /// If the request has no key and the handler has no transaction, this future only runs the
     /// handler.
     ///
-    /// `D` is a marker from the module [`openapi`](crate::openapi).
+    /// `D` is a marker from the module [`openapi`](crate::openapi). This parameter is
+    /// [exempt from semantic versioning](crate::handler#stability).
     #[must_use = "futures do nothing unless you `.await` or poll them"]
     pub struct HandlerFuture<F, D = OptionalKey> {
         #[pin]

@@ -3,7 +3,8 @@
 //! aide knows a handler only by its types. So the attribute puts one of these markers into the
 //! return type of the handler, as the second parameter of
 //! [`HandlerFuture`](crate::handler::HandlerFuture). A marker does not change how the handler runs.
-//! You write it only in a trait that declares a handler.
+//! You write it only in a trait that declares a handler. The markers are
+//! [exempt from semantic versioning](crate::handler#stability).
 
 #[doc(hidden)]
 pub mod document;

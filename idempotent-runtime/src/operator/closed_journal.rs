@@ -23,7 +23,7 @@ pub struct ClosedJournal {
     pub id: StorageKey,
     /// The route, the subject and the reference.
     pub label: JournalLabel,
-    /// The [name](crate::Workflow::NAME) of the workflow.
+    /// The [name](crate::workflow::Workflow::NAME) of the workflow.
     pub workflow: String,
     /// When the first effect began, on the clock of the store.
     pub opened_at: SystemTime,

@@ -36,7 +36,7 @@ pub enum Decision {
     /// A field that the type of the result does not have stops the workflow, until another decision
     /// corrects it.
     ///
-    /// A [wait](crate::Steps::wait) accepts a result only while its workflow is
+    /// A [wait](crate::workflow::Steps::wait) accepts a result only while its workflow is
     /// [paused](OperatorHandle::pause). Write the value inside the `Some` of its check. **The wait
     /// then never checks again, but the customer may still pay.** End the payment at the provider
     /// first.

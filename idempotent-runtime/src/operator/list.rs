@@ -72,13 +72,13 @@ impl JournalFilter {
         self
     }
 
-    /// Selects only journals with this [reference](crate::Steps::set_reference).
+    /// Selects only journals with this [reference](crate::workflow::Steps::set_reference).
     pub fn reference(mut self, reference: impl fmt::Display) -> Self {
         self.reference = Some(JournalLabel::text(&reference.to_string()));
         self
     }
 
-    /// Selects only the journals of the workflow with this [name](crate::Workflow::NAME).
+    /// Selects only the journals of the workflow with this [name](crate::workflow::Workflow::NAME).
     pub fn workflow(mut self, name: impl Into<String>) -> Self {
         self.workflow = Some(name.into());
         self
@@ -104,7 +104,7 @@ impl JournalFilter {
         self
     }
 
-    /// Selects only workflows in a [wait](crate::Steps::wait), or only the other journals. Add
+    /// Selects only workflows in a [wait](crate::workflow::Steps::wait), or only the other journals. Add
     /// [`last_step`](Self::last_step) to select what they wait for.
     pub fn waiting(mut self, waiting: bool) -> Self {
         self.waiting = Some(waiting);

@@ -48,7 +48,7 @@ pub struct OpenJournal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WorkflowStatus {
-    /// The [name](crate::Workflow::NAME) of the workflow.
+    /// The [name](crate::workflow::Workflow::NAME) of the workflow.
     pub name: String,
     /// True after [`pause`](super::OperatorHandle::pause), until
     /// [`resume`](super::OperatorHandle::resume).
@@ -94,7 +94,7 @@ pub enum StepOutcome {
     #[non_exhaustive]
     InDoubt {
         /// Until this time, the call is sent again. After it, only a decision helps. `None` for a
-        /// call that is [safe to repeat](crate::CallSafety::SafeToRepeat): it is sent until it ends.
+        /// call that is [safe to repeat](crate::workflow::CallSafety::SafeToRepeat): it is sent until it ends.
         retry_deadline: Option<SystemTime>,
         /// Until this time the last try can still reach the provider, so no decision is accepted.
         decidable_at: SystemTime,
@@ -107,7 +107,7 @@ pub enum StepOutcome {
     /// [list](super::OperatorHandle::journals) may omit the results of a journal whose input and
     /// results together have more than 4 KiB.
     ResultOmitted,
-    /// The step is a [wait](crate::Steps::wait) that has no result yet.
+    /// The step is a [wait](crate::workflow::Steps::wait) that has no result yet.
     Waiting,
 }
 

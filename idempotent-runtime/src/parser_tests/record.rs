@@ -14,7 +14,10 @@ use proptest::{
 };
 
 use super::{damaged, fingerprint, token};
-use crate::store::{Claim, Entry, JournalEntry, JournalState, Record, Schedule, UnixMillis};
+use crate::store::{
+    Claim, Entry, JournalEntry, JournalState, Record, Schedule, UnixMillis,
+    unstable::entry_from_bytes,
+};
 
 const LEASE: Duration = Duration::from_secs(30);
 const NOW: UnixMillis = 456;
@@ -101,7 +104,7 @@ fn write(entry: &Entry) -> Vec<u8> {
 }
 
 fn read(value: &[u8]) -> Option<Entry> {
-    Entry::from_bytes(value.to_vec(), LEASE, NOW).ok()
+    entry_from_bytes(value.to_vec(), LEASE, NOW).ok()
 }
 
 /// `==` does not compare these flags.

@@ -7,11 +7,11 @@ use serde::{Deserialize, Deserializer};
 use super::{HOUR, KIB, MIB, MILLISECOND, MINUTE, SECOND};
 
 settings! {
-    /// The settings of [workflows](crate::Workflow). Change them with
+    /// The settings of [workflows](crate::workflow::Workflow). Change them with
     /// [`Settings::workflows`](super::Settings::workflows).
     WorkflowSettings {
-        /// How long one try of [`Steps::call`](crate::Steps::call) may take. After this time the
-        /// call is cancelled, and its step is in doubt. The check of a [wait](crate::Steps::wait)
+        /// How long one try of [`Steps::call`](crate::workflow::Steps::call) may take. After this time the
+        /// call is cancelled, and its step is in doubt. The check of a [wait](crate::workflow::Steps::wait)
         /// has the same limit. An attempt that ends no step for this time plus a minute is
         /// cancelled, and tried again later.
         call_timeout: Duration = 30 * SECOND, MILLISECOND..=HOUR;
@@ -45,7 +45,7 @@ settings! {
         /// The longest time between a failed attempt and the next one of the worker. The backoff
         /// starts at one second and doubles, and jitter takes up to half of it. A client's retry
         /// waits for it only after a failed check of a wait, or after ten failures in a row. While a
-        /// provider is down, each [wait](crate::Steps::wait) checks at this interval, so raise it if
+        /// provider is down, each [wait](crate::workflow::Steps::wait) checks at this interval, so raise it if
         /// that would exceed the provider's rate limit.
         max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
 
@@ -59,7 +59,7 @@ settings! {
 
         /// How long the worker waits before it looks for due journals again. For each registered
         /// workflow, this takes one query in a database, or 64 commands in Redis. A value below 5
-        /// seconds is also the shortest time between two checks of a [wait](crate::Steps::wait).
+        /// seconds is also the shortest time between two checks of a [wait](crate::workflow::Steps::wait).
         /// A longer value delays the checks that follow a wake-up.
         worker_interval: Duration = 5 * SECOND, MILLISECOND..=HOUR;
     }

@@ -110,7 +110,7 @@ pub trait Cache: Send + Sync + 'static {
 /// While only the lock is down, requests with new keys are treated as in any outage. Requests
 /// that have finished before this outage are still replayed.
 ///
-/// This store has no journals, so it cannot run a [`Workflow`](crate::Workflow).
+/// This store has no journals, so it cannot run a [`Workflow`](crate::workflow::Workflow).
 ///
 /// The metric `idempotency.degraded` counts failures of the cache as `read` and `write`, and
 /// failures of the lock as `lock`.

@@ -89,25 +89,32 @@ impl Entry {
         }
     }
 
-    /// Decodes the result of [`to_bytes`](Self::to_bytes). Both times come from the clock of the
-    /// store:
+    /// Decodes a claim or a record from the result of [`to_bytes`](Self::to_bytes).
     ///
-    /// * `time_left` is the remaining lifetime of the entry. It becomes the [lease](Claim::lease)
-    ///   of a claim, so round it up: it must not be zero.
-    /// * `now` becomes the [`read_at`](JournalEntry::read_at) of a journal. A store without
-    ///   journals can pass 0.
+    /// `time_left` is the remaining lifetime of the entry, by the clock of the store. It becomes
+    /// the [lease](Claim::lease) of a claim, so round it up: it must not be zero.
     ///
     /// # Errors
     ///
     /// [`Unreadable`](super::StoreErrorKind::Unreadable): the bytes are damaged, or have a newer
     /// format. Return this error, and keep the bytes. The key is not free.
-    pub fn from_bytes(
-        bytes: impl Into<Bytes>,
-        time_left: Duration,
-        now: UnixMillis,
-    ) -> Result<Self, StoreError> {
-        read("this key", &bytes.into(), time_left, now)
+    pub fn from_bytes(bytes: impl Into<Bytes>, time_left: Duration) -> Result<Self, StoreError> {
+        entry_from_bytes(bytes, time_left, 0)
     }
+}
+
+/// Like [`Entry::from_bytes`], for a store with journals. `now` comes from the clock of the store,
+/// and becomes the [`read_at`](JournalEntry::read_at) of a journal.
+///
+/// # Errors
+///
+/// As for [`Entry::from_bytes`].
+pub fn entry_from_bytes(
+    bytes: impl Into<Bytes>,
+    time_left: Duration,
+    now: UnixMillis,
+) -> Result<Entry, StoreError> {
+    read("this key", &bytes.into(), time_left, now)
 }
 
 fn write_record(token: Token, record: &Record) -> Bytes {
@@ -152,7 +159,7 @@ fn first_line(kind: &str, token: Token, fingerprint: Fingerprint) -> Vec<u8> {
     line
 }
 
-/// Like [`Entry::from_bytes`]. Error messages say that the value is stored at `location`.
+/// Like [`entry_from_bytes`]. Error messages say that the value is stored at `location`.
 pub(crate) fn read(
     location: impl fmt::Display,
     value: &Bytes,

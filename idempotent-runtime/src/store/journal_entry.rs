@@ -11,7 +11,7 @@ use crate::{
     record::Token,
 };
 
-/// The stored form of a journal, which records the steps of a [workflow](crate::Workflow).
+/// The stored form of a journal, which records the steps of a [workflow](crate::workflow::Workflow).
 ///
 /// A store returns all fields as they were written, except the four times. It sets these from its
 /// own clock. [`Entry::to_bytes`](super::Entry::to_bytes) encodes all fields.
@@ -104,7 +104,7 @@ pub(crate) fn age(time: Option<UnixMillis>, now: UnixMillis) -> Duration {
 /// The struct is exhaustive, because a store must keep every field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule {
-    /// The [name](crate::Workflow::NAME) of the workflow.
+    /// The [name](crate::workflow::Workflow::NAME) of the workflow.
     pub workflow: String,
     /// The time from the write of the journal to its due time, in whole milliseconds. `None` if the
     /// journal is parked.
@@ -121,7 +121,7 @@ pub enum JournalState {
     Empty,
     /// The journal is open, and has none of the following states.
     Open,
-    /// The journal is open, and its last step is a [wait](crate::Steps::wait) without a result.
+    /// The journal is open, and its last step is a [wait](crate::workflow::Steps::wait) without a result.
     Waiting,
     /// The journal is open, and a step is in doubt.
     InDoubt,
@@ -219,7 +219,7 @@ impl ListPosition {
 pub struct JournalStats {
     /// All open journals.
     pub open: usize,
-    /// The workflows in a [wait](crate::Steps::wait), except those that keep crashing.
+    /// The workflows in a [wait](crate::workflow::Steps::wait), except those that keep crashing.
     pub waiting: usize,
     /// The open journals with a step in doubt, except those that keep crashing.
     pub in_doubt: usize,

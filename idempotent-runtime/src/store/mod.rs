@@ -59,7 +59,7 @@
 //!     if time_left.is_zero() {
 //!         return Ok(None);
 //!     }
-//!     Entry::from_bytes(stored.bytes.clone(), time_left, 0).map(Some)
+//!     Entry::from_bytes(stored.bytes.clone(), time_left).map(Some)
 //! }
 //! ```
 //!
@@ -89,7 +89,7 @@
 //! #     if time_left.is_zero() {
 //! #         return Ok(None);
 //! #     }
-//! #     Entry::from_bytes(stored.bytes.clone(), time_left, 0).map(Some)
+//! #     Entry::from_bytes(stored.bytes.clone(), time_left).map(Some)
 //! # }
 //! # use idempotent_runtime::store::{Put, Store, Token};
 //! # use std::sync::PoisonError;
@@ -156,9 +156,9 @@ mod cache_and_lock;
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub(crate) mod sql;
 mod memory;
-pub(crate) mod format;
 #[doc(hidden)]
 pub mod unstable;
+pub(crate) mod format;
 pub(crate) mod scan;
 pub(crate) mod claim_rules;
 pub(crate) mod journal_entry;
@@ -180,7 +180,6 @@ pub use self::sql::{Migration, SqlDatabase, SqlStore, Table};
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
     memory::{MemoryStore, WhenFull},
-    probe::diagnose_io_error,
 };
 pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
 pub(crate) use self::{
@@ -258,12 +257,12 @@ pub trait Store: Any + Send + Sync {
     ///
     /// # Errors
     ///
-    /// The error decides whether handlers may fail open. [`diagnose_io_error`] chooses it for a
-    /// network error.
+    /// The error decides whether handlers may fail open:
     ///
-    /// * [`unavailable`](StoreError::unavailable): the store cannot be reached. It is down.
-    /// * [`no_answer`](StoreError::no_answer): the store is down if this lasts for the grace
-    ///   period.
+    /// * [`unavailable`](StoreError::unavailable): the store cannot be reached, because the
+    ///   connection is refused or the host is unknown. It is down.
+    /// * [`no_answer`](StoreError::no_answer): a timeout or a closed connection. The store is down
+    ///   if this lasts for the grace period.
     /// * [`busy`](StoreError::busy): any other failure, such as too many connections, a wrong
     ///   password, or a server that is starting or is a replica. A store that answers is not down.
     async fn probe(&self) -> Result<()> {

@@ -1,4 +1,4 @@
-//! The contract between the library and a store that keeps journals.
+//! The contract between the library and a store that keeps journals, and helpers for stores.
 //!
 //! **This module is exempt from semantic versioning: every version may change it.** If you use it,
 //! depend on an exact version of this crate.
@@ -10,8 +10,8 @@ use async_trait::async_trait;
 pub use super::journal_entry::{
     JournalEntry, JournalList, JournalState, JournalStats, ListPosition, Schedule,
 };
-pub use super::scan::AgeRange;
 use super::{Entry, Result, StorageKey, Token};
+pub use super::{format::entry_from_bytes, probe::diagnose_io_error, scan::AgeRange};
 pub use crate::{clock::UnixMillis, key::CallerId};
 
 /// The transitions of a claim, for tests of stores.

@@ -44,7 +44,8 @@ pub use self::tx::EndedByHand;
 pub use self::tx::{Tx, TxReceiver};
 #[cfg(feature = "_sql")]
 pub(crate) use self::{commit::TxOwner, open::OpenTransaction};
-use crate::{engine::KeyHolder, error::StoreError, key::StorageKey, settings::IsolationLevel};
+pub use crate::settings::IsolationLevel;
+use crate::{engine::KeyHolder, error::StoreError, key::StorageKey};
 
 /// The options of `#[idempotent(transaction)]` that concern the database.
 #[derive(Debug, Default, Clone, Copy)]

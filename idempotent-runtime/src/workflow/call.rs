@@ -30,8 +30,8 @@ pub enum CallSafety {
     /// that differ: Stripe promises 24 hours, so use 23.
     ///
     /// A call in doubt is sent again only within this time after its first try, minus
-    /// [`call_timeout`](crate::WorkflowSettings::call_timeout) and
-    /// [`call_grace_period`](crate::WorkflowSettings::call_grace_period). After that, the workflow is
+    /// [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout) and
+    /// [`call_grace_period`](crate::workflow::WorkflowSettings::call_grace_period). After that, the workflow is
     /// parked until an [operator](crate::operator) decides.
     KeyValidFor(Duration),
     /// The provider has no idempotency keys. A call in doubt is never sent again, and parks the
@@ -58,7 +58,7 @@ impl Steps {
     /// `input` is everything that the call sends, such as the amount. An attempt with a different
     /// input has diverged, so do not use a `HashSet`, whose order changes. The result is stored as
     /// JSON, and the workflow always gets it as read back from this JSON. A try is cancelled after
-    /// the [`call_timeout`](crate::WorkflowSettings::call_timeout).
+    /// the [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
     ///
     /// # Errors
     ///
@@ -143,7 +143,7 @@ impl<'a, T, E, const MAY_SKIP: bool> Call<'a, T, E, true, MAY_SKIP> {
     ///
     /// ```
     /// # use std::io::{self, ErrorKind};
-    /// # use idempotent_runtime::{CallSafety, StepError, Steps};
+    /// # use idempotent_runtime::workflow::{CallSafety, StepError, Steps};
     /// # async fn charge(_: String, _: u64) -> io::Result<Option<String>> { Ok(None) }
     /// # async fn pay(steps: &mut Steps, amount: u64, safety: CallSafety)
     /// # -> Result<Option<String>, StepError> {

@@ -28,7 +28,7 @@ pub enum StepErrorKind {
     /// Your function has returned an error, which is the [source](std::error::Error::source). 502.
     Failed,
     /// The call or the check took longer than the
-    /// [`call_timeout`](crate::WorkflowSettings::call_timeout). 502.
+    /// [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout). 502.
     Timeout,
     /// An earlier try may have taken effect, and the call must not be sent again. The workflow is
     /// parked until an [operator](crate::operator) decides. 409.
@@ -40,8 +40,8 @@ pub enum StepErrorKind {
     LeaseLost,
     /// The store did not confirm a write. 503.
     StoreUnavailable,
-    /// The journal has reached [`max_journal_steps`](crate::WorkflowSettings::max_journal_steps) or
-    /// [`max_journal_bytes`](crate::WorkflowSettings::max_journal_bytes). The step did not run, and the
+    /// The journal has reached [`max_journal_steps`](crate::workflow::WorkflowSettings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). The step did not run, and the
     /// workflow is parked. 409.
     JournalFull,
     /// The worker did not begin the step, because its runtime is being

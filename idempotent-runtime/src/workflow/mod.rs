@@ -61,6 +61,7 @@ pub use self::{
 };
 #[cfg(feature = "testing")]
 pub(crate) use self::{error::AttemptFailure, registry::Point, worker::continue_journal};
+pub use crate::settings::WorkflowSettings;
 use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 
 /// Work with several effects, which the library finishes with or without the client.
@@ -73,7 +74,10 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 ///
 /// ```
 /// use axum::http::StatusCode;
-/// use idempotent_runtime::{BoxError, CallSafety, Caller, IdempotencyRuntime, Steps, Workflow};
+/// use idempotent_runtime::{
+///     BoxError, Caller, IdempotencyRuntime,
+///     workflow::{CallSafety, Steps, Workflow},
+/// };
 /// use serde::{Deserialize, Serialize};
 /// use std::time::Duration;
 ///
@@ -127,7 +131,10 @@ use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
 /// use axum::{Extension, Json, http::StatusCode};
 /// use idempotent_runtime::idempotent;
 ///
-/// # use idempotent_runtime::{BoxError, Steps, Workflow};
+/// # use idempotent_runtime::{
+/// #     BoxError,
+/// #     workflow::{Steps, Workflow},
+/// # };
 /// # #[derive(serde::Serialize, serde::Deserialize)]
 /// # struct TopUp { user: u64, cents: u64 }
 /// # impl Workflow for TopUp {

@@ -14,9 +14,8 @@ use crate::random;
 
 /// What the provider says about a payment. The function `read` of [`Steps::wait_for_payment`]
 /// returns it.
-///
-/// The enum is exhaustive, so that a fake provider can match on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub enum PaymentStatus {
     /// The customer has paid, and the provider refuses to cancel the payment.
     Paid,
@@ -78,7 +77,7 @@ impl Steps {
     ///
     /// ```
     /// # use std::{io, time::Duration};
-    /// # use idempotent_runtime::{PaymentOutcome, PaymentStatus, StepError, Steps};
+    /// # use idempotent_runtime::workflow::{PaymentOutcome, PaymentStatus, StepError, Steps};
     /// # struct Provider;
     /// # impl Provider {
     /// #     async fn status(&self, _: &str) -> io::Result<PaymentStatus> { Ok(PaymentStatus::Open) }
@@ -100,7 +99,7 @@ impl Steps {
     /// `expiry` counts from the beginning of this step. In all else, the step is a
     /// [`wait`](Self::wait): it checks at the same intervals, and your webhook calls
     /// [`wake`](crate::IdempotencyRuntime::wake) to make it check now. Both reads and the cancel
-    /// together must end within the [`call_timeout`](crate::WorkflowSettings::call_timeout).
+    /// together must end within the [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
     ///
     /// # Errors
     ///

@@ -43,7 +43,10 @@ impl Steps {
     ///
     #[cfg_attr(feature = "sqlite", doc = "```")]
     #[cfg_attr(not(feature = "sqlite"), doc = "```ignore")]
-    /// use idempotent_runtime::{StepError, Steps, Tx};
+    /// use idempotent_runtime::{
+    ///     Tx,
+    ///     workflow::{StepError, Steps},
+    /// };
     /// use sqlx::Sqlite;
     /// async fn order(steps: &mut Steps, item: &str) -> Result<i64, StepError> {
     ///     let insert = async |tx: &mut Tx<Sqlite>| -> sqlx::Result<i64> {

@@ -17,7 +17,7 @@ impl Steps {
     /// must have no effect.
     ///
     /// ```
-    /// # use idempotent_runtime::{StepError, Steps};
+    /// # use idempotent_runtime::workflow::{StepError, Steps};
     /// # async fn exchange_rate(_: &str) -> std::io::Result<u64> { Ok(5) }
     /// # async fn pay(steps: &mut Steps) -> Result<u64, StepError> {
     /// let rate = steps

@@ -30,7 +30,7 @@ impl Steps {
     /// `check` reads the truth, such as a row of your database, and must have no effect. After
     /// `Ok(None)` the attempt ends, and the workflow holds no task, connection or lease until its
     /// next check. After an `Err`, the check is repeated with the usual backoff. A check is
-    /// cancelled after the [`call_timeout`](crate::WorkflowSettings::call_timeout).
+    /// cancelled after the [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
     ///
     /// Only the check ends a wait, so `late_after` is not a timeout. The argument of `check` is
     /// `is_late`: it is true once `late_after` has passed since this wait began, on the store's
@@ -38,7 +38,7 @@ impl Steps {
     ///
     /// ```
     /// # use std::{io, time::Duration};
-    /// # use idempotent_runtime::{StepError, Steps};
+    /// # use idempotent_runtime::workflow::{StepError, Steps};
     /// # async fn read_decision(_: u64) -> io::Result<Option<bool>> { Ok(None) }
     /// /// A request that nobody has approved within three days counts as rejected.
     /// async fn is_approved(steps: &mut Steps, request: u64) -> Result<bool, StepError> {
@@ -56,7 +56,7 @@ impl Steps {
     /// far: at least 5 seconds, and at most an hour. One check falls on the end of `late_after`. So a
     /// day of waiting costs about 40 checks. A wake-up adds one check, and up to three more within a
     /// minute. A client's retry adds no check. For tests, a
-    /// [`worker_interval`](crate::WorkflowSettings::worker_interval) below 5 seconds becomes the
+    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval) below 5 seconds becomes the
     /// minimum.
     ///
     /// A wait is one step of the journal, however often it checks. It keeps the `late_after` of its

@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use idempotent_runtime::CallSafety;
+use idempotent_runtime::workflow::CallSafety;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Notify, time::Instant};

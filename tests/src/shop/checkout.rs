@@ -3,7 +3,10 @@
 use std::{io, time::Duration};
 
 use axum::{Extension, Json, http::StatusCode};
-use idempotent_runtime::{BoxError, Steps, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, idempotent,
+    workflow::{Steps, Workflow},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{

@@ -29,9 +29,10 @@ use axum::{
     routing::{MethodRouter, post},
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, RuntimeBuilder, Settings, Workflow,
+    Caller, IdempotencyRuntime, RuntimeBuilder, Settings,
     store::Store,
     testing::{FaultyStore, LeasedStore},
+    workflow::Workflow,
 };
 use parking_lot::Mutex;
 use tokio::time::{advance, sleep};

@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use idempotent_runtime::{CallSafety, PaymentOutcome, PaymentStatus, StepError, workflow::Wait};
+use idempotent_runtime::workflow::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Wait};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -73,7 +73,7 @@ impl Provider {
             PaymentStatus::Paid => Some(Payment::Paid),
             PaymentStatus::Closed => Some(Payment::Cancelled),
             PaymentStatus::Processing => None,
-            PaymentStatus::Open | PaymentStatus::CancelNow => is_late.then_some(Payment::Abandoned),
+            _ => is_late.then_some(Payment::Abandoned),
         })
     }
 

@@ -3,7 +3,10 @@
 use std::{convert::Infallible, io, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use idempotent_runtime::{BoxError, CallSafety, StepError, Steps, workflow::Call};
+use idempotent_runtime::{
+    BoxError,
+    workflow::{Call, CallSafety, StepError, Steps},
+};
 use parking_lot::Mutex;
 
 use crate::provider::{Answer, KEYS, Order, Provider};

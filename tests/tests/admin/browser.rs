@@ -4,9 +4,10 @@ use std::{future::pending, time::Duration};
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, Settings, SqliteStore, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime, Settings, SqliteStore,
     admin::{Admin, Operator},
     idempotent,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
     process::{Process, arguments, is_listening},

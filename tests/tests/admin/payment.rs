@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{BoxError, CallSafety, PaymentStatus, Steps, Workflow, idempotent};
+use idempotent_runtime::{
+    BoxError, idempotent,
+    workflow::{CallSafety, PaymentStatus, Steps, Workflow},
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 

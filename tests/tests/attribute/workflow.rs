@@ -8,9 +8,10 @@ use axum::{
     routing::{MethodRouter, post},
 };
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime,
     handler::{Idempotent, WorkflowFuture},
     idempotent,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::http::{keyed, send};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};

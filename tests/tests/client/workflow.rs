@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use axum::{Extension, Router, extract::Request, routing::post};
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, RuntimeBuilder, Settings, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime, RuntimeBuilder, Settings,
     client::{ClientExt, Intent, ResponseExt},
     idempotent,
     operator::JournalFilter,
     testing::LeasedStore,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::http::Runs;
 use reqwest::Response;

@@ -5,7 +5,9 @@ use std::{env, fs::File, io, iter, net::TcpStream, process::Command, time::Durat
 use async_trait::async_trait;
 use idempotent_runtime::{
     Settings,
-    store::{Entry, Put, Result, StorageKey, Store, StoreErrorKind, Token, diagnose_io_error},
+    store::{
+        Entry, Put, Result, StorageKey, Store, StoreErrorKind, Token, unstable::diagnose_io_error,
+    },
     testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::service::{Replica, Service};

@@ -4,10 +4,11 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, PaymentStatus, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime,
     operator::OperatorHandle,
     store::{Entry, StorageKey, Store as _},
     testing::LeasedStore,
+    workflow::{CallSafety, PaymentStatus, Steps, Workflow},
 };
 use idempotent_tests::store::HOUR;
 use parking_lot::Mutex;
@@ -140,7 +141,7 @@ async fn the_worker_finishes_a_stored_checkout_with_the_same_provider_key() {
         ("closed_after_cancel", &[]),
     ] {
         let shop = Shop::new();
-        let entry = Entry::from_bytes(stage(name), HOUR, 0).unwrap();
+        let entry = Entry::from_bytes(stage(name), HOUR).unwrap();
         shop.store.put(&key(), entry, Duration::MAX).await.unwrap();
         sleep(HOUR).await;
 

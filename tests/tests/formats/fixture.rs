@@ -47,7 +47,7 @@ impl Request {
     }
 
     pub(crate) fn entry(&self) -> Entry {
-        Entry::from_bytes(self.bytes(), Duration::from_secs(30), 0).unwrap()
+        Entry::from_bytes(self.bytes(), Duration::from_secs(30)).unwrap()
     }
 
     pub(crate) fn is_journal(&self) -> bool {

@@ -96,7 +96,7 @@ async fn storage_keys_and_fingerprints_never_change() {
 
         let (token, response) = ("ab".repeat(16), r#"{"status":202,"headers":[],"body":0}"#);
         let record = format!("IDP1C {token} {}\n{response}\n", case.fingerprint);
-        let record = Entry::from_bytes(record, HOUR, 0).unwrap();
+        let record = Entry::from_bytes(record, HOUR).unwrap();
         let store = MemoryStore::new();
         store.put(&key, record, HOUR).await.unwrap();
         case.send(&store).await.assert_replayed(202);

@@ -35,7 +35,7 @@ async fn a_journal_with_an_unknown_field_or_variant_is_neither_run_nor_changed(r
     ];
     let fields = fields.iter().map(|(old, new)| (old.as_str(), new.as_str()));
     for (old, new) in fields.chain(variants) {
-        let newer = Entry::from_bytes(fixture.replacen(old, new, 1), HOUR, 0).unwrap();
+        let newer = Entry::from_bytes(fixture.replacen(old, new, 1), HOUR).unwrap();
         let journals = store.journals().unwrap();
         journals
             .swap(&key, newer.version(), Some(newer), Duration::MAX)
@@ -90,12 +90,12 @@ fn an_unknown_field_of_a_record_is_ignored() {
         .bytes()
         .replacen("{\"", "{\"later\":{\"a\":[1]},\"", 1);
     assert_ne!(newer, request.bytes());
-    assert_eq!(Entry::from_bytes(newer, HOUR, 0).unwrap(), request.entry());
+    assert_eq!(Entry::from_bytes(newer, HOUR).unwrap(), request.entry());
 }
 
 #[track_caller]
 fn assert_unreadable(bytes: impl Into<Vec<u8>>, reason: &str) {
-    let error = Entry::from_bytes(bytes.into(), HOUR, 0).unwrap_err();
+    let error = Entry::from_bytes(bytes.into(), HOUR).unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unreadable);
     assert!(format!("{error:#}").contains(reason), "{error:#}");
 }

@@ -4,8 +4,9 @@ use std::{mem, sync::Arc, time::Duration};
 
 use axum::{BoxError, Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Tx, Workflow, idempotent,
+    Caller, IdempotencyRuntime, Settings, Tx, idempotent,
     store::{Entry, Store},
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
     http::{Reply, keyed, send},

@@ -3,9 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, Steps, Workflow,
+    BoxError, Caller, IdempotencyRuntime,
     operator::KeyState,
     store::{Entry, StorageKey, Store},
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::wait::eventually;
 use serde::{Deserialize, Serialize};
@@ -56,7 +57,7 @@ fn key() -> StorageKey {
 
 async fn the_worker_ends_a_stored_wait(raw: impl RawStore) {
     let store = raw.open().await;
-    let entry = Entry::from_bytes(fixture::text(FIXTURE), Duration::ZERO, 0).unwrap();
+    let entry = Entry::from_bytes(fixture::text(FIXTURE), Duration::ZERO).unwrap();
     store.put(&key(), entry, Duration::MAX).await.unwrap();
     let runtime = runtime(&store);
     runtime.start(ID, Renewal { invoice: 7 }).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::{future::pending, io, time::Duration};
 
-use idempotent_runtime::PaymentStatus as Reported;
+use idempotent_runtime::workflow::PaymentStatus as Reported;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 

@@ -13,7 +13,8 @@ use std::{
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    BoxError, CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow,
+    BoxError,
+    workflow::{CallSafety, PaymentOutcome, PaymentStatus, StepError, Steps, Workflow},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

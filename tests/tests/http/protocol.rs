@@ -6,11 +6,11 @@ use axum::{
     routing::post as on_post,
 };
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, OnStoreFailure, Settings, Steps, Workflow,
-    idempotent,
+    BoxError, Caller, IdempotencyRuntime, OnStoreFailure, Settings, idempotent,
     operator::KeyState,
     protocol::Protocol,
     testing::{Fault, FaultyStore, LeasedStore, Operation},
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
     by_key::ByKey as _,

@@ -9,8 +9,10 @@ use axum::{
     routing::{get, post as on_post},
 };
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, Settings, Steps, Workflow, idempotent,
-    operator::KeyState, testing::LeasedStore,
+    BoxError, Caller, IdempotencyRuntime, Settings, idempotent,
+    operator::KeyState,
+    testing::LeasedStore,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
     by_key::ByKey as _,

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use axum::{Extension, Json, Router, routing::post};
-use idempotent_runtime::{BoxError, Caller, IdempotencyRuntime, Steps, Workflow};
+use idempotent_runtime::{
+    BoxError, Caller, IdempotencyRuntime,
+    workflow::{Steps, Workflow},
+};
 use idempotent_tests::http::{InMemory, keyed, send};
 use serde_json::{Value, json};
 

@@ -19,10 +19,11 @@ use axum::{
     response::IntoResponse,
 };
 use idempotent_runtime::{
-    BoxError, IdempotencyContext, Steps, Tx, Verdict, Workflow,
+    BoxError, IdempotencyContext, Tx, Verdict,
     handler::{HandlerFuture, Idempotent},
     idempotent,
     openapi::RequiredKey,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::replay::{Post, protected};
 use schemars::JsonSchema;

@@ -13,7 +13,8 @@ use axum::{
 use futures_util::stream;
 use idempotent_runtime::{
     Caller, ErrorKind, IdempotencyContext, IdempotencyRuntime, MemoryStore, PostgresStore,
-    Settings, Steps, Tx, Verdict, Workflow, idempotent,
+    Settings, Tx, Verdict, idempotent,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::{self, keyed, send},

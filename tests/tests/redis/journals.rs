@@ -4,12 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{BoxError, Extension, Router, routing::post};
 use idempotent_runtime::{
-    CallSafety, Caller, IdempotencyRuntime, RedisStore, Steps, Workflow, idempotent,
+    Caller, IdempotencyRuntime, RedisStore, idempotent,
     operator::{JournalFilter, StepOutcome},
     store::{
         StorageKey,
         unstable::{AgeRange, JournalList, Journals as _, ListPosition},
     },
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
     http::{Runs, keyed, send},

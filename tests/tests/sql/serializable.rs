@@ -9,7 +9,10 @@ use axum::{
     routing::post,
 };
 use futures_util::future::join_all;
-use idempotent_runtime::{Caller, IdempotencyRuntime, Steps, Tx, Workflow, idempotent};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, Tx, idempotent,
+    workflow::{Steps, Workflow},
+};
 use idempotent_tests::{
     http::{Outcome, keyed, send},
     log::Log,

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, CallSafety, Caller, IdempotencyRuntime, RuntimeBuilder, Settings, SqliteStore, Steps,
-    Tx, Workflow, idempotent, testing::LeasedStore,
+    BoxError, Caller, IdempotencyRuntime, RuntimeBuilder, Settings, SqliteStore, Tx, idempotent,
+    testing::LeasedStore,
+    workflow::{CallSafety, Steps, Workflow},
 };
 use idempotent_tests::{
     http::{Runs, keyed, send},

@@ -7,10 +7,11 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyRuntime, IsolationLevel, PostgresStore, Steps, Tx, Workflow,
-    idempotent,
+    Caller, ErrorKind, IdempotencyRuntime, PostgresStore, Tx, idempotent,
     messages::{Inbox, Message, Outbox, PostgresOutbox},
     store::Table,
+    transaction::IsolationLevel,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::{Reply, keyed, post as request, send},

@@ -35,7 +35,10 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 /// database, such as an SQLite file.
 ///
 /// ```
-/// use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
+/// use idempotent_runtime::{
+///     BoxError, MemoryStore, testing,
+///     workflow::{CallSafety, Steps, Workflow},
+/// };
 /// use std::{collections::HashSet, convert::Infallible, sync::Mutex, time::Duration};
 ///
 /// /// A fake provider, which charges once for each key.
@@ -84,7 +87,7 @@ use crate::{error::panic_message, store::Store, workflow::Workflow};
 ///
 /// - `check` panics;
 /// - an attempt diverges or panics;
-/// - a call with [`SafeToRepeat`](crate::CallSafety::SafeToRepeat) returns a different result
+/// - a call with [`SafeToRepeat`](crate::workflow::CallSafety::SafeToRepeat) returns a different result
 ///   when it is repeated;
 /// - the workflow has not ended after 50 attempts, or has no step with an effect and no wait.
 pub fn crash_test<'a, W: Workflow, S: Store>(
@@ -105,7 +108,10 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 /// This workflow waits a day for the payment of an invoice, and then closes the invoice:
 ///
 /// ```
-/// use idempotent_runtime::{BoxError, CallSafety, Steps, Workflow};
+/// use idempotent_runtime::{
+///     BoxError,
+///     workflow::{CallSafety, Steps, Workflow},
+/// };
 /// use std::{convert::Infallible, sync::Mutex, time::Duration};
 ///
 /// /// The row of an invoice.
@@ -144,7 +150,10 @@ pub fn crash_test<'a, W: Workflow, S: Store>(
 /// request, and [`while_waiting`](Self::while_waiting) plays the customer:
 ///
 /// ```
-/// # use idempotent_runtime::{BoxError, CallSafety, MemoryStore, Steps, Workflow, testing};
+/// # use idempotent_runtime::{
+/// #     BoxError, MemoryStore, testing,
+/// #     workflow::{CallSafety, Steps, Workflow},
+/// # };
 /// # use std::{convert::Infallible, sync::Mutex, time::Duration};
 /// # /// The row of an invoice.
 /// # type Status = Mutex<&'static str>;
@@ -215,7 +224,7 @@ impl<'a, W: Workflow> CrashTest<'a, W> {
         self
     }
 
-    /// Decides what happens after each "not yet" of a [wait](crate::Steps::wait). Default: nothing
+    /// Decides what happens after each "not yet" of a [wait](crate::workflow::Steps::wait). Default: nothing
     /// changes, and the next check is late.
     ///
     /// `between_checks` gets the state and the name of the wait. It can change what the fake

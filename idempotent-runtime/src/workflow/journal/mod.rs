@@ -108,7 +108,7 @@ pub struct JournalLabel {
     /// The name of the caller, if it has a [`Subject`](crate::Subject).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// The value of [`Steps::set_reference`](crate::Steps::set_reference).
+    /// The value of [`Steps::set_reference`](crate::workflow::Steps::set_reference).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
     /// The id of [`start`](crate::IdempotencyRuntime::start). `None` for a request.
@@ -200,8 +200,8 @@ pub enum ParkReason {
     /// have forgotten the key, or the workflow is cancelled. Ask the provider, and
     /// [decide](crate::operator::OperatorHandle::decide).
     NeedsDecision,
-    /// The journal has reached [`max_journal_steps`](crate::WorkflowSettings::max_journal_steps) or
-    /// [`max_journal_bytes`](crate::WorkflowSettings::max_journal_bytes). Raise the limit, and
+    /// The journal has reached [`max_journal_steps`](crate::workflow::WorkflowSettings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). Raise the limit, and
     /// [resume](crate::operator::OperatorHandle::resume).
     JournalFull,
 }
@@ -211,14 +211,14 @@ pub enum ParkReason {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StepKind {
-    /// A call to another service: [`Steps::call`](crate::Steps::call).
+    /// A call to another service: [`Steps::call`](crate::workflow::Steps::call).
     Call,
     /// A database transaction: `Steps::transaction`.
     Transaction,
-    /// A value that was read: [`Steps::value`](crate::Steps::value).
+    /// A value that was read: [`Steps::value`](crate::workflow::Steps::value).
     Value,
-    /// A wait: [`Steps::wait`](crate::Steps::wait) or
-    /// [`Steps::wait_for_payment`](crate::Steps::wait_for_payment).
+    /// A wait: [`Steps::wait`](crate::workflow::Steps::wait) or
+    /// [`Steps::wait_for_payment`](crate::workflow::Steps::wait_for_payment).
     Wait,
     /// A handler without a workflow, whose outcome is unknown. Operators see it as one step with
     /// the name `run`.

@@ -3,7 +3,10 @@
 use std::{io, time::Duration};
 
 use axum::http::StatusCode;
-use idempotent_runtime::{BoxError, StepError, Steps, Tx, Workflow};
+use idempotent_runtime::{
+    BoxError, Tx,
+    workflow::{StepError, Steps, Workflow},
+};
 use idempotent_tests::provider::{self, KEYS, ProviderClient, is_refused};
 use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};

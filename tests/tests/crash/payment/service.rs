@@ -4,8 +4,8 @@ use std::{io, time::Duration};
 
 use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, StepError, Steps,
-    Tx, Workflow, idempotent,
+    BoxError, Caller, IdempotencyRuntime, PostgresStore, RedisStore, Settings, Tx, idempotent,
+    workflow::{StepError, Steps, Workflow},
 };
 use idempotent_tests::{
     process::{arguments, is_listening},

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, Settings, Steps, Tx, Workflow, idempotent,
-    messages::Outbox, store::SqlStore,
+    BoxError, Caller, IdempotencyRuntime, Settings, Tx, idempotent,
+    messages::Outbox,
+    store::SqlStore,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::Runs,

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use idempotent_runtime::{BoxError, Steps, Workflow};
+use idempotent_runtime::{
+    BoxError,
+    workflow::{Steps, Workflow},
+};
 use idempotent_tests::wait::eventually;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

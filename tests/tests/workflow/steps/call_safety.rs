@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    CallSafety,
     operator::{Decision, KeyState, ParkReason},
+    workflow::CallSafety,
 };
 use idempotent_tests::{
     provider::{DAY, Plan, is_refused},

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use axum::Extension;
 use idempotent_runtime::{
-    CallSafety, MemoryStore, Subject,
+    MemoryStore, Subject,
     client::{ClientExt as _, Intent, ResponseExt as _, Retry},
     operator::Decision,
     protocol::Protocol,
+    workflow::CallSafety,
 };
 use idempotent_tests::{
     provider::Plan,

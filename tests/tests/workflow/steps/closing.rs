@@ -4,9 +4,10 @@ use std::{io, time::Duration};
 
 use axum::{http::StatusCode, routing::post};
 use idempotent_runtime::{
-    BoxError, MemoryStore, Steps, Verdict, Workflow, idempotent,
+    BoxError, MemoryStore, Verdict, idempotent,
     operator::StepOutcome,
     testing::{Fault, Operation},
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::send,

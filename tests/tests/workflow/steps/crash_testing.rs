@@ -4,8 +4,9 @@ use std::{mem, panic::AssertUnwindSafe};
 
 use futures_util::FutureExt as _;
 use idempotent_runtime::{
-    CallSafety, MemoryStore, Workflow,
+    MemoryStore,
     testing::{CrashTest, crash_test},
+    workflow::{CallSafety, Workflow},
 };
 use idempotent_tests::{
     provider::{KEYS, Provider},

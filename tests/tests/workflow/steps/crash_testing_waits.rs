@@ -4,8 +4,9 @@ use std::{convert::Infallible, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    BoxError, CallSafety, MemoryStore, PaymentOutcome, PaymentStatus, Steps, Workflow,
+    BoxError, MemoryStore,
     testing::{CrashTest, crash_test},
+    workflow::{CallSafety, PaymentOutcome, PaymentStatus, Steps, Workflow},
 };
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

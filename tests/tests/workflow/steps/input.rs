@@ -4,9 +4,10 @@ use std::{collections::HashMap, sync::Arc};
 
 use axum::{Extension, routing::post};
 use idempotent_runtime::{
-    BoxError, Steps, Workflow, idempotent,
+    BoxError, idempotent,
     operator::{Decision, KeyState},
     store::Store as _,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::send,

@@ -4,7 +4,10 @@ use std::{collections::HashMap, io, time::Duration};
 
 use axum::http::StatusCode;
 use idempotent_runtime::{
-    ErrorKind, RedisStore, StepError, once::OnceError, operator::Decision, workflow::StepErrorKind,
+    ErrorKind, RedisStore,
+    once::OnceError,
+    operator::Decision,
+    workflow::{StepError, StepErrorKind},
 };
 use idempotent_tests::{
     log::Log,

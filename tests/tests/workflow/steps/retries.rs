@@ -5,7 +5,10 @@ use std::{collections::HashMap, io};
 use axum::{Json, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    BoxError, Steps, Workflow, idempotent, operator::KeyState, store::Store as _,
+    BoxError, idempotent,
+    operator::KeyState,
+    store::Store as _,
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::keyed,

@@ -8,10 +8,11 @@ use axum::{
 };
 use idempotent_runtime::{
     BoxError, Caller, ErrorKind, IdempotencyLayer, IdempotencyRuntime, MemoryStore, RuntimeBuilder,
-    Settings, Steps, Workflow, idempotent,
+    Settings, idempotent,
     lock::InProcessLock,
     store::{LockedStore, RedisCache},
     testing::{Fault, LeasedStore},
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::{Runs, keyed},

@@ -5,7 +5,7 @@ use std::{any::Any, convert::Infallible, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    CallSafety, Caller,
+    Caller,
     operator::Decision,
     store::{
         Entry, Put, StorageKey, Store, StoreError, Token,
@@ -15,6 +15,7 @@ use idempotent_runtime::{
         },
     },
     testing::LeasedStore,
+    workflow::CallSafety,
 };
 use idempotent_tests::{
     http::{keyed, send},

@@ -3,9 +3,9 @@
 use axum::{Extension, http::StatusCode, routing::post};
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    MemoryStore, Settings, StepError, Tx, idempotent,
+    MemoryStore, Settings, Tx, idempotent,
     operator::{Decision, StepKind},
-    workflow::StepErrorKind,
+    workflow::{StepError, StepErrorKind},
 };
 use idempotent_tests::{
     database::Backend,

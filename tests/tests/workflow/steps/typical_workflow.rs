@@ -7,7 +7,10 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use idempotent_runtime::{BoxError, Steps, Tx, Workflow};
+use idempotent_runtime::{
+    BoxError, Tx,
+    workflow::{Steps, Workflow},
+};
 use idempotent_tests::{
     provider::{DAY, KEYS, Provider, is_refused},
     shop::checkout::Checkout,

@@ -4,9 +4,10 @@ use std::{collections::HashMap, convert::Infallible, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    BoxError, Caller, ErrorKind, IdempotencyRuntime, Steps, Workflow,
+    BoxError, Caller, ErrorKind, IdempotencyRuntime,
     operator::JournalFilter,
     testing::{Fault, LeasedStore, Operation},
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::Runs,

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    CallSafety, ErrorKind,
+    ErrorKind,
     operator::ParkReason,
     testing::{Fault, Operation},
+    workflow::CallSafety,
 };
 use idempotent_tests::{
     provider::Plan,

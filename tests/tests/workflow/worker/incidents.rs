@@ -4,9 +4,10 @@ use std::{io, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use idempotent_runtime::{
-    CallSafety, Settings,
+    Settings,
     operator::{Decision, JournalFilter},
     testing::{Fault, Operation},
+    workflow::CallSafety,
 };
 use idempotent_tests::{
     provider::{DAY, Plan, is_refused},

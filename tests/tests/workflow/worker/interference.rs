@@ -6,9 +6,10 @@ use std::{collections::HashMap, time::Duration};
 use axum::{Extension, Json, Router, http::StatusCode, routing::post};
 use futures_util::future::join;
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime, SqliteStore, Steps, Subject, Workflow, idempotent,
+    BoxError, Caller, IdempotencyRuntime, SqliteStore, Subject, idempotent,
     operator::JournalFilter,
     testing::{Fault, FaultyStore, LeasedStore, Operation},
+    workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::{keyed, send},

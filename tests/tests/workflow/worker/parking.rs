@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use idempotent_runtime::{
-    CallSafety,
     operator::{Decision, JournalFilter, ParkReason, StepOutcome},
     testing::{Fault, Operation},
+    workflow::CallSafety,
 };
 use idempotent_tests::{
     log::Log,

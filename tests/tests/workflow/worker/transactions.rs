@@ -2,7 +2,7 @@
 
 use std::{any::Any, time::Duration};
 
-use idempotent_runtime::{BoxError, StepError, Tx, store::SqlStore};
+use idempotent_runtime::{BoxError, Tx, store::SqlStore, workflow::StepError};
 use idempotent_tests::{
     database::Backend,
     databases,

@@ -3,7 +3,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
-use idempotent_runtime::{BoxError, PaymentStatus};
+use idempotent_runtime::{BoxError, workflow::PaymentStatus};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -7,11 +7,10 @@ mod fakes;
 use std::time::Duration;
 
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, MemoryStore,
-    PaymentStatus::{self, Closed, Open, Paid, Processing},
-    Settings,
+    Caller, IdempotencyRuntime, MemoryStore, Settings,
     operator::{JournalStats, OperatorHandle},
     testing::crash_test,
+    workflow::PaymentStatus::{self, Closed, Open, Paid, Processing},
 };
 use tokio::time::sleep;
 
