@@ -37,7 +37,7 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
         if options.is_workflow {
             let at = Span::mixed_site().located_at(place);
             checks
-                .extend(quote_spanned!(at=> __idempotent_bounds::require_workflow::<#returned>();));
+                .extend(quote_spanned!(at=> __idempotent_bounds::workflow::require_workflow::<#returned>();));
         } else {
             checks.extend([
                 check(

@@ -74,7 +74,7 @@ fn expand(
             format!("`#[idempotent]` goes on an `async fn` handler: {error}"),
         )
     })?;
-    let parsed = AttributeOptions::parse(options.clone(), errors)?;
+    let parsed = AttributeOptions::parse(options.clone(), errors);
     if errors.is_empty() {
         let runtime = &parsed.runtime;
         let attribute = quote!(#[#runtime::idempotent(#options)]);
@@ -83,7 +83,13 @@ fn expand(
         }
     }
     let handler = Handler::new(parsed, function, errors)?;
-    Ok(outer_function(&handler, !errors.is_empty()))
+    let function = outer_function(&handler, !errors.is_empty());
+    if handler.options.is_workflow {
+        // Only the runtime knows whether it has the feature `workflow`.
+        let runtime = &handler.options.runtime;
+        return Ok(quote!(#runtime::__private::workflow! { #function }));
+    }
+    Ok(function)
 }
 
 /// Makes the compiler expand `#[utoipa::path]`, and each `#[cfg]` in the signature, before
@@ -322,7 +328,7 @@ fn run(handler: &Handler, inner: &TokenStream) -> TokenStream {
 mod tests {
     use proc_macro2::Ident;
     use syn::{
-        ItemFn, PatIdent, UseName, UseRename,
+        ItemFn, Macro, PatIdent, UseName, UseRename,
         ext::IdentExt,
         visit::{Visit, visit_pat_ident},
     };
@@ -366,8 +372,11 @@ mod tests {
                 "async fn f(_: Json<A>, _: AuditTx, _tx: Tx<B>) -> C {}",
             ),
         ] {
-            let args = format!("crate = rt, {args}").parse().expect("tokens");
+            let args = args.parse().expect("tokens");
             let expansion = super::attribute(&args, &item.parse().expect("tokens"));
+            // A handler with the option `workflow` is wrapped in a macro.
+            let wrapper = syn::parse2::<Macro>(expansion.clone());
+            let expansion = wrapper.map_or(expansion, |wrapper| wrapper.tokens);
             let expansion: ItemFn = syn::parse2(expansion).expect("one function");
             let mut bound = Bound::default();
             bound.visit_item_fn(&expansion);

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 
 use darling::{ast::NestedMeta, util::path_to_string};
-use proc_macro_crate::{FoundCrate, crate_name};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens, format_ident, quote};
 use syn::{
@@ -56,10 +55,7 @@ pub(crate) struct AttributeOptions {
 impl AttributeOptions {
     /// Reads the options. If an option is wrong, ignores it and adds an error to `errors`. The
     /// handler is still generated, so that code that uses the handler gets no errors.
-    ///
-    /// # Errors
-    /// The runtime is not a dependency of the user's crate.
-    pub(crate) fn parse(tokens: TokenStream, errors: &mut Vec<Error>) -> Result<Self> {
+    pub(crate) fn parse(tokens: TokenStream, errors: &mut Vec<Error>) -> Self {
         let items = NestedMeta::parse_meta_list(tokens).unwrap_or_else(|error| {
             errors.push(Error::new(
                 error.span(),
@@ -77,7 +73,7 @@ impl AttributeOptions {
             _ => None,
         };
         let mut options = Self {
-            runtime: runtime.map_or_else(find_runtime, Ok)?,
+            runtime: runtime.unwrap_or_else(|| parse_quote!(::idempotent_runtime)),
             transaction: find("transaction").map(Spanned::span),
             tx: None,
             is_workflow: find("workflow").is_some(),
@@ -108,7 +104,7 @@ impl AttributeOptions {
                 "`shared_scope` is for callers without a `subject`: remove one of the two options";
             errors.push(Error::new(option.span(), why));
         }
-        Ok(options)
+        options
     }
 
     /// The value of the option `subject` or `key`.
@@ -431,23 +427,6 @@ pub(crate) fn all_of(errors: impl IntoIterator<Item = Error>) -> Result<()> {
     all.map_or(Ok(()), Err)
 }
 
-/// The path of the runtime, which may be renamed in the user's Cargo.toml.
-fn find_runtime() -> Result<Path> {
-    let name = match crate_name("idempotent-runtime") {
-        Ok(FoundCrate::Name(name)) => format_ident!("{name}"),
-        Err(proc_macro_crate::Error::CrateNotFound { .. }) => {
-            return error(
-                &Span::call_site(),
-                "`#[idempotent]` needs the crate `idempotent-runtime`: add it to the dependencies in Cargo.toml, \
-                 or name the path where it is re-exported: `#[idempotent(crate = path::to::it)]`",
-            );
-        }
-        // A test or an example of the runtime itself uses the attribute, or there is no Cargo.toml.
-        Ok(FoundCrate::Itself) | Err(_) => format_ident!("idempotent_runtime"),
-    };
-    Ok(parse_quote!(::#name))
-}
-
 #[cfg(test)]
 mod tests {
     use super::{AttributeOptions, OPTIONS};
@@ -456,14 +435,8 @@ mod tests {
     /// `Options`, without spaces, and the number of errors.
     fn parse(options: &str) -> (Vec<String>, usize) {
         let mut errors = Vec::new();
-        // This crate does not depend on the runtime, so the tests must name it.
-        let runtime = if options.starts_with("crate") {
-            ""
-        } else {
-            "crate = rt, "
-        };
-        let tokens = format!("{runtime}{options}").parse().expect("tokens");
-        let options = AttributeOptions::parse(tokens, &mut errors).expect("the runtime");
+        let tokens = options.parse().expect("tokens");
+        let options = AttributeOptions::parse(tokens, &mut errors);
         let fields = options
             .fields
             .iter()
@@ -527,11 +500,11 @@ mod tests {
             ("lease = \"1500ms\"", duration(1, 500_000_000)),
             (
                 "on_store_failure = \"open\"",
-                "rt::OnStoreFailure::Open".to_owned(),
+                "::idempotent_runtime::OnStoreFailure::Open".to_owned(),
             ),
             (
                 "on_store_failure = \"closed\"",
-                "rt::OnStoreFailure::Closed".to_owned(),
+                "::idempotent_runtime::OnStoreFailure::Closed".to_owned(),
             ),
         ] {
             let (name, _) = option.split_once(' ').expect("a name");
@@ -542,7 +515,7 @@ mod tests {
             ("required", "required:true"),
             (
                 "verdict = a::b",
-                "verdict:&rt::__private::handler_bounds::verdict(a::b)",
+                "verdict:&::idempotent_runtime::__private::handler_bounds::verdict(a::b)",
             ),
             ("ignore(\"/a\", \"/b\")", "ignore:&[\"/a\",\"/b\"]"),
         ] {

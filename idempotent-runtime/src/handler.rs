@@ -9,4 +9,6 @@
 //! an exact version of this crate. Code that leaves it out, as in `HandlerFuture<F>` and
 //! `Idempotent<L>`, is not affected.
 
-pub use crate::http::{HandlerFuture, HandlerResponse, Idempotent, WorkflowFuture};
+#[cfg(feature = "workflow")]
+pub use crate::http::WorkflowFuture;
+pub use crate::http::{HandlerFuture, HandlerResponse, Idempotent};

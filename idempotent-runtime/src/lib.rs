@@ -70,14 +70,27 @@
 //! | `rabbitmq-rustls` | [TLS](guide::servers#tls) for RabbitMQ |
 //! | `nats` | `messages::Nats` and `messages::NatsPublisher`, for NATS JetStream. Needs `postgres` or `sqlite` |
 //! | `client` | the module `client`: a middleware for `reqwest` that retries, and requests that survive a restart |
-//! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators |
-//! | `testing` | the module `testing`: a crash test for workflows, the contract suite for stores, and a store that fails on demand |
+//! | `workflow` | the module `workflow` and the option `workflow`: [work with several effects](guide::workflows) that finishes after a crash. Turns on `operator` |
+//! | `operator` | the module `operator`: find and forget keys, decide [unknown outcomes](guide::recipes#unknown-outcomes), and steer workflows |
+//! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators. Turns on `operator` |
+//! | `testing` | the module `testing`: a test for routes, the contract suite for stores, and a store that fails on demand. With `workflow`, also a crash test |
 //! | `opentelemetry-0_33` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
 //! | `aide-0_15` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
 //! | `axum-extra-0_12` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::disallowed_methods)]
+#![cfg_attr(
+    not(feature = "workflow"),
+    allow(
+        dead_code,
+        unnameable_types,
+        unreachable_pub,
+        unused_imports,
+        rustdoc::broken_intra_doc_links,
+        reason = "the engine, the stores and the settings are the same with and without workflows"
+    )
+)]
 
 #[expect(
     unused_extern_crates,
@@ -98,13 +111,17 @@ pub mod guide;
 pub mod testing;
 #[cfg(feature = "admin")]
 pub mod admin;
+#[cfg(feature = "operator")]
 pub mod operator;
 pub mod handler;
 pub mod service;
 mod http;
 pub mod openapi;
 mod runtime;
+#[cfg(feature = "workflow")]
 pub mod workflow;
+#[cfg(feature = "operator")]
+mod journal;
 pub mod once;
 
 #[cfg(feature = "messages")]
@@ -180,6 +197,7 @@ pub use self::{http::PreparedRecord, store::PostgresStore};
 #[doc(hidden)]
 pub mod __private {
     pub use crate::__idempotent_database as database;
+    pub use crate::__idempotent_workflow as workflow;
     pub use crate::http::{
         FromArguments, Options, TransactionContext, VerdictRule, Via, handler_bounds,
     };

@@ -102,7 +102,8 @@ pub(super) fn outcome_unknown(request: &Request) {
         error,
         request,
         "the outcome of a request is unknown, so its retries get a 409 for a week and then run \
-         again: find out what has happened, and call `operator().decide` with this key as the id"
+         again: find out what has happened, and call `operator().decide` with this key as the id \
+         (feature `operator`)"
     );
 }
 
@@ -116,7 +117,7 @@ pub(super) fn record_not_committed(request: &Request) {
          `prepare_record` and no record was committed. Either the handler did not execute the \
          statement, or its transaction was rolled back. The request gets a 500, and its retries get \
          a 409 for a week and then run again: fix the handler, look for its writes, and call \
-         `operator().decide` with this key as the id"
+         `operator().decide` with this key as the id (feature `operator`)"
     );
 }
 
@@ -135,7 +136,8 @@ pub(super) fn retry_of_unknown_outcome(request: &Request) {
         warn,
         request,
         "a retry gets a 409, because the outcome of its first request is unknown: find out what \
-         has happened, and call `operator().decide` with this key as the id"
+         has happened, and call `operator().decide` with this key as the id \
+         (feature `operator`)"
     );
 }
 

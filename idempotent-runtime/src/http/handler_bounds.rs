@@ -39,7 +39,6 @@ use crate::{
     error::{Error, ErrorKind},
     key::{ParsedKey, Subject, json_digest},
     verdict::Verdict,
-    workflow::{IntoWorkflow, Steps},
 };
 
 /// Lets the compiler check the type `T` without a value of this type: see the [module](self).
@@ -227,7 +226,7 @@ pub trait FitsWorkflow {}
 impl FitsWorkflow for () {}
 pub fn require_no_tx_in_workflow<T: FitsWorkflow>(_: Probe<T>) {}
 
-/// Finds out whether an argument is a [`Steps`].
+/// Finds out whether an argument is a `Steps`.
 pub trait CheckSteps {
     /// `Steps` if the argument has this type, otherwise `()`.
     type Rejected;
@@ -235,14 +234,11 @@ pub trait CheckSteps {
         Probe::NEW
     }
 }
-impl CheckSteps for &Probe<Steps> {
-    type Rejected = Steps;
-}
 impl<T> CheckSteps for Probe<T> {
     type Rejected = ();
 }
 
-/// The compiler shows this error message for an argument of the type [`Steps`]. Only `()`
+/// The compiler shows this error message for an argument of the type `Steps`. Only `()`
 /// implements this trait: it means that the check has found no mistake.
 #[diagnostic::on_unimplemented(
     message = "a handler can't take `Steps`",
@@ -299,10 +295,6 @@ pub trait CheckWorkflow {
         Probe::NEW
     }
 }
-impl<T: IntoWorkflow> CheckWorkflow for &Probe<T> {
-    type Rejected = T::Workflow;
-    type Returned = ();
-}
 impl<T> CheckWorkflow for Probe<T> {
     type Rejected = ();
     type Returned = T;
@@ -320,11 +312,26 @@ pub trait ReturnsNoWorkflow {}
 impl ReturnsNoWorkflow for () {}
 pub fn require_no_workflow<T: ReturnsNoWorkflow>(_: Probe<T>) {}
 
+/// The checks that name the types of workflows.
+#[cfg(feature = "workflow")]
+pub mod workflow {
+    use super::{CheckSteps, CheckWorkflow, Probe};
+    use crate::workflow::{IntoWorkflow, Steps};
+
+    impl CheckSteps for &Probe<Steps> {
+        type Rejected = Steps;
+    }
+    impl<T: IntoWorkflow> CheckWorkflow for &Probe<T> {
+        type Rejected = T::Workflow;
+        type Returned = ();
+    }
+
+    /// Rejects a return type that is not a workflow.
+    pub fn require_workflow<T: IntoWorkflow>() {}
+}
+
 /// Rejects a return type that is not a response.
 pub fn require_into_response<T: IntoResponse>(_: Probe<T>) {}
-
-/// Rejects a return type that is not a workflow.
-pub fn require_workflow<T: IntoWorkflow>() {}
 
 /// Rejects a handler whose future cannot move between threads.
 pub fn require_send<F: Future + Send>(future: F) -> F {
@@ -535,4 +542,23 @@ macro_rules! __idempotent_database {
 #[macro_export]
 macro_rules! __idempotent_database {
     () => {};
+}
+
+/// Replaces a handler with the option `workflow` by one error if this crate lacks that feature.
+#[cfg(not(feature = "workflow"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __idempotent_workflow {
+    ($($handler:tt)*) => {
+        ::core::compile_error! {
+            "the option `workflow` needs a feature: add the feature `workflow` to the dependency `idempotent-runtime`"
+        }
+    };
+}
+/// With the feature `workflow`, the handler stays as it is.
+#[cfg(feature = "workflow")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __idempotent_workflow {
+    ($($handler:tt)*) => { $($handler)* };
 }

@@ -11,6 +11,7 @@ mod layer;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 mod transaction;
+#[cfg(feature = "workflow")]
 mod workflow;
 mod run;
 mod extract;
@@ -36,6 +37,8 @@ pub(crate) use self::observer::RouteObserver;
 pub use self::prepared_record::PreparedRecord;
 #[cfg(feature = "_sql")]
 pub use self::transaction::{IsTx, PendingTx};
+#[cfg(feature = "workflow")]
+pub use self::workflow::WorkflowFuture;
 pub use self::{
     context::IdempotencyContext,
     extract::{Idempotent, Via},
@@ -43,5 +46,4 @@ pub use self::{
     options::Options,
     run::{FromArguments, HandlerFuture, HandlerResponse, TransactionContext},
     verdict_rule::VerdictRule,
-    workflow::WorkflowFuture,
 };

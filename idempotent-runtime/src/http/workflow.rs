@@ -21,13 +21,11 @@ use super::{
 };
 use crate::{
     engine::{Lease, Rejection, Request},
+    journal::WEEK,
     openapi::{RequiredKey, WithWorkflow},
     protocol::{UNFINISHED_HEADER, remove_own_headers},
     runtime::Runtime,
-    workflow::{
-        Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow,
-        journal::WEEK,
-    },
+    workflow::{Attempt, FailureKind, Finished, IntoWorkflow, OpenError, StepErrorKind, Workflow},
 };
 
 /// Like [`HandlerFuture`](super::HandlerFuture), for a handler with the option `workflow`. It runs

@@ -10,9 +10,9 @@ use super::{
 };
 use crate::{
     error::Error,
+    journal::{ClosedContent, JournalLabel},
     key::StorageKey,
     store::{Entry, namespace_of},
-    workflow::journal::{ClosedContent, JournalLabel},
 };
 
 /// A workflow that has its final response.

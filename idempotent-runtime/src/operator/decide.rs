@@ -14,10 +14,10 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind},
+    journal::{Journal, WEEK},
     key::StorageKey,
     record::{Record, Token},
     store::{Entry, Store, Swap, journals_of},
-    workflow::journal::{Journal, WEEK},
 };
 
 /// What an operator has found out about an open journal.

@@ -5,11 +5,8 @@ use std::{fmt, ops::ControlFlow, str::FromStr, time::Duration};
 use super::{OperatorHandle, open_journal::OpenJournal};
 use crate::{
     error::{Error, ErrorKind},
+    journal::{Journal, JournalLabel, count_journals},
     store::{JournalList, JournalStats, Journals, ListPosition, report_unlisted},
-    workflow::{
-        gauges::count_journals,
-        journal::{Journal, JournalLabel},
-    },
 };
 
 const DEFAULT_PAGE_SIZE: usize = 100;

@@ -12,13 +12,10 @@ use super::{
 };
 use crate::{
     error::{Error, ErrorKind},
+    journal::{ClosedContent, Journal, id::key_of},
     key::{Part, Scope, StorageKey, Subject, parse_value, without_names},
     once,
     store::{Entry, Swap, journals_of, namespace_of},
-    workflow::{
-        id::key_of,
-        journal::{ClosedContent, Journal},
-    },
 };
 
 /// What the store knows about a request.

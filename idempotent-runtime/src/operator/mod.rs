@@ -1,4 +1,5 @@
 //! For operators: see unfinished requests, steer workflows, and decide unknown outcomes.
+//! This module needs the feature `operator`, which `workflow` and `admin` turn on.
 //!
 //! [`IdempotencyRuntime::operator`] returns the [`OperatorHandle`], which has all methods.
 //!
@@ -54,8 +55,8 @@ use crate::{
     store::{Entry, Store, Swap},
 };
 pub use crate::{
+    journal::{JournalLabel, ParkReason, StepKind},
     store::journal_entry::JournalStats,
-    workflow::journal::{JournalLabel, ParkReason, StepKind},
 };
 
 impl IdempotencyRuntime {

@@ -9,10 +9,10 @@ use std::{
 use crate::{
     clock::{self, UnixMillis},
     error::{Error, ErrorKind, StoreError},
+    journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
     key::StorageKey,
     record::Token,
     store::Entry,
-    workflow::journal::{Journal, JournalLabel, ParkReason, Step, StepKind, StepState},
 };
 
 /// A request that has had an effect, or may have had one, and has no final response. All times are

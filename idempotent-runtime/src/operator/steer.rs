@@ -3,8 +3,8 @@
 use super::OperatorHandle;
 use crate::{
     error::{Error, ErrorKind},
+    journal::Journal,
     key::StorageKey,
-    workflow::journal::Journal,
 };
 
 /// These methods need no version, so no attempt can keep an operator from steering. Each call is

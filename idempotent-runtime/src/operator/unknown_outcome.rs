@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::open_journal::{JournalVersion, OpenJournal, RecordedStep, StepOutcome, time};
 use crate::{
     clock::{self, UnixMillis},
+    journal::{JournalLabel, StepKind},
     key::StorageKey,
     store::Entry,
-    workflow::journal::{JournalLabel, StepKind},
 };
 
 /// Returns `None` unless `entry` is the record of an unknown outcome, or the claim of a transaction

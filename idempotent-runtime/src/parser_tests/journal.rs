@@ -5,7 +5,7 @@ use proptest::{collection::vec, option, prelude::*, sample::select};
 use super::{damaged, fingerprint, token};
 use crate::{
     clock,
-    workflow::journal::{
+    journal::{
         ClosedContent, Journal, JournalLabel, Owner, Step, StepKind, StepState, StoredWorkflow,
     },
 };

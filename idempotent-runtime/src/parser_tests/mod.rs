@@ -7,6 +7,7 @@ mod key;
 mod json;
 mod form;
 mod record;
+#[cfg(feature = "operator")]
 mod journal;
 
 use proptest::{

@@ -2,20 +2,23 @@
 //! (feature `testing`).
 //!
 //! * [`assert_idempotent`] sends duplicates of a request, and explains what is wrong with a route.
-//! * [`crash_test`] crashes a workflow at each point of its steps, and finishes it.
+//! * [`crash_test`] crashes a workflow at each point of its steps, and finishes it. It also needs
+//!   the feature `workflow`.
 //! * [`contract`] checks that a store follows the rules of the `Store` trait.
 //! * [`FaultyStore`] injects faults into a store.
 //! * [`LeasedStore`] behaves like a store on a server: several replicas can share it.
 
 mod duplicates;
+#[cfg(feature = "workflow")]
 mod crash;
 mod contract;
 mod faulty;
 mod leased;
 
+#[cfg(feature = "workflow")]
+pub use self::crash::{CrashTest, crash_test};
 pub use self::{
     contract::contract,
-    crash::{CrashTest, crash_test},
     duplicates::assert_idempotent,
     faulty::{Fault, FaultyStore, Operation},
     leased::LeasedStore,

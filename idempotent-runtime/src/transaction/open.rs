@@ -133,7 +133,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
                     error = swap.err().map(display),
                     "a request may have had an effect on another service, but its database \
                      transaction was probably not committed, so its retries are rejected: check \
-                     both, and call `operator().decide`"
+                     both, and call `operator().decide` (feature `operator`)"
                 ),
             }
         }

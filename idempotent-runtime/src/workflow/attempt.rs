@@ -8,19 +8,15 @@ use std::{mem, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 
-use super::{
-    error::AttemptFailure,
-    journal::{
-        Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, Step, StoredWorkflow, WEEK,
-        too_many_conflicts,
-    },
-    limit::Reservation,
-    registry::Registry,
-};
+use super::{error::AttemptFailure, limit::Reservation, registry::Registry};
 use crate::{
     clock::{FOREVER, UnixMillis},
     engine::{ClaimResult, KeyHolder, Policy, Rejection, Request},
     error::StoreError,
+    journal::{
+        Journal, JournalLabel, MAX_CONFLICTS, Owner, ParkReason, Step, StoredWorkflow, WEEK,
+        too_many_conflicts,
+    },
     record::Record,
     settings::{Settings, WorkflowSettings},
     store::{
@@ -345,7 +341,10 @@ impl HolderState {
             // Without a failure, the client has disconnected before the workflow ran.
             Some(due_at) if is_waiting || failure.is_none() => journal.keep_next_check(due_at),
             _ if is_waiting => journal.keep_waiting(late_at, settings.worker_interval),
-            _ => journal.end_attempt(failure, settings.max_backoff),
+            _ => {
+                let report = failure.and_then(AttemptFailure::report);
+                journal.end_attempt(report, settings.max_backoff);
+            }
         }
         if journal.is_open() && self.reference.is_some() {
             journal.content.label.reference.clone_from(&self.reference);

@@ -11,12 +11,12 @@ use tracing::Instrument as _;
 use super::{
     Steps,
     error::{StepError, StepErrorKind},
-    journal::{Step, StepKind, StepState},
     registry::Point,
     step::CurrentStep,
 };
 use crate::{
     clock::{self, Instant},
+    journal::{Step, StepKind, StepState},
     key::json_digest,
     store::namespace_of,
 };

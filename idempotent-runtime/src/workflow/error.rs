@@ -2,7 +2,10 @@
 
 use axum::BoxError;
 
-use crate::engine::Rejection;
+use crate::{
+    engine::Rejection,
+    journal::{FailureReport, ParkReason},
+};
 
 /// Why a [step](super::Steps) has no result. Return it with `?`, and the library tries again later.
 ///
@@ -94,6 +97,20 @@ impl AttemptFailure {
             kind,
             message: message.into(),
         }
+    }
+
+    /// Returns `None` after a shutdown, which is no failure of the workflow.
+    pub(super) fn report(&self) -> Option<FailureReport<'_>> {
+        let park_reason = match self.kind {
+            FailureKind::Step(StepErrorKind::ShuttingDown) => return None,
+            FailureKind::Step(StepErrorKind::OutcomeUnknown) => Some(ParkReason::NeedsDecision),
+            FailureKind::Step(StepErrorKind::JournalFull) => Some(ParkReason::JournalFull),
+            _ => None,
+        };
+        Some(FailureReport {
+            message: &self.message,
+            park_reason,
+        })
     }
 
     /// True if a wait has no result yet, and nothing has failed.

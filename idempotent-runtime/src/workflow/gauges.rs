@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use crate::{
     clock,
     engine::{Activity, Engine},
+    journal::count_journals,
     store::{self, JournalList, JournalStats, ListPosition, Store, journals_of},
     telemetry::{background::BackgroundTask, metrics},
 };
@@ -94,11 +95,4 @@ async fn count_list(store: &dyn Store, list: JournalList) -> store::Result<Journ
         journal.add_to(&mut stats, journal.read_at);
     }
     Ok(stats)
-}
-
-pub(crate) async fn count_journals(store: &dyn Store) -> store::Result<JournalStats> {
-    match store.journals() {
-        Some(journals) => journals.stats().await,
-        None => Ok(JournalStats::default()),
-    }
 }

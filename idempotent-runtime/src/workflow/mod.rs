@@ -1,5 +1,5 @@
 //! Work with several effects that must finish, such as a charge and a shipment: see [`Workflow`]
-//! and the [guide](crate::guide::workflows).
+//! and the [guide](crate::guide::workflows). This module needs the feature `workflow`.
 
 // An attempt is one run of a workflow, by a request or by the worker. Both go through the engine,
 // which calls the attempt as its `KeyHolder` to claim, renew, complete and release:
@@ -12,8 +12,8 @@
 //
 // `start.rs` and `wake.rs` run no attempt. They make a journal due, and tell the worker.
 //
-// `journal/` has the stored format, and the rules that need no store: when a call may be repeated,
-// when a journal is due or parked, and what operators change.
+// The module `journal` has the stored format, and the rules that need no store: when a call may be
+// repeated, when a journal is due or parked, and what operators change.
 
 mod start;
 mod wake;
@@ -30,10 +30,8 @@ mod step;
 mod attempt;
 mod registry;
 mod limit;
-pub(crate) mod gauges;
+mod gauges;
 mod json;
-pub(crate) mod id;
-pub(crate) mod journal;
 mod error;
 
 use std::{fmt, sync::Arc};
@@ -46,7 +44,6 @@ use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::Notify;
 
-use self::journal::{Journal, JournalLabel, Step};
 pub(crate) use self::{
     attempt::Attempt,
     error::FailureKind,
@@ -62,7 +59,12 @@ pub use self::{
 #[cfg(feature = "testing")]
 pub(crate) use self::{error::AttemptFailure, registry::Point, worker::continue_journal};
 pub use crate::settings::WorkflowSettings;
-use crate::{clock::UnixMillis, engine::Request, store::EntryVersion};
+use crate::{
+    clock::UnixMillis,
+    engine::Request,
+    journal::{Journal, JournalLabel, Step, id},
+    store::EntryVersion,
+};
 
 /// Work with several effects, which the library finishes with or without the client.
 ///

@@ -18,13 +18,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    Steps, Workflow,
+use super::{Steps, Workflow, json::read_input, limit::JournalLimit};
+use crate::{
     journal::{Journal, StoredWorkflow},
-    json::read_input,
-    limit::JournalLimit,
+    key::StorageKey,
 };
-use crate::key::StorageKey;
 
 const MAX_NAME_LENGTH: usize = 64;
 /// Further journals wait for the next pass of the worker.

@@ -10,7 +10,6 @@ use super::{
     Steps, Workflow,
     attempt::{Attempt, JournalDraft, RunEnd},
     error::{AttemptFailure, FailureKind, StepErrorKind},
-    journal::StoredWorkflow,
     json::read_input,
     registry::Registered,
 };
@@ -18,6 +17,7 @@ use crate::{
     clock::{self, UnixMillis},
     engine::{Lease, Request, read_body, recorded_headers},
     error::{panic_message, with_sources},
+    journal::StoredWorkflow,
     protocol::remove_own_headers,
     record::Record,
     settings::Settings,

@@ -5,8 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{
-    Workflow, id,
-    journal::{IdleUntil, Journal, MAX_CONFLICTS, too_many_conflicts},
+    Workflow,
     registry::Registry,
     run::{OpenError, stored_workflow},
 };
@@ -14,6 +13,7 @@ use crate::{
     clock,
     engine::Engine,
     error::{Error, ErrorKind},
+    journal::{IdleUntil, Journal, MAX_CONFLICTS, id, too_many_conflicts},
     key::{Comparison, Fingerprint, Payloads, StorageKey, json_digest},
     settings::Settings,
     store::{self, Entry, Put, Store, Swap},

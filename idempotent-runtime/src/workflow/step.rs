@@ -9,12 +9,12 @@ use super::{
     Steps,
     attempt::{KnownOutcome, Origin},
     error::{StepError, StepErrorKind},
-    journal::{Journal, Step, StepKind, StepState},
     json::{drops_field, write_result},
     registry::Point,
 };
 use crate::{
     error::{describe_json_error, with_sources},
+    journal::{Journal, Step, StepKind, StepState},
     store::{self, StoreError, StoreErrorKind, Swap},
     telemetry::spans::OutcomeSpan,
 };

@@ -12,11 +12,11 @@ use super::{
     Steps,
     attempt::Origin,
     error::{StepError, StepErrorKind},
-    journal::{Step, StepKind},
     registry::Point,
     step::CurrentStep,
 };
 use crate::{
+    journal::{Step, StepKind},
     record::Token,
     store::{Journals, SqlDatabase, SqlStore},
     transaction::{Tx, TxOwner},

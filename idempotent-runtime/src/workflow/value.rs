@@ -4,12 +4,8 @@ use axum::BoxError;
 use serde::{Serialize, de::DeserializeOwned};
 use tracing::Instrument as _;
 
-use super::{
-    Steps,
-    error::StepError,
-    journal::{Step, StepKind},
-    step::CurrentStep,
-};
+use super::{Steps, error::StepError, step::CurrentStep};
+use crate::journal::{Step, StepKind};
 
 impl Steps {
     /// Reads a value that can change between attempts, such as the time, an exchange rate or a

@@ -16,11 +16,13 @@ use tracing::Instrument as _;
 use super::{
     PendingWait, Steps,
     error::{StepError, StepErrorKind},
-    journal::{Step, StepKind, StepState},
     registry::Point,
     step::CurrentStep,
 };
-use crate::clock;
+use crate::{
+    clock,
+    journal::{Step, StepKind, StepState},
+};
 
 impl Steps {
     /// Waits until `check` returns `Some`, or returns the result that an earlier attempt has

@@ -1,7 +1,10 @@
 //! Makes a wait check now.
 
-use super::{id, journal::Journal, registry::Registry};
-use crate::store::{self, Store};
+use super::registry::Registry;
+use crate::{
+    journal::{Journal, id},
+    store::{self, Store},
+};
 
 impl Registry {
     /// See [`IdempotencyRuntime::wake`](crate::IdempotencyRuntime::wake).

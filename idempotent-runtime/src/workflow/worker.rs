@@ -17,12 +17,12 @@ use super::{
     attempt::Attempt,
     error::AttemptFailure,
     gauges::update_gauges,
-    journal::Journal,
     registry::{DueKeys, Registered, Registry},
 };
 use crate::{
     clock::{self, UnixMillis},
     engine::{Engine, Policy, Request, try_admit},
+    journal::Journal,
     key::{Scope, StorageKey},
     store::{self, AgeRange, Entry, ListPosition, Scan, ScanSchedule, journals_of},
     telemetry::{background::BackgroundTask, metrics, spans::OutcomeSpan},

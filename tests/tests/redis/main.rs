@@ -17,6 +17,7 @@ mod cluster;
 mod sentinel;
 mod stored;
 mod journals;
+mod only_redis;
 mod unreadable;
 mod scripts;
 mod round_trips;

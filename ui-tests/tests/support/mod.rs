@@ -34,7 +34,8 @@ impl Fixture {
         let root = package.parent().expect("a workspace");
         let target = root.join("target/fixtures");
         let directory = target.join(name);
-        copy(&package.join("fixtures").join(name), &directory).expect("a copy of the fixture");
+        copy(&root.join("ui-tests/fixtures").join(name), &directory)
+            .expect("a copy of the fixture");
         fs::copy(root.join("Cargo.lock"), directory.join("Cargo.lock"))
             .expect("a copy of the lock file");
         Self {
@@ -51,7 +52,7 @@ impl Fixture {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let output = Command::new(cargo)
             .args(arguments)
-            .arg("--offline")
+            .env("CARGO_NET_OFFLINE", "true")
             .current_dir(&self.directory)
             .env("CARGO_TARGET_DIR", &self.target)
             .env_remove("RUSTFLAGS")

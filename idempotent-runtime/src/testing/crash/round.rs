@@ -10,14 +10,14 @@ use serde_json::Value;
 use crate::{
     clock,
     engine::{Admission, Engine, Policy, Request, admit},
+    journal::{Journal, Step, id},
     key::{Fingerprint, Part, Scope, StorageKey},
     record::{Record, Token},
     settings::Settings,
     store::{Entry, Store},
     workflow::{
         Attempt, AttemptFailure, FailureKind, Point, Registry, StepErrorKind, Workflow,
-        continue_journal, id,
-        journal::{Journal, Step},
+        continue_journal,
     },
 };
 

@@ -5,14 +5,13 @@ use std::{mem, time::Duration};
 
 use sha2::{Digest, Sha256};
 
-use super::{IdleUntil, Journal, ParkReason, Step, StepState, WEEK, shorten};
+use super::{FailureReport, IdleUntil, Journal, ParkReason, Step, StepState, WEEK, shorten};
 use crate::{
     clock::{self, FOREVER, UnixMillis},
     key::StorageKey,
     random,
     record::Token,
     store::Entry,
-    workflow::error::{AttemptFailure, FailureKind, StepErrorKind},
 };
 
 /// After this many lost attempts in a row, the next attempt waits.
@@ -235,11 +234,13 @@ impl Journal {
         self.content.steps.extend(step);
     }
 
-    /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run.
-    pub(crate) fn end_attempt(&mut self, failure: Option<&AttemptFailure>, max_backoff: Duration) {
-        use FailureKind::Step;
-        use StepErrorKind::{JournalFull, OutcomeUnknown, ShuttingDown};
-
+    /// Ends the ownership, and sets the due time. `failure` is `None` if the workflow did not run,
+    /// or was stopped by a shutdown.
+    pub(crate) fn end_attempt(
+        &mut self,
+        failure: Option<FailureReport<'_>>,
+        max_backoff: Duration,
+    ) {
         self.content.owner = None;
         // If the reply to a write was lost, the store has a result that the attempt does not know.
         let is_in_doubt = self.step_in_doubt().is_some();
@@ -254,18 +255,15 @@ impl Journal {
         // With a backoff, retries that run nothing could postpone the worker for ever.
         workflow.backoff_ms = 0;
         workflow.parked = None;
-        if let Some(AttemptFailure { kind, message }) =
-            failure.filter(|failure| failure.kind != Step(ShuttingDown))
-        {
-            workflow.last_error = Some(shorten(message, MAX_ERROR_CHARS));
+        if let Some(failure) = failure {
+            workflow.last_error = Some(shorten(failure.message, MAX_ERROR_CHARS));
             workflow.lost_attempts = 0;
             workflow.failures = workflow.failures.saturating_add(1);
             workflow.backoff_ms =
                 clock::to_millis(clock::backoff(MIN_BACKOFF, max_backoff, workflow.failures));
-            workflow.parked = match kind {
-                Step(OutcomeUnknown) if is_in_doubt => Some(ParkReason::NeedsDecision),
-                Step(JournalFull) => Some(ParkReason::JournalFull),
-                _ => None,
+            workflow.parked = match failure.park_reason {
+                Some(ParkReason::NeedsDecision) if !is_in_doubt => None,
+                reason => reason,
             };
         }
         if mem::take(&mut workflow.is_woken) {

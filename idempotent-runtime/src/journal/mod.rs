@@ -11,6 +11,7 @@
 //! with an unknown field is unreadable: otherwise an older version of the library would delete this
 //! field.
 
+pub(crate) mod id;
 mod rules;
 
 use std::{mem, time::Duration};
@@ -23,8 +24,8 @@ use crate::{
     key::{CallerId, Fingerprint, StorageKey},
     record::Token,
     store::{
-        Entry, EntryVersion, JournalEntry, JournalState, Schedule, Store, Swap, format::is_default,
-        journals_of,
+        Entry, EntryVersion, JournalEntry, JournalState, JournalStats, Schedule, Store, Swap,
+        format::is_default, journals_of,
     },
 };
 
@@ -204,6 +205,14 @@ pub enum ParkReason {
     /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). Raise the limit, and
     /// [resume](crate::operator::OperatorHandle::resume).
     JournalFull,
+}
+
+/// What a journal keeps of a failed attempt.
+#[derive(Clone, Copy)]
+pub(crate) struct FailureReport<'a> {
+    pub(crate) message: &'a str,
+    /// Set if another attempt would fail in the same way.
+    pub(crate) park_reason: Option<ParkReason>,
 }
 
 /// The kinds of steps.
@@ -651,6 +660,13 @@ impl Journal {
     fn time_left(&self, period: Duration) -> Option<Duration> {
         let passed = Duration::from_millis(self.read_at.abs_diff(self.written_at));
         Some(period.saturating_sub(passed)).filter(|left| !left.is_zero())
+    }
+}
+
+pub(crate) async fn count_journals(store: &dyn Store) -> Result<JournalStats, StoreError> {
+    match store.journals() {
+        Some(journals) => journals.stats().await,
+        None => Ok(JournalStats::default()),
     }
 }
 

@@ -1,6 +1,11 @@
 //! The runtime of a service. It is built once, and then installed for the process or added to a
 //! router.
 
+#[cfg(feature = "workflow")]
+mod workflow;
+#[cfg(not(feature = "workflow"))]
+mod no_workflow;
+
 use std::{
     borrow::Cow,
     collections::HashSet,
@@ -11,10 +16,13 @@ use std::{
 
 use axum::http::{Extensions, HeaderName, response::Parts};
 use once_cell::sync::OnceCell;
-use tokio::runtime::Handle;
 
+#[cfg(not(feature = "workflow"))]
+use self::no_workflow::Registry;
 #[cfg(feature = "_sql")]
 use crate::store::{SqlDatabase, SqlStore};
+#[cfg(feature = "workflow")]
+use crate::workflow::Registry;
 use crate::{
     engine::{Engine, Health},
     error::{Error, ErrorKind},
@@ -25,7 +33,6 @@ use crate::{
     store::{MemoryStore, Store},
     telemetry::metrics,
     verdict::Verdict,
-    workflow::{Registry, Workflow},
 };
 
 static INSTALLED: OnceCell<IdempotencyRuntime> = OnceCell::new();
@@ -70,12 +77,6 @@ pub(crate) struct Runtime {
     verdict: Option<Box<VerdictFn>>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) workflows: Arc<Registry>,
-}
-
-impl Drop for Runtime {
-    fn drop(&mut self) {
-        self.workflows.stop_worker();
-    }
 }
 
 impl IdempotencyRuntime {
@@ -136,104 +137,6 @@ impl IdempotencyRuntime {
                 "no idempotency runtime is installed: call `install` after `build`",
             )
         })
-    }
-
-    /// Starts a workflow without a request. This stores the input, and the worker runs the
-    /// workflow. It waits for no attempt, and nobody gets the response. If the same workflow with the
-    /// same input has this `id` already, the call succeeds and changes nothing.
-    ///
-    /// ```
-    /// # use idempotent_runtime::{
-    /// #     BoxError, Caller, ErrorKind, IdempotencyRuntime,
-    /// #     workflow::{Steps, Workflow},
-    /// # };
-    /// # #[derive(serde::Serialize, serde::Deserialize)]
-    /// # struct Renewal { invoice: u64 }
-    /// # impl Workflow for Renewal {
-    /// #     const NAME: &str = "renewal";
-    /// #     type State = ();
-    /// #     type Response = ();
-    /// #     async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> { Ok(()) }
-    /// # }
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), BoxError> {
-    /// let runtime = IdempotencyRuntime::builder(Caller::shared())
-    ///     .workflow::<Renewal>(())
-    ///     .build()?;
-    /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
-    /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
-    ///
-    /// let other = runtime.start("invoice-17", Renewal { invoice: 18 }).await;
-    /// assert_eq!(other.unwrap_err().kind(), ErrorKind::WorkflowIdTaken);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// An id has 1 to 255 bytes, has no control characters, and does not begin with `request:`. All
-    /// workflows share one space of ids, whatever their [name](Workflow::NAME). **An id stays taken
-    /// for a week after its workflow has ended.** If your job may repeat an id later, let the first
-    /// step check your own table.
-    ///
-    /// The write is not part of your transaction, so the workflow can begin before you commit. If
-    /// its first step does not find your row, return an error: then the step is tried again. Better,
-    /// call this after your commit, or from a job that lists the pending rows. Inside a write
-    /// transaction on SQLite, it cannot get the lock. The limit for each caller does not apply.
-    ///
-    /// # Errors
-    ///
-    /// - [`WorkflowIdTaken`](ErrorKind::WorkflowIdTaken): a workflow with another name or input has
-    ///   this id. That is expected after a deployment with a new [name](Workflow::NAME), so a job
-    ///   should log this error and go on with its next row.
-    /// - [`Store`](ErrorKind::Store): the store cannot be used. The workflow may still have been
-    ///   started, so repeat the call with the same id.
-    /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the id is malformed, or the input is too
-    ///   large or does not round-trip through JSON.
-    /// - [`Configuration`](ErrorKind::Configuration): `W` is not
-    ///   [registered](RuntimeBuilder::workflow).
-    pub async fn start<W: Workflow>(&self, id: &str, workflow: W) -> Result<(), Error> {
-        let Runtime {
-            engine, workflows, ..
-        } = &*self.inner;
-        workflows.start_worker(engine);
-        workflows.start(engine, id, workflow).await
-    }
-
-    /// Makes the workflow with this [id](crate::workflow::Steps::id) check its [wait](crate::workflow::Steps::wait) now.
-    /// This call does not wait for the check. The worker of this replica begins it at once, if it
-    /// runs and has no backlog. Otherwise the next pass of any worker does.
-    ///
-    /// If that check has no result, up to three more follow, within a minute at the default
-    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval). So a wake-up may come
-    /// shortly before its change can be read, such as before your commit.
-    ///
-    /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
-    /// malformed or finished id is no error, because a provider also reports payments that are not
-    /// yours. A wake-up ends neither a pause nor a backoff after crashes. Each one can cost checks,
-    /// so verify the signature of a webhook first, or limit its rate.
-    ///
-    /// ```
-    /// use axum::http::StatusCode;
-    /// use idempotent_runtime::IdempotencyRuntime;
-    ///
-    /// async fn on_event(runtime: &IdempotencyRuntime, workflow_id: &str) -> StatusCode {
-    ///     match runtime.wake(workflow_id).await {
-    ///         Ok(()) => StatusCode::OK,
-    ///         Err(_) => StatusCode::SERVICE_UNAVAILABLE,
-    ///     }
-    /// }
-    /// # drop(on_event);
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::Store`] if the store cannot be used. Answer the webhook with a 503, so that the
-    /// provider repeats it.
-    pub async fn wake(&self, id: &str) -> Result<(), Error> {
-        let Runtime {
-            engine, workflows, ..
-        } = &*self.inner;
-        workflows.start_worker(engine);
-        Ok(workflows.wake(engine.store(), id).await?)
     }
 
     /// Runs async work once, even if several replicas start it, such as a nightly job. The others
@@ -459,16 +362,6 @@ impl RuntimeBuilder {
         self
     }
 
-    /// Registers a [`Workflow`], with the state that its attempts get. Every replica registers all
-    /// workflows whose journals may be open. The [store](Self::store) must have journals.
-    ///
-    /// [`build`](Self::build) starts the worker, which continues unfinished workflows until the
-    /// runtime is [drained](IdempotencyRuntime::drain) or dropped. So create your tables first.
-    pub fn workflow<W: Workflow>(mut self, state: W::State) -> Self {
-        self.workflows.add::<W>(Arc::new(state));
-        self
-    }
-
     /// Decides which responses are stored, so that a retry gets them again. Default: every 2xx.
     ///
     /// Use this if a status such as 402 is a final result. The option `verdict` of a handler or a
@@ -576,30 +469,6 @@ impl RuntimeBuilder {
                 problems.join("; ")
             ),
         ))
-    }
-
-    fn workflow_problems(&self) -> Vec<String> {
-        let mut problems = self.workflows.problems();
-        if self.workflows.is_empty() {
-            return problems;
-        }
-        if self
-            .store
-            .as_ref()
-            .is_some_and(|store| store.journals().is_none())
-        {
-            problems.push(
-                "a workflow needs a store with journals: use `PostgresStore` or `SqliteStore`"
-                    .to_owned(),
-            );
-        }
-        if self.settings.workflows.has_worker() && Handle::try_current().is_err() {
-            problems.push(
-                "the worker of the workflows needs a Tokio runtime: call `build` inside of one"
-                    .to_owned(),
-            );
-        }
-        problems
     }
 
     /// Builds the runtime without checking the values.

@@ -20,7 +20,7 @@ pub(crate) fn key_of(id: &str) -> Option<StorageKey> {
 }
 
 /// Returns the key of an id that the application has chosen, or says what is wrong with the id.
-pub(super) fn key_of_started(id: &str) -> Result<StorageKey, String> {
+pub(crate) fn key_of_started(id: &str) -> Result<StorageKey, String> {
     if !(1..=MAX_ID_BYTES).contains(&id.len()) {
         return Err(format!(
             "its id has {} bytes: use 1 to {MAX_ID_BYTES}",

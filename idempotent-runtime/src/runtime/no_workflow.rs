@@ -1,0 +1,29 @@
+//! Stands in for the workflows of a runtime if the feature `workflow` is off.
+
+#![expect(
+    clippy::unused_self,
+    reason = "the methods are the same as with the feature"
+)]
+
+use super::RuntimeBuilder;
+use crate::engine::Engine;
+
+/// Has no workflows, runs no worker, and counts no journals.
+#[derive(Default)]
+pub(crate) struct Registry {}
+
+impl Registry {
+    pub(super) fn is_empty(&self) -> bool {
+        true
+    }
+
+    pub(super) fn start_worker(&self, _: &Engine) {}
+
+    pub(super) fn stop_worker(&self) {}
+}
+
+impl RuntimeBuilder {
+    pub(super) fn workflow_problems(&self) -> Vec<String> {
+        Vec::new()
+    }
+}

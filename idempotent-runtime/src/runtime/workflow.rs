@@ -1,0 +1,150 @@
+//! The methods that the feature `workflow` adds to the runtime and to its builder.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+
+use super::{IdempotencyRuntime, Runtime, RuntimeBuilder};
+use crate::{error::Error, workflow::Workflow};
+
+impl IdempotencyRuntime {
+    /// Starts a workflow without a request. This stores the input, and the worker runs the
+    /// workflow. It waits for no attempt, and nobody gets the response. If the same workflow with the
+    /// same input has this `id` already, the call succeeds and changes nothing.
+    ///
+    /// ```
+    /// # use idempotent_runtime::{
+    /// #     BoxError, Caller, ErrorKind, IdempotencyRuntime,
+    /// #     workflow::{Steps, Workflow},
+    /// # };
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Renewal { invoice: u64 }
+    /// # impl Workflow for Renewal {
+    /// #     const NAME: &str = "renewal";
+    /// #     type State = ();
+    /// #     type Response = ();
+    /// #     async fn run(self, (): &(), _: &mut Steps) -> Result<(), BoxError> { Ok(()) }
+    /// # }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), BoxError> {
+    /// let runtime = IdempotencyRuntime::builder(Caller::shared())
+    ///     .workflow::<Renewal>(())
+    ///     .build()?;
+    /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
+    /// runtime.start("invoice-17", Renewal { invoice: 17 }).await?;
+    ///
+    /// let other = runtime.start("invoice-17", Renewal { invoice: 18 }).await;
+    /// assert_eq!(other.unwrap_err().kind(), ErrorKind::WorkflowIdTaken);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// An id has 1 to 255 bytes, has no control characters, and does not begin with `request:`. All
+    /// workflows share one space of ids, whatever their [name](Workflow::NAME). **An id stays taken
+    /// for a week after its workflow has ended.** If your job may repeat an id later, let the first
+    /// step check your own table.
+    ///
+    /// The write is not part of your transaction, so the workflow can begin before you commit. If
+    /// its first step does not find your row, return an error: then the step is tried again. Better,
+    /// call this after your commit, or from a job that lists the pending rows. Inside a write
+    /// transaction on SQLite, it cannot get the lock. The limit for each caller does not apply.
+    ///
+    /// # Errors
+    ///
+    /// - [`WorkflowIdTaken`](crate::ErrorKind::WorkflowIdTaken): a workflow with another name or input has
+    ///   this id. That is expected after a deployment with a new [name](Workflow::NAME), so a job
+    ///   should log this error and go on with its next row.
+    /// - [`Store`](crate::ErrorKind::Store): the store cannot be used. The workflow may still have been
+    ///   started, so repeat the call with the same id.
+    /// - [`InvalidArgument`](crate::ErrorKind::InvalidArgument): the id is malformed, or the input is too
+    ///   large or does not round-trip through JSON.
+    /// - [`Configuration`](crate::ErrorKind::Configuration): `W` is not
+    ///   [registered](RuntimeBuilder::workflow).
+    pub async fn start<W: Workflow>(&self, id: &str, workflow: W) -> Result<(), Error> {
+        let Runtime {
+            engine, workflows, ..
+        } = &*self.inner;
+        workflows.start_worker(engine);
+        workflows.start(engine, id, workflow).await
+    }
+
+    /// Makes the workflow with this [id](crate::workflow::Steps::id) check its [wait](crate::workflow::Steps::wait) now.
+    /// This call does not wait for the check. The worker of this replica begins it at once, if it
+    /// runs and has no backlog. Otherwise the next pass of any worker does.
+    ///
+    /// If that check has no result, up to three more follow, within a minute at the default
+    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval). So a wake-up may come
+    /// shortly before its change can be read, such as before your commit.
+    ///
+    /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
+    /// malformed or finished id is no error, because a provider also reports payments that are not
+    /// yours. A wake-up ends neither a pause nor a backoff after crashes. Each one can cost checks,
+    /// so verify the signature of a webhook first, or limit its rate.
+    ///
+    /// ```
+    /// use axum::http::StatusCode;
+    /// use idempotent_runtime::IdempotencyRuntime;
+    ///
+    /// async fn on_event(runtime: &IdempotencyRuntime, workflow_id: &str) -> StatusCode {
+    ///     match runtime.wake(workflow_id).await {
+    ///         Ok(()) => StatusCode::OK,
+    ///         Err(_) => StatusCode::SERVICE_UNAVAILABLE,
+    ///     }
+    /// }
+    /// # drop(on_event);
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Store`](crate::ErrorKind::Store) if the store cannot be used. Answer the webhook with a 503, so that the
+    /// provider repeats it.
+    pub async fn wake(&self, id: &str) -> Result<(), Error> {
+        let Runtime {
+            engine, workflows, ..
+        } = &*self.inner;
+        workflows.start_worker(engine);
+        Ok(workflows.wake(engine.store(), id).await?)
+    }
+}
+
+impl RuntimeBuilder {
+    /// Registers a [`Workflow`], with the state that its attempts get. Every replica registers all
+    /// workflows whose journals may be open. The [store](Self::store) must have journals.
+    ///
+    /// [`build`](Self::build) starts the worker, which continues unfinished workflows until the
+    /// runtime is [drained](IdempotencyRuntime::drain) or dropped. So create your tables first.
+    pub fn workflow<W: Workflow>(mut self, state: W::State) -> Self {
+        self.workflows.add::<W>(Arc::new(state));
+        self
+    }
+
+    pub(super) fn workflow_problems(&self) -> Vec<String> {
+        let mut problems = self.workflows.problems();
+        if self.workflows.is_empty() {
+            return problems;
+        }
+        if self
+            .store
+            .as_ref()
+            .is_some_and(|store| store.journals().is_none())
+        {
+            problems.push(
+                "a workflow needs a store with journals: use `PostgresStore` or `SqliteStore`"
+                    .to_owned(),
+            );
+        }
+        if self.settings.workflows.has_worker() && Handle::try_current().is_err() {
+            problems.push(
+                "the worker of the workflows needs a Tokio runtime: call `build` inside of one"
+                    .to_owned(),
+            );
+        }
+        problems
+    }
+}
+
+impl Drop for Runtime {
+    fn drop(&mut self) {
+        self.workflows.stop_worker();
+    }
+}
