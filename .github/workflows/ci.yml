@@ -78,7 +78,7 @@ jobs:
       - run: rustup toolchain install stable nightly --profile minimal
       - name: Check with the oldest version that each direct dependency may have
         run: |
-          sed -i -e '/^default-members/d' -e 's/^members = .*/members = ["idempotent-macros", "idempotent-runtime"]/' Cargo.toml
+          sed -i -e '/^default-members/d' -e '/^members = /,/^]/c members = ["idempotent-macros", "idempotent-runtime"]' Cargo.toml
           rm Cargo.lock
           cargo +nightly update -Z direct-minimal-versions
           cargo +stable check --locked -p idempotent-runtime --all-features

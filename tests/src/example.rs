@@ -39,10 +39,10 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["--profile", "test", "--workspace", "--all-features"])
         // This selects no target, but makes Cargo include the features of dev-dependencies.
         .arg("--examples")
-        .args(["--bin", "checkout", "--bin", "first-workflow"])
+        .args(["--bin", "hosted-checkout", "--bin", "first-workflow"])
         .args(["--bin", "hello", "--bin", "orders"])
         .args(["--bin", "transaction", "--bin", "redis-store"])
-        .args(["--bin", "workflow", "--bin", "production"])
+        .args(["--bin", "card-payment", "--bin", "production"])
         .args(["--bin", "stripe-shop"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())

@@ -1,4 +1,4 @@
-//! The examples `transaction`, `redis-store` and `workflow`.
+//! The examples `transaction`, `redis-store` and `card-payment`.
 
 use std::process::Command;
 
@@ -40,7 +40,7 @@ fn a_second_replica_replays_from_redis_only_for_the_same_user() {
 
 #[test]
 fn a_workflow_finishes_without_its_client_and_charges_once() {
-    let printed = printed_by("workflow", &[]);
+    let printed = printed_by("card-payment", &[]);
     // The worker runs beside the client, so their lines can come in any order.
     let lines_of = |speaker| -> Vec<_> {
         let lines = printed.lines();

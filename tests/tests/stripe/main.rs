@@ -1,4 +1,4 @@
-//! The example `stripe`, as separate processes, against the emulator `localstripe`.
+//! The example `stripe-shop`, as separate processes, against the emulator `localstripe`.
 
 #![expect(
     clippy::indexing_slicing,
@@ -24,8 +24,8 @@ mod world;
 #[path = "../admin/webdriver.rs"]
 mod webdriver;
 // The `simulation` runs these two modules of the example.
-#[path = "../../../examples/stripe/billing/mod.rs"]
+#[path = "../../../examples/payments/stripe-shop/billing/mod.rs"]
 mod billing;
 #[expect(dead_code, unused_imports, reason = "billing needs no refund")]
-#[path = "../../../examples/stripe/stripe/mod.rs"]
+#[path = "../../../examples/payments/stripe-shop/stripe/mod.rs"]
 mod stripe;

@@ -1,7 +1,7 @@
 //! The queries of the example, in an order that only a stalled database produces.
 
 #[expect(dead_code, reason = "the routes use the rest")]
-#[path = "../../../../examples/checkout/orders.rs"]
+#[path = "../../../../examples/payments/hosted-checkout/orders.rs"]
 mod orders;
 
 mod stripe {

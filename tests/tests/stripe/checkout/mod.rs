@@ -1,4 +1,4 @@
-//! The example `checkout`.
+//! The example `hosted-checkout`.
 
 mod clicks;
 mod endings;

@@ -25,7 +25,8 @@ use tokio::{
 
 use crate::world::{Method, WEBHOOK_SECRET, World};
 
-pub(super) const SCHEMA: &str = include_str!("../../../../examples/checkout/schema.sql");
+pub(super) const SCHEMA: &str =
+    include_str!("../../../../examples/payments/hosted-checkout/schema.sql");
 
 /// Values of `worker_interval`. With the second, only a webhook continues a waiting order.
 pub(super) const POLLING: &str = "100ms";
@@ -67,7 +68,7 @@ impl Shop {
     pub(super) async fn start_replica(&self) {
         let workflows = json!({ "worker_interval": self.worker_interval, "max_backoff": "200ms" });
         let settings = json!({ "lease": "5s", "store_timeout": "20s", "workflows": workflows });
-        let mut process = Command::new(binary("checkout"))
+        let mut process = Command::new(binary("hosted-checkout"))
             .env_clear()
             .env("DATABASE_URL", self.database.url())
             .env("LISTEN", "127.0.0.1:0")

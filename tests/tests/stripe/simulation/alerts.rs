@@ -52,7 +52,8 @@ pub(super) fn largest(metrics: &str, metric: &str) -> f64 {
 
 #[test]
 fn the_readme_has_the_alert_about_billing() {
-    let readme = fs::read_to_string(workspace().join("examples/stripe/README.md")).unwrap();
+    let readme =
+        fs::read_to_string(workspace().join("examples/payments/stripe-shop/README.md")).unwrap();
     let rule = format!("- alert: {BILLING_ALERT}\n  expr: sum(increase({BILLING_METRIC}[");
     assert!(readme.contains(&rule));
 }

@@ -1,6 +1,6 @@
 //! The example's own workflow with the default settings, on a paused clock and against a model.
 
-#[path = "../../../../../examples/checkout/workflow.rs"]
+#[path = "../../../../../examples/payments/hosted-checkout/workflow.rs"]
 mod workflow;
 mod fakes;
 

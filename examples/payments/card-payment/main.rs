@@ -1,7 +1,8 @@
-//! A checkout that finishes without its client, and charges once: `cargo run -p workflow`.
+//! A checkout that finishes without its client, and charges once: `cargo run -p card-payment`.
 //!
 //! Read `checkout.rs` first. Its provider accepts or declines a card within the call. If a payment
-//! can end later, as on a hosted page or with 3-D Secure, see the examples `checkout` and `stripe`.
+//! can end later, as on a hosted page or with 3-D Secure, see the examples `hosted-checkout`
+//! and `stripe-shop`.
 
 #![expect(clippy::print_stdout, reason = "the example prints what happens")]
 
