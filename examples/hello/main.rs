@@ -24,9 +24,9 @@ async fn create_order(item: String) -> (StatusCode, String) {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), BoxError> {
-    // `Caller::shared()` treats all clients as one. A service with several users needs
-    // `Caller::subject()`, so that no user gets the response of another user.
-    IdempotencyRuntime::in_memory(Caller::shared()).install()?;
+    // Two clients may send the same key, so tell them apart by their `Authorization` token. If a
+    // token can be refreshed before a retry, use `Caller::subject()`, as the example `generic` does.
+    IdempotencyRuntime::in_memory(Caller::authorization()).install()?;
     let app = Router::new().route("/orders", post(create_order));
 
     order_tea(&app, "key-1").await?;
@@ -39,6 +39,7 @@ async fn main() -> Result<(), BoxError> {
 async fn order_tea(app: &Router, key: &str) -> Result<(), BoxError> {
     println!("POST /orders, Idempotency-Key: {key}");
     let request = Request::post("/orders")
+        .header("Authorization", "Bearer demo")
         .header("Idempotency-Key", key)
         .body(Body::from("tea"))?;
     let (head, body) = app.clone().oneshot(request).await?.into_parts();

@@ -45,10 +45,9 @@
 //! production, [choose a store](guide::stores). Errors are logged with `tracing`, so install a
 //! subscriber.
 //!
-//! The [guide] begins with the four pages that everybody needs. It goes on to
-//! [transactions](guide::transactions), [workflows](guide::workflows) and
-//! [payments](guide::payments). The [glossary](guide::glossary) explains terms such as claim, lease
-//! and journal.
+//! One page of the [guide] is enough to [protect a first route](guide::existing_service). The next
+//! one [protects every route](guide::every_route), with generic handlers and defaults. The
+//! [glossary](guide::glossary) explains terms such as claim, lease and record.
 //!
 //! The crate `idempotent` on crates.io is another, unrelated project.
 //!

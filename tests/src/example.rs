@@ -43,7 +43,7 @@ static BINARIES: LazyLock<HashMap<String, String>> = LazyLock::new(|| {
         .args(["--bin", "hello", "--bin", "orders"])
         .args(["--bin", "transaction", "--bin", "redis-store"])
         .args(["--bin", "card-payment", "--bin", "production"])
-        .args(["--bin", "stripe-shop"])
+        .args(["--bin", "stripe-shop", "--bin", "generic"])
         .current_dir(workspace())
         .stderr(Stdio::inherit())
         .output()

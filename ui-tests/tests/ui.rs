@@ -27,3 +27,19 @@ fn messages() {
     assert_cases("fail", 45);
     trybuild::TestCases::new().compile_fail("fail/*.rs");
 }
+
+/// The test `messages` compares `readme.stderr` with what the compiler says.
+#[test]
+fn the_readme_shows_a_real_error() {
+    let blocks = include_str!("../../README.md").split("```");
+    let mut blocks = blocks.skip_while(|block| !block.starts_with("rust,compile_fail"));
+    let mut next_block = |tag| blocks.find_map(|block| block.strip_prefix(tag)).expect(tag);
+
+    let sample = next_block("rust,compile_fail\n");
+    assert!(include_str!("../fail/readme.rs").starts_with(sample));
+
+    let mut real_lines = include_str!("../fail/readme.stderr").lines();
+    for shown in next_block("text\n").lines() {
+        assert!(real_lines.any(|line| line == shown), "{shown}");
+    }
+}

@@ -28,6 +28,10 @@
 pub mod existing_service {}
 
 #[doc = include_str!("rustdoc_links.txt")]
+#[doc = include_str!("every_route.md")]
+pub mod every_route {}
+
+#[doc = include_str!("rustdoc_links.txt")]
 #[cfg_attr(any(not(doctest), feature = "postgres"), doc = include_str!("stores.md"))]
 pub mod stores {}
 

@@ -1,4 +1,4 @@
-//! The examples `transaction`, `redis-store` and `card-payment`.
+//! The examples `generic`, `transaction`, `redis-store` and `card-payment`.
 
 use std::process::Command;
 
@@ -10,6 +10,22 @@ fn printed_by(program: &str, variables: &[(&str, &str)]) -> String {
     let output = command.envs(variables.iter().copied()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn each_route_of_the_generic_example_writes_once() {
+    let writes = [
+        ("orders", "tea", "201 Created"),
+        ("customers", "Ada", "201 Created"),
+        ("invoices", "450", "201 Created"),
+        ("subscribers", "ada@example.com", "303 See Other"),
+        ("notes", "no sugar", "201 Created"),
+    ];
+    let writes = writes.map(|(table, row, status)| {
+        format!("POST /{table}\n  inserts into {table}: {row}\n  {status}\n  {status} (replay)\n")
+    });
+    let search = "POST /search\n  200 OK\n  200 OK\n";
+    assert_eq!(printed_by("generic", &[]), writes.concat() + search);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,3 +21,4 @@ mod version_6 {
 
 mod with_aide;
 mod document;
+mod every_route;
