@@ -21,7 +21,27 @@ jobs:
       - run: rustup toolchain install stable --profile minimal && rustup default stable
       - run: scripts/test-new-service
 
-  without-lock-file:
+  # The library matches on the text of some errors of other crates, and any version may change such
+  # a text. This job runs all tests, so that nobody has to keep a list of those that check a text.
+  all-tests:
+    runs-on: ubuntu-24.04
+    # The same container as in `ci.yml`.
+    container:
+      image: rust:1.95-bookworm
+      options: --init --shm-size 1g
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      # Prefers the newest versions that support our `rust-version`.
+      - run: cargo update
+      - run: scripts/test tests
+        env:
+          # Some expected compiler errors quote the source of Axum and sqlx, so accept any wording.
+          # A case that compiles still fails the test.
+          TRYBUILD: overwrite
+
+  # Also takes the versions that need a newer Rust than our `rust-version`.
+  newest-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
