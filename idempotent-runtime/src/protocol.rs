@@ -54,8 +54,11 @@ pub struct Protocol {
 }
 
 impl Protocol {
-    /// The rules of the Agentic Commerce Protocol, from section 6 of its RFC about checkouts. The
-    /// [guide](crate::guide::settings#protocols) lists them.
+    /// The rules of the Agentic Commerce Protocol, revision 2026-04-17, from section 6 of its RFC
+    /// about checkouts. The [guide](crate::guide::settings#protocols) lists them.
+    ///
+    /// This function keeps following that revision. A later revision with incompatible rules will
+    /// get a new function.
     #[must_use]
     pub fn acp() -> Self {
         Self {
@@ -70,9 +73,13 @@ impl Protocol {
         }
     }
 
-    /// The rules of the Universal Commerce Protocol, from the section "Replay Protection" of its
-    /// page about signatures. The [guide](crate::guide::settings#protocols) lists them. The
-    /// protocol recommends a `retention` of 48 hours, which you must set yourself.
+    /// The rules of the Universal Commerce Protocol, revision 2026-04-08, from its REST binding for
+    /// checkouts and the section "Replay Protection" of its page about signatures. The
+    /// [guide](crate::guide::settings#protocols) lists them. The protocol recommends a `retention`
+    /// of 48 hours, which you must set yourself.
+    ///
+    /// This function keeps following that revision. A later revision with incompatible rules will
+    /// get a new function.
     #[must_use]
     pub fn ucp() -> Self {
         Self {
