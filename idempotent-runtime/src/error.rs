@@ -310,6 +310,7 @@ pub(crate) fn with_sources(error: &(dyn StdError + 'static)) -> String {
 pub(crate) fn describe_json_error(error: &serde_json::Error) -> String {
     let message = error.to_string();
     // A syntax error has a fixed text, and the name of a missing field comes from the type.
+    // See https://github.com/serde-rs/json/issues/913.
     if !error.is_data() || message.starts_with("missing field") {
         return message;
     }

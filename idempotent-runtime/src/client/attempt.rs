@@ -335,6 +335,8 @@ fn is_permanent(error: &Error) -> bool {
         return true;
     }
     let causes = causes(error).to_lowercase();
+    // `reqwest::Error::is_dns` of version 0.13.5 can replace this comparison:
+    // https://github.com/seanmonstar/reqwest/issues/1501
     if causes.contains("dns error") {
         // An unknown host may belong to a service that is still starting. So the error is permanent
         // only if the host name is invalid.
@@ -410,7 +412,8 @@ async fn read_body(
 
 fn map_body(mut response: Response, map: impl FnOnce(Body) -> Body) -> Response {
     // The new response must keep the URL. `reqwest` reads the URL from an extension that only this
-    // builder can make.
+    // builder can make. Remove this when the conversion to `http::Response` keeps the URL:
+    // https://github.com/seanmonstar/reqwest/pull/2798
     let mut builder = http::Response::builder().url(response.url().clone());
     response
         .extensions_mut()

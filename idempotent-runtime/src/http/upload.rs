@@ -84,6 +84,7 @@ impl HttpBody for TimedBody {
             this.time_left = this.timeout;
         }
         // Axum would not recognize the error of a body limit inside a further wrapper.
+        // See https://github.com/tokio-rs/axum/pull/3858.
         Poll::Ready(frame).map_err(axum::Error::into_inner)
     }
 

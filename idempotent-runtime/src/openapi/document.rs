@@ -2,7 +2,8 @@
 //! the types of aide or utoipa. So this crate depends on no version of utoipa.
 //!
 //! The JSON has no numbers: with the feature `arbitrary_precision` of `serde_json`, untagged enums
-//! may fail to read them.
+//! may fail to read them. Numbers are safe when this is fixed:
+//! <https://github.com/serde-rs/json/issues/559>
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};

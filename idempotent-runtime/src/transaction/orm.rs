@@ -216,7 +216,9 @@ where
     let mut sql = statement.sql;
     if DB::DIALECT == Dialect::Postgres {
         // `sqlx` caches statements by their SQL alone. Without this comment, PostgreSQL would read
-        // an integer as a float if an earlier statement with the same SQL had a float there.
+        // an integer as a float if an earlier statement with the same SQL had a float there. Remove
+        // this when the cache also compares the types:
+        // https://github.com/transact-rs/sqlx/issues/2885
         let mut types = DefaultHasher::new();
         for value in &values.0 {
             discriminant(value).hash(&mut types);

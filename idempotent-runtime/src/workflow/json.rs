@@ -38,7 +38,8 @@ pub(super) fn write_result<T: Serialize + DeserializeOwned>(
 /// True if `json` has a field that `value`, which was read from it, does not have.
 pub(super) fn drops_field(json: &str, value: &impl Serialize) -> serde_json::Result<bool> {
     // Serde does not report the unknown fields of flattened structs and of most enums. So the value
-    // is written again, and its fields are compared.
+    // is written again, and its fields are compared. `serde_ignored` could replace this if it found
+    // such fields: https://github.com/dtolnay/serde-ignored/issues/10
     let known = serde_json::to_string(value)?;
     if known == json {
         return Ok(false);

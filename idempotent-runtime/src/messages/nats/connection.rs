@@ -64,6 +64,8 @@ impl Connection {
         let options = self.options.for_client().await?;
         let denial = Arc::clone(&self.denial);
         *denial.lock() = None;
+        // The client reports a missing permission only as an event. That is by design, so this
+        // callback must stay: https://github.com/nats-io/nats.rs/issues/1485
         let options = options.event_callback(move |event| {
             if let Event::ServerError(ServerError::Other(reason)) = event
                 && reason.contains("Permissions Violation")

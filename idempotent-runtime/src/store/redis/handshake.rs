@@ -138,6 +138,7 @@ async fn ping(server: ConnectionInfo) -> RedisResult<()> {
 
 /// Returns an error if the server expects TLS and the URL does not, or the reverse. Such a server
 /// closes connections or stays silent, which looks like an outage.
+/// See <https://github.com/redis-rs/redis-rs/issues/1533>.
 async fn find_tls_mismatch(server: &ConnectionInfo) -> Option<RedisError> {
     /// A TLS server answers this empty `ClientHello` with an alert.
     const CLIENT_HELLO: &[u8] = &[0x16, 3, 1, 0, 4, 1, 0, 0, 0];

@@ -16,6 +16,7 @@ pub(super) type DriverOptions<DB> = <<DB as Database>::Connection as Connection>
 /// Returns `None` if the URL is malformed. The error of the parser can quote a password.
 pub(super) fn parse<DB: Database>(url: &str) -> Option<DriverOptions<DB>> {
     // `sqlx` ignores the scheme, so SQLite would take the URL of a server for the name of a file.
+    // See https://github.com/transact-rs/sqlx/issues/3732.
     let (scheme, _) = url.split_once(':')?;
     DB::URL_SCHEMES
         .contains(&scheme)

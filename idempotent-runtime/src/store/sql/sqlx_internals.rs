@@ -21,7 +21,9 @@ pub(crate) fn depth<DB: Database>(connection: &DB::Connection) -> usize {
 
 /// Drops a transaction, or a future that owns one, and closes its connection to PostgreSQL. After a
 /// plain `drop`, a dead connection would keep its place in the pool until TCP gives up, which takes
-/// 15 minutes on Linux.
+/// 15 minutes on Linux. Dead connections will not need this once `sqlx` has a timeout for
+/// returning a connection: <https://github.com/transact-rs/sqlx/issues/4349>. A connection whose
+/// rollback has failed must still be closed then.
 pub(crate) fn close<DB: Driver>(transaction: impl Sized) {
     /// `sqlx` spawns a task that returns the connection to the pool. A runtime that has ended drops
     /// this task at once, which closes the connection.

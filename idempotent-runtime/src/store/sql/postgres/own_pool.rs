@@ -16,7 +16,8 @@ use crate::clock::{self, Instant};
 /// `sqlx` looks for idle connections at this interval, so one may stay for twice this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// For this time after a failed login, callers share the connections that the pool has. During a
-/// login, `sqlx` would not notice that one of them has become idle.
+/// login, `sqlx` would not notice that one of them has become idle. Remove the backoff when this is
+/// fixed: <https://github.com/transact-rs/sqlx/issues/2848>
 const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A small pool with the options and hooks of the application's pool. Handlers can use the whole
@@ -76,7 +77,8 @@ impl OwnPool {
                 return acquired;
             }
             // A connection is on its way back. `sqlx` tests it without a timeout, so a connection
-            // that dies at this moment keeps its place. Then a new pool replaces this one.
+            // that dies at this moment keeps its place. Then a new pool replaces this one. Remove
+            // this when `sqlx` has such a timeout: https://github.com/transact-rs/sqlx/issues/4349
             match timeout(CONNECT_TIMEOUT, acquired).await {
                 Ok(acquired) => return acquired,
                 Err(_) => *self.opened.lock() = None,

@@ -24,7 +24,8 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs `acquire`, which takes a connection from `pool`. Replaces dead
 /// connections, and fails early if the server is down. `sqlx` would wait until its
-/// `acquire_timeout` in both cases.
+/// `acquire_timeout` in both cases. The second case can go when the pool reports a refused
+/// connection at once: <https://github.com/transact-rs/sqlx/issues/3808>
 pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
     pool: &PgPool,
     acquire: impl Fn() -> F,
@@ -74,7 +75,8 @@ pub(super) async fn supervise<T, F: Future<Output = sqlx::Result<T>>>(
 }
 
 /// The pool takes a connection back after all commands are answered. A dead connection never
-/// answers, and would keep its place in the pool until the network reports an error.
+/// answers, and would keep its place in the pool until the network reports an error. Remove this
+/// function when `sqlx` has a timeout of its own: <https://github.com/transact-rs/sqlx/issues/4349>
 pub(super) fn return_if_alive(acquired: Acquired<Postgres>) {
     let mut acquired = guard(acquired, |(dead, _permit)| drop(dead.detach()));
     if let Ok(runtime) = Handle::try_current() {
