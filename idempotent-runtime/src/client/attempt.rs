@@ -334,15 +334,13 @@ fn is_permanent(error: &Error) -> bool {
     if error.is_middleware() || error.is_builder() || error.is_redirect() || error.is_status() {
         return true;
     }
-    let causes = causes(error).to_lowercase();
-    // `reqwest::Error::is_dns` of version 0.13.5 can replace this comparison:
-    // https://github.com/seanmonstar/reqwest/issues/1501
-    if causes.contains("dns error") {
+    if matches!(error, Error::Reqwest(error) if error.is_dns()) {
         // An unknown host may belong to a service that is still starting. So the error is permanent
         // only if the host name is invalid.
         let host = error.url().and_then(Url::host_str);
         return host.is_some_and(|host| !is_domain_name(host));
     }
+    let causes = causes(error).to_lowercase();
     PERMANENT_ERRORS.iter().any(|text| causes.contains(text))
 }
 

@@ -15,7 +15,7 @@ use idempotent_tests::{
     tls::{client_config, server_config},
 };
 use reqwest::{
-    Client,
+    Client, Version,
     dns::{Name, Resolve, Resolving},
 };
 use reqwest_middleware::ClientBuilder;
@@ -214,6 +214,25 @@ async fn a_certificate_that_is_not_accepted_is_not_tried_again() {
         assert!(!line.contains(MAY_HAVE), "nothing was sent: {line}");
     }
     assert_eq!(server.seen().len(), 1);
+}
+
+#[tokio::test]
+async fn a_name_that_no_certificate_can_have_is_not_tried_again() {
+    let layer = MapFutureLayer::new(|connecting| {
+        let error = ServerName::try_from("orders..example").unwrap_err();
+        connect_after(async { Err(io::Error::other(error)) }, connecting)
+    });
+    let http = plain().connector_layer(layer).build().unwrap();
+    gives_up(http, "http://localhost:1/", "invalid dns name").await;
+}
+
+#[tokio::test]
+async fn an_unsupported_version_of_http_is_not_tried_again() {
+    let (log, _guard) = Log::begin();
+    let client = client(quick().attempts(2));
+    let request = client.post("http://localhost:1/").version(Version::HTTP_09);
+    request.send().await.unwrap_err();
+    assert_eq!(log.with("retrying the request"), [""; 0]);
 }
 
 #[tokio::test]

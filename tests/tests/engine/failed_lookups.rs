@@ -79,6 +79,15 @@ async fn a_store_that_answers_a_command_during_the_lookup_is_not_down() {
     other.await.unwrap();
 }
 
+/// Pins the texts of the standard library and of glibc, which rejects this name without a DNS server.
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn a_real_lookup_of_an_unknown_name_is_an_outage() {
+    let error = TcpStream::connect("store..invalid:1").unwrap_err();
+    let kind = diagnose_io_error(&error, "no connection").kind();
+    assert_eq!(kind, StoreErrorKind::Unavailable, "{error}");
+}
+
 /// Runs itself in a child process, because it uses up all file descriptors.
 #[test]
 fn a_lack_of_file_descriptors_is_no_outage() {
