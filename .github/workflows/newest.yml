@@ -39,6 +39,8 @@ jobs:
           # Some expected compiler errors quote the source of Axum and sqlx, so accept any wording.
           # A case that compiles still fails the test.
           TRYBUILD: overwrite
+      - name: Show how the compiler errors have changed
+        run: git -c safe.directory="$PWD" diff -- ui-tests/fail
 
   # Also takes the versions that need a newer Rust than our `rust-version`.
   newest-rust:

@@ -40,7 +40,7 @@ async fn create_invoice(Json(invoice): Json<Invoice>) -> (StatusCode, Json<u64>)
 }
 
 /// A plain `Redirect` does not compile, because only a 2xx is stored by default.
-#[idempotent]
+#[idempotent(required)]
 async fn subscribe(email: String) -> (Verdict, Redirect) {
     insert_row("subscribers", email);
     (Verdict::Store, Redirect::to("/thanks"))
@@ -66,7 +66,7 @@ fn app() -> Router {
         .route("/invoices", post(create_invoice))
         .route("/subscribers", post(subscribe))
         .route("/search", post(search))
-        // The layer covers only the routes without an attribute.
+        // Put the layer only on routes without the attribute.
         .merge(vendor_routes.route_layer(IdempotencyLayer::default()))
         // Authentication is added last, so that it runs first, also before a replay.
         .route_layer(map_request(authenticate))
@@ -102,7 +102,7 @@ async fn main() -> Result<(), BoxError> {
     send_twice(&app, "/search", "tea").await
 }
 
-/// Calls the router without a socket. A key belongs to its route, so all routes can get the same.
+/// Calls the router without a socket. A key belongs to its route, so one key serves all routes.
 async fn send_twice(app: &Router, path: &str, body: &'static str) -> Result<(), BoxError> {
     println!("POST {path}");
     for _ in 0..2 {

@@ -201,7 +201,8 @@ pub struct ProblemDetails {
     /// large. A retry then gets this problem instead of the first response.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub original_status: Option<u16>,
-    /// The [reference](crate::workflow::Steps::set_reference) of an unfinished workflow, such as an order number.
+    /// The [reference](crate::workflow::Steps::set_reference) of an unfinished workflow, such as an
+    /// order number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reference: Option<String>,
 }

@@ -32,8 +32,8 @@ pub enum Verdict {
     /// The outcome is unknown, for example because a payment provider has not answered. A record
     /// says so for a week, and retries get a 409 until an operator
     /// [decides](crate::operator::OperatorHandle::decide), which needs the feature `operator`.
-    /// If the handler has a transaction, the
-    /// transaction is committed, so that the database shows what was tried.
+    /// If the handler has a transaction, the transaction is committed, so that the database shows
+    /// what was tried.
     ///
     /// No list shows such a request: an error in the log has its id, and an alert counts it.
     /// **A retry runs the handler again** after the week, after the store has evicted the record,

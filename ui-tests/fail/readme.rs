@@ -2,7 +2,7 @@ use axum::response::Redirect;
 use idempotent_runtime::idempotent;
 
 #[idempotent]
-async fn save_form() -> Redirect {
+async fn subscribe() -> Redirect {
     Redirect::to("/thanks")
 }
 

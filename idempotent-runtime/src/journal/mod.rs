@@ -201,9 +201,10 @@ pub enum ParkReason {
     /// have forgotten the key, or the workflow is cancelled. Ask the provider, and
     /// [decide](crate::operator::OperatorHandle::decide).
     NeedsDecision,
-    /// The journal has reached [`max_journal_steps`](crate::workflow::WorkflowSettings::max_journal_steps) or
-    /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). Raise the limit, and
-    /// [resume](crate::operator::OperatorHandle::resume).
+    /// The journal has reached
+    /// [`max_journal_steps`](crate::workflow::WorkflowSettings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). Raise the
+    /// limit, and [resume](crate::operator::OperatorHandle::resume).
     JournalFull,
 }
 

@@ -101,8 +101,8 @@ impl JournalFilter {
         self
     }
 
-    /// Selects only workflows in a [wait](crate::workflow::Steps::wait), or only the other journals. Add
-    /// [`last_step`](Self::last_step) to select what they wait for.
+    /// Selects only workflows in a [wait](crate::workflow::Steps::wait), or only the other
+    /// journals. Add [`last_step`](Self::last_step) to select what they wait for.
     pub fn waiting(mut self, waiting: bool) -> Self {
         self.waiting = Some(waiting);
         self

@@ -170,8 +170,8 @@ impl OperatorHandle<'_> {
         once::storage_key(key)
     }
 
-    /// Returns the id of the workflow that has this [`Steps::id`](crate::workflow::Steps::id), whether it is
-    /// open, closed or unknown. Returns `None` if no workflow can have such an id.
+    /// Returns the id of the workflow that has this [`Steps::id`](crate::workflow::Steps::id),
+    /// whether it is open, closed or unknown. Returns `None` if no workflow can have such an id.
     #[must_use]
     pub fn id_of_workflow(workflow_id: &str) -> Option<StorageKey> {
         key_of(workflow_id)

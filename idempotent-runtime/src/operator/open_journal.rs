@@ -94,7 +94,8 @@ pub enum StepOutcome {
     #[non_exhaustive]
     InDoubt {
         /// Until this time, the call is sent again. After it, only a decision helps. `None` for a
-        /// call that is [safe to repeat](crate::workflow::CallSafety::SafeToRepeat): it is sent until it ends.
+        /// call that is [safe to repeat](crate::workflow::CallSafety::SafeToRepeat): it is sent
+        /// until it ends.
         retry_deadline: Option<SystemTime>,
         /// Until this time the last try can still reach the provider, so no decision is accepted.
         decidable_at: SystemTime,

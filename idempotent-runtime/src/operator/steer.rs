@@ -43,9 +43,9 @@ impl OperatorHandle<'_> {
     /// sent again, and needs a [decision](Self::decide). A paused or parked workflow stays so, and a
     /// backoff after crashes continues.
     ///
-    /// [`wait_for_payment`](crate::workflow::Steps::wait_for_payment) cancels an open payment at its provider,
-    /// and ends when the payment is paid or closed. It waits for a payment that is processing. Any
-    /// other [wait](crate::workflow::Steps::wait) goes on.
+    /// [`wait_for_payment`](crate::workflow::Steps::wait_for_payment) cancels an open payment at
+    /// its provider, and ends when the payment is paid or closed. It waits for a payment that is
+    /// processing. Any other [wait](crate::workflow::Steps::wait) goes on.
     ///
     /// # Errors
     ///

@@ -9,8 +9,8 @@ use crate::{error::Error, workflow::Workflow};
 
 impl IdempotencyRuntime {
     /// Starts a workflow without a request. This stores the input, and the worker runs the
-    /// workflow. It waits for no attempt, and nobody gets the response. If the same workflow with the
-    /// same input has this `id` already, the call succeeds and changes nothing.
+    /// workflow. It waits for no attempt, and nobody gets the response. If the same workflow with
+    /// the same input has this `id` already, the call succeeds and changes nothing.
     ///
     /// ```
     /// # use idempotent_runtime::{
@@ -45,9 +45,10 @@ impl IdempotencyRuntime {
     /// step check your own table.
     ///
     /// The write is not part of your transaction, so the workflow can begin before you commit. If
-    /// its first step does not find your row, return an error: then the step is tried again. Better,
-    /// call this after your commit, or from a job that lists the pending rows. Inside a write
-    /// transaction on SQLite, it cannot get the lock. The limit for each caller does not apply.
+    /// its first step does not find your row, return an error: then the step is tried again.
+    /// Better, call this after your commit, or from a job that lists the pending rows. Inside a
+    /// write transaction on SQLite, it cannot get the lock. The limit for each caller does not
+    /// apply.
     ///
     /// # Errors
     ///
@@ -68,13 +69,14 @@ impl IdempotencyRuntime {
         workflows.start(engine, id, workflow).await
     }
 
-    /// Makes the workflow with this [id](crate::workflow::Steps::id) check its [wait](crate::workflow::Steps::wait) now.
-    /// This call does not wait for the check. The worker of this replica begins it at once, if it
-    /// runs and has no backlog. Otherwise the next pass of any worker does.
+    /// Makes the workflow with this [id](crate::workflow::Steps::id) check its
+    /// [wait](crate::workflow::Steps::wait) now. This call does not wait for the check. The worker
+    /// of this replica begins it at once, if it runs and has no backlog. Otherwise the next pass of
+    /// any worker does.
     ///
     /// If that check has no result, up to three more follow, within a minute at the default
-    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval). So a wake-up may come
-    /// shortly before its change can be read, such as before your commit.
+    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval). So a wake-up may
+    /// come shortly before its change can be read, such as before your commit.
     ///
     /// A wake-up carries no data, so it may be early, late, repeated, forged or lost. An unknown,
     /// malformed or finished id is no error, because a provider also reports payments that are not
@@ -96,8 +98,8 @@ impl IdempotencyRuntime {
     ///
     /// # Errors
     ///
-    /// [`Store`](crate::ErrorKind::Store) if the store cannot be used. Answer the webhook with a 503, so that the
-    /// provider repeats it.
+    /// [`Store`](crate::ErrorKind::Store) if the store cannot be used. Answer the webhook with a
+    /// 503, so that the provider repeats it.
     pub async fn wake(&self, id: &str) -> Result<(), Error> {
         let Runtime {
             engine, workflows, ..

@@ -234,7 +234,9 @@ settings! {
 
 impl Settings {
     /// Changes the settings of workflows, which are the table `workflows` of a configuration file.
-    /// `change` gets their current values.
+    /// `change` gets their current values. Their type is in the module `workflow`, but this method
+    /// also works without that feature: an operator's decisions need `call_timeout` and
+    /// `call_grace_period`.
     #[must_use]
     pub fn workflows(mut self, change: impl FnOnce(WorkflowSettings) -> WorkflowSettings) -> Self {
         self.workflows = change(self.workflows);

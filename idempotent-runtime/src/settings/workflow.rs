@@ -10,10 +10,10 @@ settings! {
     /// The settings of [workflows](crate::workflow::Workflow). Change them with
     /// [`Settings::workflows`](super::Settings::workflows).
     WorkflowSettings {
-        /// How long one try of [`Steps::call`](crate::workflow::Steps::call) may take. After this time the
-        /// call is cancelled, and its step is in doubt. The check of a [wait](crate::workflow::Steps::wait)
-        /// has the same limit. An attempt that ends no step for this time plus a minute is
-        /// cancelled, and tried again later.
+        /// How long one try of [`Steps::call`](crate::workflow::Steps::call) may take. After this
+        /// time the call is cancelled, and its step is in doubt. The check of a
+        /// [wait](crate::workflow::Steps::wait) has the same limit. An attempt that ends no step
+        /// for this time plus a minute is cancelled, and tried again later.
         call_timeout: Duration = 30 * SECOND, MILLISECOND..=HOUR;
 
         /// How long a call can still take effect at its provider after `call_timeout`. An operator
@@ -45,8 +45,8 @@ settings! {
         /// The longest time between a failed attempt and the next one of the worker. The backoff
         /// starts at one second and doubles, and jitter takes up to half of it. A client's retry
         /// waits for it only after a failed check of a wait, or after ten failures in a row. While a
-        /// provider is down, each [wait](crate::workflow::Steps::wait) checks at this interval, so raise it if
-        /// that would exceed the provider's rate limit.
+        /// provider is down, each [wait](crate::workflow::Steps::wait) checks at this interval, so
+        /// raise it if that would exceed the provider's rate limit.
         max_backoff: Duration = 5 * MINUTE, MILLISECOND..=24 * HOUR;
 
         /// How many attempts of each registered workflow the worker of this replica runs at the same
@@ -59,8 +59,9 @@ settings! {
 
         /// How long the worker waits before it looks for due journals again. For each registered
         /// workflow, this takes one query in a database, or 64 commands in Redis. A value below 5
-        /// seconds is also the shortest time between two checks of a [wait](crate::workflow::Steps::wait).
-        /// A longer value delays the checks that follow a wake-up.
+        /// seconds is also the shortest time between two checks of a
+        /// [wait](crate::workflow::Steps::wait). A longer value delays the checks that follow a
+        /// wake-up.
         worker_interval: Duration = 5 * SECOND, MILLISECOND..=HOUR;
     }
 }

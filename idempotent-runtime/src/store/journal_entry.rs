@@ -11,7 +11,8 @@ use crate::{
     record::Token,
 };
 
-/// The stored form of a journal, which records the steps of a [workflow](crate::workflow::Workflow).
+/// The stored form of a journal, which records the steps of a
+/// [workflow](crate::workflow::Workflow).
 ///
 /// A store returns all fields as they were written, except the four times. It sets these from its
 /// own clock. [`Entry::to_bytes`](super::Entry::to_bytes) encodes all fields.
@@ -121,7 +122,8 @@ pub enum JournalState {
     Empty,
     /// The journal is open, and has none of the following states.
     Open,
-    /// The journal is open, and its last step is a [wait](crate::workflow::Steps::wait) without a result.
+    /// The journal is open, and its last step is a [wait](crate::workflow::Steps::wait) without a
+    /// result.
     Waiting,
     /// The journal is open, and a step is in doubt.
     InDoubt,

@@ -53,7 +53,8 @@ const MAX_EXPIRED_PER_WRITE: usize = 2;
 /// running handler.
 ///
 /// Journals, and the records that close them, are never evicted either. Once they use half of
-/// [`max_bytes`](Self::try_max_bytes), the first [step](crate::workflow::Steps) of a new workflow fails.
+/// [`max_bytes`](Self::try_max_bytes), the first [step](crate::workflow::Steps) of a new workflow
+/// fails.
 ///
 /// ```
 /// use idempotent_runtime::{MemoryStore, store::WhenFull};
@@ -120,7 +121,8 @@ impl MemoryStore {
     }
 
     /// Like [`new`](Self::new), for a service that shares an account at a provider with other
-    /// services. The provider keys of its [steps](crate::workflow::Steps) depend on the `namespace`.
+    /// services. The provider keys of its [steps](crate::workflow::Steps) depend on the
+    /// `namespace`.
     ///
     /// # Errors
     ///

@@ -260,9 +260,9 @@ pub trait Store: Any + Send + Sync {
     /// The error decides whether handlers may fail open:
     ///
     /// * [`unavailable`](StoreError::unavailable): the store cannot be reached, because the
-    ///   connection is refused or the host is unknown. It is down.
-    /// * [`no_answer`](StoreError::no_answer): a timeout or a closed connection. The store is down
-    ///   if this lasts for the grace period.
+    ///   connection is refused, there is no route, or the host is unknown. It is down.
+    /// * [`no_answer`](StoreError::no_answer): a timeout, a closed connection or a temporary DNS
+    ///   failure. The store is down if this lasts for the grace period.
     /// * [`busy`](StoreError::busy): any other failure, such as too many connections, a wrong
     ///   password, or a server that is starting or is a replica. A store that answers is not down.
     async fn probe(&self) -> Result<()> {

@@ -31,8 +31,8 @@ pub enum CallSafety {
     ///
     /// A call in doubt is sent again only within this time after its first try, minus
     /// [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout) and
-    /// [`call_grace_period`](crate::workflow::WorkflowSettings::call_grace_period). After that, the workflow is
-    /// parked until an [operator](crate::operator) decides.
+    /// [`call_grace_period`](crate::workflow::WorkflowSettings::call_grace_period). After that, the
+    /// workflow is parked until an [operator](crate::operator) decides.
     KeyValidFor(Duration),
     /// The provider has no idempotency keys. A call in doubt is never sent again, and parks the
     /// workflow at once.

@@ -43,9 +43,10 @@ pub enum StepErrorKind {
     LeaseLost,
     /// The store did not confirm a write. 503.
     StoreUnavailable,
-    /// The journal has reached [`max_journal_steps`](crate::workflow::WorkflowSettings::max_journal_steps) or
-    /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). The step did not run, and the
-    /// workflow is parked. 409.
+    /// The journal has reached
+    /// [`max_journal_steps`](crate::workflow::WorkflowSettings::max_journal_steps) or
+    /// [`max_journal_bytes`](crate::workflow::WorkflowSettings::max_journal_bytes). The step did
+    /// not run, and the workflow is parked. 409.
     JournalFull,
     /// The worker did not begin the step, because its runtime is being
     /// [drained](crate::IdempotencyRuntime::drain). Another replica continues.

@@ -99,7 +99,8 @@ impl Steps {
     /// `expiry` counts from the beginning of this step. In all else, the step is a
     /// [`wait`](Self::wait): it checks at the same intervals, and your webhook calls
     /// [`wake`](crate::IdempotencyRuntime::wake) to make it check now. Both reads and the cancel
-    /// together must end within the [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
+    /// together must end within the
+    /// [`call_timeout`](crate::workflow::WorkflowSettings::call_timeout).
     ///
     /// # Errors
     ///

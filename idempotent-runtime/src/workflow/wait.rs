@@ -58,8 +58,8 @@ impl Steps {
     /// far: at least 5 seconds, and at most an hour. One check falls on the end of `late_after`. So a
     /// day of waiting costs about 40 checks. A wake-up adds one check, and up to three more within a
     /// minute. A client's retry adds no check. For tests, a
-    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval) below 5 seconds becomes the
-    /// minimum.
+    /// [`worker_interval`](crate::workflow::WorkflowSettings::worker_interval) below 5 seconds
+    /// becomes the minimum.
     ///
     /// A wait is one step of the journal, however often it checks. It keeps the `late_after` of its
     /// first attempt. Two waits may have the same name.

@@ -224,8 +224,8 @@ impl<'a, W: Workflow> CrashTest<'a, W> {
         self
     }
 
-    /// Decides what happens after each "not yet" of a [wait](crate::workflow::Steps::wait). Default: nothing
-    /// changes, and the next check is late.
+    /// Decides what happens after each "not yet" of a [wait](crate::workflow::Steps::wait).
+    /// Default: nothing changes, and the next check is late.
     ///
     /// `between_checks` gets the state and the name of the wait. It can change what the fake
     /// provider says next, and returns the time until the next check. These times add up towards
