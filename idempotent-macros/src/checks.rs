@@ -108,9 +108,9 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
     }
 }
 
-/// If a handler returns `impl IntoResponse`, its signature does not show the type of the response.
-/// So this adds a check to the end of its body. The check compiles only if the response can be
-/// stored.
+/// If a handler returns `impl IntoResponse`, also inside a `Result` or a tuple, its signature does
+/// not show the type of the response. So this adds a check to the end of its body. The check
+/// compiles only if the response can be stored.
 pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStream {
     let Handler {
         options,
@@ -118,14 +118,27 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
         returned,
         ..
     } = handler;
-    if options.is_workflow || !matches!(returned, Type::ImplTrait(_)) {
+    if options.is_workflow || !types::contains_impl(returned) {
         return body;
     }
-    let body = function.block(body);
+    let response = format_ident!("__idempotent_response");
+    let body = if matches!(returned, Type::ImplTrait(_)) {
+        function.block(body)
+    } else {
+        // An `async` block has no signature. This `return` never runs, but gives the block the type
+        // that `?` and coercions need. The constant prevents `unused_braces`.
+        let known = types::with_inferred_impls(returned);
+        let body = function.block(quote!(const _: () = (); #body));
+        function.block(quote! {
+            if let ::core::option::Option::Some(#response) = ::core::option::Option::None::<#known> {
+                return #response;
+            }
+            #body
+        })
+    };
     // The span of this block must be in the user's body. Otherwise errors about captured variables
     // do not name the variables.
     let body = quote_spanned!(function.brace.span.open()=> async move #body);
-    let response = format_ident!("__idempotent_response");
     let at = Span::mixed_site().located_at(returned.span());
     let check = quote_spanned! {at=>
         __idempotent_bounds::require_replayable(

@@ -7,10 +7,10 @@ use axum::{
     body::Bytes,
     extract::Request,
     http::{StatusCode, header},
-    response::{Html, IntoResponse, Response},
+    response::{Html, IntoResponse, Redirect, Response},
     routing::post,
 };
-use idempotent_runtime::idempotent;
+use idempotent_runtime::{Verdict, idempotent};
 use idempotent_tests::replay::{Answer, Post, protected};
 
 async fn answer(router: Router, body: &str) -> Answer {
@@ -267,4 +267,17 @@ async fn boxed_trait_objects() {
     }
     answers!(h, "" => 200 "small");
     answers!(h, "7" => 200 "big 7");
+}
+
+#[tokio::test]
+async fn the_named_part_of_an_opaque_result_is_still_coerced() {
+    #[idempotent]
+    async fn h(body: String) -> Result<impl IntoResponse, Box<dyn Reply + Send>> {
+        if body.is_empty() {
+            return Err(Box::new(Small));
+        }
+        Ok((Verdict::Store, Redirect::to("/")))
+    }
+    answers!(h, "" => 200 "small");
+    answers!(h, "7" => 303 "");
 }
