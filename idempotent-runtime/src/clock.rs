@@ -132,8 +132,7 @@ pub(crate) fn backoff_without_jitter(min: Duration, max: Duration, failures: u32
 /// A random time between half of `delay` and `delay`. Otherwise clients that failed at the same
 /// moment would all try again at the same moment.
 pub(crate) fn jittered(delay: Duration) -> Duration {
-    let [random] = random::bytes();
-    delay * (256 + u32::from(random)) / 512
+    delay * (256 + u32::from(random::jitter())) / 512
 }
 
 #[cfg(test)]

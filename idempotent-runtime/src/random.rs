@@ -1,4 +1,4 @@
-//! Randomness for everything that must be unique.
+//! Randomness for everything that must be unique, and for jitter.
 //!
 //! Each call asks the operating system. A fork or a memory snapshot would copy a counter or a
 //! generator in the process, and all clones would then make the same values.
@@ -8,6 +8,32 @@ pub(crate) fn bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).expect("the operating system provides no random numbers");
     bytes
+}
+
+#[cfg(feature = "testing")]
+thread_local! {
+    static JITTER_STATE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
+/// Makes the jitter on this thread repeatable. Tokens and keys keep the randomness of the operating
+/// system. This function is only for the library's own tests, and every version may change it.
+#[cfg(feature = "testing")]
+pub fn seed_jitter(seed: u64) {
+    JITTER_STATE.set(Some(seed));
+}
+
+/// A byte that only spreads retries over time. Never use it for a value that must be unique.
+pub(crate) fn jitter() -> u8 {
+    #[cfg(feature = "testing")]
+    if let Some(state) = JITTER_STATE.get() {
+        // A linear congruential generator, with the multiplier of Knuth's MMIX.
+        let state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1);
+        JITTER_STATE.set(Some(state));
+        return state.to_be_bytes()[0];
+    }
+    u8::from_be_bytes(bytes())
 }
 
 /// A UUID of version 7. `Uuid::now_v7` uses a counter, and also a generator in the process if any

@@ -36,6 +36,7 @@ mod server;
 pub mod tls;
 pub mod proxy;
 pub mod process;
+pub mod history;
 pub mod wait;
 pub mod random;
 

@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::Poll,
     time::Duration,
@@ -23,7 +23,6 @@ use tokio::{
 use super::{Engine, Request, events};
 use crate::{
     clock::{self, Instant},
-    record::Token,
     store::claim_rules::RenewOutcome,
 };
 
@@ -44,14 +43,23 @@ const MAX_CONCURRENT_RENEWALS: usize = 32;
 pub(super) struct RenewalQueue {
     /// The running requests whose first renewal is not due yet, sorted by the time when it is due.
     /// Then the request gets a task of its own, which also sends all later renewals.
-    waiting: Mutex<BTreeMap<(Instant, Token), Arc<RunningClaim>>>,
+    waiting: Mutex<BTreeMap<QueuePosition, Arc<RunningClaim>>>,
+    arrivals: AtomicU64,
     permits: Semaphore,
+}
+
+/// Renewals that are due at the same time start in the order of their arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct QueuePosition {
+    due: Instant,
+    arrival: u64,
 }
 
 impl Default for RenewalQueue {
     fn default() -> Self {
         Self {
             waiting: Mutex::default(),
+            arrivals: AtomicU64::new(0),
             permits: Semaphore::new(MAX_CONCURRENT_RENEWALS),
         }
     }
@@ -63,7 +71,7 @@ pub(super) struct LeaseRenewal(pub(super) Arc<RunningClaim>);
 /// The claim of a running request, and whether it is lost.
 pub(crate) struct RunningClaim {
     request: Arc<Request>,
-    first_renewal: Instant,
+    first_renewal: QueuePosition,
     /// `None` while the request runs without a claim, because the store was down.
     lease_end: Mutex<Option<Instant>>,
     is_lost: AtomicBool,
@@ -79,10 +87,13 @@ impl LeaseRenewal {
     /// the key.
     pub(super) fn start(request: &Arc<Request>, claimed_at: Option<Instant>) -> Self {
         let lease = request.policy.lease;
-        let first_renewal = match claimed_at {
+        let due = match claimed_at {
             Some(claimed_at) => claimed_at + lease / 3,
             None => clock::now() + CLAIM_DELAY.min(lease / 10),
         };
+        let queue = &request.engine.renewal_queue;
+        let arrival = queue.arrivals.fetch_add(1, Ordering::Relaxed);
+        let first_renewal = QueuePosition { due, arrival };
         let renewal = Arc::new(RunningClaim {
             request: Arc::clone(request),
             first_renewal,
@@ -92,10 +103,10 @@ impl LeaseRenewal {
             stop: Notify::new(),
             task: Mutex::new(None),
         });
-        let waiting = &request.engine.renewal_queue.waiting;
-        waiting
+        queue
+            .waiting
             .lock()
-            .insert((first_renewal, request.token), Arc::clone(&renewal));
+            .insert(first_renewal, Arc::clone(&renewal));
         Self(renewal)
     }
 
@@ -138,7 +149,7 @@ impl Drop for LeaseRenewal {
             ..
         } = &*self.0;
         let waiting = &request.engine.renewal_queue.waiting;
-        waiting.lock().remove(&(*first_renewal, request.token));
+        waiting.lock().remove(first_renewal);
     }
 }
 
@@ -182,8 +193,8 @@ pub(super) async fn start_renewals(engine: Weak<Engine>) {
         let mut waiting = engine.renewal_queue.waiting.lock();
         next_check = now + QUEUE_INTERVAL;
         while let Some(first) = waiting.first_entry() {
-            if first.key().0 > now {
-                next_check = next_check.min(first.key().0);
+            if first.key().due > now {
+                next_check = next_check.min(first.key().due);
                 break;
             }
             let renewal = first.remove();

@@ -14,7 +14,7 @@ use std::{
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use scopeguard::{ScopeGuard, guard};
-use tokio::{sync::watch, time::sleep_until};
+use tokio::{sync::Notify, time::sleep_until};
 
 use super::{
     AgeRange, CallerId, Claim, Entry, EntryVersion, JournalEntry, JournalList, JournalStats,
@@ -53,7 +53,10 @@ pub(crate) struct CircuitBreaker {
     /// The timeout of a command. A command that stores a large response gets more time.
     timeout: Duration,
     grace_period: Duration,
-    circuit: watch::Sender<Circuit>,
+    circuit: Mutex<Circuit>,
+    /// A `watch` channel would wake the waiting commands in a random order, so a test could not
+    /// repeat an outage.
+    circuit_changed: Notify,
     /// When a command last failed although it was sent after a probe.
     failed_after_probe: Mutex<Option<Instant>>,
     /// The last log line about a failed probe. `None` after a successful probe.
@@ -111,7 +114,8 @@ impl CircuitBreaker {
             failed_after_probe: Mutex::default(),
             logged_failure: Mutex::default(),
             store,
-            circuit: watch::Sender::new(Circuit::Closed { answers: 0 }),
+            circuit: Mutex::new(Circuit::Closed { answers: 0 }),
+            circuit_changed: Notify::new(),
             answers: AtomicU64::new(1),
             unanswered_claims: AtomicU64::new(0),
             this: Weak::clone(this),
@@ -124,7 +128,7 @@ impl CircuitBreaker {
 
     /// When the store went down, if it is down now.
     pub(crate) fn down_since(&self) -> Option<Instant> {
-        match *self.circuit.borrow() {
+        match *self.circuit.lock() {
             Circuit::Open { since, .. } => Some(since),
             _ => None,
         }
@@ -132,23 +136,32 @@ impl CircuitBreaker {
 
     /// Waits until the store is known to work.
     pub(crate) async fn until_closed(&self) {
-        let is_closed = |circuit: &Circuit| matches!(circuit, Circuit::Closed { .. });
-        // This cannot fail, because `self` keeps the sender.
-        drop(self.circuit.subscribe().wait_for(is_closed).await);
+        self.wait_for(|circuit| matches!(circuit, Circuit::Closed { .. }))
+            .await;
+    }
+
+    async fn wait_for(&self, is_wanted: fn(Circuit) -> bool) -> Circuit {
+        loop {
+            // Listens before the circuit is read, so that no change is missed.
+            let change = self.circuit_changed.notified();
+            let circuit = *self.circuit.lock();
+            if is_wanted(circuit) {
+                return circuit;
+            }
+            change.await;
+        }
+    }
+
+    fn set_circuit(&self, circuit: Circuit) {
+        *self.circuit.lock() = circuit;
+        self.circuit_changed.notify_waiters();
     }
 
     /// Fails if the store is down. After the first failed command, a probe finds out whether it is.
     /// This function waits for the result.
     async fn check(&self) -> Result<(), StoreError> {
-        let mut circuit = *self.circuit.borrow();
-        if let Circuit::Probing = circuit {
-            let mut probing = self.circuit.subscribe();
-            let is_known = |circuit: &Circuit| !matches!(circuit, Circuit::Probing);
-            if let Ok(known) = probing.wait_for(is_known).await {
-                circuit = *known;
-            }
-        }
-        match circuit {
+        let is_known = |circuit| !matches!(circuit, Circuit::Probing);
+        match self.wait_for(is_known).await {
             Circuit::Open {
                 error, is_readable, ..
             } => Err(StoreError::of(error, "the store does not answer").readable(is_readable)),
@@ -258,38 +271,34 @@ impl CircuitBreaker {
     /// after a probe that did not help.
     fn start_probing(&self, failure: CommandFailure) -> bool {
         let failed = *self.failed_after_probe.lock();
-        let mut is_probing = true;
         let mut interval = Duration::ZERO;
-        let is_first = self.circuit.send_if_modified(|circuit| {
-            let Circuit::Closed { answers } = *circuit else {
-                return false;
+        // Nobody waits for a closed circuit to change, so nobody is notified.
+        let mut circuit = self.circuit.lock();
+        let Circuit::Closed { answers } = *circuit else {
+            return true;
+        };
+        if failure == CommandFailure::Timeout && answers == self.answers.load(Ordering::Relaxed) {
+            // The store answers probes, but no commands. The error `Busy` rejects new requests.
+            // With `Unavailable`, their handlers could run without a claim.
+            interval = MAX_PROBE_INTERVAL;
+            *circuit = Circuit::Open {
+                since: clock::now(),
+                error: StoreErrorKind::Busy,
+                is_readable: false,
             };
-            if failure == CommandFailure::Timeout && answers == self.answers.load(Ordering::Relaxed)
-            {
-                // The store answers probes, but no commands. The error `Busy` rejects new requests.
-                // With `Unavailable`, their handlers could run without a claim.
-                interval = MAX_PROBE_INTERVAL;
-                *circuit = Circuit::Open {
-                    since: clock::now(),
-                    error: StoreErrorKind::Busy,
-                    is_readable: false,
-                };
-            } else if failed.is_some_and(|failed| failed.elapsed() < PROBE_BACKOFF) {
-                is_probing = false;
-            } else {
-                *circuit = Circuit::Probing;
-            }
-            is_probing
-        });
-        if is_first {
-            let answers = self.answers.load(Ordering::Relaxed);
-            drop(tokio::spawn(probe(
-                Weak::clone(&self.this),
-                answers,
-                interval,
-            )));
+        } else if failed.is_some_and(|failed| failed.elapsed() < PROBE_BACKOFF) {
+            return false;
+        } else {
+            *circuit = Circuit::Probing;
         }
-        is_probing
+        drop(circuit);
+        let answers = self.answers.load(Ordering::Relaxed);
+        drop(tokio::spawn(probe(
+            Weak::clone(&self.this),
+            answers,
+            interval,
+        )));
+        true
     }
 
     /// Logs the error of a probe if it differs from the last one.
@@ -311,7 +320,7 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
     // forever.
     let close = guard(Weak::clone(&circuit_breaker), |circuit_breaker| {
         if let Some(this) = circuit_breaker.upgrade() {
-            this.circuit.send_replace(Circuit::Closed { answers: 0 });
+            this.set_circuit(Circuit::Closed { answers: 0 });
         }
     });
     let since = clock::now() + interval;
@@ -358,7 +367,7 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
                 "is down: requests do not use it until it answers again",
                 &error,
             );
-            this.circuit.send_replace(Circuit::Open {
+            this.set_circuit(Circuit::Open {
                 since,
                 error: StoreErrorKind::Unavailable,
                 is_readable: error.is_readable(),
@@ -367,7 +376,7 @@ async fn probe(circuit_breaker: Weak<CircuitBreaker>, answers: u64, mut interval
     };
     let answers = this.answers.fetch_add(1, Ordering::Relaxed) + 1;
     ScopeGuard::into_inner(close);
-    this.circuit.send_replace(Circuit::Closed { answers });
+    this.set_circuit(Circuit::Closed { answers });
 }
 
 #[async_trait]

@@ -23,3 +23,5 @@ pub use self::{
     faulty::{Fault, FaultyStore, Operation},
     leased::LeasedStore,
 };
+#[doc(hidden)]
+pub use crate::random::seed_jitter;

@@ -1,6 +1,6 @@
 //! The connection of one process to the store. It loses and delays commands and replies.
 
-use std::{any::Any, collections::BTreeSet, sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use idempotent_runtime::store::{
@@ -10,11 +10,7 @@ use idempotent_runtime::store::{
         Journals, ListPosition, Swap,
     },
 };
-use parking_lot::Mutex;
-use tokio::{
-    task::{self, yield_now},
-    time::sleep,
-};
+use tokio::time::sleep;
 
 use crate::{
     process::{Actor, Process},
@@ -34,7 +30,6 @@ pub(crate) struct Connection {
     process: Arc<Process>,
     faults: &'static [Fault],
     fault_percent: u64,
-    tasks: Mutex<BTreeSet<Option<task::Id>>>,
 }
 
 impl Connection {
@@ -43,18 +38,11 @@ impl Connection {
             process: Arc::clone(process),
             faults,
             fault_percent: process.world.choose(&[0, 5, 20]),
-            tasks: Mutex::default(),
         }
     }
 
-    /// After an outage, Tokio wakes the waiting tasks in an order that no seed controls. Each task
-    /// gets another latency, so their commands still arrive in the same order in every run.
     async fn latency(&self) {
-        let id = task::try_id();
-        self.tasks.lock().insert(id);
-        yield_now().await;
-        let rank = self.tasks.lock().range(id..).count();
-        sleep(Duration::from_millis(rank as u64)).await;
+        sleep(Duration::from_millis(self.process.world.choose(&[1, 1, 2]))).await;
     }
 
     async fn send<T: Send + 'static>(

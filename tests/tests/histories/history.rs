@@ -1,14 +1,12 @@
 //! Chooses the events of one history, and checks the promises after each of them.
 
 use std::{
-    panic::AssertUnwindSafe,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use futures_util::FutureExt as _;
+use idempotent_tests::history::on_paused_time;
 use tokio::{
-    runtime::Builder,
     task::JoinSet,
     time::{advance, sleep},
 };
@@ -30,20 +28,9 @@ const MAX_FINAL_TURNS: usize = 16;
 
 /// Returns the log of the history. Panics with this log if a promise is broken.
 pub(crate) fn run(seed: u64) -> String {
-    let tokio = Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build();
-    tokio.unwrap().block_on(async {
+    on_paused_time(seed, async {
         let world = World::new(seed).await;
-        let outcome = AssertUnwindSafe(History::new(&world).run())
-            .catch_unwind()
-            .await;
-        let log = world.log.text();
-        if let Err(violation) = outcome.unwrap_or(Err("see the panic above")) {
-            panic!("{log}\nHISTORY_SEED={seed}: {violation}");
-        }
-        log
+        world.log.record(seed, History::new(&world).run()).await
     })
 }
 

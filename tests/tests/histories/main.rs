@@ -15,7 +15,6 @@
 
 #![expect(
     clippy::indexing_slicing,
-    clippy::panic,
     clippy::unwrap_used,
     reason = "a test fails by panicking"
 )]
@@ -34,15 +33,15 @@ mod input;
 mod wait;
 mod provider;
 mod ledger;
-mod log;
 
-use std::env;
+use idempotent_tests::history::Histories;
 
-const HISTORIES: u64 = 10_000;
-/// Each situation must occur in at least this many histories.
-const MIN_OCCURRENCES: u64 = 20;
+const HISTORIES: Histories = Histories {
+    run: history::run,
+    count: 10_000,
+    situations: SITUATIONS,
+};
 
-/// Parts of log lines. Without these situations, the histories would prove little.
 const SITUATIONS: &[&str] = &[
     "crashes before a command",
     "crashes after a command",
@@ -160,35 +159,12 @@ const SITUATIONS: &[&str] = &[
     "two replicas get the purchase at once",
 ];
 
-fn number(name: &str) -> Option<u64> {
-    let value = env::var(name).ok()?;
-    Some(value.parse().unwrap_or_else(|_| panic!("{name}={value}")))
+#[test]
+fn every_history_ends_by_itself_with_one_charge_and_balanced_books() {
+    HISTORIES.check();
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "shows the chosen history")]
-fn every_history_ends_by_itself_with_one_charge_and_balanced_books() {
-    if let Some(seed) = number("HISTORY_SEED") {
-        println!("{}", history::run(seed));
-        return;
-    }
-    // Plain `cargo test` runs only a sample.
-    let default = if cfg!(feature = "servers") {
-        HISTORIES
-    } else {
-        HISTORIES / 10
-    };
-    let histories = number("HISTORIES").unwrap_or(default);
-    let mut counts: Vec<_> = SITUATIONS.iter().map(|text| (*text, 0)).collect();
-    for seed in 0..histories {
-        let log = history::run(seed);
-        for (situation, count) in &mut counts {
-            *count += u64::from(log.contains(*situation));
-        }
-        counts.retain(|(_, count)| *count < MIN_OCCURRENCES);
-    }
-    assert!(
-        histories < HISTORIES || counts.is_empty(),
-        "too rare: {counts:?}"
-    );
+fn a_seed_gives_the_same_log_twice() {
+    HISTORIES.assert_repeatable();
 }

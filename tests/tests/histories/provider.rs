@@ -2,13 +2,10 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use idempotent_tests::random::Random;
+use idempotent_tests::{history::Log, random::Random};
 use tokio::time::Instant;
 
-use crate::{
-    ledger::{Action, Ledger},
-    log::Log,
-};
+use crate::ledger::{Action, Ledger};
 
 pub(crate) const DAY: Duration = Duration::from_hours(24);
 

@@ -39,6 +39,7 @@ pub(crate) struct Service {
     pub(crate) lease: Duration,
     wait: Duration,
     worker_interval: Duration,
+    max_backoff: Duration,
 }
 
 impl Service {
@@ -56,6 +57,7 @@ impl Service {
             lease: Duration::from_secs(world.choose(&[5, 30])),
             wait: Duration::from_secs(world.choose(&[0, 0, 5])),
             worker_interval: Duration::from_millis(world.choose(&[100, 5000, 60_000])),
+            max_backoff: Duration::from_millis(world.choose(&[1, 1, 5000, 60_000])),
         }
     }
 
@@ -101,8 +103,7 @@ impl Replica {
                     .call_grace_period(CALL_GRACE_PERIOD)
                     .worker_concurrency(if has_worker { 8 } else { 0 })
                     .worker_interval(service.worker_interval)
-                    // No seed controls the jitter of a longer backoff.
-                    .max_backoff(Duration::from_millis(1))
+                    .max_backoff(service.max_backoff)
             });
         let runtime = IdempotencyRuntime::builder(Caller::shared())
             .settings(settings)

@@ -118,9 +118,10 @@ pub(crate) fn check_wake(
     }
 }
 
-/// True between two checks. The backoff after a failure is at most a millisecond here.
+/// True between two checks, but not during the backoff after a failure.
 fn is_idle(journal: &JournalEntry) -> bool {
-    due_at(journal) > Some(journal.read_at + 1) && !has_owner(journal)
+    let has_failed = contains(journal, r#""failures":"#);
+    due_at(journal) > Some(journal.read_at + 1) && !has_owner(journal) && !has_failed
 }
 
 fn has_owner(journal: &JournalEntry) -> bool {

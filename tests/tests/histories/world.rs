@@ -15,7 +15,7 @@ use idempotent_runtime::{
     },
     testing::LeasedStore,
 };
-use idempotent_tests::random::Random;
+use idempotent_tests::{history::Log, random::Random};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
@@ -25,7 +25,6 @@ use tokio::{
 use crate::{
     input::{IdState, Inputs},
     ledger::WEEK,
-    log::Log,
     provider::Providers,
     wait::{WakeUps, contains},
 };
@@ -60,7 +59,7 @@ impl World {
         let mut random = Random::new(seed);
         let store = store_at_start_of_week().await;
         advance(Duration::from_secs(random.between(0, WEEK.as_secs()))).await;
-        let log = Arc::new(Log::new());
+        let log = Arc::new(Log::default());
         Arc::new(Self {
             providers: Mutex::new(Providers::new(random.fork(), Arc::clone(&log))),
             log,
