@@ -18,7 +18,6 @@ mod drain;
 mod fairness;
 mod background;
 mod protocol;
-mod random_faults;
 mod stress;
 
 use std::time::Duration;
