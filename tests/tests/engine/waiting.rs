@@ -12,7 +12,7 @@ use async_trait::async_trait;
 use idempotent_runtime::{
     Settings,
     store::{Entry, Put, StorageKey, Store, StoreError, Token},
-    testing::{LeasedStore, Operation},
+    testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::{
     http::{hang_up, keyed, until},
@@ -95,4 +95,22 @@ async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
         }
         assert!(one.link.seen(Operation::Claim) > 1);
     }
+}
+
+/// Only the first duplicate has asked the store, and has seen the claim itself.
+#[tokio::test(start_paused = true)]
+async fn no_waiting_duplicate_fails_open() {
+    let service = Service::default();
+    let one = service.replica().next_run(Run::new().delay_ms(2000));
+    let two = service.replica();
+    let first = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    let duplicates = [(); 3].map(|()| two.spawn("/", "x"));
+    sleep(millis(100)).await;
+    two.link.down(Fault::Fail);
+    for duplicate in duplicates {
+        duplicate.await.unwrap().assert_fresh(409);
+    }
+    first.await.unwrap().assert_fresh(201);
+    assert_eq!(service.runs.count(), 1);
 }

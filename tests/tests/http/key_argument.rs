@@ -1,9 +1,13 @@
 //! The option `key`: the key of a request is a value from the arguments of its handler.
 
-use std::{borrow::Cow, sync::Arc, time::Duration};
+use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
-    Extension, Json, Router, body::Bytes, extract::Path, http::HeaderMap, routing::post as on_post,
+    Extension, Json, Router,
+    body::Bytes,
+    extract::{ConnectInfo, Path},
+    http::HeaderMap,
+    routing::post as on_post,
 };
 use idempotent_runtime::{
     Caller, IdempotencyContext, IdempotencyKey, Settings, Subject, idempotent,
@@ -286,13 +290,21 @@ async fn the_body_is_not_buffered() {
 
 #[tokio::test]
 async fn the_sender_must_be_known() {
+    // All senders have one address, as they do behind a proxy.
+    let from_sender = |sender| {
+        post("/uploads/7")
+            .extension(ConnectInfo(SocketAddr::from(([127, 0, 0, 1], 4000))))
+            .header("x-sender", sender)
+            .body(Bytes::new().into())
+            .unwrap()
+    };
     let (log, _guard) = Log::begin();
     for caller in [
         Caller::shared(),
         Caller::peer(),
         Caller::peer().or(Caller::subject()),
     ] {
-        let rejected = json(&app(caller), "/uploads/7", "").await;
+        let rejected = send(&app(caller), from_sender("a")).await;
         assert_eq!(rejected.status, 500);
         assert_eq!(rejected.problem(), "urn:idempotency:caller-unidentified");
     }
@@ -306,8 +318,7 @@ async fn the_sender_must_be_known() {
     });
     let app = app(Caller::peer().or(by_header));
     for (sender, outcome) in [("a", Fresh(200)), ("a", Replayed(200)), ("b", Fresh(200))] {
-        let request = post("/uploads/7").header("x-sender", sender);
-        let reply = send(&app, request.body(Bytes::new().into()).unwrap()).await;
+        let reply = send(&app, from_sender(sender)).await;
         assert_eq!(reply.outcome(), outcome);
     }
 }
