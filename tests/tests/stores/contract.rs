@@ -1,11 +1,18 @@
 //! Every store keeps the rules of its trait.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use idempotent_runtime::{
     MemoryStore, PostgresStore, RedisStore, SqliteStore,
-    lock::{InProcessLock, StripedLock},
+    lock::{DistributedLock, InProcessLock, LockGuard, StripedLock},
     store::{Cache, LockedStore, RedisCache, Store, StoreError, WhenFull},
     testing::{self, FaultyStore, LeasedStore},
 };
@@ -117,4 +124,33 @@ impl Cache for SlowCache {
 async fn a_store_may_be_busy_for_a_moment() {
     let cache = || SlowCache(MapCache::default());
     testing::contract(async || LockedStore::new(cache()).lock(InProcessLock::new())).await;
+}
+
+/// Every second wait for this lock takes so long that the store gives up, as on a starved machine.
+#[derive(Default)]
+struct BusyLock {
+    lock: InProcessLock,
+    tries: AtomicUsize,
+}
+
+#[async_trait]
+impl DistributedLock for BusyLock {
+    async fn try_acquire(
+        &self,
+        key: &str,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<Box<dyn LockGuard>>, StoreError> {
+        if self.tries.fetch_add(1, Relaxed).is_multiple_of(2) {
+            tokio::time::sleep(Duration::from_millis(60)).await;
+            return Ok(None);
+        }
+        self.lock.try_acquire(key, ttl, wait).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_busy_lock_is_no_broken_rule() {
+    testing::contract(async || LockedStore::new(MapCache::default()).lock(BusyLock::default()))
+        .await;
 }

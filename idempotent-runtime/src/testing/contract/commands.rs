@@ -164,7 +164,7 @@ async fn check_record(
         record: Arc::new(record),
     };
     let key = new_key();
-    with_timeout(requests.store.put(&key, entry.clone(), LONG)).await?;
+    requests.put(&key, &entry, LONG).await?;
     let stored = with_timeout(requests.store.get(&key)).await?;
     // The bytes have every field. `==` ignores whether a header is sensitive.
     if stored.as_ref().map(Entry::to_bytes) == Some(entry.to_bytes()) {

@@ -1,8 +1,6 @@
 //! Checks many commands at the same time, and commands that are dropped before they end.
 
-use std::{
-    collections::BTreeSet, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration,
-};
+use std::{collections::BTreeSet, future::poll_fn, pin::pin, task::Poll, time::Duration};
 
 use tokio::{
     task::{self, JoinSet},
@@ -11,9 +9,8 @@ use tokio::{
 
 use super::requests::{
     COMMAND_TIMEOUT, LONG, SETTLE_DELAY, TestRequest, TestRequests, WRITTEN, compare, new_key,
-    retry_if_busy, with_timeout,
 };
-use crate::store::{Entry, Put, StoreError};
+use crate::store::{Entry, Put};
 
 const ROUNDS: usize = 10;
 const RACING_REQUESTS: usize = 50;
@@ -54,22 +51,14 @@ async fn race(
     let key = new_key();
     if initial == InitialState::ExpiredRecord {
         let [first, ..] = &requests.all;
-        with_timeout(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
+        requests.put(&key, &first.record(), Duration::ZERO).await?;
         sleep(SETTLE_DELAY).await;
     }
     let mut puts = JoinSet::new();
     for _ in 0..RACING_REQUESTS {
-        let store = Arc::clone(&requests.store);
+        let requests = requests.clone();
         let entry = new_entry(&TestRequest::new("a request", "a body"));
-        puts.spawn(async move {
-            let put = || async {
-                match store.put(&key, entry.clone(), LONG).await? {
-                    Put::Locked => Err(StoreError::busy("the key stays locked")),
-                    put => Ok(put),
-                }
-            };
-            (entry.token(), retry_if_busy(put).await)
-        });
+        puts.spawn(async move { (entry.token(), requests.put(&key, &entry, LONG).await) });
     }
     let mut written = Vec::new();
     let mut stored = Vec::new();

@@ -77,7 +77,7 @@ fn new_journal(number: UnixMillis) -> Listed {
 async fn check_pages(requests: &TestRequests, mut journals: Vec<Listed>) -> Result<(), String> {
     for (key, journal) in &journals {
         let entry = Entry::Journal(Box::new(journal.clone()));
-        with_timeout(requests.store.put(key, entry, Duration::MAX)).await?;
+        requests.put(key, &entry, Duration::MAX).await?;
     }
     journals.sort_by_key(|(key, journal)| journal.position(*key));
     for list in JournalList::ALL {

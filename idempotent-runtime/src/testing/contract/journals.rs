@@ -113,7 +113,7 @@ async fn check_times(requests: &TestRequests, key: &StorageKey) -> Result<(), St
         "`get` must set `read_at` to the time of the read, in milliseconds",
     )?;
     // A retry learns from this reply whether the lease of the owner has expired.
-    let rejection = with_timeout(requests.store.put(key, retry.claim(LONG), LONG)).await?;
+    let rejection = requests.put(key, &retry.claim(LONG), LONG).await?;
     require(
         matches!(rejection, Put::Rejected { stored: Entry::Journal(stored) }
             if stored.written_at == opened.written_at && stored.read_at >= opened.read_at),

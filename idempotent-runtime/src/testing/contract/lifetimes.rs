@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, sleep_until};
 
-use super::requests::{LONG, TestRequests, WRITTEN, compare, new_key, with_timeout};
+use super::requests::{LONG, TestRequests, WRITTEN, compare, new_key, retry_if_busy, with_timeout};
 use crate::store::{Entry, JournalState, StorageKey};
 
 /// The times after which entries expire in this check. The check begins with the shortest time. If
@@ -58,14 +58,11 @@ async fn check_with(
             if let (TimedWrite::Swap(..), Some(expected)) =
                 (write, previous.replace(entry.version()))
             {
-                with_timeout(
-                    requests
-                        .journals()?
-                        .swap(key, expected, Some(entry), lifetime),
-                )
-                .await?;
+                let journals = requests.journals()?;
+                retry_if_busy(|| journals.swap(key, expected, Some(entry.clone()), lifetime))
+                    .await?;
             } else {
-                with_timeout(requests.store.put(key, entry, lifetime)).await?;
+                requests.put(key, &entry, lifetime).await?;
             }
         }
     }

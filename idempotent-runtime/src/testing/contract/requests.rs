@@ -19,6 +19,8 @@ use crate::{
 /// If a command takes longer than this, it has probably waited for another request. A command must
 /// not do this.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a store is busy for longer than this, it has probably not released a lock.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A lifetime that does not end during a check.
 pub(super) const LONG: Duration = Duration::from_hours(1);
 
@@ -29,6 +31,7 @@ pub(super) const SETTLE_DELAY: Duration = Duration::from_millis(10);
 pub(super) const WRITTEN: &str = "Written { replaced: None }";
 
 /// The first request, its retry, and another request that uses the same key by mistake.
+#[derive(Clone)]
 pub(super) struct TestRequests {
     pub(super) store: Arc<dyn Store>,
     pub(super) all: [TestRequest; 3],
@@ -166,16 +169,28 @@ impl TestRequests {
         request: &TestRequest,
         entry: Option<Entry>,
     ) -> Result<String, String> {
-        let command = || async {
-            Ok(match entry.clone() {
-                Some(entry) => {
-                    let lifetime = lifetime(&entry);
-                    self.describe_put(&self.store.put(key, entry, lifetime).await?)
-                }
-                None => self.describe(self.store.remove(key, request.token).await?.as_ref()),
-            })
+        let Some(entry) = entry else {
+            let stored = retry_if_busy(|| self.store.remove(key, request.token)).await?;
+            return Ok(self.describe(stored.as_ref()));
         };
-        retry_if_busy(command).await
+        let put = self.put(key, &entry, lifetime(&entry)).await?;
+        Ok(self.describe_put(&put))
+    }
+
+    /// Puts `entry`, and tries again while the store is busy or the key is locked.
+    pub(super) async fn put(
+        &self,
+        key: &StorageKey,
+        entry: &Entry,
+        lifetime: Duration,
+    ) -> Result<Put, String> {
+        let put = || async {
+            match self.store.put(key, entry.clone(), lifetime).await? {
+                Put::Locked => Err(StoreError::busy("the key stays locked")),
+                put => Ok(put),
+            }
+        };
+        retry_if_busy(put).await
     }
 
     pub(super) async fn swap(
@@ -273,18 +288,20 @@ where
     F: Future<Output = Result<T, StoreError>>,
 {
     let start = time::Instant::now();
-    let may_retry = |error: &StoreError| {
-        error.kind() == StoreErrorKind::Busy && start.elapsed() < COMMAND_TIMEOUT / 2
-    };
-    with_timeout(async {
-        loop {
+    let may_retry =
+        |error: &StoreError| error.kind() == StoreErrorKind::Busy && start.elapsed() < BUSY_TIMEOUT;
+    loop {
+        let answer = with_timeout(async {
             match command().await {
-                Err(error) if may_retry(&error) => time::sleep(SETTLE_DELAY).await,
-                answer => return answer,
+                Err(error) if may_retry(&error) => Ok(None),
+                answer => answer.map(Some),
             }
+        });
+        match answer.await? {
+            Some(answer) => return Ok(answer),
+            None => time::sleep(SETTLE_DELAY).await,
         }
-    })
-    .await
+    }
 }
 
 /// Compares what the store did with what the contract requires.

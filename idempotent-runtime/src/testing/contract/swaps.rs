@@ -78,7 +78,7 @@ async fn check_expired(requests: &TestRequests) -> Result<(), String> {
     let [first, retry, _] = &requests.all;
     for new in [Some(retry.record()), None] {
         let key = new_key();
-        with_timeout(requests.store.put(&key, first.record(), Duration::ZERO)).await?;
+        requests.put(&key, &first.record(), Duration::ZERO).await?;
         sleep(SETTLE_DELAY).await;
         let answer = requests
             .swap(&key, EntryVersion::Record { token: first.token }, new)
