@@ -75,7 +75,11 @@ pub fn without_server(service: impl FnOnce() -> Service, test: Test<'_>) {
         .enable_all()
         .start_paused(true)
         .build();
-    let test = async { test(service()).await };
+    let test = async {
+        let mut service = service();
+        service.has_paused_clock = true;
+        test(service).await;
+    };
     runtime.expect("a runtime").block_on(test);
 }
 

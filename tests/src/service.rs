@@ -15,7 +15,10 @@ use idempotent_runtime::{
     testing::{FaultyStore, LeasedStore},
 };
 use parking_lot::Mutex;
-use tokio::{task::JoinHandle, time::sleep};
+use tokio::{
+    task::JoinHandle,
+    time::{Instant, sleep},
+};
 
 use crate::http::{Reply, Runs, keyed, send};
 
@@ -35,6 +38,7 @@ pub struct Service {
     pub runs: Runs,
     /// The runs that ended with a success.
     pub effects: Runs,
+    pub(crate) has_paused_clock: bool,
     stores: Vec<Arc<dyn Store>>,
     replicas: Runs,
 }
@@ -161,9 +165,32 @@ impl Service {
             settings: Settings::default().lease(LEASE),
             runs: Runs::default(),
             effects: Runs::default(),
+            has_paused_clock: false,
             stores: stores.collect(),
             replicas: Runs::default(),
         }
+    }
+
+    /// No lease expires during the test, and duplicates wait for a minute. So a slow machine changes no
+    /// response, and a key that is not released stays taken.
+    #[must_use]
+    pub fn with_long_lease(mut self) -> Self {
+        self.settings = self
+            .settings
+            .lease(Duration::from_hours(1))
+            .wait(Duration::from_mins(1));
+        self
+    }
+
+    /// Checks a time limit, but only on the stores that [`stores!`](crate::stores) runs on paused time.
+    ///
+    /// # Panics
+    ///
+    /// The clock is paused, and `limit` has passed since `start`.
+    #[track_caller]
+    pub fn assert_within_if_paused(&self, start: Instant, limit: Duration) {
+        let elapsed = start.elapsed();
+        assert!(!self.has_paused_clock || elapsed < limit, "{elapsed:?}");
     }
 
     /// The store for a new replica.

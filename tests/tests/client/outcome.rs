@@ -1,8 +1,12 @@
 //! Which answers are retried.
 
+use async_trait::async_trait;
+use axum::http;
 use idempotent_runtime::client::ResponseExt;
-use reqwest::redirect::Policy;
-use reqwest_middleware::ClientBuilder;
+use idempotent_tests::http::Runs;
+use reqwest::{Client, Request, Response, ResponseBuilderExt as _, redirect::Policy};
+use reqwest_middleware::{ClientBuilder, Middleware, Next};
+use tokio::time::Instant;
 
 use crate::{
     client, millis, quick,
@@ -55,12 +59,6 @@ async fn a_plain_409_is_retried_while_the_server_may_work_on_a_lost_attempt() {
     let response = client.post(server.url()).send().await.unwrap();
     assert_eq!((response.status().as_u16(), response.attempts()), (409, 3));
     assert!(!response.is_final(), "the server may still work");
-    // After the time of one attempt the server has finished, so this 409 is the result.
-    let hasty = self::client(quick().timeout(millis(100)));
-    server.follow([Act::Close, status(409)]);
-    let response = hasty.post(server.url()).send().await.unwrap();
-    assert_eq!(response.status(), 409);
-    assert!(response.is_final() && response.attempts() > 2);
     // A 503 says that the server does not work on the request.
     server.follow([status(503), status(409)]);
     let response = client.post(server.url()).send().await.unwrap();
@@ -208,7 +206,7 @@ async fn the_body_of_a_rejection_is_still_there() {
 
 #[tokio::test]
 async fn without_the_middleware_the_status_and_headers_count() {
-    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let http = Client::builder().no_proxy().build().unwrap();
     let server = Server::new([with(201, "x-idempotent-replay: true"), status(503)]).await;
     let replay = http.post(server.url()).send().await.unwrap();
     assert!(replay.is_replay() && replay.is_final());
@@ -224,7 +222,7 @@ async fn a_redirect_is_followed_with_key_and_body_or_not_at_all() {
         307 | 308 => redirect.follow(),
         _ => redirect.stop(),
     });
-    let http = reqwest::Client::builder().no_proxy().redirect(as_it_was);
+    let http = Client::builder().no_proxy().redirect(as_it_was);
     let client = ClientBuilder::new(http.build().unwrap())
         .with(quick())
         .build();
@@ -268,4 +266,38 @@ async fn the_client_does_what_a_problem_says() {
         assert_eq!(response.attempts(), attempts, "{status} {retry}");
         assert!(response.is_final());
     }
+}
+
+/// Answers without a socket: the first attempt with a 504, and all others with a plain 409.
+#[derive(Default)]
+struct ConflictAfterTimeout(Runs);
+
+#[async_trait]
+impl Middleware for ConflictAfterTimeout {
+    async fn handle(
+        &self,
+        request: Request,
+        _: &mut http::Extensions,
+        _: Next<'_>,
+    ) -> reqwest_middleware::Result<Response> {
+        let status = if self.0.add() == 1 { 504 } else { 409 };
+        let response = http::Response::builder()
+            .url(request.url().clone())
+            .status(status);
+        Ok(response.body("").unwrap().into())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_plain_409_is_final_once_a_lost_attempt_has_had_its_time() {
+    let client = ClientBuilder::new(Client::new())
+        .with(quick().timeout(millis(100)))
+        .with(ConflictAfterTimeout::default())
+        .build();
+    let start = Instant::now();
+    let response = client.post("http://localhost/").send().await.unwrap();
+    assert_eq!(response.status(), 409);
+    assert!(response.is_final() && response.attempts() > 2);
+    // A backoff takes up to 10 ms.
+    assert!((millis(100)..=millis(110)).contains(&start.elapsed()));
 }

@@ -7,7 +7,7 @@ use idempotent_runtime::{
     Tx,
     messages::{Consumer, Failure, Inbox, Message, MessageBusSettings, NoopInbox},
 };
-use idempotent_tests::{cause, database::migration_sql};
+use idempotent_tests::{cause, database::migration_sql, wait::eventually};
 use sqlx::{
     AssertSqlSafe, Postgres, Sqlite, SqlitePool,
     sqlite::{SqliteConnectOptions, SqlitePoolOptions},
@@ -367,6 +367,22 @@ async fn cancel_a_write_after_a_rollback(tx: &mut Tx<Sqlite>) {
     drop(timeout(Duration::from_millis(1), Sqlite::run(tx, SLOW_WRITE)).await);
 }
 
+/// The slow statement holds the write lock. If that outlasts the timeout, the inbox reports an outage,
+/// and the message is delivered again.
+async fn assert_handled_after_slow_write(inbox: &Inbox<Sqlite>, id: &str) {
+    let message = placed(id);
+    eventually("the slow write ends", async || {
+        let handled = inbox.process(&message, async |mut tx| Sqlite::write(&mut tx, "tea").await);
+        let handled = handled.await;
+        assert!(
+            matches!(handled, Ok(Some(())) | Err(Failure::Outage { .. })),
+            "{handled:?}"
+        );
+        handled.is_ok()
+    })
+    .await;
+}
+
 /// Drops the handler while its slow write is running.
 async fn drop_a_handler_after_a_rollback(inbox: &Inbox<Sqlite>, id: &str) {
     let message = placed(id);
@@ -392,12 +408,11 @@ async fn a_write_that_is_cancelled_after_sqlite_has_rolled_back_is_not_committed
         Ok::<_, Failure>(())
     });
     assert!(processed.await.is_err());
-    // The next transaction waits for the write lock of the slow statement.
-    assert!(handle(&inbox, "returns").await);
+    assert_handled_after_slow_write(&inbox, "returns").await;
     assert_eq!(service.effects("slow").await, 0);
 
     drop_a_handler_after_a_rollback(&inbox, "dropped").await;
-    assert!(handle(&inbox, "dropped").await);
+    assert_handled_after_slow_write(&inbox, "dropped").await;
     assert_eq!(service.effects("slow").await, 0);
 }
 
@@ -411,7 +426,7 @@ fn a_write_after_sqlite_has_rolled_back_is_not_committed_during_shutdown() {
     short_lived.block_on(drop_a_handler_after_a_rollback(&inbox, "1"));
     drop(short_lived);
 
-    assert!(runtime.block_on(handle(&inbox, "1")));
+    runtime.block_on(assert_handled_after_slow_write(&inbox, "1"));
     assert_eq!(runtime.block_on(service.effects("slow")), 0);
 }
 

@@ -1,7 +1,10 @@
 //! An outage of the broker or of the database, and a clock that is set back.
 
 use std::{
-    sync::atomic::{AtomicU32, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
@@ -26,10 +29,10 @@ on_both! {
     a_lease_counts_while_the_clock_is_right
 }
 
-fn down_for(time: Duration) -> Broker {
-    let begun = Instant::now();
+fn down_until(is_back: &Arc<AtomicBool>) -> Broker {
+    let is_back = Arc::clone(is_back);
     Broker::answering(move |_| {
-        if begun.elapsed() < time {
+        if !is_back.load(Ordering::Relaxed) {
             return Err(Failure::outage("connection refused"));
         }
         Ok(())
@@ -39,16 +42,20 @@ fn down_for(time: Duration) -> Broker {
 async fn an_outage_of_the_broker_is_no_failure_of_a_message<DB: TestDatabase>(
     service: MessageService<DB>,
 ) {
-    let broker = down_for(Duration::from_secs(3));
+    let is_back = Arc::default();
+    let broker = down_until(&is_back);
     service.enqueue(numbered(100)).await;
     let relay = start(
         Relay::new(&service.outbox, broker.clone())
             .try_batch_size(10)
             .unwrap(),
     );
-    sleep(Duration::from_secs(2)).await;
+    until(|| broker.sent().len() > 10).await;
+    // Without a backoff, the relay would send many messages in this time.
+    sleep(Duration::from_secs(3)).await;
     let failed = "SELECT count(*) FROM outbox_messages WHERE event_type = $1 AND failures > 0";
     assert_eq!(service.messages(failed).await, 0);
+    is_back.store(true, Ordering::Relaxed);
     service.until_left(0).await;
     relay.stop().await;
     assert_eq!(broker.accepted().len(), 100);
@@ -63,11 +70,16 @@ async fn an_outage_is_logged_once() {
     let (log, _guard) = Log::begin();
     let service = MessageService::sqlite().await;
     service.enqueue(numbered(20)).await;
+    let is_back = Arc::default();
+    let broker = down_until(&is_back);
     let relay = start(
-        Relay::new(&service.outbox, down_for(Duration::from_secs(2)))
+        Relay::new(&service.outbox, broker.clone())
             .try_batch_size(5)
             .unwrap(),
     );
+    // After its batches, the relay has tried at least two single messages.
+    until(|| broker.sent().len() % 5 >= 2).await;
+    is_back.store(true, Ordering::Relaxed);
     service.until_left(0).await;
     relay.stop().await;
     let logged = log.with("the relay");

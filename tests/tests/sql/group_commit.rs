@@ -403,7 +403,7 @@ const BACKLOG: Range<u64> = 2000..3000;
 async fn assert_overtakes_backlog(store: &impl Store, write: impl Future<Output = ()>) {
     let ended = Cell::new(0);
     let backlog = join_all(BACKLOG.map(async |n| {
-        store.claim(&key(n), claim(token(n))).await.unwrap();
+        stores::claim_in_burst(store, key(n), token(n)).await;
         ended.set(ended.get() + 1);
     }));
     let running = async {

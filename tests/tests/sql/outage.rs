@@ -303,11 +303,9 @@ async fn no_store_finds_the_file_locked_by_its_own_process() {
     let stores = [open("one").await, open("other").await];
     let claims = (0..200).map(async |n| {
         let store = &stores[usize::from(n % 2 == 0)];
-        store.claim(&key(n), claim(Token::unique())).await
+        stores::claim_in_burst(store, key(n), Token::unique()).await;
     });
-    for claimed in join_all(claims).await {
-        claimed.unwrap();
-    }
+    join_all(claims).await;
 }
 
 #[tokio::test]

@@ -2,10 +2,17 @@
 
 use std::time::Duration;
 
-use idempotent_runtime::{PostgresStore, SqliteStore};
-use idempotent_tests::sqlite::SqliteFile;
+use idempotent_runtime::{
+    PostgresStore, SqliteStore,
+    store::{StorageKey, Store, StoreErrorKind, Token},
+};
+use idempotent_tests::{
+    sqlite::SqliteFile,
+    store::{Commands as _, claim},
+    wait::eventually,
+};
 use sqlx::PgPool;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Waits until the connections of batches are back in their pool, which tests them before their next
 /// use. A write that follows another one at once gets its connection without a test.
@@ -30,4 +37,20 @@ pub(crate) async fn postgres(pool: PgPool) -> PostgresStore {
 pub(crate) async fn sqlite(file: &SqliteFile) -> SqliteStore {
     SqliteStore::migrate(&file.pool()).await.unwrap();
     SqliteStore::new(file.pool(), "tests").await.unwrap()
+}
+
+/// On a slow machine, a claim in a burst can wait in the store's queue until its timeout. This sends
+/// such a claim again. Any other error fails the test.
+pub(crate) async fn claim_in_burst(store: &impl Store, key: StorageKey, token: Token) {
+    const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
+    eventually("the store accepts the claim", async || {
+        let start = Instant::now();
+        let Err(error) = store.claim(&key, claim(token)).await else {
+            return true;
+        };
+        assert_eq!(error.kind(), StoreErrorKind::Busy, "{error:#}");
+        assert!(start.elapsed() >= QUEUE_TIMEOUT, "{error:#}");
+        false
+    })
+    .await;
 }

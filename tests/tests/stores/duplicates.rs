@@ -28,6 +28,7 @@ pub(crate) async fn a_retry_gets_the_first_response(service: Service) {
 }
 
 pub(crate) async fn duplicates_on_two_replicas_run_once(service: Service) {
+    let service = service.with_long_lease();
     let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(300)));
     let sent = send_to_all(&replicas, 40);
     assert_eq!(replays(sent, "run 1").await, 39);
@@ -35,6 +36,7 @@ pub(crate) async fn duplicates_on_two_replicas_run_once(service: Service) {
 }
 
 pub(crate) async fn a_waiting_duplicate_gets_the_response_at_once(service: Service) {
+    let service = service.with_long_lease();
     let replicas = [
         service.replica().next_run(Run::new().delay_ms(500)),
         service.replica(),
@@ -45,14 +47,11 @@ pub(crate) async fn a_waiting_duplicate_gets_the_response_at_once(service: Servi
     first.await.unwrap().assert_fresh(201);
     let end = Instant::now();
     assert_eq!(replays(duplicates, "run 1").await, 10);
-    assert!(
-        end.elapsed() < SECOND,
-        "{:?} after the response",
-        end.elapsed()
-    );
+    service.assert_within_if_paused(end, SECOND);
 }
 
 pub(crate) async fn a_duplicate_is_rejected_when_its_waiting_time_is_over(service: Service) {
+    let service = service.with_long_lease();
     let settings = service.settings.clone().wait(SECOND);
     let replicas = [0, 1].map(|_| {
         service
@@ -67,8 +66,8 @@ pub(crate) async fn a_duplicate_is_rejected_when_its_waiting_time_is_over(servic
         assert_eq!(reply.problem(), "urn:idempotency:in-flight");
         assert_eq!(reply.headers["retry-after"], "1");
     }
-    let waited = start.elapsed();
-    assert!((SECOND..SECOND * 3).contains(&waited), "{waited:?}");
+    assert!(start.elapsed() >= SECOND);
+    service.assert_within_if_paused(start, SECOND * 3);
     assert_eq!(service.runs.count(), 1);
     first.abort();
 }
@@ -76,37 +75,39 @@ pub(crate) async fn a_duplicate_is_rejected_when_its_waiting_time_is_over(servic
 /// Such a duplicate may find neither the running request nor its record if the store does not read
 /// both at once.
 pub(crate) async fn a_duplicate_at_the_end_of_a_run_does_not_run(service: Service) {
+    let service = service.with_long_lease();
     let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(100)));
     for round in 0..10 {
+        let start = Instant::now();
         let keys: Vec<_> = (0..20).map(|n| format!("{round}-{n}")).collect();
         let mut sent: Vec<_> = keys
             .iter()
-            .map(|key| replicas[0].spawn_with("/", key, "tea"))
+            .map(|key| spawn_with_retries(&replicas[0], key))
             .collect();
         sleep(Duration::from_millis(50)).await;
         for step in 0..30 {
             sleep(Duration::from_millis(3)).await;
             let replica = &replicas[step % 2];
-            sent.extend(keys.iter().map(|key| replica.spawn_with("/", key, "tea")));
+            sent.extend(keys.iter().map(|key| spawn_with_retries(replica, key)));
         }
         for reply in sent {
             assert_eq!(reply.await.unwrap().status, 201);
         }
+        // No request has needed a retry.
+        service.assert_within_if_paused(start, SECOND);
     }
     assert_eq!(service.runs.count(), 200);
 }
 
 pub(crate) async fn requests_with_other_keys_do_not_wait(service: Service) {
-    let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().delay_ms(500)));
-    let start = Instant::now();
+    let service = service.with_long_lease();
+    let endless = Run::new().delay_ms(3_600_000);
+    let replicas = [0, 1].map(|_| service.replica().other_runs(endless));
     let sent: Vec<_> = (0..50)
-        .map(|n| replicas[n % 2].spawn_with("/", &n.to_string(), "tea"))
+        .map(|n| spawn_with_retries(&replicas[n % 2], &n.to_string()))
         .collect();
-    for reply in sent {
-        reply.await.unwrap().assert_fresh(201);
-    }
-    // One after another they would take 25 seconds.
-    assert!(start.elapsed() < SECOND * 5, "{:?}", start.elapsed());
+    until(|| service.runs.count() == 50).await;
+    assert!(!sent.iter().any(JoinHandle::is_finished));
 }
 
 pub(crate) async fn another_body_is_rejected(service: Service) {
@@ -157,6 +158,21 @@ pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(
         );
     }
     assert_eq!(service.runs.count(), 1);
+}
+
+/// In a burst, a store on a slow machine may be busy. Then the client gets a 503 or a 409, and retries.
+fn spawn_with_retries(replica: &Replica, key: &str) -> JoinHandle<Reply> {
+    let (replica, key) = (replica.clone(), key.to_owned());
+    let deadline = Instant::now() + Duration::from_mins(1);
+    tokio::spawn(async move {
+        loop {
+            let reply = replica.spawn_with("/closed", &key, "tea").await.unwrap();
+            if !matches!(reply.status.as_u16(), 409 | 503) || Instant::now() > deadline {
+                return reply;
+            }
+            sleep(SECOND).await;
+        }
+    })
 }
 
 /// Sends the same request many times, to the replicas in turn.

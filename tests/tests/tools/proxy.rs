@@ -3,22 +3,26 @@
 use std::{
     io::{ErrorKind, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
-use idempotent_tests::proxy::{Proxy, Then};
+use idempotent_tests::{
+    http::until,
+    proxy::{Proxy, Then},
+};
+use parking_lot::Mutex;
 
+/// How long a client listens for an answer that must not come.
 const A_WHILE: Duration = Duration::from_millis(100);
+/// How long it waits for an answer that must come.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// A server that sends back what it gets, and counts it.
-fn echo() -> (SocketAddr, Arc<AtomicUsize>) {
+fn echo() -> (SocketAddr, Arc<Mutex<usize>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address");
-    let received = Arc::new(AtomicUsize::new(0));
+    let received = Arc::new(Mutex::new(0));
     let total = Arc::clone(&received);
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -26,7 +30,9 @@ fn echo() -> (SocketAddr, Arc<AtomicUsize>) {
             std::thread::spawn(move || {
                 let mut buffer = [0; 1024];
                 while let Ok(read @ 1..) = stream.read(&mut buffer) {
-                    received.fetch_add(read, Relaxed);
+                    // The lock is held, so a test sees the count only when the reply is on its way.
+                    let mut received = received.lock();
+                    *received += read;
                     if stream.write_all(&buffer[..read]).is_err() {
                         return;
                     }
@@ -48,18 +54,22 @@ enum Answer {
 
 impl Client {
     fn of(proxy: &Proxy) -> Self {
-        let stream = TcpStream::connect(proxy.address()).expect("a connection");
-        stream.set_read_timeout(Some(A_WHILE)).expect("a timeout");
-        Self(stream)
+        Self(TcpStream::connect(proxy.address()).expect("a connection"))
     }
 
     fn say(&mut self, text: &str) -> Answer {
-        // A connection that was closed may say so now or at the read.
-        drop(self.0.write_all(text.as_bytes()));
-        self.hear()
+        self.say_within(text, TIMEOUT)
     }
 
-    fn hear(&mut self) -> Answer {
+    fn say_within(&mut self, text: &str, limit: Duration) -> Answer {
+        // A connection that was closed may say so now or at the read.
+        drop(self.0.write_all(text.as_bytes()));
+        self.hear(limit)
+    }
+
+    fn hear(&mut self, limit: Duration) -> Answer {
+        // On macOS this fails if the connection was reset. Then the read does not wait.
+        drop(self.0.set_read_timeout(Some(limit)));
         let mut buffer = [0; 1024];
         match self.0.read(&mut buffer) {
             Ok(read @ 1..) => {
@@ -86,7 +96,7 @@ fn it_passes_everything_on_and_counts_round_trips() {
     }
     assert_eq!(proxy.round_trips(), 10);
     assert_eq!(proxy.connections(), 2);
-    assert_eq!(received.load(Relaxed), 45);
+    assert_eq!(*received.lock(), 45);
 }
 
 #[test]
@@ -116,12 +126,12 @@ fn what_is_stalled_arrives_once_it_flows_again() {
     assert_eq!(client.say("a"), said("a"));
     proxy.stall();
     let mut new = Client::of(&proxy);
-    assert_eq!(client.say("b"), Answer::Silence);
-    assert_eq!(new.say("c"), Answer::Silence);
-    assert_eq!(received.load(Relaxed), 1);
+    assert_eq!(client.say_within("b", A_WHILE), Answer::Silence);
+    assert_eq!(new.say_within("c", A_WHILE), Answer::Silence);
+    assert_eq!(*received.lock(), 1);
     proxy.pass();
-    assert_eq!(client.hear(), said("b"));
-    assert_eq!(new.hear(), said("c"));
+    assert_eq!(client.hear(TIMEOUT), said("b"));
+    assert_eq!(new.hear(TIMEOUT), said("c"));
 }
 
 #[test]
@@ -131,37 +141,42 @@ fn stranded_connections_stay_silent_while_new_ones_work() {
     let mut client = Client::of(&proxy);
     assert_eq!(client.say("a"), said("a"));
     proxy.strand();
-    assert_eq!(client.say("b"), Answer::Silence);
+    assert_eq!(client.say_within("b", A_WHILE), Answer::Silence);
     assert_eq!(Client::of(&proxy).say("c"), said("c"));
     proxy.pass();
-    assert_eq!(client.say("d"), Answer::Silence);
-    assert_eq!(received.load(Relaxed), 2);
+    assert_eq!(client.say_within("d", A_WHILE), Answer::Silence);
+    assert_eq!(*received.lock(), 2);
 }
 
-#[test]
-fn a_lost_reply_leaves_the_request_with_the_server() {
-    for then in [Then::Close, Then::Hang] {
-        let silence = match then {
-            Then::Close => Answer::Closed,
-            Then::Hang => Answer::Silence,
-        };
+#[tokio::test]
+async fn a_lost_reply_leaves_the_request_with_the_server() {
+    for (then, silence, limit) in [
+        (Then::Close, Answer::Closed, TIMEOUT),
+        (Then::Hang, Answer::Silence, A_WHILE),
+    ] {
         let (server, received) = echo();
         let proxy = Proxy::to(server);
         let (mut one, mut two) = (Client::of(&proxy), Client::of(&proxy));
         proxy.lose_replies(1, then);
-        assert_eq!(one.say("a"), silence, "{then:?}");
-        assert_eq!(received.load(Relaxed), 1, "{then:?}");
+        assert_eq!(one.say_within("a", limit), silence, "{then:?}");
+        until(|| *received.lock() == 1).await;
         assert_eq!(two.say("b"), said("b"), "only one was to be lost");
-        assert_eq!(one.say("c"), silence, "it carries no later reply");
+        assert_eq!(
+            one.say_within("c", limit),
+            silence,
+            "it carries no later reply"
+        );
 
         proxy.lose_reply_to(b"EVAL", then);
         assert_eq!(two.say("GET"), said("GET"));
-        assert_eq!(two.say("an EVALSHA"), silence);
+        let before = *received.lock();
+        assert_eq!(two.say_within("an EVALSHA", limit), silence);
+        until(|| *received.lock() >= before + "an EVALSHA".len()).await;
         assert_eq!(Client::of(&proxy).say("EVAL"), said("EVAL"));
 
         proxy.lose_replies(usize::MAX, then);
         for _ in 0..3 {
-            assert_eq!(Client::of(&proxy).say("d"), silence);
+            assert_eq!(Client::of(&proxy).say_within("d", limit), silence);
         }
         proxy.pass();
         assert_eq!(Client::of(&proxy).say("e"), said("e"));
@@ -174,12 +189,13 @@ async fn a_delay_is_real_time_even_where_the_clock_is_paused() {
     let proxy = Proxy::to(server);
     let mut client = Client::of(&proxy);
     assert_eq!(client.say("a"), said("a"));
-    proxy.delay(A_WHILE + A_WHILE / 2);
-    assert_eq!(client.say("b"), Answer::Silence);
-    assert_eq!(client.hear(), said("b"));
+    proxy.delay(A_WHILE);
+    let start = Instant::now();
+    assert_eq!(client.say("b"), said("b"));
+    assert!(start.elapsed() >= A_WHILE);
     proxy.pass();
     assert_eq!(client.say("c"), said("c"));
-    assert_eq!(received.load(Relaxed), 3);
+    assert_eq!(*received.lock(), 3);
 }
 
 #[test]

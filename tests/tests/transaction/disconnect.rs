@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_tests::http::{hang_up, until};
+use idempotent_tests::http::{send, until};
 
 use crate::{
     on_both,
@@ -16,9 +16,14 @@ on_both! {
 
 async fn a_transaction_is_committed_although_its_client_has_left(service: OrderService) {
     let request = order("k", "tea", "succeed", 250);
-    hang_up(&service.app, request, Duration::from_millis(100)).await;
+    tokio::select! {
+        biased;
+        () = until(|| service.runs.count() == 1) => {}
+        reply = send(&service.app, request) => unreachable!("the client leaves before {reply:?}"),
+    }
+    service.runtime.drain(Duration::from_mins(1)).await.unwrap();
     let body = order("k", "tea", "succeed", 250);
-    let again = idempotent_tests::http::send(&service.app, body).await;
+    let again = send(&service.app, body).await;
     again.assert_replayed(201);
     assert_eq!((service.rows("tea").await, service.runs.count()), (1, 1));
 }
@@ -27,7 +32,7 @@ async fn no_transaction_stays_open_whenever_a_client_leaves(service: OrderServic
     for number in 0_u32..40 {
         let request = order(&format!("k{number}"), "tea", "succeed", 5);
         let limit = Duration::from_micros(150) * number;
-        let sent = tokio::time::timeout(limit, idempotent_tests::http::send(&service.app, request));
+        let sent = tokio::time::timeout(limit, send(&service.app, request));
         drop(sent.await);
     }
     service
