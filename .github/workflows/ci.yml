@@ -39,6 +39,27 @@ jobs:
           key: ${{ matrix.gate }}
       - run: scripts/test ${{ matrix.gate }}
 
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --no-fail-fast
+
+  # The tests need Unix, so this job only builds the library. aws-lc-rs would need NASM.
+  windows:
+    runs-on: windows-2025
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: >-
+          cargo build --locked -p idempotent-runtime
+          --features "admin client nats postgres-rustls-ring rabbitmq-rustls redis-rustls sqlite testing workflow"
+
   redis-versions:
     runs-on: ubuntu-24.04
     strategy:

@@ -21,6 +21,8 @@ use tokio::{
     task::JoinSet,
 };
 
+use crate::server::{free_port, wait_until};
+
 /// A proxy on a free port, in front of one server. At first it forwards everything.
 ///
 /// It has its own thread and clock, so a test can use it without a runtime or with a paused clock.
@@ -123,12 +125,10 @@ impl Proxy {
                 .enable_all()
                 .build();
             runtime.expect("a runtime").block_on(async {
-                let port = Port::reserve();
-                let listener = port.listen();
-                ready
-                    .send(port.address)
-                    .expect("the test waits for the address");
-                serve(&port, listener, &connection, received).await;
+                let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+                let listener = listen(address);
+                ready.send(address).expect("the test waits for the address");
+                serve(address, listener, &connection, received).await;
             });
         });
         let address = address.recv().expect("a free port");
@@ -261,40 +261,21 @@ impl Drop for Proxy {
     }
 }
 
-/// A port that no other process can take while the proxy refuses connections.
-struct Port {
-    address: SocketAddr,
-    /// This socket is bound but never listens, so connections to it are rejected.
-    _reservation: TcpSocket,
-}
-
-impl Port {
-    fn reserve() -> Self {
-        let socket = Self::bind((Ipv4Addr::LOCALHOST, 0).into());
-        Self {
-            address: socket.local_addr().expect("an address"),
-            _reservation: socket,
-        }
-    }
-
-    fn listen(&self) -> TcpListener {
-        Self::bind(self.address)
-            .listen(1024)
-            .expect("the socket is bound")
-    }
-
-    fn bind(address: SocketAddr) -> TcpSocket {
-        let socket = TcpSocket::new_v4().expect("a socket");
-        socket.set_reuseaddr(true).expect("an option");
-        socket.set_reuseport(true).expect("an option");
-        socket.bind(address).expect("a free port");
-        socket
-    }
+/// While the proxy is cut, it has no socket. On macOS, a connection to a socket that is bound but does
+/// not listen would time out, and not be refused.
+fn listen(address: SocketAddr) -> TcpListener {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.set_reuseaddr(true).expect("an option");
+    // A child process that is just starting can still have a copy of the previous socket.
+    wait_until("the port of the proxy is free", || {
+        socket.bind(address).is_ok()
+    });
+    socket.listen(1024).expect("the socket is bound")
 }
 
 /// Accepts connections and changes until the proxy is dropped.
 async fn serve(
-    port: &Port,
+    address: SocketAddr,
     listener: TcpListener,
     template: &Connection,
     mut changes: tokio_mpsc::UnboundedReceiver<Change>,
@@ -311,7 +292,7 @@ async fn serve(
                     listener = None;
                     open.shutdown().await;
                 } else if listener.is_none() {
-                    listener = Some(port.listen());
+                    listener = Some(listen(address));
                 }
                 // This fails if the test has ended.
                 let _ = change.applied.send(());

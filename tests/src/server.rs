@@ -10,7 +10,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Signal, getrlimit, kill_process, setrlimit};
 
 /// A server may take this long to start when the machine is busy.
 const TIMEOUT: Duration = Duration::from_mins(5);
@@ -27,6 +27,7 @@ const PORTS: Range<u16> = 10_000..32_000;
 pub fn free_port() -> u16 {
     /// The UDP port with the same number is the lock between the processes that run tests.
     static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    raise_file_limit();
     for port in PORTS {
         if let Ok(lock) = UdpSocket::bind(("127.0.0.1", port))
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
@@ -36,6 +37,17 @@ pub fn free_port() -> u16 {
         }
     }
     panic!("no port in {PORTS:?} is free");
+}
+
+/// By default, macOS allows 256 open files. That is too few if many tests run at the same time.
+pub(crate) fn raise_file_limit() {
+    /// `OPEN_MAX` of macOS, which may reject a higher limit.
+    const WANTED: u64 = 10_240;
+    let mut limit = getrlimit(Resource::Nofile);
+    if limit.current.is_some_and(|current| current < WANTED) {
+        limit.current = Some(limit.maximum.map_or(WANTED, |maximum| maximum.min(WANTED)));
+        setrlimit(Resource::Nofile, limit).expect("a process may raise its soft limit");
+    }
 }
 
 /// Call this before starting a program that Cargo does not build. A test that lacks its `ignore`

@@ -6,6 +6,8 @@ use sqlx::{
 };
 use tempfile::TempDir;
 
+use crate::server::raise_file_limit;
+
 /// A database in a file, which is deleted together with this value.
 #[derive(Debug)]
 pub struct SqliteFile(TempDir);
@@ -19,6 +21,7 @@ impl SqliteFile {
     #[must_use]
     #[expect(clippy::new_without_default, reason = "it creates a directory")]
     pub fn new() -> Self {
+        raise_file_limit();
         Self(tempfile::tempdir().expect("a directory for the database"))
     }
 

@@ -11,6 +11,7 @@ use std::{
 
 use idempotent_runtime::client::{ClientExt, Intent, Retry};
 use idempotent_tests::{
+    free_port,
     log::Log,
     tls::{client_config, server_config},
 };
@@ -254,10 +255,7 @@ async fn a_handshake_that_is_cut_off_is_tried_again() {
 
 #[tokio::test]
 async fn only_a_request_that_was_sent_may_have_taken_effect() {
-    let nobody = {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        format!("http://{}/", listener.local_addr().unwrap())
-    };
+    let nobody = format!("http://127.0.0.1:{}/", free_port());
     let server = Server::new([Act::Close]).await;
     let client = client(quick().attempts(2));
     let intent = |url: &str| Intent::new(&client.post(url).build().unwrap()).unwrap();

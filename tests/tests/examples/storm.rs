@@ -1,9 +1,10 @@
 //! The example `orders` with `--storm`: it sends duplicates to running services.
 
-use std::{net::TcpListener, process::Output, thread};
+use std::{process::Output, thread};
 
 use idempotent_tests::{
     example::{Orders, run},
+    free_port,
     redis::RedisServer,
 };
 use rustix::process::Signal;
@@ -91,9 +92,7 @@ fn replicas_on_redis_create_each_order_once_when_one_is_killed() {
 
 #[test]
 fn a_service_that_is_down_is_explained() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap();
-    drop(listener);
+    let address = format!("127.0.0.1:{}", free_port());
     let (is_correct, printed) = storm(&[&format!("http://{address}")]);
     assert!(!is_correct, "{printed}");
     let advice = format!("start one with `cargo run -p orders -- --listen {address}`");
