@@ -15,6 +15,7 @@ mod entries;
 mod payments;
 mod waits;
 mod checkout;
+#[cfg(feature = "servers")]
 mod postgres;
 mod newer_version;
 mod messages;

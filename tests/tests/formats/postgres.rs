@@ -89,19 +89,16 @@ async fn assert_writes_the_fixture(handler: MethodRouter<PgPool>) {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_transaction_locks_its_key_and_writes_what_the_fixture_has() {
     assert_writes_the_fixture(post(in_transaction)).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_prepared_record_locks_its_key_and_writes_what_the_fixture_has() {
     assert_writes_the_fixture(post(in_own_transaction)).await;
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_store_skips_a_key_that_another_version_has_locked() {
     let database = Database::<Postgres>::new().await;
     let store = database.open().await;
@@ -116,7 +113,6 @@ async fn the_store_skips_a_key_that_another_version_has_locked() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_migration_waits_for_the_migration_of_another_version() {
     let database = Database::<Postgres>::new().await;
     let mut other_version = database.pool.begin().await.unwrap();

@@ -13,7 +13,6 @@ use tokio::time::timeout;
 use super::stores;
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_command_that_was_given_up_leaves_no_open_transaction() {
     let database = PostgresDatabase::new().await;
     let watching = stores::migrated(database.pool(1)).await;

@@ -41,7 +41,6 @@ async fn with_record(store: PostgresStore) -> Replica {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_pool_with_a_hook_recovers_from_an_outage_and_a_full_pooler_is_no_outage() {
     let database = PostgresDatabase::new().await;
     let (proxy, plain) = proxied(database.url(), 1);
@@ -68,7 +67,6 @@ async fn a_pool_with_a_hook_recovers_from_an_outage_and_a_full_pooler_is_no_outa
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_rejects_logins_is_not_down() {
     let server = PostgresServer::start();
     let admin = stores::migrated(server.pool(1)).await;
@@ -92,7 +90,6 @@ async fn a_server_that_rejects_logins_is_not_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_probe_succeeds_if_logins_hang_but_a_connection_of_the_pool_answers() {
     // A full pool has a queue. A pool with room opens another connection.
     for max_connections in [1, 5] {
@@ -121,7 +118,6 @@ async fn a_probe_succeeds_if_logins_hang_but_a_connection_of_the_pool_answers() 
 
 /// Each round trip is shorter than the grace period, but a login takes two of them.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_with_a_slow_login_is_not_down() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 5);
@@ -137,7 +133,6 @@ async fn a_server_with_a_slow_login_is_not_down() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_spare_connection_has_the_current_options_of_the_pool() {
     let database = PostgresDatabase::new().await;
     let (old_address, pool) = proxied(database.url(), 1);
@@ -151,7 +146,6 @@ async fn the_spare_connection_has_the_current_options_of_the_pool() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_pool_causes_at_most_five_more_sessions() {
     #[idempotent]
     async fn slow(State(pool): State<PgPool>) -> StatusCode {
@@ -196,7 +190,6 @@ async fn use_own_connections(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_own_connections_close_when_they_are_idle() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(1)).await;
@@ -205,7 +198,6 @@ async fn the_own_connections_close_when_they_are_idle() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_own_connections_close_with_the_pool() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(1)).await;
@@ -230,7 +222,6 @@ async fn limited(database: &PostgresDatabase, limit: u32) -> PostgresStore {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_without_room_for_own_connections_is_used_through_the_pool() {
     let database = PostgresDatabase::new().await;
     let (log, _guard) = Log::begin();
@@ -250,7 +241,6 @@ async fn a_server_without_room_for_own_connections_is_used_through_the_pool() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn any_reason_why_batches_get_no_connection_is_logged() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(5);
@@ -263,7 +253,6 @@ async fn any_reason_why_batches_get_no_connection_is_logged() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn one_own_connection_is_enough_to_renew_claims_while_the_pool_is_full() {
     let database = PostgresDatabase::new().await;
     let store = limited(&database, 2).await;
@@ -282,7 +271,6 @@ async fn one_own_connection_is_enough_to_renew_claims_while_the_pool_is_full() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn batches_and_commands_take_turns_on_one_own_connection() {
     let database = PostgresDatabase::new().await;
     let store = limited(&database, 2).await;
@@ -298,7 +286,6 @@ async fn batches_and_commands_take_turns_on_one_own_connection() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_client_that_keeps_writing_leaves_the_only_own_connection_to_reads() {
     let database = PostgresDatabase::new().await;
     let store = limited(&database, 2).await;
@@ -318,7 +305,6 @@ async fn a_client_that_keeps_writing_leaves_the_only_own_connection_to_reads() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_write_gets_an_own_connection_when_the_server_accepts_logins_again() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -334,7 +320,6 @@ async fn a_write_gets_an_own_connection_when_the_server_accepts_logins_again() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_slow_connection_is_kept_if_the_server_rejects_logins() {
     let database = PostgresDatabase::new().await;
     let pool = PgPoolOptions::new().before_acquire(|_, _| {
@@ -352,7 +337,6 @@ async fn a_slow_connection_is_kept_if_the_server_rejects_logins() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn spare_connections_that_die_after_their_reply_are_replaced() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -366,7 +350,6 @@ async fn spare_connections_that_die_after_their_reply_are_replaced() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_command_does_not_wait_for_a_spare_connection_when_the_pool_has_room_again() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(1)).await;

@@ -14,7 +14,6 @@ const LEASE: Duration = Duration::from_secs(1);
 
 /// A replica dies while a hundred requests are running, each a little further than the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn every_claim_of_a_dead_replica_ends_with_its_lease() {
     let database = PostgresDatabase::new().await;
     let living = stores::postgres(database.pool(10)).await;
@@ -50,7 +49,6 @@ async fn every_claim_of_a_dead_replica_ends_with_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn claims_are_renewed_while_handlers_use_the_whole_pool() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(2);
@@ -80,7 +78,6 @@ const SLOW: &str = "
 
 /// The client leaves while the server writes the claim, so the claim is stored after its release.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_retry_runs_after_a_claim_that_arrived_after_its_release() {
     let database = PostgresDatabase::new().await;
     let store = stores::postgres(database.pool(10)).await;

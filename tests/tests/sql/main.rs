@@ -4,24 +4,31 @@
 
 mod migrations;
 mod startup;
+#[cfg(feature = "servers")]
 mod privileges;
 mod postgres_settings;
 mod pragmas;
 mod stored;
 mod journals;
 mod lists;
+#[cfg(feature = "servers")]
 mod round_trips;
 mod contract;
 mod group_commit;
 mod queues;
+#[cfg(feature = "servers")]
 mod lease;
 mod clock;
+#[cfg(feature = "servers")]
 mod cancel;
 mod outage;
+#[cfg(feature = "servers")]
 mod connections;
+#[cfg(feature = "servers")]
 mod serializable;
 mod plans;
 mod purge;
+#[cfg(feature = "servers")]
 mod snapshot;
 mod background;
 mod editable_database;

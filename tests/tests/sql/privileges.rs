@@ -70,7 +70,6 @@ async fn revoke_as_advised(admin: &PgPool, service: &PgPool, table: &str) -> Str
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn privileges_of_other_roles_are_a_warning_with_the_cure() {
     for options in ["NOLOGIN", "LOGIN"] {
         let roles = Roles::new().await;
@@ -98,7 +97,6 @@ async fn privileges_of_other_roles_are_a_warning_with_the_cure() {
 
 /// A role can read a partition without any privilege on the table.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn an_owner_is_warned_of_privileges_on_partitions() {
     let database = PostgresDatabase::partitioned(PARTITIONS[0]).await;
     let (admin, anonymous) = (database.pool(1), database.create_role("").await);
@@ -108,7 +106,6 @@ async fn an_owner_is_warned_of_privileges_on_partitions() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_owner_the_group_of_the_service_and_other_services_cause_no_warning() {
     let database = PostgresDatabase::new().await;
     let group = database.create_role("NOLOGIN").await;
@@ -127,7 +124,6 @@ async fn the_owner_the_group_of_the_service_and_other_services_cause_no_warning(
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn each_missing_privilege_is_an_error_with_the_cure() {
     let roles = Roles::migrated().await;
     for table in TABLES {
@@ -145,7 +141,6 @@ async fn each_missing_privilege_is_an_error_with_the_cure() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_named_schema_without_usage_is_an_error_with_the_cure() {
     let roles = Roles::new().await;
     let table = Table::new("billing.records").unwrap();
@@ -163,7 +158,6 @@ async fn a_named_schema_without_usage_is_an_error_with_the_cure() {
 
 /// PostgreSQL skips such a schema, so the table seems to be missing, or another table takes its place.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_table_in_a_schema_of_the_search_path_without_usage_is_not_replaced() {
     for (schema, entry) in [
         ("app", "App"),
@@ -200,7 +194,6 @@ async fn a_table_in_a_schema_of_the_search_path_without_usage_is_not_replaced() 
 
 /// Since PostgreSQL 15, this is the default for the schema `public`.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_role_that_may_not_create_the_table_is_told_so() {
     let roles = Roles::new().await;
     roles
@@ -212,7 +205,6 @@ async fn a_role_that_may_not_create_the_table_is_told_so() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_role_that_only_uses_the_tables_can_call_migrate_if_nothing_is_missing() {
     let roles = Roles::migrated().await;
     roles
@@ -223,7 +215,6 @@ async fn a_role_that_only_uses_the_tables_can_call_migrate_if_nothing_is_missing
 
 /// Tools for migrations often write `bigserial` instead of an identity column.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_sequence_without_usage_is_an_error_with_the_cure() {
     let roles = Roles::new().await;
     let identity = "bigint GENERATED ALWAYS AS IDENTITY";
@@ -234,7 +225,6 @@ async fn a_sequence_without_usage_is_an_error_with_the_cure() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn row_security_that_hides_or_rejects_rows_is_an_error_with_the_cure() {
     let roles = Roles::migrated().await;
     let other = roles.database.create_role("").await;
@@ -268,7 +258,6 @@ async fn row_security_that_hides_or_rejects_rows_is_an_error_with_the_cure() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn row_security_applies_to_an_owner_only_if_it_is_forced() {
     let roles = Roles::new().await;
     Inbox::migrate(&roles.admin).await.unwrap();
@@ -283,7 +272,6 @@ async fn row_security_applies_to_an_owner_only_if_it_is_forced() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_server_that_lacks_a_function_of_the_check_is_not_rejected() {
     let roles = Roles::migrated().await;
     roles.run("ALTER FUNCTION row_security_active(oid) RENAME TO hidden; ALTER FUNCTION row_security_active(text) RENAME TO hidden").await;
@@ -296,7 +284,6 @@ async fn a_server_that_lacks_a_function_of_the_check_is_not_rejected() {
 
 /// A setting that cannot be read is no reason to reject.
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_service_that_may_not_read_the_catalogs_starts() {
     let roles = Roles::migrated().await;
     roles.run("REVOKE SELECT ON pg_roles FROM PUBLIC").await;

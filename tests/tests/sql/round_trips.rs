@@ -15,7 +15,6 @@ use tokio::time::sleep;
 use super::stores;
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_request_needs_two_round_trips_a_replay_one_a_call_two_more_and_the_input_none() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -26,7 +25,6 @@ async fn a_request_needs_two_round_trips_a_replay_one_a_call_two_more_and_the_in
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
     let database = PostgresDatabase::new().await;
     let (proxy, pool) = proxied(database.url(), 1);
@@ -45,7 +43,6 @@ async fn only_a_runtime_with_a_workflow_and_a_worker_asks_for_due_journals() {
 
 /// The pool pings a connection when it is taken, and again when it is given back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn writes_that_follow_each_other_keep_their_connection_and_do_not_test_it() {
     const WRITES: u64 = 500;
     let database = PostgresDatabase::new().await;

@@ -69,7 +69,6 @@ async fn app(pool: &PgPool, handlers: usize) -> Router {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn different_keys_do_not_conflict() {
     let database = PostgresDatabase::isolated("serializable").await;
     let pool = database.pool(8);
@@ -85,7 +84,6 @@ async fn different_keys_do_not_conflict() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_conflict_while_the_record_is_written_is_a_503_with_its_cause() {
     let (log, _guard) = Log::begin();
     let database = PostgresDatabase::new().await;
@@ -100,7 +98,6 @@ async fn a_conflict_while_the_record_is_written_is_a_503_with_its_cause() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_conflict_at_the_commit_is_a_503_also_without_a_key() {
     #[idempotent(transaction)]
     async fn order(mut tx: Tx<Postgres>) {

@@ -100,7 +100,6 @@ impl Table {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn polls_after_a_slow_one_skip_the_old_entries_and_a_late_commit_is_still_found() {
     let table = Table::with_old_entries().await;
     let front = Payments::on(table.store.clone());
@@ -125,7 +124,6 @@ async fn polls_after_a_slow_one_skip_the_old_entries_and_a_late_commit_is_still_
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn purges_after_a_slow_one_skip_the_old_entries_and_a_late_commit_is_still_purged() {
     let table = Table::with_old_entries().await;
     let purge = async || Store::purge(&table.store).await.unwrap();
@@ -142,7 +140,6 @@ async fn purges_after_a_slow_one_skip_the_old_entries_and_a_late_commit_is_still
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_full_scan_that_has_purged_many_rows_is_not_repeated() {
     let table = Table::with_old_entries().await;
     for minutes in 1..=150 {
@@ -155,7 +152,6 @@ async fn a_full_scan_that_has_purged_many_rows_is_not_repeated() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn old_rows_are_purged_although_each_full_scan_fails() {
     let table = Table::with_old_entries().await;
     // The trigger stands for a timeout of each statement that reaches both rows.
@@ -180,7 +176,6 @@ async fn old_rows_are_purged_although_each_full_scan_fails() {
 }
 
 #[tokio::test]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_due_list_reads_only_the_requested_ages() {
     let table = Table::with_old_entries().await;
     let insert = format!(

@@ -28,7 +28,6 @@ async fn behind_proxy(connections: u32) -> (OrderService, Proxy, PostgresDatabas
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn dead_connections_are_replaced_at_once() {
     let (service, proxy, _database) = behind_proxy(2).await;
     proxy.strand();
@@ -40,7 +39,6 @@ async fn dead_connections_are_replaced_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
     let (service, proxy, _database) = behind_proxy(1).await;
     proxy.lose_reply_to(b"COMMIT", Then::Hang);
@@ -54,7 +52,6 @@ async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
 
 /// Otherwise each duplicate would wait for a time limit of its own, one after another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_are_rejected_together() {
     let (service, proxy, _database) = behind_proxy(2).await;
     proxy.stall();
@@ -65,7 +62,6 @@ async fn duplicates_are_rejected_together() {
 
 /// For example while `VACUUM FULL` locks the table.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_client_that_leaves_during_its_claim_blocks_no_place_in_the_pool() {
     let database = PostgresDatabase::new().await;
     let pool = database.pool(1);

@@ -14,9 +14,12 @@ mod without_key;
 mod duplicates;
 mod misuse;
 mod disconnect;
+#[cfg(feature = "servers")]
 mod pool;
+#[cfg(feature = "servers")]
 mod server;
 mod tenants;
+#[cfg(feature = "servers")]
 mod dead_connections;
 mod order_service;
 

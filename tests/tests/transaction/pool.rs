@@ -15,7 +15,6 @@ use sqlx::postgres::PgPoolOptions;
 use crate::order_service::{OrderService, order};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn waiting_duplicates_need_no_connection() {
     let service = OrderService::on(PostgresDatabase::new().await, 5).await;
     let duplicates = join_all((0..50).map(|_| {
@@ -43,7 +42,6 @@ async fn waiting_duplicates_need_no_connection() {
 
 /// For example, the hook sets the tenant for which the connection writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn the_hooks_of_the_pool_run_for_each_transaction() {
     let database = PostgresDatabase::new().await;
     let prepared = Arc::new(AtomicUsize::new(0));

@@ -10,7 +10,6 @@ use idempotent_tests::{
 use crate::order_service::{Database, OrderService, order, until_final};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
     let service = OrderService::postgres().await;
     let Database::Postgres(pool) = &service.database else {
@@ -41,7 +40,6 @@ async fn a_terminated_session_leaves_neither_a_claim_nor_a_row() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_commit_that_fails_is_no_success() {
     let service = OrderService::postgres().await;
     let Database::Postgres(pool) = &service.database else {
@@ -62,7 +60,6 @@ async fn a_commit_that_fails_is_no_success() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_run_once_with_serializable_transactions() {
     let service = OrderService::on(PostgresDatabase::isolated("serializable").await, 10).await;
     let replies = futures_util::future::join_all((0..20).map(|_| {
@@ -75,7 +72,6 @@ async fn duplicates_run_once_with_serializable_transactions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn duplicates_run_once_on_partitioned_tables() {
     for partitions in PARTITIONS {
         let service = OrderService::on(PostgresDatabase::partitioned(partitions).await, 10).await;
@@ -95,7 +91,6 @@ async fn duplicates_run_once_on_partitioned_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn after_a_crash_the_server_has_all_of_a_request_or_nothing() {
     let mut server = PostgresServer::with(&[]);
     let service = OrderService::with_pool(server.pool(10)).await;
