@@ -1,11 +1,12 @@
 //! A claim is renewed while its handler is running, and the handler can see if it was lost.
 
+use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    Settings,
-    testing::{Fault, Operation},
+    Settings, idempotent,
+    testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::{
-    http::until,
+    http::{keyed, send, until},
     log::Log,
     service::{LEASE, Run, Service},
 };
@@ -85,15 +86,14 @@ fn claims_are_renewed_in_a_second_tokio_runtime() {
     }
     let (service, one, two) = tokio_runtime().block_on(async {
         let service = Service::default();
-        let (one, two) = (
-            service.replica().next_run(Run::new().delay_ms(9000)),
-            service.replica(),
-        );
-        (service, one, two)
+        let (one, two) = (service.replica(), service.replica());
+        // This request starts the task for renewals, which ends with its Tokio runtime.
+        one.spawn_with("/", "warm-up", "x").await.unwrap();
+        (service, one.next_run(Run::new().delay_ms(9000)), two)
     });
     tokio_runtime().block_on(async {
         let first = one.spawn("/", "x");
-        until(|| service.runs.count() == 1).await;
+        until(|| service.runs.count() == 2).await;
         sleep(LEASE * 2).await;
         two.send("/", "x").await.assert_replayed(201);
         first.await.unwrap().assert_fresh(201);
@@ -228,4 +228,99 @@ async fn a_claim_is_renewed_before_waiting_responses_are_stored() {
     drop(second.await.unwrap());
     assert_eq!(one.leases_lost().last(), Some(&false));
     assert_eq!(service.runs.count(), runs + 1);
+}
+
+/// The first renewal comes after 20 seconds, when the lease of the settings would be over.
+#[tokio::test(start_paused = true)]
+async fn a_claim_has_the_lease_of_its_handler() {
+    #[idempotent(lease = "1m")]
+    async fn export() {
+        sleep(LEASE * 3).await;
+    }
+
+    let service = Service::default();
+    let request = async || {
+        let runtime = service.replica().runtime;
+        let app = Router::new().route("/", post(export));
+        send(&app.layer(Extension(runtime)), keyed("/", "k", "")).await
+    };
+    let duplicate = async {
+        sleep(LEASE * 2).await;
+        let began = Instant::now();
+        request().await.assert_replayed(200);
+        assert!(began.elapsed() < LEASE * 2, "the duplicate has run too");
+    };
+    tokio::join!(request(), duplicate).0.assert_fresh(200);
+}
+
+/// The store renews the claim after 1 s, so the lease ends after 4 s. The reply arrives after 1.9 s.
+#[tokio::test(start_paused = true)]
+async fn a_late_reply_to_a_renewal_does_not_extend_the_lease() {
+    let service = Service::default();
+    let one = service
+        .replica_with(service.settings.clone().store_timeout(millis(5000)))
+        .next_run(Run::new().delay_ms(4500));
+    one.link
+        .next(Operation::Renew, Fault::DelayReply(millis(900)));
+    one.link.always(Operation::Renew, Fault::Hang);
+    one.send("/", "x").await.assert_fresh(201);
+    assert_eq!(one.leases_lost(), [true]);
+}
+
+/// The store loses its data. A duplicate takes the key, and fails while the first handler still runs.
+#[tokio::test(start_paused = true)]
+async fn a_claim_that_a_duplicate_took_is_reported_and_taken_back() {
+    let (log, _guard) = Log::begin();
+    let store = LeasedStore::new();
+    let service = Service::on([store.clone()]);
+    let one = service.replica().next_run(Run::new().delay_ms(4000));
+    let two = service
+        .replica()
+        .next_run(Run::new().delay_ms(1500).status(502));
+    let first = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    store.clear();
+    two.send("/", "x").await.assert_fresh(502);
+    assert_eq!(log.with("has lost its claim").len(), 1);
+
+    sleep(millis(1000)).await;
+    assert_eq!(log.with("check the store for data loss").len(), 1);
+    two.send("/", "x").await.assert_replayed(201);
+    first.await.unwrap().assert_fresh(201);
+    assert_eq!(one.leases_lost(), [true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_learns_that_a_duplicate_has_succeeded_first() {
+    let store = LeasedStore::new();
+    let service = Service::on([store.clone()]);
+    let one = service.replica().next_run(Run::new().delay_ms(1500));
+    let first = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    store.clear();
+    service.replica().send("/", "x").await.assert_fresh(201);
+    first.await.unwrap().assert_replayed(201);
+    assert_eq!(one.leases_lost(), [true]);
+}
+
+/// The store is known to be down, so the request sends no claim. A renewal claims its key later.
+#[tokio::test(start_paused = true)]
+async fn a_run_that_failed_open_releases_its_later_claim() {
+    for failure in [Run::new().status(502), Run::new().panics()] {
+        let service = Service::default();
+        let one = service.replica();
+        let two = service.replica_with(Settings::default().wait(millis(0)));
+        one.link.down(Fault::Fail);
+        one.spawn_with("/", "finds-the-outage", "x").await.unwrap();
+        let one = one.next_run(failure.delay_ms(5000));
+        let run = one.spawn("/", "x");
+        until(|| service.runs.count() == 2).await;
+        one.link.heal();
+        sleep(millis(4000)).await;
+        two.send("/", "x").await.assert_fresh(409);
+
+        drop(run.await);
+        one.runtime.drain(LEASE).await.unwrap();
+        two.send("/", "x").await.assert_fresh(201);
+    }
 }

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
     Caller, IdempotencyRuntime, OnStoreFailure, Settings, idempotent,
+    once::OnceError,
     store::{Claim, Entry, Fingerprint, Put, Record, StorageKey, Store, StoreError, Token},
     testing::{Fault, FaultyStore, LeasedStore},
 };
@@ -177,4 +178,13 @@ async fn a_key_with_an_unreadable_entry_is_rejected_and_disturbs_no_other_key() 
             (100, vec![true; 100])
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn once_fails_closed_although_handlers_fail_open() {
+    let replica = Service::default().replica();
+    replica.link.down(Fault::Fail);
+    replica.send("/", "x").await.assert_fresh(201);
+    let outcome = replica.runtime.once("report", async { Ok::<_, ()>(1) });
+    assert_eq!(outcome.await, Err(OnceError::StoreUnavailable));
 }

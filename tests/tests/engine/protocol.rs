@@ -11,6 +11,7 @@ use idempotent_tests::{
         Outcome::{Fresh, Replayed},
         until,
     },
+    log::Log,
     service::{LEASE, Run, Service},
     store::HOUR,
 };
@@ -240,6 +241,7 @@ async fn a_claim_that_arrives_after_its_release_blocks_its_key_for_one_lease_at_
 /// A later write would create the record again.
 #[tokio::test(start_paused = true)]
 async fn no_response_is_stored_after_its_retention() {
+    let (log, _guard) = Log::begin();
     let mut service = Service::default();
     service.settings = service.settings.retention(HOUR);
     let (one, two) = (service.replica(), service.replica());
@@ -252,6 +254,7 @@ async fn no_response_is_stored_after_its_retention() {
     sleep(millis(2000)).await;
     assert_eq!(one.runtime.health().await.pending_writes, 0);
     assert_eq!(one.link.seen(Operation::Complete), reported);
+    assert_eq!(log.with("could not be stored before its expiry").len(), 1);
     two.send("/", "x").await.assert_fresh(201);
     assert_eq!(service.runs.count(), 2);
 }
@@ -313,4 +316,21 @@ async fn no_request_runs_if_each_claim_takes_longer_than_its_lease() {
     assert_eq!(one.send("/", "x").await.status, 503);
     assert_eq!(service.runs.count(), 0);
     one.send("/", "x").await.assert_fresh(201);
+}
+
+/// The store loses the claim of A. B uses the key for a different payload, and succeeds first.
+#[tokio::test(start_paused = true)]
+async fn no_run_gets_the_response_to_a_different_payload() {
+    for status in [201, 502] {
+        let store = LeasedStore::new();
+        let service = Service::on([store.clone()]);
+        let one = service
+            .replica()
+            .next_run(Run::new().delay_ms(500).status(status));
+        let a = one.spawn("/", "x");
+        until(|| service.runs.count() == 1).await;
+        store.clear();
+        service.replica().send("/", "y").await.assert_fresh(201);
+        a.await.unwrap().assert_fresh(status);
+    }
 }

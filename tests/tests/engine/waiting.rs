@@ -16,9 +16,9 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{hang_up, keyed, until},
-    service::{Run, Service},
+    service::{LEASE, Run, Service},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::millis;
 
@@ -100,17 +100,60 @@ async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
 /// Only the first duplicate has asked the store, and has seen the claim itself.
 #[tokio::test(start_paused = true)]
 async fn no_waiting_duplicate_fails_open() {
+    for fault in [Fault::Fail, Fault::Hang] {
+        let service = Service::default();
+        let one = service.replica().next_run(Run::new().delay_ms(20_000));
+        let two = service.replica();
+        let first = one.spawn("/", "x");
+        until(|| service.runs.count() == 1).await;
+        let duplicates = [(); 3].map(|()| two.spawn("/", "x"));
+        sleep(millis(100)).await;
+        two.link.always(Operation::Claim, fault);
+        for duplicate in duplicates {
+            duplicate.await.unwrap().assert_fresh(409);
+        }
+        first.await.unwrap().assert_fresh(201);
+        assert_eq!(service.runs.count(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_duplicate_waits_exactly_as_long_as_the_setting_says() {
+    let mut service = Service::default();
+    service.settings = service.settings.wait(millis(700));
+    let one = service.replica().next_run(Run::new().delay_ms(5000));
+    let first = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    for replica in [one, service.replica()] {
+        let began = Instant::now();
+        replica.send("/", "x").await.assert_fresh(409);
+        assert_eq!(began.elapsed(), millis(700));
+    }
+    first.await.unwrap().assert_fresh(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_different_payload_does_not_wait_behind_a_duplicate() {
     let service = Service::default();
     let one = service.replica().next_run(Run::new().delay_ms(2000));
     let two = service.replica();
     let first = one.spawn("/", "x");
     until(|| service.runs.count() == 1).await;
-    let duplicates = [(); 3].map(|()| two.spawn("/", "x"));
+    let duplicate = two.spawn("/", "x");
     sleep(millis(100)).await;
-    two.link.down(Fault::Fail);
-    for duplicate in duplicates {
-        duplicate.await.unwrap().assert_fresh(409);
+    two.send("/", "y").await.assert_fresh(422);
+    assert!(!first.is_finished());
+    duplicate.await.unwrap().assert_replayed(201);
+}
+
+/// The claim reaches the store, but each reply comes after the lease. So the store counts as busy.
+#[tokio::test(start_paused = true)]
+async fn duplicates_do_not_ask_a_busy_store_one_after_another() {
+    let service = Service::default();
+    let one = service.replica_with(service.settings.clone().store_timeout(LEASE * 2));
+    one.link.always(Operation::Claim, Fault::DelayReply(LEASE));
+    for reply in [(); 3].map(|()| one.spawn("/", "x")) {
+        reply.await.unwrap().assert_fresh(503);
     }
-    first.await.unwrap().assert_fresh(201);
-    assert_eq!(service.runs.count(), 1);
+    assert_eq!(one.link.seen(Operation::Claim), 2);
 }
