@@ -447,25 +447,18 @@ async fn the_address_can_come_from_mock_connect_info() {
 }
 
 #[tokio::test]
-async fn credential_headers_count_whatever_the_order_of_the_calls() {
-    let runs = Runs::default();
-    let peer: SocketAddr = "192.0.2.1:4000".parse().unwrap();
-    let caller = Caller::subject()
-        .credential_headers(["x-token"])
-        .or(Caller::peer());
-    let app = InMemory::with(caller, Settings::default()).on(router(&runs));
-    let mut request = keyed("/orders", "k", "");
-    drop(
-        request
-            .headers_mut()
-            .insert("x-token", "alice".parse().unwrap()),
-    );
-    let _ = request.extensions_mut().insert(ConnectInfo(peer));
-    let reply = send(&app, request).await;
-    assert_eq!(
-        reply.status, 500,
-        "a caller with credentials is not identified by its address"
-    );
+async fn credential_headers_count_in_any_order_of_the_calls_and_in_any_case() {
+    for caller in [
+        Caller::subject()
+            .credential_headers(["x-token"])
+            .or(Caller::peer()),
+        Caller::subject().or(Caller::peer().credential_headers(["x-token"])),
+        Caller::peer().credential_headers(["X-Token"]),
+    ] {
+        let app = InMemory::with(caller, Settings::default()).on(router(&Runs::default()));
+        let reply = send(&app, from("192.0.2.1", &[("x-token", "alice")])).await;
+        assert_eq!(reply.problem(), "urn:idempotency:caller-unidentified");
+    }
 }
 
 #[tokio::test]
@@ -526,5 +519,15 @@ async fn an_invalid_caller_identifies_nobody() {
         let reply = send(&app, keyed("/orders", "k", "{}")).await;
         assert_eq!(reply.status, 500, "{advice}");
         assert_eq!(log.with(advice).len(), 1, "{advice}");
+    }
+}
+
+#[tokio::test]
+async fn a_mocked_address_does_not_hide_real_ones() {
+    let app = InMemory::with(Caller::peer(), Settings::default())
+        .on(router(&Runs::default()))
+        .layer(MockConnectInfo(SocketAddr::from(([10, 0, 0, 1], 80))));
+    for address in ["192.0.2.1", "192.0.2.2"] {
+        send(&app, from(address, &[])).await.assert_fresh(200);
     }
 }

@@ -181,6 +181,11 @@ async fn a_retry_is_recognized_by_a_version_that_ignores_other_members() {
         assert_eq!(reply.status, 422, "{n}: this version ignores nothing");
     }
     assert_eq!(runs.count(), 3);
+
+    // Only the first version ignores this field.
+    let request = || keyed("/", "k", r#"{"meta":{"attempt":1}}"#);
+    send(&versions[0], request()).await.assert_fresh(200);
+    send(&versions[1], request()).await.assert_replayed(200);
 }
 
 /// The status is 422, because 503 would ask the client to try again for ever.
@@ -272,6 +277,11 @@ async fn an_ambiguous_boundary_is_part_of_the_payload() {
     for (parameters, first, second) in [
         (quoted_semicolon, &two_forms, &two_forms),
         (quoted_semicolon, &with_decoy, &with_decoy),
+        (
+            r#"x=";y=z"; boundary=?"#,
+            &form("aaa", "same"),
+            &form("bbb", "same"),
+        ),
         ("boundary=zzz; boundary=?", &with_decoy, &with_decoy),
         ("boundary=?; boundary=zzz", &with_decoy, &with_decoy),
         ("boundary=?", &mid_line("aaa"), &mid_line("bbb")),
@@ -318,7 +328,14 @@ async fn a_value_that_looks_like_the_delimiter_is_part_of_the_payload() {
 /// Some parsers end a line at a single line feed, or take only a whole line as a delimiter.
 #[tokio::test]
 async fn a_delimiter_that_parsers_may_disagree_on_is_part_of_the_payload() {
-    for value in ["a\n--one\r\nb", "a\r\n--? b", "a\r\n--?--b"] {
+    for value in [
+        "a\n--one\r\nb",
+        "a\r\n--? b",
+        "a\r\n--?--b",
+        "a\n--?\r\nname: b\r\n\r\nb",
+        "a\r\n--? b\r\nname: b\r\n\r\nb",
+        "a\r\n--?--b\r\nname: b\r\n\r\nb",
+    ] {
         let (app, _) = app();
         for (boundary, expected) in [
             ("one", Fresh(200)),
@@ -364,4 +381,29 @@ async fn encoded_bodies_are_compared_as_they_were_sent() {
     let again = send(&app, request()).await;
     assert!(again.is_replay() && again.body == first.body);
     assert_eq!(runs.count(), 1);
+}
+
+/// Only the depth of JSON is limited, and not the number of its values.
+#[tokio::test]
+async fn a_field_is_ignored_beside_a_long_list() {
+    let (app, _) = app();
+    let order = |sent_at: &str| {
+        let body = serde_json::json!({ "items": vec![1; 500], "sentAt": sent_at });
+        keyed("/lenient", "k", body.to_string())
+    };
+    send(&app, order("09:00")).await.assert_fresh(200);
+    send(&app, order("09:01")).await.assert_replayed(200);
+}
+
+#[tokio::test]
+async fn a_field_that_only_looks_like_an_ignored_pointer_is_compared() {
+    #[idempotent(ignore("/a~1b"))]
+    async fn escaped(_body: String) {}
+
+    for (field, expected) in [("a/b", Replayed(200)), ("a~1b", Fresh(422))] {
+        let app = InMemory::shared().on(Router::new().route("/", post(escaped)));
+        let request = |value: u8| keyed("/", "k", format!(r#"{{"{field}":{value}}}"#));
+        send(&app, request(1)).await.assert_fresh(200);
+        assert_eq!(send(&app, request(2)).await.outcome(), expected, "{field}");
+    }
 }

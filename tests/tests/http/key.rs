@@ -8,7 +8,7 @@ use axum::{
     http::HeaderValue,
     routing::post,
 };
-use idempotent_runtime::idempotent;
+use idempotent_runtime::{IdempotencyKey, Subject, idempotent};
 use idempotent_tests::http::{InMemory, Outcome, Runs, keyed, post as post_to, send};
 
 #[idempotent]
@@ -148,4 +148,12 @@ async fn keys_that_differ_after_a_semicolon_are_two_keys() {
         }
     }
     assert_eq!(runs.count(), 2);
+}
+
+#[test]
+fn debug_output_shows_neither_a_key_nor_a_subject() {
+    let key: IdempotencyKey = "secret".parse().unwrap();
+    assert_eq!(key.as_ref(), "secret");
+    assert_eq!(format!("{key:?}"), "IdempotencyKey(..)");
+    assert_eq!(format!("{:?}", Subject::new("alice")), "Subject(..)");
 }

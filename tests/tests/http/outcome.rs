@@ -16,6 +16,7 @@ use idempotent_tests::http::{
     Runs, keyed, send,
 };
 use serde::Deserialize;
+use tower::ServiceExt as _;
 use tower_http::catch_panic::CatchPanicLayer;
 
 #[idempotent]
@@ -256,4 +257,23 @@ async fn a_redirect_with_a_verdict_is_replayed() {
             assert_eq!(reply.headers["location"], "/done");
         }
     }
+}
+
+/// The inner handler had no effect, but the outer one may have had one.
+#[tokio::test]
+async fn the_verdict_of_an_inner_handler_does_not_free_the_key_of_the_outer_one() {
+    #[idempotent]
+    async fn inner() -> (Verdict, &'static str) {
+        (Verdict::Release, "nothing to do")
+    }
+    #[idempotent]
+    async fn outer(State(service): State<Router>) -> Response {
+        service.oneshot(keyed("/", "inner", "")).await.unwrap()
+    }
+
+    let in_memory = InMemory::shared();
+    let service = in_memory.on(Router::new().route("/", post(inner)));
+    let app = in_memory.on(Router::new().route("/", post(outer)).with_state(service));
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    send(&app, keyed("/", "k", "")).await.assert_replayed(200);
 }

@@ -3,6 +3,7 @@
 
 use std::{
     convert::Infallible,
+    future::ready,
     io,
     pin::Pin,
     sync::{
@@ -17,14 +18,14 @@ use axum::{
     Router,
     body::{Body, Bytes},
     extract::State,
-    http::{StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
     routing::post,
 };
 use futures_util::StreamExt as _;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
-use idempotent_runtime::{Caller, Settings, idempotent};
+use idempotent_runtime::{Caller, Settings, Verdict, idempotent};
 use idempotent_tests::http::{
     InMemory,
     Outcome::{Fresh, Replayed},
@@ -293,5 +294,66 @@ async fn an_event_stream_is_not_read_and_empty_frames_are_not_read_for_ever() {
             send(&app, request()).await.problem(),
             "urn:idempotency:response-unavailable"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_response_of_exactly_the_size_limit_is_replayed() {
+    let in_memory = InMemory::with(Caller::shared(), Settings::default().max_response_bytes(65));
+    let routes = Router::new().route("/", post(huge));
+    let app = in_memory.on(routes.with_state(Runs::default()));
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    send(&app, keyed("/", "k", "")).await.assert_replayed(200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_response_of_known_length_is_replayed() {
+    #[idempotent]
+    async fn proxied() -> Response {
+        let slow_end = async {
+            sleep(Duration::from_secs(4)).await;
+            None
+        };
+        Response::new(Body::new(Body::from("receipt").with_trailers(slow_end)))
+    }
+
+    let app = app(proxied, &Runs::default());
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    send(&app, keyed("/", "k", "")).await.assert_replayed(200);
+}
+
+#[tokio::test]
+async fn the_first_client_gets_the_events_and_trailers_that_are_not_recorded() {
+    #[idempotent]
+    async fn report(content_type: String) -> Response {
+        let trailers = HeaderMap::from_iter([(header::ETAG, 7.into())]);
+        let body = Body::from("data: 1").with_trailers(ready(Some(Ok(trailers))));
+        ([(header::CONTENT_TYPE, content_type)], Body::new(body)).into_response()
+    }
+
+    for content_type in ["text/event-stream", "text/plain"] {
+        let app = app(report, &Runs::default());
+        let request = || keyed("/", "k", content_type);
+        let first = app.clone().oneshot(request()).await.unwrap();
+        let body = first.collect().await.unwrap();
+        assert_eq!(body.trailers().unwrap()["etag"], "7");
+        assert_eq!(body.to_bytes(), "data: 1");
+        send(&app, request()).await.assert_fresh(409);
+    }
+}
+
+#[tokio::test]
+async fn a_body_that_http_would_not_send_does_not_prevent_the_replay() {
+    #[idempotent]
+    async fn proxied(status: String) -> Response {
+        let status: StatusCode = status.parse().unwrap();
+        (status, Verdict::Store, Body::new(Fails(None))).into_response()
+    }
+
+    for status in [204, 304] {
+        let app = app(proxied, &Runs::default());
+        let request = || keyed("/", "k", status.to_string());
+        send(&app, request()).await.assert_fresh(status);
+        send(&app, request()).await.assert_replayed(status);
     }
 }

@@ -1,7 +1,7 @@
 //! The option `shared_scope`: guests have no subject, so only their random keys separate them.
 
-use axum::{Router, routing::post};
-use idempotent_runtime::{Caller, IdempotencyLayer, Settings, idempotent};
+use axum::{Extension, Router, routing::post};
+use idempotent_runtime::{Caller, IdempotencyLayer, Settings, Subject, idempotent};
 use idempotent_tests::{
     by_key::ByKey as _,
     http::{InMemory, Reply, keyed, send},
@@ -67,4 +67,15 @@ async fn a_key_that_can_be_guessed_is_rejected() {
         let reply = as_guest(&app, "/checkout", key).await;
         assert_eq!(reply.problem(), "urn:idempotency:key-malformed", "{key}");
     }
+}
+
+#[tokio::test]
+async fn a_guest_who_signs_in_before_the_retry_gets_the_replay() {
+    let (_, app) = shop();
+    as_guest(&app, "/checkout", VERSION_4)
+        .await
+        .assert_fresh(200);
+    let signed_in = app.layer(Extension(Subject::new("alice")));
+    let retry = send(&signed_in, keyed("/checkout", VERSION_4, "")).await;
+    retry.assert_replayed(200);
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use axum::extract::Request;
 use idempotent_tests::http::{send, until};
 
 use crate::{
@@ -11,21 +12,33 @@ use crate::{
 
 on_both! {
     a_transaction_is_committed_although_its_client_has_left
+    a_transaction_without_a_key_outlives_its_client_too
     no_transaction_stays_open_whenever_a_client_leaves
 }
 
 async fn a_transaction_is_committed_although_its_client_has_left(service: OrderService) {
-    let request = order("k", "tea", "succeed", 250);
+    leave_during_the_run(&service, order("k", "tea", "succeed", 250)).await;
+    let body = order("k", "tea", "succeed", 250);
+    let again = send(&service.app, body).await;
+    again.assert_replayed(201);
+    assert_eq!((service.rows("tea").await, service.runs.count()), (1, 1));
+}
+
+async fn a_transaction_without_a_key_outlives_its_client_too(service: OrderService) {
+    let mut request = order("k", "tea", "succeed", 250);
+    request.headers_mut().remove("idempotency-key");
+    leave_during_the_run(&service, request).await;
+    assert_eq!(service.rows("tea").await, 1);
+}
+
+/// Returns after the run has ended.
+async fn leave_during_the_run(service: &OrderService, request: Request) {
     tokio::select! {
         biased;
         () = until(|| service.runs.count() == 1) => {}
         reply = send(&service.app, request) => unreachable!("the client leaves before {reply:?}"),
     }
     service.runtime.drain(Duration::from_mins(1)).await.unwrap();
-    let body = order("k", "tea", "succeed", 250);
-    let again = send(&service.app, body).await;
-    again.assert_replayed(201);
-    assert_eq!((service.rows("tea").await, service.runs.count()), (1, 1));
 }
 
 async fn no_transaction_stays_open_whenever_a_client_leaves(service: OrderService) {
