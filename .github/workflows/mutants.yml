@@ -1,0 +1,28 @@
+# Plants faults in the core of the library, and lists those that no test notices. Some of them are
+# harmless, so this is a report and not a gate. See "Mutants" in `tests/README.md`.
+name: Mutants
+
+on:
+  schedule:
+    - cron: "43 3 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  survivors:
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [0, 1, 2, 3, 4, 5, 6, 7]
+    timeout-minutes: 330
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: cargo install --locked cargo-mutants@27.1.0
+      # The exit code is 2 if a mutant survives, and 3 if a mutant makes a test hang.
+      - run: cargo mutants --in-place --shard ${{ matrix.shard }}/8 || [[ $? == [23] ]]
+      - name: List the survivors
+        run: sed 's/.*/- `&`/' mutants.out/missed.txt >>"$GITHUB_STEP_SUMMARY"
