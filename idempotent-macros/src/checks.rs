@@ -109,7 +109,7 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
 }
 
 /// If a handler returns `impl IntoResponse`, also inside a `Result` or a tuple, its signature does
-/// not show the type of the response. So this adds a check to the end of its body. The check
+/// not show the type of the response. So this adds a check after its body. The check
 /// compiles only if the response can be stored.
 pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStream {
     let Handler {
@@ -121,39 +121,35 @@ pub(crate) fn returned_value(handler: &Handler, body: TokenStream) -> TokenStrea
     if options.is_workflow || !types::contains_impl(returned) {
         return body;
     }
+    // The constant prevents `unused_braces`.
+    let body = function.block(quote!(const _: () = (); #body));
     let response = format_ident!("__idempotent_response");
-    let body = if matches!(returned, Type::ImplTrait(_)) {
-        function.block(body)
-    } else {
-        // An `async` block has no signature. This `return` never runs, but gives the block the type
-        // that `?` and coercions need. The constant prevents `unused_braces`.
-        let known = types::with_inferred_impls(returned);
-        let body = function.block(quote!(const _: () = (); #body));
-        function.block(quote! {
-            if let ::core::option::Option::Some(#response) = ::core::option::Option::None::<#known> {
-                return #response;
-            }
-            #body
-        })
-    };
-    // The span of this block must be in the user's body. Otherwise errors about captured variables
-    // do not name the variables.
-    let body = quote_spanned!(function.brace.span.open()=> async move #body);
     let at = Span::mixed_site().located_at(returned.span());
     let check = quote_spanned! {at=>
         __idempotent_bounds::require_replayable(
-            (&&&&&__idempotent_bounds::probe_of(&#response)).__idempotent_response(),
+            (&&&&&__idempotent_bounds::probe_of(&#response())).__idempotent_response(),
         );
     };
     let import = import(&options.runtime);
-    // `return` prevents `clippy::implicit_return`.
-    quote! {
-        let #response = #body.await;
-        {
+    // Only the first arm runs. The next two give `response` the type of the body's last expression
+    // and of its `return`s. An `async` block around the body would show that type too, but would
+    // change the order in which the arguments are dropped. `break` prevents `clippy::implicit_return`.
+    let arms = quote! {
+        0 => #body,
+        1 => '__idempotent_arm: { break '__idempotent_arm #response(); }
+        2 => return #response(),
+        _ => {
             #import
             #check
+            return #response();
         }
-        return #response;
+    };
+    // With a span in the user's code, lints about the body's last expression stay in place.
+    let zero = quote!(0_u8);
+    let run = quote_spanned!(function.brace.span.open()=> match #zero { #arms });
+    quote! {
+        let #response: fn() -> _ = || loop {};
+        #run
     }
 }
 

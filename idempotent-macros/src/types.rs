@@ -5,9 +5,8 @@ use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::{
     Error, GenericArgument, Generics, Lifetime, ParenthesizedGenericArguments, PathArguments,
-    TraitBound, Type, TypeFnPtr, TypeReference, TypeTuple, parse_quote,
+    TraitBound, Type, TypeFnPtr, TypeReference, TypeTuple,
     visit::{Visit, visit_trait_bound, visit_type_reference},
-    visit_mut::{VisitMut, visit_type_mut},
 };
 
 /// Response types of other crates that are streams, so they cannot be sent a second time. They are
@@ -33,25 +32,6 @@ pub(crate) fn may_be_steps(ty: &Type) -> bool {
 /// `impl Trait` is a different type.
 pub(crate) fn contains_impl(ty: &Type) -> bool {
     contains_ident(ty.to_token_stream(), "impl")
-}
-
-/// Replaces each `impl Trait` with `_`: `Result<_, E>` for `Result<impl IntoResponse, E>`.
-pub(crate) fn with_inferred_impls(ty: &Type) -> Type {
-    struct InferImpls;
-
-    impl VisitMut for InferImpls {
-        fn visit_type_mut(&mut self, ty: &mut Type) {
-            match ty {
-                // A macro can contain an `impl Trait` too.
-                Type::ImplTrait(_) | Type::Macro(_) if contains_impl(ty) => *ty = parse_quote!(_),
-                _ => visit_type_mut(self, ty),
-            }
-        }
-    }
-
-    let mut ty = ty.clone();
-    InferImpls.visit_type_mut(&mut ty);
-    ty
 }
 
 pub(crate) fn contains_ident(tokens: TokenStream, name: &str) -> bool {

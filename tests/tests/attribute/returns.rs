@@ -12,6 +12,7 @@ use axum::{
 };
 use idempotent_runtime::{Verdict, idempotent};
 use idempotent_tests::replay::{Answer, Post, protected};
+use parking_lot::Mutex;
 
 async fn answer(router: Router, body: &str) -> Answer {
     Post::json("/h", body)
@@ -280,4 +281,26 @@ async fn the_named_part_of_an_opaque_result_is_still_coerced() {
     }
     answers!(h, "" => 200 "small");
     answers!(h, "7" => 303 "");
+}
+
+#[tokio::test]
+async fn an_opaque_response_does_not_change_the_order_of_drops() {
+    static DROPPED: Mutex<Vec<&str>> = Mutex::new(Vec::new());
+    struct Guard(&'static str);
+    impl Drop for Guard {
+        fn drop(&mut self) {
+            DROPPED.lock().push(self.0);
+        }
+    }
+    #[idempotent]
+    async fn bare(lock: Guard, file: Guard, _body: String) -> impl IntoResponse {
+        [&lock, &file].len().to_string()
+    }
+    #[idempotent]
+    async fn nested(lock: Guard, file: Guard, _body: String) -> Result<impl IntoResponse, ()> {
+        Ok([&lock, &file].len().to_string())
+    }
+    drop(bare(Guard("lock"), Guard("file"), String::new().into()).await);
+    drop(nested(Guard("lock"), Guard("file"), String::new().into()).await);
+    assert_eq!(*DROPPED.lock(), ["file", "lock", "file", "lock"]);
 }
