@@ -100,7 +100,10 @@ async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
 /// Only the first duplicate has asked the store, and has seen the claim itself.
 #[tokio::test(start_paused = true)]
 async fn no_waiting_duplicate_fails_open() {
-    for fault in [Fault::Fail, Fault::Hang] {
+    for (operations, fault) in [
+        (Operation::ALL, Fault::Fail),
+        (&[Operation::Claim], Fault::Hang),
+    ] {
         let service = Service::default();
         let one = service.replica().next_run(Run::new().delay_ms(20_000));
         let two = service.replica();
@@ -108,7 +111,9 @@ async fn no_waiting_duplicate_fails_open() {
         until(|| service.runs.count() == 1).await;
         let duplicates = [(); 3].map(|()| two.spawn("/", "x"));
         sleep(millis(100)).await;
-        two.link.always(Operation::Claim, fault);
+        for &operation in operations {
+            two.link.always(operation, fault);
+        }
         for duplicate in duplicates {
             duplicate.await.unwrap().assert_fresh(409);
         }

@@ -103,10 +103,12 @@ pub(crate) async fn requests_with_other_keys_do_not_wait(service: Service) {
     let service = service.with_long_lease();
     let endless = Run::new().delay_ms(3_600_000);
     let replicas = [0, 1].map(|_| service.replica().other_runs(endless));
+    let start = Instant::now();
     let sent: Vec<_> = (0..50)
         .map(|n| spawn_with_retries(&replicas[n % 2], &n.to_string()))
         .collect();
     until(|| service.runs.count() == 50).await;
+    service.assert_within_if_paused(start, SECOND);
     assert!(!sent.iter().any(JoinHandle::is_finished));
 }
 
@@ -166,7 +168,7 @@ fn spawn_with_retries(replica: &Replica, key: &str) -> JoinHandle<Reply> {
     let deadline = Instant::now() + Duration::from_mins(1);
     tokio::spawn(async move {
         loop {
-            let reply = replica.spawn_with("/closed", &key, "tea").await.unwrap();
+            let reply = replica.spawn_with("/", &key, "tea").await.unwrap();
             if !matches!(reply.status.as_u16(), 409 | 503) || Instant::now() > deadline {
                 return reply;
             }
