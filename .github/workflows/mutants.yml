@@ -17,12 +17,15 @@ jobs:
       fail-fast: false
       matrix:
         shard: [0, 1, 2, 3, 4, 5, 6, 7]
-    timeout-minutes: 330
     steps:
       - uses: actions/checkout@v5
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo install --locked cargo-mutants@27.1.0
       # The exit code is 2 if a mutant survives, and 3 if a mutant makes a test hang.
       - run: cargo mutants --in-place --shard ${{ matrix.shard }}/8 || [[ $? == [23] ]]
-      - name: List the survivors
-        run: sed 's/.*/- `&`/' mutants.out/missed.txt >>"$GITHUB_STEP_SUMMARY"
+        timeout-minutes: 330
+      # On a slow machine, a survivor can look like a mutant that hangs.
+      - name: List the survivors and the timeouts
+        if: ${{ !cancelled() }}
+        run: grep . missed.txt timeout.txt | sed 's/.*/- `&`/' >>"$GITHUB_STEP_SUMMARY"
+        working-directory: mutants.out
