@@ -52,7 +52,9 @@ enum Progress {
     Succeeded(Arc<Record>),
     /// The store did not execute the claim of the leader, so the followers get a 503 too.
     StoreUnavailable,
-    Failed,
+    /// The leader has ended without a record. A follower may have missed `Running`, so this keeps
+    /// its fingerprint.
+    Failed(Option<Fingerprint>),
 }
 
 pub(super) enum FlightRole {
@@ -132,13 +134,12 @@ impl Drop for Leader {
     fn drop(&mut self) {
         let Request { engine, key, .. } = &*self.request;
         engine.flights.0.lock().remove(key);
-        let has_ended = !matches!(
-            *self.flight.progress.lock(),
-            Progress::Undecided | Progress::Running(_)
-        );
-        if !has_ended {
-            self.flight.set_progress(Progress::Failed);
-        }
+        let running = match *self.flight.progress.lock() {
+            Progress::Undecided => None,
+            Progress::Running(fingerprint) => fingerprint,
+            _ => return,
+        };
+        self.flight.set_progress(Progress::Failed(running));
     }
 }
 
@@ -172,12 +173,13 @@ impl Flight {
                 Progress::StoreUnavailable => {
                     return WaitOutcome::Reject(Rejection::StoreUnavailable);
                 }
-                Progress::Failed => {
+                Progress::Failed(fingerprint) => {
                     let saw_other_claim = self.saw_other_claim.load(Ordering::Relaxed);
-                    if saw_other_claim && clock::now() >= timer.deadline() {
-                        return WaitOutcome::Reject(Rejection::InFlight);
+                    if !saw_other_claim || clock::now() < timer.deadline() {
+                        return WaitOutcome::LeaderFailed { saw_other_claim };
                     }
-                    return WaitOutcome::LeaderFailed { saw_other_claim };
+                    // The time is over. The fingerprint decides how this request is rejected.
+                    fingerprint
                 }
             };
             if let Some(Err(rejection)) =

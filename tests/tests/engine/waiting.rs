@@ -162,3 +162,17 @@ async fn duplicates_do_not_ask_a_busy_store_one_after_another() {
     }
     assert_eq!(one.link.seen(Operation::Claim), 2);
 }
+
+/// The duplicate asks the store for both requests, and gives up as soon as it has the answer.
+#[tokio::test(start_paused = true)]
+async fn a_different_payload_gets_its_422_beside_a_duplicate_that_does_not_wait() {
+    let service = Service::default();
+    let one = service.replica().next_run(Run::new().delay_ms(2000));
+    let two = service.replica_with(Settings::default().wait(Duration::ZERO));
+    let first = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    let (duplicate, different) = tokio::join!(two.send("/", "x"), two.send("/", "y"));
+    duplicate.assert_fresh(409);
+    different.assert_fresh(422);
+    first.await.unwrap().assert_fresh(201);
+}
