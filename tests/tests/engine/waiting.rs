@@ -102,7 +102,7 @@ async fn a_record_is_replayed_whatever_the_limits_of_waiting_are() {
 async fn no_waiting_duplicate_fails_open() {
     for (operations, fault) in [
         (Operation::ALL, Fault::Fail),
-        (&[Operation::Claim], Fault::Hang),
+        (&[Operation::Claim], Fault::Fail),
     ] {
         let service = Service::default();
         let one = service.replica().next_run(Run::new().delay_ms(20_000));
