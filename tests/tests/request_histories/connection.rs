@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     process::{Fault, Process},
-    world::{REQUEST_HEADER, World},
+    world::{LEASE, REQUEST_HEADER, World},
 };
 
 tokio::task_local! {
@@ -96,6 +96,10 @@ impl Connection {
     async fn execute_put(self, key: StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
         let writer = self.writer_of(&entry);
         let is_claim = matches!(entry, Entry::Claim(_));
+        // The claim of a health check belongs to no request.
+        if is_claim && writer.is_some() && lifetime != LEASE {
+            self.world.log.report("a claim does not last for one lease");
+        }
         let put = self.world.store.put(&key, entry, lifetime).await?;
         let is_written = matches!(put, Put::Written { .. });
         let kind = if is_claim { "claim" } else { "record" };

@@ -12,6 +12,8 @@ use crate::world::{Ending, Facts, LEASE, REQUEST_HEADER, RETENTION, Request};
 const RECOVERY_TIME: Duration = Duration::from_millis(1500);
 /// Without a fault, a few commands to the store take less than this.
 const COMMAND_TIME: Duration = Duration::from_millis(50);
+/// A replica with a waiting duplicate asks the store at least this often.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 type Checked<T = ()> = Result<T, &'static str>;
 
@@ -30,7 +32,14 @@ impl Request {
             |end: Option<Instant>| end.is_some_and(|end| end + COMMAND_TIME < time);
         let is_over = is_long_before(self.closed_at)
             && self.run.is_none_or(|run| is_long_before(run.ended_at));
-        !is_over || self.has_effect() || self.has_met_fault()
+        // After a fault, a claim can stay until its lease ends. The claims of a request that has
+        // failed open may be unknown.
+        let has_lease = self
+            .claimed_at
+            .last()
+            .is_some_and(|claimed| time <= *claimed + LEASE + POLL_INTERVAL);
+        let has_failed_open = self.run.is_some_and(|run| !run.is_guarded);
+        !is_over || self.has_effect() || (self.has_met_fault() && (has_lease || has_failed_open))
     }
 }
 
@@ -46,7 +55,15 @@ impl Facts {
     }
 
     fn has_lost_data_of(&self, request: &Request) -> bool {
-        self.data_lost_at >= Some(request.sent_at)
+        self.data_lost_at >= Some(request.recorded_at.unwrap_or(request.sent_at))
+    }
+
+    /// False if `request` had certainly no claim at `time` or later.
+    fn may_have_claim_at(&self, request: &Request, time: Instant) -> bool {
+        let has_begun = request.run.is_some() || !request.claimed_at.is_empty();
+        let is_recorded = request.recorded_at.is_some_and(|recorded| recorded < time)
+            && !self.has_lost_data_of(request);
+        has_begun && !is_recorded && request.may_hold_key_at(time)
     }
 
     /// Call this when a handler begins. If it is a second run, returns why the guide allows that.
@@ -87,7 +104,7 @@ impl Facts {
                 require(!has_pending_record, "a replica forgets its own record")?;
             }
             reason = Some(match claimed_at {
-                Some(_) if self.has_lost_data_of(first) || self.has_lost_data_of(request) => {
+                Some(claimed_at) if self.is_excused_by_data_loss(first, claimed_at) => {
                     "the store has lost its data"
                 }
                 Some(claimed_at) => self.why_key_was_free(first, claimed_at)?,
@@ -95,6 +112,12 @@ impl Facts {
             });
         }
         Ok(reason)
+    }
+
+    /// True if the store has lost the entry of `first`, or the claim that a duplicate got at `time`.
+    fn is_excused_by_data_loss(&self, first: &Request, time: Instant) -> bool {
+        let recorded_at = first.recorded_at.filter(|recorded| *recorded < time);
+        self.data_lost_at >= Some(recorded_at.unwrap_or(first.sent_at).min(time))
     }
 
     /// Explains how a duplicate of `first` could claim the key at `time`.
@@ -131,10 +154,9 @@ impl Facts {
             .get(REQUEST_HEADER)
             .ok_or("a header is lost")?;
         let number: usize = number.to_str().unwrap().parse().unwrap();
-        require(
-            reply.text().trim_end() == format!("order {number}"),
-            "a body is changed",
-        )?;
+        let run = self.requests[number].run.unwrap();
+        require(reply.status == run.status, "a status is changed")?;
+        require(reply.text() == run.body(number), "a body is changed")?;
         let has_cookie = reply.headers.contains_key("set-cookie");
         require(
             has_cookie != reply.is_replay(),
@@ -151,7 +173,7 @@ impl Facts {
             first.payload == request.payload,
             "a replay is of another payload",
         )?;
-        let is_success = first.ending() == Some(Ending::Success) && reply.status == 201;
+        let is_success = first.ending() == Some(Ending::Success);
         require(is_success, "a replay is not a recorded success")
     }
 
@@ -165,12 +187,26 @@ impl Facts {
             }
         };
         match (status, problem) {
+            (409, "in-flight") if request.has_met_fault() => require(
+                self.duplicates(request)
+                    .any(|other| other.has_met_fault() || other.may_hold_key_at(request.sent_at)),
+                "a free key is in flight",
+            ),
             (409, "in-flight") => {
-                require(holders.next().is_some(), "a free key is in flight")?;
-                let limits = request.wait..request.wait + COMMAND_TIME;
-                let has_waited = limits.contains(&request.sent_at.elapsed());
+                let last_poll = Instant::now() - POLL_INTERVAL - COMMAND_TIME;
+                // While the claim of a failure is being released, any payload waits for the key.
+                let is_awaited = |other: &Request| {
+                    let has_failed = !other.is_running() && !other.has_effect();
+                    (other.payload == request.payload || has_failed)
+                        && self.may_have_claim_at(other, last_poll)
+                };
                 require(
-                    has_waited || request.has_met_fault(),
+                    self.duplicates(request).any(is_awaited),
+                    "a key is in flight, although no duplicate has its claim",
+                )?;
+                let limits = request.wait..request.wait + COMMAND_TIME;
+                require(
+                    limits.contains(&request.sent_at.elapsed()),
                     "a duplicate ignores `wait`",
                 )
             }

@@ -25,10 +25,11 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     connection::{Connection, REQUEST},
     process::{Process, STORE_GRACE_PERIOD},
-    world::{Ending, LEASE, Operation, Payload, REQUEST_HEADER, RETENTION, Request, Run, World},
+    world::{
+        Ending, LEASE, MAX_RESPONSE_BYTES, Operation, Payload, REQUEST_HEADER, RETENTION, Request,
+        Run, World,
+    },
 };
-
-const MAX_RESPONSE_BYTES: usize = 100;
 
 #[derive(Clone)]
 pub(crate) struct Replica {
@@ -203,6 +204,11 @@ async fn run_handler(world: &World, plan: Plan, context: &IdempotencyContext) ->
     let mut run = Run {
         is_guarded: context.is_guarded(),
         ending: plan.ending,
+        status: match plan.ending {
+            Ending::Success | Ending::LargeResponse => 201,
+            Ending::UnknownOutcome => 504,
+            Ending::Failure | Ending::Panic => world.choose(&[303, 400, 502]),
+        },
         ended_at: None,
     };
     begin_run(world, number, run);
@@ -216,21 +222,11 @@ async fn run_handler(world: &World, plan: Plan, context: &IdempotencyContext) ->
         (REQUEST_HEADER, number.to_string()),
         ("set-cookie", "session=1".to_owned()),
     ];
-    let body = format!("order {number}");
+    let status = StatusCode::from_u16(run.status).unwrap();
+    let response = (status, headers, run.body(number)).into_response();
     match plan.ending {
-        Ending::Success => (StatusCode::CREATED, headers, body).into_response(),
-        Ending::LargeResponse => (headers, body + &" ".repeat(MAX_RESPONSE_BYTES)).into_response(),
-        Ending::UnknownOutcome => (
-            StatusCode::GATEWAY_TIMEOUT,
-            Verdict::OutcomeUnknown,
-            headers,
-            body,
-        )
-            .into_response(),
-        Ending::Failure => {
-            let status = StatusCode::from_u16(world.choose(&[303, 400, 502])).unwrap();
-            (status, headers, body).into_response()
-        }
+        Ending::Success | Ending::LargeResponse | Ending::Failure => response,
+        Ending::UnknownOutcome => (Verdict::OutcomeUnknown, response).into_response(),
         // Unlike `panic!`, this prints nothing.
         Ending::Panic => resume_unwind(Box::new("the handler panics")),
     }

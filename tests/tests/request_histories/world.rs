@@ -11,6 +11,7 @@ use crate::process::Process;
 
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
 pub(crate) const RETENTION: Duration = Duration::from_hours(1);
+pub(crate) const MAX_RESPONSE_BYTES: usize = 100;
 
 /// Each response of a handler has the number of its request in this header.
 pub(crate) const REQUEST_HEADER: &str = "x-request";
@@ -101,7 +102,19 @@ pub(crate) struct Run {
     pub(crate) is_guarded: bool,
     /// How the handler has ended or will end.
     pub(crate) ending: Ending,
+    pub(crate) status: u16,
     pub(crate) ended_at: Option<Instant>,
+}
+
+impl Run {
+    /// The body of the response, if this is the run of the request `number`.
+    pub(crate) fn body(self, number: usize) -> String {
+        let body = format!("order {number}");
+        match self.ending {
+            Ending::LargeResponse => body.repeat(MAX_RESPONSE_BYTES),
+            _ => body,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
