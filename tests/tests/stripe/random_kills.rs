@@ -159,6 +159,7 @@ impl Run<'_> {
             while let open @ MAX_OPEN_ORDERS.. = self.open_orders().await {
                 eventually("an order ends", async || self.open_orders().await < open).await;
             }
+            self.until_no_workflow_keeps_dying().await;
             let name = format!("subscriber-{group}");
             let subscriber = self.shop.add_account(&name, "customer").await;
             let method = [Method::Card, Method::Card, Method::DeclinedCard][group % 3];
@@ -173,6 +174,18 @@ impl Run<'_> {
             self.shop.kill_replica(random.below(2)).await;
             self.shop.start_replica().await;
         }
+    }
+
+    /// On a slow machine, each kill can hit the same step. The library would then suspect its input, and
+    /// hold the workflow back for minutes.
+    async fn until_no_workflow_keeps_dying(&self) {
+        eventually("each workflow that has died twice goes on", async || {
+            sleep(Duration::from_millis(100)).await;
+            let journals = self.shop.open_journals().await;
+            let mut workflows = journals.into_iter().filter_map(|journal| journal.workflow);
+            workflows.all(|workflow| workflow.lost_attempts < 2)
+        })
+        .await;
     }
 
     /// Returns the order and the amount of a partial refund.

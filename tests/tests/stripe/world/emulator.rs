@@ -8,6 +8,12 @@ use reqwest::Client;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
+/// The emulator saves all its objects to a file whenever it adds one. On a slow machine, requests
+/// would then time out, and each of their retries would add another object.
+const RUN_WITHOUT_SAVING: &str = "import pickle, runpy
+pickle.dump = lambda *args, **options: None
+runpy.run_module('localstripe', run_name='__main__')";
+
 pub(super) type Answer = (StatusCode, Value);
 
 /// A way to pay.
@@ -43,7 +49,7 @@ impl Emulator {
     pub(super) async fn start() -> Self {
         let port = free_port();
         let process = Command::new(workspace().join("target/localstripe/bin/python"))
-            .args(["-m", "localstripe", "--from-scratch", "--port"])
+            .args(["-c", RUN_WITHOUT_SAVING, "--from-scratch", "--port"])
             .arg(port.to_string())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
