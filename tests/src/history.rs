@@ -55,9 +55,14 @@ impl Histories {
         );
     }
 
-    /// Runs a twentieth of the histories twice, and compares their logs.
+    /// Runs a twentieth of the histories twice, or the one that `HISTORY_SEED` names, and
+    /// compares their logs.
     pub fn assert_repeatable(&self) {
-        for seed in 0..self.chosen_count() / 20 {
+        let seeds = match number("HISTORY_SEED") {
+            Some(seed) => seed..seed + 1,
+            None => 0..self.chosen_count() / 20,
+        };
+        for seed in seeds {
             let [first, second] = [seed; 2].map(self.run);
             let difference = first
                 .lines()

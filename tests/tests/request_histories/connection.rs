@@ -108,10 +108,11 @@ impl Connection {
         ));
         if let Some(writer) = writer {
             let request = &mut self.world.facts.lock().requests[writer];
-            if !is_claim {
-                request.recorded_at.get_or_insert_with(Instant::now);
-            } else if is_written {
+            if is_claim && is_written {
                 request.claimed_at.push(Instant::now());
+            } else if !is_claim && request.recorded_at.is_none() {
+                request.recorded_at = Some(Instant::now());
+                request.is_overtaken = !is_written;
             }
         }
         Ok(put)

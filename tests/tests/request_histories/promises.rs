@@ -10,6 +10,8 @@ use crate::world::{Ending, Facts, LEASE, REQUEST_HEADER, RETENTION, Request};
 /// A replica works normally again this long after a fault. A command that hangs and the pause
 /// between two probes take up to half a second each.
 const RECOVERY_TIME: Duration = Duration::from_millis(1500);
+/// A replica sends a record again at least this often.
+const MAX_WRITE_BACKOFF: Duration = Duration::from_secs(1);
 /// Without a fault, a few commands to the store take less than this.
 const COMMAND_TIME: Duration = Duration::from_millis(50);
 /// A replica with a waiting duplicate asks the store at least this often.
@@ -24,6 +26,14 @@ fn require(holds: bool, violation: &'static str) -> Checked {
 impl Request {
     fn has_met_fault(&self) -> bool {
         self.process.had_fault_since(self.sent_at - RECOVERY_TIME)
+    }
+
+    /// The last time until `time` at which the store wrote or renewed its claim.
+    fn last_claim_until(&self, time: Instant) -> Option<Instant> {
+        self.claimed_at
+            .iter()
+            .copied()
+            .rfind(|claimed| *claimed <= time)
     }
 
     /// False if this request had certainly released its key at `time`.
@@ -64,6 +74,17 @@ impl Facts {
         let is_recorded = request.recorded_at.is_some_and(|recorded| recorded < time)
             && !self.has_lost_data_of(request);
         has_begun && !is_recorded && request.may_hold_key_at(time)
+    }
+
+    /// True if the record of a duplicate had won over that of `other` before `request` was sent, and the
+    /// replica of `request` must know this.
+    fn is_overtaken_for(&self, other: &Request, request: &Request) -> bool {
+        other.is_overtaken
+            && other.recorded_at < Some(request.sent_at - COMMAND_TIME)
+            && !self.has_lost_data_of(other)
+            && !request
+                .process
+                .had_fault_since(other.sent_at - RECOVERY_TIME)
     }
 
     /// Call this when a handler begins. If it is a second run, returns why the guide allows that.
@@ -117,7 +138,8 @@ impl Facts {
     /// True if the store has lost the entry of `first`, or the claim that a duplicate got at `time`.
     fn is_excused_by_data_loss(&self, first: &Request, time: Instant) -> bool {
         let recorded_at = first.recorded_at.filter(|recorded| *recorded < time);
-        self.data_lost_at >= Some(recorded_at.unwrap_or(first.sent_at).min(time))
+        let written_at = recorded_at.or_else(|| first.last_claim_until(time));
+        self.data_lost_at >= Some(written_at.unwrap_or(first.sent_at).min(time))
     }
 
     /// Explains how a duplicate of `first` could claim the key at `time`.
@@ -131,12 +153,19 @@ impl Facts {
         }
         let was_recorded = first.recorded_at.is_some_and(|recorded| recorded < time);
         require(!was_recorded, "a handler runs although a record was stored")?;
+        let recently = time - RECOVERY_TIME - MAX_WRITE_BACKOFF;
+        let ended_at = first.run.and_then(|run| run.ended_at);
+        let is_record_due = first.has_effect() && ended_at < Some(recently);
+        require(
+            !is_record_due || first.process.had_fault_between(recently, time),
+            "a healthy replica does not store its record",
+        )?;
+        let lease_end = first.last_claim_until(time).map(|claimed| claimed + LEASE);
+        require(lease_end <= Some(time), "a duplicate runs during the lease")?;
         if first.run.is_some_and(|run| !run.is_guarded) {
             return Ok("the first run had failed open");
         }
-        let last_renewal = first.claimed_at.iter().rfind(|renewed| **renewed <= time);
-        let lease_end = *last_renewal.ok_or("two requests have a claim")? + LEASE;
-        require(lease_end <= time, "a duplicate runs during the lease")?;
+        let lease_end = lease_end.ok_or("two requests have a claim")?;
         let was_cut_off = first
             .process
             .had_fault_between(lease_end - RECOVERY_TIME, lease_end);
@@ -173,6 +202,10 @@ impl Facts {
             first.payload == request.payload,
             "a replay is of another payload",
         )?;
+        require(
+            !self.is_overtaken_for(first, request),
+            "a replay is not of the first record",
+        )?;
         let is_success = first.ending() == Some(Ending::Success);
         require(is_success, "a replay is not a recorded success")
     }
@@ -180,7 +213,8 @@ impl Facts {
     fn check_rejection(&self, request: &Request, status: u16, problem: &str) -> Checked {
         let mut holders = self
             .duplicates(request)
-            .filter(|other| other.may_hold_key_at(request.sent_at));
+            .filter(|other| other.may_hold_key_at(request.sent_at))
+            .filter(|other| !self.is_overtaken_for(other, request));
         let ended_with = |ending| {
             move |first: &Request| {
                 first.ending() == Some(ending) && first.payload == request.payload

@@ -149,6 +149,7 @@ impl Replica {
             saw_other_claim: false,
             run: None,
             recorded_at: None,
+            is_overtaken: false,
         });
         number
     }

@@ -95,6 +95,8 @@ pub(crate) struct Request {
     pub(crate) run: Option<Run>,
     /// When its record first reached the store.
     pub(crate) recorded_at: Option<Instant>,
+    /// True if the store has rejected its record, because a duplicate had stored one first.
+    pub(crate) is_overtaken: bool,
 }
 
 #[derive(Clone, Copy)]
