@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::http::{Reply, Runs, keyed, send};
+use crate::http::{Reply, Runs, keyed, send, until};
 
 /// The lease of each request, unless a test chooses another one. Claims are renewed every second.
 pub const LEASE: Duration = Duration::from_secs(3);
@@ -64,6 +64,7 @@ pub struct Replica {
 #[must_use]
 pub struct Run {
     delay: Duration,
+    awaited_runs: usize,
     status: u16,
     panics: bool,
 }
@@ -79,6 +80,7 @@ impl Run {
     pub fn new() -> Self {
         Self {
             delay: Duration::ZERO,
+            awaited_runs: 0,
             status: 201,
             panics: false,
         }
@@ -87,6 +89,12 @@ impl Run {
     /// The handler first sleeps for this number of milliseconds.
     pub fn delay_ms(mut self, millis: u64) -> Self {
         self.delay = Duration::from_millis(millis);
+        self
+    }
+
+    /// The handler ends only after this many runs have begun, on all replicas together.
+    pub fn until_runs(mut self, runs: usize) -> Self {
+        self.awaited_runs = runs;
         self
     }
 
@@ -120,6 +128,7 @@ impl Work {
         let plan = self.plans.lock().pop_front();
         let plan = plan.unwrap_or_else(|| *self.other_runs.lock());
         sleep(plan.delay).await;
+        until(|| self.service.runs.count() >= plan.awaited_runs).await;
         assert!(!plan.panics, "the test has planned this panic");
         let status = StatusCode::from_u16(plan.status).expect("a status has three digits");
         if status.is_success() {

@@ -101,15 +101,16 @@ pub(crate) async fn a_duplicate_at_the_end_of_a_run_does_not_run(service: Servic
 
 pub(crate) async fn requests_with_other_keys_do_not_wait(service: Service) {
     let service = service.with_long_lease();
-    let endless = Run::new().delay_ms(3_600_000);
-    let replicas = [0, 1].map(|_| service.replica().other_runs(endless));
+    let replicas = [0, 1].map(|_| service.replica().other_runs(Run::new().until_runs(50)));
     let start = Instant::now();
     let sent: Vec<_> = (0..50)
         .map(|n| spawn_with_retries(&replicas[n % 2], &n.to_string()))
         .collect();
-    until(|| service.runs.count() == 50).await;
+    for reply in sent {
+        reply.await.unwrap().assert_fresh(201);
+    }
     service.assert_within_if_paused(start, SECOND);
-    assert!(!sent.iter().any(JoinHandle::is_finished));
+    assert_eq!(service.runs.count(), 50);
 }
 
 pub(crate) async fn another_body_is_rejected(service: Service) {
