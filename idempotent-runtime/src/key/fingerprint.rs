@@ -117,11 +117,7 @@ impl Fingerprint {
     /// The part of the digest that does not depend on the JSON fields in the option `ignore(..)` of
     /// the handler. A retry may change these fields.
     fn canonical_part(&self) -> &[u8] {
-        if self.scheme == RAW {
-            &self.digest
-        } else {
-            self.digest.split_at(HALF).1
-        }
+        self.digest.split_at(HALF).1
     }
 
     pub(crate) fn compare(&self, other: &Self) -> Payloads {

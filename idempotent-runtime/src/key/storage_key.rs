@@ -177,15 +177,11 @@ impl Scope {
         (*self.caller.first()? != Part::Shared as u8).then_some(&self.caller)
     }
 
-    /// A digest of the [`individual_caller`](Self::individual_caller), for the store.
+    /// A digest of the [`individual_caller`](Self::individual_caller), for the store. Only workflows
+    /// use it. Their caller is never a password, which a reader of the digest could guess.
     pub(crate) fn caller_id(&self) -> Option<CallerId> {
         let caller = self.individual_caller()?;
-        let mut id: CallerId = *Sha256::digest(caller).first_chunk()?;
-        if caller.starts_with(&[Part::Basic as u8]) {
-            // With a longer digest, whoever reads the store could confirm a guessed password.
-            id[2..].fill(0);
-        }
-        Some(id)
+        Sha256::digest(caller).first_chunk().copied()
     }
 
     /// Computes the storage key. `name` replaces the route.
