@@ -4,7 +4,9 @@ use std::{fmt, time::Duration};
 
 use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest, Sha256};
-use sqlx::{MySqlConnection, MySqlPool};
+use sqlx::{
+    Connection as _, Executor as _, MySql, MySqlConnection, MySqlPool, pool::PoolConnection,
+};
 
 /// A duplicate that arrives later than this writes again.
 pub(crate) const RETENTION: Duration = Duration::from_hours(7 * 24);
@@ -50,7 +52,7 @@ impl Receipt {
     /// `pool` must connect to the primary.
     ///
     /// An `Ok` of `write` commits together with the receipt, and an `Err` rolls both back. `write`
-    /// must return each database error: after a deadlock, its next statement would commit alone.
+    /// must return each database error: after most errors, its other statements could still commit.
     pub(crate) async fn write_once<T, E>(
         &self,
         pool: &MySqlPool,
@@ -60,7 +62,24 @@ impl Receipt {
         T: Serialize + DeserializeOwned,
         E: From<ReceiptError>,
     {
-        let mut tx = pool.begin().await.map_err(ReceiptError::Database)?;
+        let mut session = WithoutAutocommit::acquire(pool)
+            .await
+            .map_err(ReceiptError::Database)?;
+        let result = self.write_on(&mut session.connection, write).await;
+        session.release().await;
+        result
+    }
+
+    async fn write_on<T, E>(
+        &self,
+        connection: &mut MySqlConnection,
+        write: impl AsyncFnOnce(&mut MySqlConnection) -> Result<T, E>,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        E: From<ReceiptError>,
+    {
+        let mut tx = connection.begin().await.map_err(ReceiptError::Database)?;
 
         // The insert comes first. A duplicate waits here until the first run has ended, so the
         // checks in `write` never see the effect of that run.
@@ -68,7 +87,7 @@ impl Receipt {
         if !is_first {
             // The snapshot of this transaction may be older than the receipt.
             tx.rollback().await.map_err(ReceiptError::Database)?;
-            return Ok(self.read_result(pool).await?);
+            return Ok(self.read_result(connection).await?);
         }
 
         // An early return drops the transaction, which rolls it back.
@@ -99,20 +118,28 @@ impl Receipt {
         result: &impl Serialize,
     ) -> Result<(), ReceiptError> {
         let json = serde_json::to_vec(result).map_err(ReceiptError::Json)?;
-        sqlx::query("UPDATE receipts SET result = ? WHERE id = ?")
+        let updated = sqlx::query("UPDATE receipts SET result = ? WHERE id = ? AND result IS NULL")
             .bind(json)
             .bind(self.id.as_slice())
             .execute(connection)
             .await
             .map_err(ReceiptError::Database)?;
+        // After a deadlock that `write` has ignored, the receipt is missing or belongs to a
+        // duplicate. `COMMIT` would still succeed.
+        if updated.rows_affected() == 0 {
+            return Err(ReceiptError::RolledBack);
+        }
         Ok(())
     }
 
-    async fn read_result<T: DeserializeOwned>(&self, pool: &MySqlPool) -> Result<T, ReceiptError> {
+    async fn read_result<T: DeserializeOwned>(
+        &self,
+        connection: &mut MySqlConnection,
+    ) -> Result<T, ReceiptError> {
         let (payload, json): (Vec<u8>, Vec<u8>) =
             sqlx::query_as("SELECT payload, result FROM receipts WHERE id = ?")
                 .bind(self.id.as_slice())
-                .fetch_one(pool)
+                .fetch_one(connection)
                 .await
                 .map_err(ReceiptError::Database)?;
         if payload != self.payload {
@@ -120,6 +147,39 @@ impl Receipt {
         }
         // The error of `serde_json` can quote the result, which must not be logged.
         serde_json::from_slice(&json).map_err(|_| ReceiptError::UnreadableResult)
+    }
+}
+
+/// A connection on which only `COMMIT` commits. A deadlock ends the transaction, and with autocommit,
+/// each later statement would commit at once, without a receipt.
+struct WithoutAutocommit {
+    connection: PoolConnection<MySql>,
+    is_restored: bool,
+}
+
+impl WithoutAutocommit {
+    async fn acquire(pool: &MySqlPool) -> sqlx::Result<Self> {
+        let mut session = Self {
+            connection: pool.acquire().await?,
+            is_restored: false,
+        };
+        session.connection.execute("SET autocommit = 0").await?;
+        Ok(session)
+    }
+
+    async fn release(mut self) {
+        // The `SET` alone would commit an open transaction.
+        let restored = self.connection.execute("ROLLBACK; SET autocommit = 1");
+        self.is_restored = restored.await.is_ok();
+    }
+}
+
+/// Other users of the pool rely on autocommit, also if this request is cancelled.
+impl Drop for WithoutAutocommit {
+    fn drop(&mut self) {
+        if !self.is_restored {
+            self.connection.close_on_drop();
+        }
     }
 }
 
@@ -160,6 +220,8 @@ pub(crate) enum ReceiptError {
     KeyReused,
     /// The write may have committed. Answer with a 5xx, so that the client retries with its key.
     Database(sqlx::Error),
+    /// The database has rolled the transaction back, but `write` has returned `Ok`. Answer with a 5xx.
+    RolledBack,
     /// The input or the result cannot be converted to JSON.
     Json(serde_json::Error),
     /// The write has committed, but its stored result does not have the expected type.
@@ -171,6 +233,10 @@ impl fmt::Display for ReceiptError {
         match self {
             Self::KeyReused => f.write_str("the key was already used with a different payload"),
             Self::Database(error) => write!(f, "the transaction of a receipt has failed: {error}"),
+            Self::RolledBack => f.write_str(
+                "the transaction of a receipt was rolled back, but its closure has succeeded: return \
+                 each database error",
+            ),
             Self::Json(error) => write!(f, "the JSON of a receipt cannot be converted: {error}"),
             Self::UnreadableResult => f.write_str("the result in a receipt has an unexpected type"),
         }

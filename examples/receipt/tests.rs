@@ -296,6 +296,60 @@ async fn a_deadlock_gets_a_500_and_its_retry_succeeds() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_closure_that_ignores_a_rollback_gets_an_error_and_changes_nothing() {
+    let service = Service::start().await;
+    for (key, has_duplicate, result_of_retry) in [("a", false, 3), ("b", true, 2)] {
+        let receipt = Receipt::new("charge", "ann", key, &30).unwrap();
+        let write = async |result: u8| {
+            let written =
+                receipt.write_once::<_, ReceiptError>(&service.pool, async |_| Ok(result));
+            written.await.unwrap()
+        };
+        let first = receipt.write_once(&service.pool, async |connection| {
+            // A deadlock does the same.
+            sqlx::raw_sql("ROLLBACK")
+                .execute(&mut *connection)
+                .await
+                .unwrap();
+            let debit = sqlx::query("UPDATE accounts SET balance = balance - 30");
+            debit.execute(connection).await.unwrap();
+            if has_duplicate {
+                write(2).await;
+            }
+            Ok(1)
+        });
+        assert!(matches!(first.await, Err(ReceiptError::RolledBack)));
+        assert_eq!(write(3).await, result_of_retry);
+        assert_eq!(service.balances().await, [100, 100]);
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn the_pool_keeps_its_autocommit_after_a_write_and_after_a_cancellation() {
+    let mut service = Service::start().await;
+    let options = service.pool.options().clone().max_connections(1);
+    service.pool = options.connect_lazy_with((*service.pool.connect_options()).clone());
+    for (key, is_cancelled) in [("a", false), ("b", true)] {
+        let receipt = Receipt::new("charge", "ann", key, &30).unwrap();
+        let cancel = tokio::sync::Notify::new();
+        let write = receipt.write_once::<_, ReceiptError>(&service.pool, async |_| {
+            if is_cancelled {
+                cancel.notify_one();
+                std::future::pending::<()>().await;
+            }
+            Ok(())
+        });
+        tokio::select! {
+            written = write => written.unwrap(),
+            () = cancel.notified() => {}
+        }
+        assert_eq!(service.count("SELECT @@autocommit").await, 1, "{key}");
+    }
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn another_caller_with_the_same_key_has_a_receipt_of_its_own() {
     let service = Service::start().await;
     service.transfer("a", THIRTY_TO_BOB).await.assert_fresh(201);
