@@ -17,7 +17,7 @@ use crate::{
     settings::{IsolationLevel, MessageBusSettings, Transport, in_bounds},
     store::{
         Migration, SqlDatabase, Table,
-        sql::{Schema, SqlPool as _, SqlTable, TIMEOUT, migration_file, migration_functions},
+        sql::{Schema, SqlPool as _, SqlTable, migration_file, migration_functions},
     },
     telemetry::background::BackgroundTask,
     transaction::{Tx, TxOwner},
@@ -223,7 +223,7 @@ impl<DB: SqlDatabase> Inbox<DB> {
         };
         match handler(tx).await {
             Ok(value) => {
-                transaction.commit(TIMEOUT).await?;
+                transaction.commit().await?;
                 Ok(Some(value))
             }
             Err(error) => {
@@ -391,6 +391,6 @@ impl<DB: SqlDatabase> InboxTransaction<DB> {
     /// skipped.
     pub async fn complete(self) -> Outcome {
         drop(self.tx);
-        Ok(self.transaction.commit(TIMEOUT).await?)
+        Ok(self.transaction.commit().await?)
     }
 }

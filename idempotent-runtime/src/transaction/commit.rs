@@ -1,6 +1,6 @@
 //! Begins and ends the transaction of a handler.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{io, pin::pin, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use scopeguard::{ScopeGuard, guard};
 use sqlx::{Connection as _, SqlSafeStr as _, Transaction, error::DatabaseError};
@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::{Tx, TxReceiver};
 use crate::{
+    clock,
     error::StoreError,
     key::StorageKey,
     settings::IsolationLevel,
@@ -17,11 +18,14 @@ use crate::{
             Dialect, Role, RoleChange, SqlErrorKind, SqlPool as _, Statement, TIMEOUT, WritePermit,
             is_access_denied, reason, source,
             sqlx_internals::{TransactionManager as _, close, depth},
-            within, within_or_close,
+            within,
         },
     },
 };
 
+/// A commit runs the deferred triggers and constraints of the application, and may wait for their
+/// locks. So it gets much more time than a statement of the library.
+const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
 const LOCKED_ROW_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Switches to the role `$1` and its `search_path` `$2` until the end of the transaction. Returns
@@ -94,16 +98,13 @@ impl<DB: SqlDatabase> TxOwner<DB> {
     ///
     /// After an error of the kind [`Unavailable`](crate::store::StoreErrorKind::Unavailable), the
     /// transaction may have been committed. After any other error, it was not committed.
-    pub(crate) async fn commit(mut self, limit: Duration) -> Result<(), StoreError> {
+    pub(crate) async fn commit(mut self) -> Result<(), StoreError> {
         let (transaction, _permit) = self.take().await?;
         let mut transaction = guard(transaction, close::<DB>);
         let committed = async {
             check_savepoints::<DB>(&transaction)?;
             let committed = DB::run(&mut transaction, COMMIT.sql::<DB>().into_sql_str());
-            within(limit, committed)
-                .await
-                .map(drop)
-                .map_err(not_committed)
+            wait_for_commit(committed).await.map(drop)
         };
         let committed = committed.await;
         let transaction = ScopeGuard::into_inner(transaction);
@@ -132,9 +133,7 @@ impl<DB: SqlDatabase> TxOwner<DB> {
             return Err(error);
         }
         tracing::trace!(%key, "committing the transaction");
-        within_or_close::<DB, _>(transaction.commit())
-            .await
-            .map_err(not_committed)?;
+        commit_or_close(transaction).await?;
         tracing::trace!(%key, "committed the transaction");
         Ok(())
     }
@@ -159,9 +158,7 @@ impl<DB: SqlDatabase> TxOwner<DB> {
         let swap = within(TIMEOUT + new.transfer_time(), swap).await;
         let transaction = ScopeGuard::into_inner(transaction);
         if let Ok(Swap::Written { .. }) = swap {
-            within_or_close::<DB, _>(transaction.commit())
-                .await
-                .map_err(not_committed)?;
+            commit_or_close(transaction).await?;
         } else {
             roll_back(transaction).await;
         }
@@ -294,6 +291,26 @@ fn check_savepoints<DB: SqlDatabase>(connection: &DB::Connection) -> Result<(), 
          open, has failed or was cancelled: commit or drop each savepoint, and return an error if \
          `savepoint` fails",
     ))
+}
+
+/// If the commit fails or this future is dropped, the connection is closed.
+async fn commit_or_close<DB: SqlDatabase>(
+    transaction: Transaction<'static, DB>,
+) -> store::Result<()> {
+    let mut commit = guard(Box::pin(transaction.commit()), close::<DB>);
+    wait_for_commit(&mut *commit).await
+}
+
+async fn wait_for_commit<T>(commit: impl Future<Output = sqlx::Result<T>>) -> store::Result<T> {
+    match clock::suspend_aware_timeout(COMMIT_TIMEOUT, pin!(commit)).await {
+        Some(reply) => reply.map_err(not_committed),
+        None => Err(StoreError::unavailable(format!(
+            "the database has not answered the commit within {COMMIT_TIMEOUT:?}: look for a slow \
+             deferred trigger or constraint, a synchronous standby that is down, or a lost connection"
+        ))
+        // By this source, a consumer knows that the message is not at fault.
+        .explaining(sqlx::Error::Io(io::ErrorKind::TimedOut.into()))),
+    }
 }
 
 /// The error if a commit fails or times out.

@@ -26,10 +26,6 @@ use crate::{
     },
 };
 
-/// How long a request without a key waits for the reply to its commit. Its client cannot find out
-/// later whether the transaction was committed, so this is long.
-const COMMIT_TIMEOUT: Duration = Duration::from_mins(1);
-
 /// The transaction that a request runs in.
 pub(crate) struct OpenTransaction<DB: SqlDatabase> {
     store: SqlStore<DB>,
@@ -217,7 +213,7 @@ impl<DB: SqlDatabase> DynOpenTransaction for OpenTransaction<DB> {
     }
 
     async fn commit(&self) -> Result<(), StoreError> {
-        self.take()?.commit(COMMIT_TIMEOUT).await
+        self.take()?.commit().await
     }
 
     async fn roll_back(&self) {

@@ -82,14 +82,11 @@ async fn an_order_exists_once_when_the_reply_to_its_commit_is_lost() {
         .database
         .replace(&address, &proxy.address().to_string());
     let service = Service::start(&arguments).await;
-    for then in [Then::Close, Then::Hang] {
-        let key = format!("{then:?}");
-        proxy.lose_reply_to(b"COMMIT", then);
-        let first = service.order(&key, &database.name).await.unwrap();
-        assert_eq!(first.status, 503, "{first:?}");
-        let again = service.retry(&key, &database.name).await;
-        assert!(again.is_replay, "{then:?}");
-        assert_eq!(database.answers().await.last(), Some(&again.body));
-    }
-    assert_eq!(database.answers().await.len(), 2);
+    // `transaction::dead_connections` has the case of a connection that stays open.
+    proxy.lose_reply_to(b"COMMIT", Then::Close);
+    let first = service.order("k", &database.name).await.unwrap();
+    assert_eq!(first.status, 503, "{first:?}");
+    let again = service.retry("k", &database.name).await;
+    assert!(again.is_replay);
+    assert_eq!(database.answers().await, [again.body]);
 }

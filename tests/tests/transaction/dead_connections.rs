@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use idempotent_tests::{
     http::{Outcome::Fresh, until},
+    log::Log,
     postgres::{PostgresDatabase, proxied},
     proxy::{Proxy, Then},
 };
@@ -38,12 +39,14 @@ async fn dead_connections_are_replaced_at_once() {
     assert_eq!(service.rows("tea").await, 4);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn a_commit_without_an_answer_blocks_no_place_in_the_pool() {
+    let (log, _guard) = Log::begin();
     let (service, proxy, _database) = behind_proxy(1).await;
     proxy.lose_reply_to(b"COMMIT", Then::Hang);
     let first = service.order("k", "tea", "succeed").await;
     assert_eq!(first.problem(), "urn:idempotency:store-unavailable");
+    assert_eq!(log.with("has not answered the commit within 60s").len(), 1);
     let again = service.order("k", "tea", "succeed");
     let again = timeout(Duration::from_secs(5), again).await.unwrap();
     again.assert_replayed(201);

@@ -377,6 +377,35 @@ async fn a_commit_that_a_trigger_rejects_is_logged_with_its_reason_and_no_other_
 
 #[tokio::test]
 #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn a_handler_a_step_and_a_message_wait_for_a_slow_deferred_trigger() {
+    let (log, _guard) = Log::begin();
+    let database = PostgresDatabase::new().await;
+    let pool = database.pool(5);
+    Service::migrate(&pool).await;
+    let slow = "CREATE OR REPLACE FUNCTION tenant.audit() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN PERFORM pg_sleep(12); RETURN NULL; END $$";
+    pool.execute(slow).await.unwrap();
+    let service = Service::start(pool.clone(), Outbox::handlers_change_role).await;
+    let inbox = Inbox::new(pool, "billing").await.unwrap();
+    let message = event();
+    let (handler, step, processed) = tokio::join!(
+        service.send("/plain", "k", ""),
+        service.send("/step", "k", ""),
+        inbox.process(&message, async |mut tx| order(&mut tx, &service.outbox, "")
+            .await),
+    );
+    handler.assert_fresh(201);
+    step.assert_fresh(201);
+    assert_eq!(processed.unwrap(), Some(()));
+    assert_eq!(
+        service.text("SELECT count(*) FROM tenant.orders").await,
+        "3"
+    );
+    assert_eq!(log.with("cannot be reached"), [""; 0]);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
 async fn a_handler_and_a_step_choose_their_isolation_level() {
     let database = PostgresDatabase::new().await;
     let service = Service::new(&database).await;

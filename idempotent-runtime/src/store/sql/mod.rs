@@ -87,7 +87,6 @@ pub(crate) use self::{
     table::{RoleChange, SqlTable},
     timeout::{
         COMMAND_QUEUE_TIMEOUT, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, retry_on_conflict, within,
-        within_or_close,
     },
     version_column::{MigrationFile, Schema, migration_file},
 };

@@ -2,10 +2,8 @@
 
 use std::{io, pin::pin, time::Duration};
 
-use scopeguard::guard;
 use tokio::time::sleep;
 
-use super::{driver::Driver, sqlx_internals::close};
 use crate::clock;
 
 /// How long a command may take, including the time until a connection is free.
@@ -26,15 +24,6 @@ pub(crate) async fn within<T, E: From<sqlx::Error>>(
     let reply = clock::suspend_aware_timeout(limit, pin!(command)).await;
     let late = || sqlx::Error::from(io::Error::from(io::ErrorKind::TimedOut));
     reply.unwrap_or_else(|| Err(late().into()))
-}
-
-/// Runs a command that owns its connection, for at most `TIMEOUT`. If the command fails or is
-/// dropped, the connection is closed.
-pub(crate) async fn within_or_close<DB: Driver, T>(
-    command: impl Future<Output = sqlx::Result<T>>,
-) -> sqlx::Result<T> {
-    let mut command = guard(Box::pin(command), close::<DB>);
-    within(TIMEOUT, &mut *command).await
 }
 
 /// Retries a command while its reply `is_conflict`, for about half a second. Returns the last reply.
