@@ -46,7 +46,7 @@ pub(crate) async fn transactional(mut tx: Tx<Postgres>, Json(order): Json<Create
     (StatusCode::CREATED, Json(order))
 }
 
-#[idempotent]
+#[idempotent(own_transaction)]
 pub(crate) async fn in_own_transaction(
     State(pool): State<PgPool>,
     context: IdempotencyContext,

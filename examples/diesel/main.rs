@@ -47,7 +47,7 @@ struct Order {
     item: String,
 }
 
-#[idempotent(on_store_failure = "closed")]
+#[idempotent(own_transaction)]
 async fn create_order(
     State(pool): State<Pool>,
     context: IdempotencyContext,

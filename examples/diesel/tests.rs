@@ -1,6 +1,9 @@
 //! The shop, on a real PostgreSQL server.
 
-use idempotent_runtime::{sqlx, testing::assert_idempotent};
+use idempotent_runtime::{
+    sqlx,
+    testing::{assert_atomic, assert_idempotent},
+};
 use idempotent_tests::{
     http::{keyed, send},
     postgres::{PostgresDatabase, steal_claims_on_insert},
@@ -24,6 +27,15 @@ async fn duplicates_create_one_order() {
     let retry = send(&app, keyed("/orders", "k", TEA)).await;
     assert_eq!(retry.text(), r#"{"id":1,"item":"tea"}"#);
     assert_eq!(ordered_items(&database).await, ["tea"]);
+}
+
+#[tokio::test]
+#[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
+async fn an_order_commits_together_with_its_response() {
+    let database = PostgresDatabase::new().await;
+    let app = app(database.url()).await.unwrap();
+    let response = assert_atomic(database.url(), app, keyed("/orders", "k", TEA)).await;
+    assert_eq!(response.status(), 201);
 }
 
 #[tokio::test]

@@ -92,6 +92,11 @@ pub(crate) fn signature(handler: &Handler, inner: &TokenStream, has_errors: bool
         let runtime = options.runtime_at(at);
         checks.extend(quote_spanned!(at=> #runtime::__private::database!();));
     }
+    if let Some(place) = options.own_transaction {
+        let at = Span::mixed_site().located_at(place);
+        let runtime = options.runtime_at(at);
+        checks.extend(quote_spanned!(at=> #runtime::__private::postgres!();));
+    }
     // If the inner function is only called, Clippy may report its `async` as needless. So it is
     // also used as a value here.
     let has_impl = arguments

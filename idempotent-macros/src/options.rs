@@ -11,11 +11,12 @@ use syn::{
 };
 
 /// Each option, and an example of it for the error messages.
-const OPTIONS: [(&str, &str); 18] = [
+const OPTIONS: [(&str, &str); 19] = [
     ("required", "required"),
     ("transaction", "transaction = tx"),
     ("isolation", "isolation = \"serializable\""),
     ("changes_role", "changes_role"),
+    ("own_transaction", "own_transaction"),
     ("workflow", "workflow"),
     ("subject", "subject = user.id"),
     ("shared_scope", "shared_scope"),
@@ -39,6 +40,8 @@ pub(crate) struct AttributeOptions {
     pub(crate) transaction: Option<Span>,
     /// The name of the argument that is the transaction: `tx` in `transaction = tx`.
     pub(crate) tx: Option<Ident>,
+    /// The place of the option `own_transaction`, if the attribute has it.
+    pub(crate) own_transaction: Option<Span>,
     /// True if the attribute has the option `workflow`.
     pub(crate) is_workflow: bool,
     /// True if the attribute has the option `required` or `workflow`.
@@ -76,6 +79,7 @@ impl AttributeOptions {
             runtime: runtime.unwrap_or_else(|| parse_quote!(::idempotent_runtime)),
             transaction: find("transaction").map(Spanned::span),
             tx: None,
+            own_transaction: find("own_transaction").map(Spanned::span),
             is_workflow: find("workflow").is_some(),
             is_required: find("required").or_else(|| find("workflow")).is_some(),
             has_openapi: true,
@@ -191,6 +195,11 @@ impl AttributeOptions {
                 self.require_transaction(meta)?;
                 return require_no_value(meta).map(|()| quote!(true));
             }
+            "own_transaction" => {
+                let why = "either the library or the handler begins and commits the transaction";
+                self.reject_in_transaction(meta, why)?;
+                return require_no_value(meta).map(|()| quote!(true));
+            }
             "isolation" => {
                 self.require_transaction(meta)?;
                 let levels = [
@@ -211,6 +220,12 @@ impl AttributeOptions {
                 if choice == "Open" {
                     let why = "a handler in a transaction can't run without the store";
                     self.reject_in_transaction(meta, why)?;
+                    if self.own_transaction.is_some() {
+                        return error(
+                            meta,
+                            "with `own_transaction`, a handler can't commit without its claim in the store: remove `on_store_failure`",
+                        );
+                    }
                     if self.is_workflow {
                         return error(
                             meta,
@@ -249,6 +264,9 @@ impl AttributeOptions {
             "transaction" => {
                 "no transaction may stay open during a call to another service, so a workflow writes in `steps.transaction(..)`"
             }
+            "own_transaction" => {
+                "the handler of a workflow writes nothing, and the library stores its response"
+            }
             "verdict" => "the response of a workflow is stored whatever its status",
             "isolation" => "a step of a workflow sends `SET TRANSACTION ISOLATION LEVEL` itself",
             "changes_role" => "a step of a workflow may always change its role",
@@ -262,6 +280,12 @@ impl AttributeOptions {
         let name = path_to_string(option.path());
         match self.transaction {
             Some(_) => Ok(()),
+            None if self.own_transaction.is_some() => error(
+                option,
+                format!(
+                    "with `own_transaction`, your code sets the isolation level and the role: remove `{name}`"
+                ),
+            ),
             None => error(
                 option,
                 format!(
@@ -480,6 +504,7 @@ mod tests {
                 "transaction",
                 "isolation",
                 "changes_role",
+                "own_transaction",
                 "verdict",
                 "retention",
             ]

@@ -72,7 +72,7 @@
 //! | `workflow` | the module `workflow` and the option `workflow`: [work with several effects](guide::workflows) that finishes after a crash. Turns on `operator` |
 //! | `operator` | the module `operator`: find and forget keys, decide [unknown outcomes](guide::recipes#unknown-outcomes), and steer workflows |
 //! | `admin` | the module `admin`: [pages and a JSON API](guide::admin) for operators. Turns on `operator` |
-//! | `testing` | the module `testing`: a test for routes, the contract suite for stores, and a store that fails on demand. With `workflow`, also a crash test |
+//! | `testing` | the module `testing`: a test for routes, the contract suite for stores, and a store that fails on demand. With `postgres`, also a test for transactions, and with `workflow` a crash test |
 //! | `opentelemetry-0_33` | the [trace context](guide::traces) travels from a handler through the outbox to the consumer. Needs `postgres` or `sqlite` |
 //! | `aide-0_15` | `#[idempotent]` on the handlers of an `aide::axum::ApiRouter`. utoipa needs no feature |
 //! | `axum-extra-0_12` | `#[idempotent]` on handlers that are routed by `axum_extra::routing::TypedPath` |
@@ -196,6 +196,7 @@ pub use self::{http::PreparedRecord, store::PostgresStore};
 #[doc(hidden)]
 pub mod __private {
     pub use crate::__idempotent_database as database;
+    pub use crate::__idempotent_postgres as postgres;
     pub use crate::__idempotent_workflow as workflow;
     pub use crate::http::{
         FromArguments, Options, TransactionContext, VerdictRule, Via, handler_bounds,

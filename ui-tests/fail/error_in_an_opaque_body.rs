@@ -10,8 +10,7 @@ async fn moved(body: String) -> impl IntoResponse {
 #[idempotent]
 async fn borrowed(body: String) -> impl IntoResponse {
     let thread = std::thread::spawn(|| body.len());
-    let borrow: &'static str = &body;
-    drop((thread, borrow));
+    drop(thread);
 }
 
 fn main() {

@@ -25,6 +25,8 @@ fn a_transaction_needs_a_database() {
         output.stderr
     );
     assert_eq!(place, Some(" --> src/lib.rs:6:14"), "{}", output.stderr);
+    let own_transaction = "error: `own_transaction` needs PostgreSQL: add the feature `postgres`";
+    assert!(output.stderr.contains(own_transaction), "{}", output.stderr);
 }
 
 /// Any crate of an application can turn on `preserve_order` and `arbitrary_precision`.

@@ -53,8 +53,8 @@ pub(super) fn claim_lost(request: &Request, reason: &str) {
         error,
         request,
         "a running handler has lost its claim, so a retry can run at the same time: {reason}. Look \
-         for a duplicate write, unless the handler uses `prepare_record`. Raise `lease` if this \
-         happens again"
+         for a duplicate write, unless the handler has all its effects in its own transaction. \
+         Raise `lease` if this happens again"
     );
 }
 
@@ -104,30 +104,6 @@ pub(super) fn outcome_unknown(request: &Request) {
         "the outcome of a request is unknown, so its retries get a 409 for a week and then run \
          again: find out what has happened, and call `operator().decide` with this key as the id \
          (feature `operator`)"
-    );
-}
-
-/// Like [`outcome_unknown`], after a handler has left out the record that it had prepared.
-pub(super) fn record_not_committed(request: &Request) {
-    request.policy.metrics.outcome_unknown();
-    log!(
-        error,
-        request,
-        "the outcome of a request is unknown, because its handler has succeeded after \
-         `prepare_record` and no record was committed. Either the handler did not execute the \
-         statement, or its transaction was rolled back. The request gets a 500, and its retries get \
-         a 409 for a week and then run again: fix the handler, look for its writes, and call \
-         `operator().decide` with this key as the id (feature `operator`)"
-    );
-}
-
-pub(super) fn response_differs_from_record(request: &Request) {
-    log!(
-        error,
-        request,
-        "a handler has returned a different response from the one that it has committed, so the \
-         client gets the committed one: return the same response that you passed to \
-         `prepare_record`, and keep layers that change responses outside of `IdempotencyLayer`"
     );
 }
 

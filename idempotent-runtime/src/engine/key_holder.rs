@@ -1,6 +1,6 @@
 //! How a request holds its key. The caller of the engine chooses this once.
 
-use std::{sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
@@ -14,12 +14,13 @@ use crate::{
     },
 };
 
-/// Holds the key of one request: a claim in the store, a transaction, or an attempt of a workflow.
+/// Holds the key of one request: a claim in the store, a transaction of the library or of the
+/// application, or an attempt of a workflow.
 ///
 /// The engine decides when a method is called. It repeats a call that has failed, and may drop any
 /// of these futures.
 #[async_trait]
-pub(crate) trait KeyHolder: Send + Sync {
+pub(crate) trait KeyHolder: Any + Send + Sync {
     async fn claim(&self, request: &Request) -> store::Result<ClaimResult>;
 
     async fn renew(&self, request: &Request) -> store::Result<RenewOutcome>;
@@ -55,6 +56,23 @@ pub(crate) trait KeyHolder: Send + Sync {
     /// no lease, and a request that ends without its record has had no effect.
     fn is_atomic(&self) -> bool {
         false
+    }
+
+    /// False if the request can keep its key beyond its lease. Then only a renewal can show that the
+    /// key is lost.
+    fn needs_lease(&self) -> bool {
+        true
+    }
+
+    /// True if only the store knows the outcome of the request, so the client must wait for the
+    /// answer to the last write. `record` is `None` if that write is a release.
+    fn needs_confirmation(&self, record: Option<&Record>) -> bool {
+        self.is_fenced() && record.and_then(Record::response).is_some()
+    }
+
+    /// The rejection if the store has not confirmed a record, and has `stored` instead.
+    fn rejection_if_unconfirmed(&self, _stored: Option<&Record>) -> Rejection {
+        Rejection::InFlight
     }
 
     /// The rejection if a request with a different payload is running under the key.

@@ -51,19 +51,17 @@ impl LastWrite {
     }
 
     pub(super) fn needs_confirmation(&self, request: &Request) -> bool {
-        matches!(self, Self::Complete(record) if needs_confirmation(request, record))
+        request.holder.needs_confirmation(match self {
+            Self::Complete(record) => Some(record),
+            Self::Release => None,
+        })
     }
 
     pub(super) fn report_failure(&self, request: &Request, error: &StoreError) {
         let (operation, consequence) = match self {
-            Self::Complete(_) if request.is_record_delegated() => (
-                "complete",
-                "it is not known yet whether a handler has committed its record, so the request \
-                 gets a 503. If its transaction is still open, commit before the handler returns",
-            ),
             Self::Complete(_) => (
                 "complete",
-                "the record of a request is not stored yet, and is sent to the store again",
+                "the record of a request is not confirmed yet, and the command is sent again",
             ),
             Self::Release => (
                 "release",
@@ -73,9 +71,4 @@ impl LastWrite {
         };
         events::store_failed(request, operation, error, consequence);
     }
-}
-
-/// True if no client may get this response before the store has accepted it.
-pub(super) fn needs_confirmation(request: &Request, record: &Record) -> bool {
-    request.is_record_delegated() || (request.has_fenced_holder() && record.response().is_some())
 }

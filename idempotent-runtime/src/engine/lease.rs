@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::{
     Rejection, Request, events,
     key_holder::ClaimResult,
-    last_write::{LastWrite, needs_confirmation},
+    last_write::LastWrite,
     lease_renewal::{LeaseRenewal, RunningClaim},
     retry_queue::PendingWrite,
     run_limit::RunPermit,
@@ -157,8 +157,8 @@ impl Lease {
     ///
     /// # Errors
     ///
-    /// The holder is [fenced](super::KeyHolder::is_fenced) or the handler writes the record itself,
-    /// and the store has not confirmed the record. So the response is not final.
+    /// The holder [needs a confirmation](super::KeyHolder::needs_confirmation), and the store has
+    /// not given it. So the response is not final.
     pub(crate) async fn complete(
         &mut self,
         body: Option<Bytes>,
@@ -173,24 +173,26 @@ impl Lease {
             response.body = body;
         }
         let own = Arc::clone(record);
-        let needs_confirmation = needs_confirmation(&self.request, &own);
+        let needs_confirmation = self.request.holder.needs_confirmation(Some(&own));
         let stored = self.send_last_write().await;
         if stored.is_ok() {
             // A renewal may still be in flight. It does no harm, because a renewal never replaces
             // a record.
             self.renewal = None;
         }
+        let holder = &self.request.holder;
         match stored {
             Ok(Some(stored)) if Arc::ptr_eq(&own, &stored) => Ok(None),
+            // The success of a duplicate does not show what this request has done.
+            _ if !needs_confirmation && own.response().is_none() => Ok(None),
             Ok(Some(stored)) if self.is_answer(&stored) => Ok(Some(stored)),
             _ if !needs_confirmation => Ok(None),
-            Ok(_) if !self.request.is_record_delegated() => Err(Rejection::InFlight),
-            Ok(Some(stored)) if stored.response().is_none() => Err(Rejection::TransactionFailed),
+            Ok(stored) => Err(holder.rejection_if_unconfirmed(stored.as_deref())),
             Err(error) if error.kind() == StoreErrorKind::RolledBack => {
                 Err(Rejection::TransactionFailed)
             }
             // The record may have been stored. After a 503 the client retries, and finds out.
-            _ => Err(Rejection::StoreUnavailable),
+            Err(_) => Err(Rejection::StoreUnavailable),
         }
     }
 
@@ -200,7 +202,11 @@ impl Lease {
     pub(crate) async fn release(&mut self) -> Option<Arc<Record>> {
         let mut is_stopped = true;
         if let Some(renewal) = &self.renewal {
-            is_stopped = timeout(self.write_timeout(), renewal.stop()).await.is_ok();
+            if self.request.holder.needs_confirmation(None) {
+                renewal.stop().await;
+            } else {
+                is_stopped = timeout(LAST_WRITE_TIMEOUT, renewal.stop()).await.is_ok();
+            }
         }
         if self.renewal.as_ref().is_some_and(LeaseRenewal::was_sent) {
             // The handler may have begun without a claim, because the store was down. Then a
@@ -215,16 +221,6 @@ impl Lease {
         self.renewal = None;
         let released = self.send_last_write().await.ok().flatten();
         released.filter(|record| self.is_answer(record))
-    }
-
-    /// A handler that writes its own record may have committed it before it failed. So its client
-    /// waits until the store answers, or until the command's own timeout.
-    fn write_timeout(&self) -> Duration {
-        if self.request.is_record_delegated() {
-            clock::FOREVER
-        } else {
-            LAST_WRITE_TIMEOUT
-        }
     }
 
     /// True if the record of another request can be replayed to the client of this one.
@@ -245,7 +241,7 @@ impl Lease {
                 sent.await
             } else {
                 // After a freeze, the answer may be the record of a duplicate.
-                clock::suspend_aware_timeout(self.write_timeout(), pin!(sent))
+                clock::suspend_aware_timeout(LAST_WRITE_TIMEOUT, pin!(sent))
                     .await
                     .unwrap_or_else(no_answer)
             };

@@ -156,9 +156,7 @@ impl Drop for LeaseRenewal {
 impl RunningClaim {
     /// True if the claim is lost, so that a duplicate may be running at the same time.
     pub(crate) fn is_lost(&self) -> bool {
-        // A handler that writes its own record needs no lease for it. While that write is not
-        // committed, it also delays the renewals.
-        let needs_lease = !self.has_ended() && !self.request.is_record_delegated();
+        let needs_lease = !self.has_ended() && self.request.holder.needs_lease();
         let is_over = |lease_end: Instant| needs_lease && lease_end <= clock::now();
         self.is_lost.load(Ordering::Relaxed) || self.lease_end.lock().is_some_and(is_over)
     }
@@ -251,10 +249,12 @@ async fn renew(renewal: Arc<RunningClaim>) {
                 renewal.is_lost.store(true, Ordering::Relaxed);
                 return;
             }
-            // The renewals continue. If the other request releases its claim, this request gets the
-            // claim back.
+            // The renewals continue. If the other request releases its claim, a plain handler gets
+            // the claim back.
             Ok(RenewOutcome::Lost | RenewOutcome::Locked) => {
-                renewal.lose("another request with the same idempotency key has the claim now");
+                renewal.lose(
+                    "another request with the same key has taken the claim, or it was removed",
+                );
             }
             Ok(RenewOutcome::Completed(_)) => {
                 return renewal

@@ -36,10 +36,7 @@ mod events;
 mod detached;
 
 use std::{
-    sync::{
-        Arc, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -83,7 +80,7 @@ pub(crate) struct Engine {
     pub(crate) store: Arc<dyn Store>,
     /// The same as `store`. `None` for a store in this process, which always answers, and whose
     /// claims need no lease.
-    breaker: Option<Arc<CircuitBreaker>>,
+    pub(crate) breaker: Option<Arc<CircuitBreaker>>,
     flights: SingleFlight,
     pub(crate) settings: Settings,
     /// Counts the running handlers.
@@ -122,9 +119,7 @@ pub(crate) struct Request {
     /// Marks the claim and the record of this request in the store.
     pub(crate) token: Token,
     pub(crate) policy: Policy,
-    holder: Arc<dyn KeyHolder>,
-    /// True if the handler writes the record itself, in a transaction of the application.
-    is_record_delegated: AtomicBool,
+    pub(crate) holder: Arc<dyn KeyHolder>,
     /// Set only until the request has its response.
     span: Mutex<Span>,
 }
@@ -287,7 +282,6 @@ impl Request {
             policy,
             scope,
             holder,
-            is_record_delegated: AtomicBool::new(false),
             span: Mutex::new(Span::none()),
         })
     }
@@ -318,21 +312,6 @@ impl Request {
             fingerprint: self.fingerprint,
             lease: self.policy.lease,
         }
-    }
-
-    /// Leaves the record of a success to the handler. From now on, the engine only reads it.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn delegate_record(&self) {
-        self.is_record_delegated.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_record_delegated(&self) -> bool {
-        self.is_record_delegated.load(Ordering::Relaxed)
-    }
-
-    /// True if a transaction or a workflow holds the key.
-    pub(crate) fn has_fenced_holder(&self) -> bool {
-        self.holder.is_fenced()
     }
 
     /// The store, if the claim of this request has a lease there.

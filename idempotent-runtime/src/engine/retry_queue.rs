@@ -93,7 +93,7 @@ impl RetryQueue {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if let Some(leader) = &write.leader {
             match &write.last_write {
-                last_write if last_write.needs_confirmation(&write.request) => {}
+                LastWrite::Complete(_) if write.last_write.needs_confirmation(&write.request) => {}
                 LastWrite::Complete(record) => leader.publish(Arc::clone(record)),
                 LastWrite::Release => leader.report_run(None),
             }

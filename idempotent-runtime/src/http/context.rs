@@ -43,7 +43,7 @@ use crate::{
 /// ```
 ///
 /// `IdempotencyContext::default()` is the context of a request without a key. Pass it to your own
-/// functions if a unit test or a job calls them.
+/// functions if a unit test or a job calls them. A handler must pass on its own context instead.
 #[derive(Clone, Default)]
 pub struct IdempotencyContext(Arc<RunContext>);
 
@@ -70,8 +70,6 @@ struct RunContext {
     /// argument does not begin without a key, so only this tells `prepare_record` whether the
     /// attribute is missing.
     has_seen_key: bool,
-    /// True if the handler has failed open, and then could not prepare its record.
-    has_missed_store: AtomicBool,
 }
 
 /// The key and the claim of a running request.
@@ -124,15 +122,6 @@ impl IdempotencyContext {
 
     pub(super) fn is_guarded_twice(&self) -> bool {
         self.0.is_guarded_twice.load(Ordering::Relaxed)
-    }
-
-    #[cfg(feature = "postgres")]
-    pub(super) fn mark_missed_store(&self) {
-        self.0.has_missed_store.store(true, Ordering::Relaxed);
-    }
-
-    pub(super) fn has_missed_store(&self) -> bool {
-        self.0.has_missed_store.load(Ordering::Relaxed)
     }
 
     #[cfg(feature = "postgres")]

@@ -544,6 +544,25 @@ macro_rules! __idempotent_database {
     () => {};
 }
 
+/// Rejects `#[idempotent(own_transaction)]` if this crate lacks the feature `postgres`.
+#[cfg(not(feature = "postgres"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __idempotent_postgres {
+    () => {
+        ::core::compile_error! {
+            "`own_transaction` needs PostgreSQL: add the feature `postgres` to the dependency `idempotent-runtime`"
+        }
+    };
+}
+/// With the feature `postgres`, `own_transaction` can be used, so there is no error.
+#[cfg(feature = "postgres")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __idempotent_postgres {
+    () => {};
+}
+
 /// Replaces a handler with the option `workflow` by one error if this crate lacks that feature.
 #[cfg(not(feature = "workflow"))]
 #[doc(hidden)]

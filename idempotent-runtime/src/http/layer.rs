@@ -107,6 +107,23 @@ impl IdempotencyLayer {
         self
     }
 
+    /// Declares that the routes commit their responses in
+    /// [their own transactions](crate::guide::own_transaction), with
+    /// [`prepare_record`](crate::IdempotencyContext::prepare_record).
+    ///
+    /// The store of the runtime must be a [`PostgresStore`](crate::PostgresStore). Otherwise a
+    /// request with a key gets a 500. While the store is down, it gets a 503, whatever
+    /// [`on_store_failure`](Self::on_store_failure) says. The lease is 10 s, unless the layer or the
+    /// settings choose one.
+    ///
+    /// A success without `prepare_record` is logged as an error. So keep other routes out of this
+    /// layer, and return [`Verdict::Release`] from a branch that writes nothing.
+    #[cfg(feature = "postgres")]
+    pub fn own_transaction(mut self) -> Self {
+        self.options.own_transaction = true;
+        self
+    }
+
     /// All callers share one scope, in which each key must be a random UUID. The key is then a
     /// secret: see the guide on [guests](crate::guide::settings#guests).
     pub fn shared_scope(mut self) -> Self {

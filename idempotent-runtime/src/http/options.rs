@@ -12,8 +12,16 @@ use crate::{
     telemetry::metrics::RouteMetrics,
 };
 
+/// The default lease with `own_transaction`, where a short lease cannot repeat a write. It ends while
+/// a client's second retry waits, and the SDKs of Stripe and `OpenAI` give up after that one.
+const OWN_TRANSACTION_LEASE: Duration = Duration::from_secs(10);
+
 /// The options of one handler. If an option is `None`, the setting of the runtime applies.
 #[derive(Debug, Clone, Copy)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each field is an option of the attribute"
+)]
 pub struct Options<'a> {
     /// The Rust path of the handler, such as `shop::create_order`, for log lines.
     pub handler: &'static str,
@@ -40,6 +48,8 @@ pub struct Options<'a> {
     pub isolation: Option<IsolationLevel>,
     /// True if the handler may change the role of its transaction.
     pub changes_role: bool,
+    /// True if the handler commits its record in a transaction of the application.
+    pub own_transaction: bool,
 }
 
 impl Options<'_> {
@@ -59,6 +69,7 @@ impl Options<'_> {
             on_store_failure: None,
             isolation: None,
             changes_role: false,
+            own_transaction: false,
         }
     }
 
@@ -100,10 +111,16 @@ impl Options<'_> {
                 None if is_argument => MAX_RETENTION,
                 None => settings.retention,
             },
-            lease: self.lease.unwrap_or(settings.lease),
+            lease: match self.lease {
+                Some(lease) => lease,
+                None if self.own_transaction && !settings.is_chosen("lease") => {
+                    OWN_TRANSACTION_LEASE
+                }
+                None => settings.lease,
+            },
             wait: self.wait.unwrap_or(settings.wait),
             on_store_failure: match self.on_store_failure {
-                _ if holder.is_fenced() => OnStoreFailure::Closed,
+                _ if holder.is_fenced() || self.own_transaction => OnStoreFailure::Closed,
                 Some(option) => option,
                 None if needs_protection => OnStoreFailure::Closed,
                 None => settings.on_store_failure,

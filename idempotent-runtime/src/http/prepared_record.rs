@@ -1,17 +1,23 @@
 //! Lets a handler store its response in the application's own PostgreSQL transaction.
 
-use std::{fmt, sync::Arc};
+use std::{any::Any, fmt, sync::Arc};
 
 use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
 
-use super::context::{IdempotencyContext, KeyedRun};
+use super::{
+    Options,
+    context::{IdempotencyContext, KeyedRun},
+    problem::Problem,
+};
 use crate::{
     engine::{read_ready_body, recorded_headers},
     error::{Error, ErrorKind},
     protocol::remove_own_headers,
     record::Record,
-    store::{Entry, PostgresStore, sql::RecordStatement},
+    runtime::Runtime,
+    store::sql::RecordStatement,
+    transaction::OwnTransaction,
     verdict::Verdict,
 };
 
@@ -64,8 +70,9 @@ impl fmt::Debug for PreparedRecord {
 impl IdempotencyContext {
     /// Returns the SQL statement that stores `response` for the retries of this request. If you
     /// execute it in the transaction of your writes, both commit together, so not even a crash makes
-    /// the handler write twice. This works with any PostgreSQL driver. The store of the runtime must
-    /// be a [`PostgresStore`] in the same database.
+    /// the handler write twice. This works with any PostgreSQL driver. The handler needs the option
+    /// `own_transaction`, and the runtime a [`PostgresStore`](crate::PostgresStore) in the same
+    /// database.
     ///
     /// ```
     /// use axum::{BoxError, Json, http::StatusCode};
@@ -96,6 +103,7 @@ impl IdempotencyContext {
     /// succeeds without one, the client gets a 500, and the outcome of the request is unknown. If
     /// the handler fails after the commit, the client gets the recorded response. After a rollback,
     /// you may call this method again. [The guide](crate::guide::own_transaction) explains each case.
+    /// A response that frees the key counts as a failure, also a redirect without a verdict.
     ///
     /// If the request has no key, the statement stores nothing. So the handler needs no branch.
     ///
@@ -103,12 +111,8 @@ impl IdempotencyContext {
     ///
     /// After an error, roll back and return an error from the handler. Each error is also logged.
     ///
-    /// - [`Store`](ErrorKind::Store): the store was down, so the handler has failed open and has no
-    ///   claim. The client gets a 503 instead of your error.
-    /// - [`Configuration`](ErrorKind::Configuration): the request has a key, but the handler has no
-    ///   `#[idempotent]`, has not
-    ///   begun or has ended, or has the option `transaction` or `workflow`. Or the store is not a
-    ///   `PostgresStore`.
+    /// - [`Configuration`](ErrorKind::Configuration): the request has a key, but the handler lacks
+    ///   the option `own_transaction`, has not begun, or has ended.
     /// - [`InvalidArgument`](ErrorKind::InvalidArgument): the [`Verdict`] of the response is not
     ///   `Store`, or its body is a stream or is larger than
     ///   [`max_response_bytes`](crate::Settings::max_response_bytes).
@@ -134,40 +138,44 @@ impl IdempotencyContext {
         }
         let run = self.keyed_run().ok_or_else(|| {
             misuse(
-                "no handler with `#[idempotent]` is running: add the attribute or an \
-                 `IdempotencyLayer`, make the context an argument of the handler, and do not call \
-                 the method in an extractor",
+                "no handler with `#[idempotent(own_transaction)]` is running: add the attribute or \
+                 an `IdempotencyLayer`, make the context an argument of the handler, and do not \
+                 call the method in an extractor",
             )
         })?;
-        let store = store_of(run)?;
-        if !run.is_guarded {
-            self.mark_missed_store();
-            return Err(failure(
-                ErrorKind::Store,
-                "the store was down when the handler began, so the request has no claim and gets \
-                 a 503: set `on_store_failure = \"closed\"`, so that the handler does not begin",
-            ));
-        }
+        let holder = holder_of(run)?;
         let (record, response) = record_of(run, response)?;
-        let request = &run.request;
-        let entry = Entry::Record {
-            token: request.token,
-            record: Arc::new(record),
-        };
-        request.delegate_record();
         Ok(PreparedRecord {
-            statement: store.record_statement(&request.key, &entry, request.policy.retention),
+            statement: holder.prepare(&run.request, record),
             response: Mutex::new(response),
         })
     }
 }
 
-/// Returns the store in which the running handler has its claim.
-fn store_of(run: &KeyedRun) -> Result<&PostgresStore, Error> {
-    if run.request.has_fenced_holder() {
+/// Returns the holder for a request with the option `own_transaction`, or an error response if the
+/// runtime has the wrong kind of store.
+pub(super) fn new_holder(
+    options: &Options<'_>,
+    runtime: &Runtime,
+) -> Result<Arc<OwnTransaction>, Response> {
+    let Some(holder) = OwnTransaction::new(&runtime.engine) else {
+        tracing::error!(
+            handler = options.handler,
+            "the option `own_transaction` needs a `PostgresStore`, so the request gets a 500: pass \
+             one in the database of your tables to `RuntimeBuilder::store`, or use a receipt as the \
+             guide shows"
+        );
+        return Err(Problem::Misconfigured.response(Some(runtime)));
+    };
+    Ok(Arc::new(holder))
+}
+
+/// Fails unless the handler has the option `own_transaction`, and is still running.
+fn holder_of(run: &KeyedRun) -> Result<&OwnTransaction, Error> {
+    if run.request.holder.is_fenced() {
         return Err(misuse(
             "the handler has the option `transaction` or `workflow`, which already records its \
-             response: remove the call or the option",
+             response: remove the call, or replace that option with `own_transaction`",
         ));
     }
     if run.claim.as_ref().is_some_and(|claim| claim.has_ended()) {
@@ -176,12 +184,11 @@ fn store_of(run: &KeyedRun) -> Result<&PostgresStore, Error> {
              outlives it",
         ));
     }
-    let journals = run.request.store().journals();
-    let store = journals.and_then(|journals| journals.sql_store()?.downcast_ref());
-    store.ok_or_else(|| {
+    let holder: &dyn Any = &*run.request.holder;
+    holder.downcast_ref().ok_or_else(|| {
         misuse(
-            "the store of the runtime is not a `PostgresStore`: pass one in the database of your \
-             tables to `RuntimeBuilder::store`, or use a receipt as the guide shows",
+            "the handler lacks the option `own_transaction`: write \
+             `#[idempotent(own_transaction)]`, or call `IdempotencyLayer::own_transaction`",
         )
     })
 }

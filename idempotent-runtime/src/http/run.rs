@@ -248,6 +248,10 @@ impl Start {
         };
         let holder: Arc<dyn KeyHolder> = match context {
             Some(context) => context.transaction,
+            #[cfg(feature = "postgres")]
+            None if options.own_transaction => {
+                super::prepared_record::new_holder(options, &keyed.runtime)?
+            }
             None => Arc::new(StoreClaim),
         };
         let request = keyed.identify(options, subject.as_ref(), holder)?;
@@ -478,19 +482,13 @@ async fn finish(
     parts.extensions.remove::<Verdict>();
     let mut response = Response::from_parts(parts, body);
     let completed = match verdict {
-        Verdict::Release => match lease.release().await {
-            None if keyed.context.has_missed_store() => Err(Rejection::StoreUnavailable),
-            record => Ok(record),
-        },
+        Verdict::Release => Ok(lease.release().await),
         Verdict::OutcomeUnknown => {
             response
                 .headers_mut()
                 .insert(UNFINISHED_HEADER, HeaderValue::from_static("true"));
             lease.record_unknown();
-            // Only the record of a transaction shows what has happened.
-            let is_known = |_: &_| request.is_record_delegated();
-            let stored = lease.complete(None).await;
-            stored.map(|record| record.filter(is_known))
+            lease.complete(None).await
         }
         Verdict::Store => {
             lease.record_success(response.status(), recorded_headers(response.headers()));

@@ -46,9 +46,12 @@ impl IdempotencyRuntime {
     ///
     /// The write is not part of your transaction, so the workflow can begin before you commit. If
     /// its first step does not find your row, return an error: then the step is tried again.
-    /// Better, call this after your commit, or from a job that lists the pending rows. Inside a
-    /// write transaction on SQLite, it cannot get the lock. The limit for each caller does not
-    /// apply.
+    /// Better, call this from a job that lists the pending rows, or from a consumer of the outbox.
+    /// A further call right after your commit saves the delay, but is not enough alone: if it fails
+    /// or the process dies, a retry of the request may get a replay, and nothing starts the workflow.
+    ///
+    /// Inside a write transaction on SQLite, this method cannot get the lock. The limit for each
+    /// caller does not apply.
     ///
     /// # Errors
     ///

@@ -178,7 +178,8 @@ settings! {
         /// How long a claim stays valid after its process has died. After this time a retry can run
         /// the handler. While a handler runs, its claim is renewed after each third of this time.
         /// A [`MemoryStore`](crate::MemoryStore) needs no lease, because its claims disappear
-        /// together with the process.
+        /// together with the process. Unless you choose a value here, a handler with the option
+        /// `own_transaction` has a lease of 10 s.
         lease: Duration = 30 * SECOND, SECOND..=HOUR => LEASE_BOUNDS;
 
         /// How long a duplicate waits for the first request with the same key. Then it gets a 409.
@@ -220,8 +221,9 @@ settings! {
         max_in_flight: usize = 4096, 1..=usize::MAX;
 
         /// What happens to a request if the store fails before the handler has run. Handlers with
-        /// the option `required`, `key` or `workflow` ignore this setting, and their requests get a
-        /// 503. A protocol that requires a key, and `Protocol::ucp`, allow only `Closed`.
+        /// the option `required`, `key`, `transaction`, `own_transaction` or `workflow` ignore this
+        /// setting, and their requests get a 503. A protocol that requires a key, and
+        /// `Protocol::ucp`, allow only `Closed`.
         on_store_failure: OnStoreFailure = OnStoreFailure::Open;
 
         /// The header with the key.

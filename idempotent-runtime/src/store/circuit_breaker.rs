@@ -169,6 +169,17 @@ impl CircuitBreaker {
         }
     }
 
+    /// Sends a command that only one kind of store has. It must be safe to repeat, and must not
+    /// create a claim.
+    #[cfg(feature = "postgres")]
+    pub(crate) async fn call<T, F>(&self, command: impl Fn() -> F) -> store::Result<T>
+    where
+        F: Future<Output = store::Result<T>>,
+    {
+        let command = || Box::pin(command());
+        self.send(self.timeout, CommandKind::Other, command).await
+    }
+
     async fn send<T, F>(
         &self,
         mut limit: Duration,

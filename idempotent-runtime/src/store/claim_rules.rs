@@ -47,7 +47,7 @@ pub enum RenewOutcome {
     Lost,
     /// An open transaction has written the key, so the lease was not renewed.
     Locked,
-    /// Another request has succeeded. This is its record.
+    /// A request with this key has succeeded. This is its record.
     Completed(Arc<Record>),
 }
 
@@ -119,12 +119,7 @@ pub async fn renew(
     key: &StorageKey,
     claim: Claim,
 ) -> Result<RenewOutcome, StoreError> {
-    match store.put_renewal(key, claim).await? {
-        Put::Rejected {
-            stored: Entry::Record { token, .. },
-        } if token == claim.token => Ok(RenewOutcome::Renewed),
-        put => Ok(renew_outcome(put)),
-    }
+    store.put_renewal(key, claim).await.map(renew_outcome)
 }
 
 pub(crate) fn renew_outcome(put: Put) -> RenewOutcome {

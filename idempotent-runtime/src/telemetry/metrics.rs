@@ -42,6 +42,10 @@ pub(crate) fn describe() {
             "idempotency.outcome_unknown",
             "Requests that may have taken effect, and wait for a decision",
         ),
+        (
+            "idempotency.record_not_prepared",
+            "Successes of handlers with `own_transaction` that did not call `prepare_record`",
+        ),
     ] {
         describe_counter!(name, help);
     }
@@ -171,6 +175,7 @@ impl RouteMetrics {
         drop(counter!("idempotency.double_effect", "route" => self.route));
         drop(counter!("idempotency.lease_lost", "route" => self.route));
         drop(counter!("idempotency.outcome_unknown", "route" => self.route));
+        drop(counter!("idempotency.record_not_prepared", "route" => self.route));
         self.begin_failures(&["claim", "complete", "renew", "release", "step"]);
     }
 
@@ -222,6 +227,11 @@ impl RouteMetrics {
 
     pub(crate) fn outcome_unknown(&self) {
         counter!("idempotency.outcome_unknown", "route" => self.route).increment(1);
+    }
+
+    #[cfg(feature = "postgres")]
+    pub(crate) fn record_not_prepared(&self) {
+        counter!("idempotency.record_not_prepared", "route" => self.route).increment(1);
     }
 
     pub(crate) fn waited(&self, time: Duration) {

@@ -1,23 +1,20 @@
 //! Sends duplicates of a request to a router, and explains why they are not replayed.
 
-use std::fmt;
-
 use axum::{
     Router,
-    body::{Body, to_bytes},
+    body::Body,
     extract::Request,
-    http::{HeaderName, StatusCode, header, request, response},
+    http::{HeaderName, StatusCode, header, request},
     response::Response,
 };
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use serde_json::Value;
-use tower_service::Service as _;
 
+use super::response::{BufferedResponse, OWN_TRANSACTION_FAILURES, read};
 use crate::{http::RouteObserver, key::KeySource};
 
 const CONCURRENT_REQUESTS: usize = 8;
-const MAX_SHOWN_CHARACTERS: usize = 400;
 const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after its routes";
 
 /// Checks that a route replays the duplicates of a request. Returns the first response.
@@ -32,7 +29,8 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 ///    skipped for a handler with the option `key`, because such a handler does not compare bodies.
 ///
 /// It uses the header names of the route's runtime. It cannot see your database, so also assert
-/// that the write has happened once.
+/// that the write has happened once. It does not show whether a crash can repeat the write:
+/// `assert_atomic` (feature `postgres`) checks that.
 ///
 /// ```
 /// use axum::{Extension, Router, body::Body, extract::Request, routing::post};
@@ -65,7 +63,7 @@ const ADD_RUNTIME: &str = "add `.layer(Extension(runtime))` to the router, after
 pub async fn assert_idempotent(app: Router, request: Request) -> Response {
     let route = format!("{} {}", request.method(), request.uri().path());
     match check(app, request).await {
-        Ok(first) => Response::from_parts(first.head, first.body.into()),
+        Ok(first) => first.into_response(),
         Err(reason) => panic!("`{route}` has failed the idempotency check: {reason}"),
     }
 }
@@ -135,13 +133,28 @@ fn explain_missing_replay(concurrent: &[BufferedResponse], retry: &BufferedRespo
         "the handler runs again for a retry: check that the store is up, that the caller and the \
          key stay the same, and that the verdict is `Store`"
     } else if concurrent.iter().all(BufferedResponse::is_error) {
-        "the request does not succeed, so there is nothing to replay: send a valid request with a \
-         new key"
+        return explain_failure(concurrent, retry);
     } else {
         "a retry of a successful request fails: check that the response is recorded, and that no \
          extractor or middleware rejects duplicates"
     };
     format!("{reason}. The retry got {retry}")
+}
+
+/// After a 500 the duplicates may get a 409, which says less about the cause.
+fn explain_failure(concurrent: &[BufferedResponse], retry: &BufferedResponse) -> String {
+    let mut replies = concurrent.iter();
+    match replies.find(|reply| reply.head.status.is_server_error()) {
+        Some(reply) => format!(
+            "the service fails, so there is nothing to replay. The request got {reply}. Read the \
+             log of the handler and of `idempotent_runtime`. If the handler has its own transaction, \
+             these causes are likely:\n{OWN_TRANSACTION_FAILURES}"
+        ),
+        None => format!(
+            "the request does not succeed, so there is nothing to replay: send a valid request with \
+             a new key. The retry got {retry}"
+        ),
+    }
 }
 
 /// Returns the only response that is not a replay.
@@ -190,10 +203,7 @@ impl Client {
             *length = body.len().into();
         }
         let request = Request::from_parts(head, Body::from(body));
-        let Ok(response) = self.app.clone().call(request).await;
-        let (head, body) = response.into_parts();
-        let body = read(body).await?;
-        Ok(BufferedResponse { head, body })
+        BufferedResponse::fetch(self.app.clone(), request).await
     }
 
     fn check_key(&self, key_header: &HeaderName) -> Result<(), String> {
@@ -278,42 +288,5 @@ fn with_one_change(json: &Value) -> Vec<Value> {
             .keys()
             .flat_map(|name| change_child(json, name))
             .collect(),
-    }
-}
-
-async fn read(body: Body) -> Result<Bytes, String> {
-    let body = to_bytes(body, usize::MAX).await;
-    body.map_err(|error| format!("the body of the request or a response cannot be read: {error}"))
-}
-
-struct BufferedResponse {
-    head: response::Parts,
-    body: Bytes,
-}
-
-impl BufferedResponse {
-    fn has_header(&self, name: &HeaderName) -> bool {
-        self.head.headers.contains_key(name)
-    }
-
-    fn is_error(&self) -> bool {
-        self.head.status >= StatusCode::BAD_REQUEST
-    }
-
-    fn is_in_flight(&self) -> bool {
-        self.head.status == StatusCode::CONFLICT && self.has_header(&header::RETRY_AFTER)
-    }
-
-    /// Only selects the explanation of a failed check. A protocol may use snake case for the name.
-    fn is_problem(&self, name: &str) -> bool {
-        let body = String::from_utf8_lossy(&self.body);
-        self.is_error() && body.replace('_', "-").contains(name)
-    }
-}
-
-impl fmt::Display for BufferedResponse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let body = String::from_utf8_lossy(&self.body);
-        write!(f, "{} `{body:.MAX_SHOWN_CHARACTERS$}`", self.head.status)
     }
 }

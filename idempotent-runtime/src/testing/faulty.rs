@@ -79,6 +79,9 @@ pub enum Fault {
 /// Clones share the store and the faults, so a test can keep a clone, and change the faults while a
 /// runtime uses the store. Without a fault, every command works as usual.
 ///
+/// The statements of a transaction bypass this wrapper. With the option `own_transaction`, so do
+/// the renewals and the read that confirms the record.
+///
 /// ```
 /// use idempotent_runtime::testing::{Fault, FaultyStore, LeasedStore, Operation};
 ///

@@ -2,6 +2,8 @@
 //! (feature `testing`).
 //!
 //! * [`assert_idempotent`] sends duplicates of a request, and explains what is wrong with a route.
+//! * `assert_atomic` checks that the writes of a request commit together with its record. It also
+//!   needs the feature `postgres`.
 //! * [`crash_test`] crashes a workflow at each point of its steps, and finishes it. It also needs
 //!   the feature `workflow`.
 //! * [`contract`] checks that a store follows the rules of the `Store` trait.
@@ -9,12 +11,17 @@
 //! * [`LeasedStore`] behaves like a store on a server: several replicas can share it.
 
 mod duplicates;
+#[cfg(feature = "postgres")]
+mod atomic;
+mod response;
 #[cfg(feature = "workflow")]
 mod crash;
 mod contract;
 mod faulty;
 mod leased;
 
+#[cfg(feature = "postgres")]
+pub use self::atomic::{AssertAtomic, assert_atomic};
 #[cfg(feature = "workflow")]
 pub use self::crash::{CrashTest, crash_test};
 pub use self::{

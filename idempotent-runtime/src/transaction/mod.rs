@@ -6,10 +6,13 @@
 //!             └──busy, or there is a record──► ROLLBACK
 //! ```
 
+// own.rs      `OwnTransaction` holds the key if the application begins and commits
 // open.rs     `OpenTransaction` holds the key of a request in a transaction
 // commit.rs   `TxOwner` lends the transaction to the application, and ends it afterwards
 // tx.rs       `Tx` is what the application gets
 
+#[cfg(feature = "postgres")]
+mod own;
 #[cfg(feature = "_sql")]
 mod open;
 #[cfg(feature = "_sql")]
@@ -36,6 +39,8 @@ pub(crate) use self::commit::abandon;
     doc(cfg(any(feature = "sea-orm-postgres", feature = "sea-orm-sqlite")))
 )]
 pub use self::orm::{SeaOrmSavepoint, SeaOrmTx};
+#[cfg(feature = "postgres")]
+pub(crate) use self::own::OwnTransaction;
 #[cfg(feature = "_sql")]
 #[doc(hidden)]
 pub use self::tx::EndedByHand;

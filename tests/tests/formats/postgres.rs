@@ -49,7 +49,7 @@ async fn in_transaction(
     RESPONSE
 }
 
-#[idempotent(on_store_failure = "closed")]
+#[idempotent(own_transaction)]
 async fn in_own_transaction(
     State(pool): State<PgPool>,
     context: IdempotencyContext,

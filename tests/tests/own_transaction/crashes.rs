@@ -9,12 +9,13 @@ use std::{
 
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::join_all;
-use idempotent_runtime::{OnStoreFailure, PostgresStore, Settings};
+use idempotent_runtime::{PostgresStore, Settings};
 use idempotent_tests::{
     postgres::proxied,
     process::{Process, arguments, is_listening},
     proxy::Then,
     random::Random,
+    wait::eventually,
 };
 use reqwest::Client;
 use serde::{Deserialize, Serialize};
@@ -31,7 +32,7 @@ const GAP: Duration = Duration::from_millis(5);
 enum Handler {
     FollowsTheGuide,
     IgnoresErrors,
-    /// The control: a plain `#[idempotent]`.
+    /// The control: the library stores the response after the commit.
     WithoutStatement,
 }
 
@@ -48,6 +49,8 @@ struct Arguments {
     handler: Handler,
     store_url: String,
     application_url: String,
+    /// `None` keeps the default settings.
+    lease: Option<Duration>,
 }
 
 async fn place(handler: Handler, attempt: Attempt) -> Outcome<Response> {
@@ -74,9 +77,10 @@ async fn place(handler: Handler, attempt: Attempt) -> Outcome<Response> {
 async fn replica() {
     let arguments: Arguments = arguments();
     let store = PostgresStore::connect(&arguments.store_url, "orders").await;
-    let settings = Settings::default()
-        .lease(SHORT_LEASE)
-        .on_store_failure(OnStoreFailure::Closed);
+    let mut settings = Settings::default();
+    if let Some(lease) = arguments.lease {
+        settings = settings.lease(lease);
+    }
     let pool = PgPool::connect_lazy(&arguments.application_url).unwrap();
     let script = move |attempt| place(arguments.handler, attempt);
     let replica = Replica::new(runtime(store.unwrap(), settings), pool, script);
@@ -135,6 +139,7 @@ async fn run_with_faults(handler: Handler, faults: &[Fault]) -> History {
         handler,
         store_url: shop.database.url().to_owned(),
         application_url: application_url.into(),
+        lease: Some(SHORT_LEASE),
     };
     let start = async || Process::start("crashes::replica", &arguments).await;
     let healthy = start().await;
@@ -240,4 +245,40 @@ async fn without_the_statement_each_of_these_faults_leaves_a_second_row() {
         let is_hit = |history: &History| history.keys_with_a_second_row() > 0;
         repeat_until(Handler::WithoutStatement, fault, is_hit).await;
     }
+}
+
+#[tokio::test]
+async fn after_a_kill_a_client_with_two_retries_gets_its_success_with_the_default_settings() {
+    let shop = Shop::new().await;
+    let arguments = Arguments {
+        handler: Handler::FollowsTheGuide,
+        store_url: shop.database.url().to_owned(),
+        application_url: shop.database.url().to_owned(),
+        lease: None,
+    };
+    let healthy = Process::start("crashes::replica", &arguments).await;
+    let victim = Process::start("crashes::replica", &arguments).await;
+    let victim_url = victim.url().to_owned();
+    let http = Client::builder().no_proxy().build().unwrap();
+
+    // The worst case: the handler has just begun, so the whole lease is left.
+    let mut gate = shop.pool.begin().await.unwrap();
+    sqlx::query("LOCK orders")
+        .execute(&mut *gate)
+        .await
+        .unwrap();
+    let kill = async {
+        eventually("a claim", async || shop.valid_claims().await == 1).await;
+        victim.kill().await;
+        gate.rollback().await.unwrap();
+    };
+    let (first, ()) = tokio::join!(order(&http, &victim_url, "k"), kill);
+    assert_eq!(first, None);
+
+    let mut id = None;
+    for backoff in [Duration::from_millis(500), Duration::from_secs(1)] {
+        sleep(backoff).await;
+        id = order(&http, healthy.url(), "k").await;
+    }
+    assert_eq!(shop.order_ids().await, [id.unwrap()]);
 }

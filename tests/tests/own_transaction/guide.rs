@@ -1,10 +1,16 @@
 //! The handler of the guide, which uses sqlx 0.8.
 
-use axum::{BoxError, Extension, Json, Router, extract::State, http::StatusCode, routing::post};
-use idempotent_runtime::{IdempotencyContext, PreparedRecord, idempotent};
+use axum::{
+    BoxError, Extension, Json, Router,
+    body::Body,
+    extract::{Request, State},
+    http::StatusCode,
+    routing::post,
+};
+use idempotent_runtime::{IdempotencyContext, PreparedRecord, idempotent, testing::assert_atomic};
 use idempotent_tests::{
     http::{keyed, send},
-    postgres::steal_claims_on_insert,
+    postgres::{PostgresDatabase, steal_claims_on_insert},
 };
 use sqlx08::{self as sqlx, PgPool};
 
@@ -15,7 +21,7 @@ struct User {
     id: i64,
 }
 
-#[idempotent(subject = user.id, on_store_failure = "closed")]
+#[idempotent(own_transaction, subject = user.id)]
 async fn create_order(
     State(pool): State<PgPool>,
     Extension(user): Extension<User>,
@@ -53,19 +59,38 @@ async fn place_order(
     Ok(record)
 }
 
-#[tokio::test]
-async fn sqlx_0_8_commits_only_with_its_claim() {
+async fn app_on_new_database() -> (Router, PostgresDatabase) {
     let shop = Shop::new().await;
     shop.execute("ALTER TABLE orders ADD buyer bigint").await;
     let app = Router::new()
-        .route("/", post(create_order))
+        .route("/orders", post(create_order))
         .layer(Extension(User { id: 1 }))
         .layer(Extension(shop.runtime().await))
         .with_state(PgPool::connect_lazy(shop.database.url()).unwrap());
-    let order = async |key| send(&app, keyed("/", key, r#""tea""#)).await;
+    (app, shop.database)
+}
+
+#[tokio::test]
+async fn an_order_commits_together_with_its_response() {
+    let (app, database) = app_on_new_database().await;
+    let request = Request::post("/orders")
+        .header("Idempotency-Key", "order-1")
+        .header("Content-Type", "application/json")
+        .body(Body::from(r#""tea""#))
+        .unwrap();
+
+    let response = assert_atomic(database.url(), app, request).await;
+    assert_eq!(response.status(), StatusCode::CREATED);
+}
+
+#[tokio::test]
+async fn sqlx_0_8_commits_only_with_its_claim() {
+    let (app, database) = app_on_new_database().await;
+    let order = async |key| send(&app, keyed("/orders", key, r#""tea""#)).await;
     order("k").await.assert_fresh(201);
     order("k").await.assert_replayed(201);
-    steal_claims_on_insert(&shop.database, "orders").await;
+    steal_claims_on_insert(&database, "orders").await;
     order("lost").await.assert_fresh(500);
-    assert_eq!(shop.order_ids().await, [1]);
+    let ids = ::sqlx::query_scalar::<_, i64>("SELECT id FROM orders");
+    assert_eq!(ids.fetch_all(&database.pool(1)).await.unwrap(), [1]);
 }

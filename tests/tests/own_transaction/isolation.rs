@@ -3,15 +3,20 @@
 use futures_util::future::join_all;
 use idempotent_runtime::IdempotencyRuntime;
 use idempotent_tests::{postgres::PostgresDatabase, wait::eventually};
+use sqlx::PgPool;
 
 use crate::shop::{Attempt, Paused, Replica, Shop, pause_before_statement};
 
 const LEVELS: [&str; 2] = ["repeatable read", "serializable"];
 
 async fn runtime_with_store_at(level: &str, shop: &Shop) -> IdempotencyRuntime {
-    let pool = shop.database.pool(4);
-    let options = pool.connect_options().as_ref().clone();
-    pool.set_connect_options(options.options([("default_transaction_isolation", level)]));
+    let role = shop.database.create_role("LOGIN").await;
+    shop.execute(&format!(
+        "GRANT ALL ON idempotency_records TO {role};
+        ALTER ROLE {role} SET default_transaction_isolation = '{level}'"
+    ))
+    .await;
+    let pool = PgPool::connect_lazy(&shop.database.url_as(&role)).unwrap();
     shop.runtime_on(pool).await
 }
 

@@ -36,7 +36,7 @@ async fn both_clients_get_the_response_of_the_retry_that_has_committed() {
         assert_eq!(first.text(), "2");
         assert_eq!(shop.order_ids().await, [2]);
     }
-    assert_eq!(log.with("look for a duplicate write"), [""; 0]);
+    assert_eq!(log.with("ERROR"), [""; 0]);
 }
 
 #[tokio::test]
@@ -108,4 +108,42 @@ async fn an_expired_claim_that_nobody_has_taken_still_becomes_the_record() {
     shop.expire_claims().await;
     first.finish().await.assert_fresh(201);
     shop.good_replica().await.order().await.assert_replayed(201);
+}
+
+#[tokio::test]
+async fn without_a_statement_only_an_unknown_outcome_stops_the_retry() {
+    for (verdict, first_status, orders) in
+        [(Verdict::Store, 503, 1), (Verdict::OutcomeUnknown, 402, 0)]
+    {
+        let shop = Shop::new().await;
+        let first = Paused::start(&shop, move |_, pause: Pause| async move {
+            pause.here().await;
+            Ok((StatusCode::PAYMENT_REQUIRED, verdict, ()))
+        });
+        let first = first.await;
+        shop.expire_claims().await;
+        let retry = Paused::start(&shop, pause_before_statement).await;
+        first.finish().await.assert_fresh(first_status);
+        assert_eq!(retry.finish().await.status == 201, orders == 1);
+        assert_eq!(shop.order_ids().await.len(), orders);
+    }
+}
+
+#[tokio::test]
+async fn a_commit_without_its_statement_blocks_the_key_for_a_week_even_after_the_lease() {
+    let shop = Shop::new().await;
+    let first = Paused::start(&shop, async |attempt: Attempt, pause: Pause| {
+        let (tx, id) = attempt.insert().await?;
+        let record = attempt.context.prepare_record(created(id))?;
+        tx.commit().await?;
+        pause.here().await;
+        Ok(record)
+    });
+    let first = first.await;
+    shop.expire_claims().await;
+    first.finish().await.assert_fresh(500);
+    shop.execute("UPDATE idempotency_records SET expires_at = expires_at - interval '6 days'")
+        .await;
+    let retry = shop.good_replica().await.order().await;
+    assert_eq!(retry.problem(), "urn:idempotency:outcome-unknown");
 }

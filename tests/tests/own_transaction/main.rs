@@ -8,9 +8,12 @@
 
 mod outcome;
 mod lost_claim;
+mod lease;
 mod open_statement;
 mod isolation;
+mod roles;
 mod misuse;
+mod assert_atomic;
 mod guide;
 mod tokio_postgres;
 mod crashes;

@@ -12,15 +12,18 @@ use axum::{
 };
 use futures_util::stream;
 use idempotent_runtime::{
-    Caller, ErrorKind, IdempotencyContext, IdempotencyRuntime, MemoryStore, PostgresStore,
-    Settings, Tx, Verdict, idempotent,
+    Caller, ErrorKind, IdempotencyContext, IdempotencyLayer, IdempotencyRuntime, MemoryStore,
+    OnStoreFailure, PostgresStore, Settings, Tx, Verdict, idempotent,
+    testing::{Fault, FaultyStore, Operation},
     workflow::{Steps, Workflow},
 };
 use idempotent_tests::{
     http::{self, keyed, send},
     log::Log,
     postgres::{PARTITIONS, PostgresDatabase, proxied},
+    wait::eventually,
 };
+use metrics_exporter_prometheus::PrometheusBuilder;
 use serde::{Deserialize, Serialize};
 use sqlx::{AssertSqlSafe, Postgres};
 
@@ -59,14 +62,14 @@ async fn it_needs_a_running_handler_with_the_attribute() {
             Err(error_of(&context, ()))
         }
     }
-    #[idempotent]
+    #[idempotent(own_transaction)]
     async fn in_extractor(_: Early) {}
-    #[idempotent]
+    #[idempotent(own_transaction)]
     async fn from_request(mut request: Request) -> Response {
         let Ok(context) = request.extract_parts::<IdempotencyContext>().await;
         error_of(&context, ())
     }
-    #[idempotent(key = request.uri().path(), subject = "sender")]
+    #[idempotent(own_transaction, key = request.uri().path(), subject = "sender")]
     async fn from_request_without_header(mut request: Request) -> Response {
         request.headers_mut().clear();
         let Ok(context) = request.extract_parts::<IdempotencyContext>().await;
@@ -103,19 +106,104 @@ async fn it_fails_after_the_handler_has_returned() {
 }
 
 #[tokio::test]
-async fn it_needs_postgres_as_the_main_store() {
+async fn it_needs_the_option() {
     #[idempotent]
     async fn create(context: IdempotencyContext) -> Response {
         error_of(&context, ())
     }
     let shop = Shop::new().await;
+    let runtime = shop.runtime().await;
+    let below_layer = post(async |context| error_of(&context, ()));
+    for route in [post(create), below_layer.layer(IdempotencyLayer::default())] {
+        let cure = "lacks the option `own_transaction`";
+        assert_fails(&runtime, route, ErrorKind::Configuration, cure).await;
+    }
+}
+
+async fn must_not_run(_: Attempt) -> Outcome {
+    panic!("the handler has run")
+}
+
+#[tokio::test]
+async fn the_handler_does_not_run_unless_the_main_store_is_postgres() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::new().await;
     let postgres = PostgresStore::new(shop.pool.clone(), "orders").await;
     let runtime = IdempotencyRuntime::builder(Caller::shared())
         .store(MemoryStore::new())
         .transactions(postgres.unwrap());
-    let runtime = runtime.build().unwrap();
+    let replica = Replica::new(runtime.build().unwrap(), shop.pool.clone(), must_not_run);
+    assert_eq!(
+        replica.order().await.problem(),
+        "urn:idempotency:misconfigured"
+    );
     let cure = "pass one in the database of your tables to `RuntimeBuilder::store`";
-    assert_fails(&runtime, post(create), ErrorKind::Configuration, cure).await;
+    assert_eq!(log.with(cure).len(), 1);
+}
+
+#[tokio::test]
+async fn a_success_without_a_call_is_stored_logged_and_counted() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let shop = Shop::new().await;
+    let replica = shop.replica(async |attempt: Attempt| {
+        Ok(match attempt.item.as_str() {
+            "branch" => created(1).into_response(),
+            "verdict" => (Verdict::Store, created(1)).into_response(),
+            "redirect" => (StatusCode::SEE_OTHER, Verdict::Store, ()).into_response(),
+            "declined" => (StatusCode::BAD_REQUEST, Verdict::Store, ()).into_response(),
+            "read" => (Verdict::Release, created(1)).into_response(),
+            _ => {
+                let context = IdempotencyContext::default();
+                Attempt { context, ..attempt }
+                    .place()
+                    .await?
+                    .into_response()
+            }
+        })
+    });
+    let replica = replica.await;
+    for (item, is_stored, errors) in [
+        ("branch", true, 1),
+        ("verdict", true, 1),
+        ("redirect", true, 1),
+        ("default-context", true, 1),
+        ("declined", true, 0),
+        ("read", false, 0),
+    ] {
+        let (log, _guard) = Log::begin();
+        assert!(!replica.send(item, item).await.is_replay(), "{item}");
+        assert_eq!(
+            replica.send(item, item).await.is_replay(),
+            is_stored,
+            "{item}"
+        );
+        let error = "ERROR a handler with `own_transaction` has succeeded without";
+        assert_eq!(log.with(error).len(), errors, "{item}");
+        assert_eq!(log.with("has failed after"), [""; 0], "{item}");
+    }
+    let metrics = recorder.handle().render();
+    let counter = "idempotency_record_not_prepared{route=\"/\"} 4\n";
+    assert!(metrics.contains(counter), "{metrics}");
+}
+
+#[tokio::test]
+async fn a_success_without_a_call_does_not_wait_for_the_store_and_is_logged_once() {
+    let (log, _guard) = Log::begin();
+    let shop = Shop::new().await;
+    let store = PostgresStore::new(shop.pool.clone(), "orders").await;
+    let store = FaultyStore::new(store.unwrap());
+    store.always(Operation::Complete, Fault::Fail);
+    let runtime = runtime(store.clone(), Settings::default());
+    let replica = Replica::new(runtime, shop.pool.clone(), async |_| Ok(created(1)));
+    replica.order().await.assert_fresh(201);
+    store.heal();
+    eventually("the record is stored", async || {
+        shop.valid_claims().await == 0
+    })
+    .await;
+    shop.good_replica().await.order().await.assert_replayed(201);
+    assert_eq!(log.with("without `prepare_record`").len(), 1);
 }
 
 #[tokio::test]
@@ -146,29 +234,29 @@ async fn it_fails_beside_a_transaction_or_a_workflow() {
         .workflow::<Nothing>(());
     let runtime = runtime.build().unwrap();
     for route in [post(transactional), post(with_workflow)] {
-        let cure = "remove the call or the option";
+        let cure = "remove the call, or replace that option";
         assert_fails(&runtime, route, ErrorKind::Configuration, cure).await;
     }
 }
 
 #[tokio::test]
 async fn it_rejects_a_response_that_would_not_be_recorded() {
-    #[idempotent]
+    #[idempotent(own_transaction)]
     async fn error_status(context: IdempotencyContext) -> Response {
         error_of(&context, StatusCode::PAYMENT_REQUIRED)
     }
     fn release(_: &response::Parts) -> Verdict {
         Verdict::Release
     }
-    #[idempotent(verdict = release)]
+    #[idempotent(own_transaction, verdict = release)]
     async fn released(context: IdempotencyContext) -> Response {
         error_of(&context, ())
     }
-    #[idempotent]
+    #[idempotent(own_transaction)]
     async fn too_large(context: IdempotencyContext) -> Response {
         error_of(&context, vec![0; 64 << 20])
     }
-    #[idempotent]
+    #[idempotent(own_transaction)]
     async fn endless(context: IdempotencyContext) -> Response {
         let body = Body::from_stream(stream::pending::<Result<String, Infallible>>());
         error_of(&context, body)
@@ -202,25 +290,42 @@ async fn an_error_with_the_verdict_store_is_recorded() {
 }
 
 #[tokio::test]
-async fn a_handler_that_fails_open_writes_nothing_and_its_client_gets_a_503() {
-    let (log, _guard) = Log::begin();
+async fn neither_the_settings_nor_the_layer_can_make_the_handler_fail_open() {
     let shop = Shop::new().await;
     let (proxy, pool) = proxied(shop.database.url(), 4);
     let store = PostgresStore::new(pool, "orders").await.unwrap();
-    let settings = Settings::default().store_grace_period(Duration::from_secs(1));
-    let replica = Replica::new(runtime(store, settings), shop.pool.clone(), Attempt::place);
+    let settings = Settings::default()
+        .store_grace_period(Duration::from_secs(1))
+        .on_store_failure(OnStoreFailure::Open);
+    let replica = Replica::new(runtime(store, settings), shop.pool.clone(), must_not_run);
+    let layer =
+        IdempotencyLayer::new(replica.runtime.clone()).on_store_failure(OnStoreFailure::Open);
+    let app = replica
+        .app
+        .route(
+            "/layer",
+            post(async || ()).layer(layer.clone().own_transaction()),
+        )
+        .route("/control", post(async || ()).layer(layer));
     proxy.cut();
-    let reply = replica.order().await;
-    assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
-    assert_eq!(log.with("set `on_store_failure = \"closed\"`").len(), 1);
-    assert_eq!(shop.order_ids().await, [0; 0]);
+    for path in ["/", "/layer"] {
+        let reply = send(&app, keyed(path, "k", "")).await;
+        assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
+    }
+    send(&app, keyed("/control", "k", ""))
+        .await
+        .assert_fresh(200);
 }
 
 #[tokio::test]
 async fn the_statement_fails_in_another_database() {
     let (shop, other) = (Shop::new().await, Shop::new().await);
     let replica = Replica::new(shop.runtime().await, other.pool.clone(), Attempt::place);
-    replica.order().await.assert_fresh(502);
+    let (log, _guard) = Log::begin();
+    let reply = replica.order().await;
+    reply.assert_fresh(502);
+    assert!(reply.text().contains("the store is in another database"));
+    assert_eq!(log.with("check that the store is in the database").len(), 1);
     assert_eq!(other.order_ids().await, [0; 0]);
 }
 

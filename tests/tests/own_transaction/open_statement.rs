@@ -81,6 +81,7 @@ async fn a_renewal_that_finds_its_own_record_has_not_lost_its_claim() {
 #[tokio::test]
 async fn a_handler_that_returns_before_its_commit_gets_no_success_and_blocks_nothing() {
     for (succeeds, status) in [(true, 503), (false, 502)] {
+        let (log, _guard) = Log::begin();
         let shop = Shop::new().await;
         let (sender, mut transactions) = tokio::sync::mpsc::unbounded_channel();
         let replica = shop.replica(move |attempt| {
@@ -95,6 +96,8 @@ async fn a_handler_that_returns_before_its_commit_gets_no_success_and_blocks_not
         let replica = replica.await;
         let reply = without_lock_waits(&shop, replica.order()).await;
         reply.assert_fresh(status);
+        let advice = log.with("commit before the handler returns");
+        assert_eq!(advice.is_empty(), !succeeds);
         transactions.recv().await.unwrap().commit().await.unwrap();
         replica.order().await.assert_replayed(201);
         assert_eq!(shop.order_ids().await, [1]);

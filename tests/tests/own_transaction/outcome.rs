@@ -10,19 +10,24 @@ use axum::{
     routing::post,
 };
 use idempotent_runtime::{
-    IdempotencyContext, IdempotencyLayer, Verdict, idempotent, testing::assert_idempotent,
+    IdempotencyContext, IdempotencyLayer, PostgresStore, Settings, Verdict, idempotent,
+    testing::{Fault, FaultyStore, Operation, assert_idempotent},
 };
 use idempotent_tests::{
     http::{self, Runs, keyed, send},
     log::Log,
-    postgres::{PARTITIONS, PostgresDatabase, proxied},
+    postgres::{PARTITIONS, PostgresDatabase, PostgresServer, proxied},
     proxy::Then,
 };
+use metrics_exporter_prometheus::PrometheusBuilder;
 use sqlx::PgPool;
 
 use crate::shop::{
     Attempt, Outcome, Pause, Paused, Replica, Shop, created, execute, pause_after_commit, respond,
+    runtime,
 };
+
+const FAILURE_AFTER_COMMIT: &str = "ERROR a handler has failed after its record was committed";
 
 #[tokio::test]
 async fn duplicates_write_one_row_and_get_one_response() {
@@ -141,6 +146,8 @@ async fn the_client_gets_the_committed_response_if_the_handler_returns_another_o
 #[tokio::test]
 async fn a_success_without_a_committed_record_is_an_unknown_outcome() {
     for is_committed in [true, false] {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let _recording = metrics::set_default_local_recorder(&recorder);
         let (log, _guard) = Log::begin();
         let shop = Shop::new().await;
         let replica = shop.replica(move |attempt: Attempt| async move {
@@ -161,11 +168,14 @@ async fn a_success_without_a_committed_record_is_an_unknown_outcome() {
         assert_eq!(shop.order_ids().await.len(), usize::from(is_committed));
         let causes = "did not execute the statement, or its transaction was rolled back";
         assert_eq!(log.with(causes).len(), 1);
+        let counter = r#"idempotency_outcome_unknown{route="/"} 1"#;
+        assert!(recorder.handle().render().contains(counter));
     }
 }
 
 #[tokio::test]
 async fn a_committed_record_stays_if_the_handler_then_fails() {
+    let (log, _guard) = Log::begin();
     let shop = Shop::new().await;
     let replica = shop.replica(async |attempt: Attempt| -> Outcome<()> {
         drop(attempt.place().await?);
@@ -174,10 +184,13 @@ async fn a_committed_record_stays_if_the_handler_then_fails() {
     replica.await.order().await.assert_replayed(201);
     shop.good_replica().await.order().await.assert_replayed(201);
     assert_eq!(shop.order_ids().await, [1]);
+    assert_eq!(log.with(FAILURE_AFTER_COMMIT).len(), 1);
+    assert_eq!(log.with("email"), [""; 0]);
 }
 
 #[tokio::test]
 async fn a_committed_record_stays_if_the_handler_then_panics() {
+    let (log, _guard) = Log::begin();
     let shop = Shop::new().await;
     let replica = shop.replica(async |attempt: Attempt| -> Outcome<()> {
         drop(attempt.place().await?);
@@ -186,6 +199,7 @@ async fn a_committed_record_stays_if_the_handler_then_panics() {
     let replica = replica.await;
     replica.order_in_background().await.unwrap_err();
     replica.runtime.drain(Duration::from_mins(1)).await.unwrap();
+    assert_eq!(log.with(FAILURE_AFTER_COMMIT).len(), 1);
     replica.order().await.assert_replayed(201);
     assert_eq!(shop.order_ids().await, [1]);
 }
@@ -193,6 +207,7 @@ async fn a_committed_record_stays_if_the_handler_then_panics() {
 #[tokio::test]
 async fn a_committed_record_wins_over_the_verdict_of_a_later_error() {
     for verdict in [Verdict::Store, Verdict::OutcomeUnknown] {
+        let (log, _guard) = Log::begin();
         let shop = Shop::new().await;
         let first = Paused::start(&shop, move |attempt, pause| async move {
             drop(pause_after_commit(attempt, pause).await?);
@@ -202,6 +217,7 @@ async fn a_committed_record_wins_over_the_verdict_of_a_later_error() {
         let duplicate = first.replica.order_in_background();
         first.finish().await.assert_replayed(201);
         duplicate.await.unwrap().assert_replayed(201);
+        assert_eq!(log.with(FAILURE_AFTER_COMMIT).len(), 1);
     }
 }
 
@@ -344,6 +360,67 @@ async fn a_first_request_needs_two_round_trips_to_the_store() {
     assert_eq!(round_trips, Some(2));
 }
 
+#[tokio::test]
+async fn the_confirmation_of_a_record_sends_no_statement_that_can_write() {
+    let shop = Shop::new().await;
+    let first = Paused::start(&shop, pause_after_commit).await;
+    let mut read_only = shop.pool.begin().await.unwrap();
+    let lock = sqlx::query("LOCK idempotency_records IN EXCLUSIVE MODE");
+    lock.execute(&mut *read_only).await.unwrap();
+    first.finish().await.assert_fresh(201);
+}
+
+/// The restart blocks its thread, and waits for each login that the store has begun.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_of_the_database_confirms_no_record() {
+    let mut server = PostgresServer::start();
+    let pool = server.pool(4);
+    PostgresStore::migrate(&pool).await.unwrap();
+    let orders = sqlx::query("CREATE TABLE orders (id bigserial, item text)");
+    orders.execute(&pool).await.unwrap();
+    let store = PostgresStore::new(pool.clone(), "orders").await.unwrap();
+    let pause = Pause::new();
+    let in_handler = pause.clone();
+    let script = move |attempt| pause_after_commit(attempt, in_handler.clone());
+    let replica = Replica::new(runtime(store, Settings::default()), pool.clone(), script);
+    let reply = replica.order_in_background();
+    pause.until_reached().await;
+
+    let demote = sqlx::raw_sql("COPY (SELECT) TO PROGRAM 'cat > standby.signal'");
+    demote.execute(&pool).await.unwrap();
+    server.restart();
+    pause.end().await;
+    reply.await.unwrap().assert_fresh(503);
+}
+
+#[tokio::test]
+async fn after_a_failure_the_client_waits_for_a_slow_store_that_has_its_record() {
+    let shop = Shop::new().await;
+    let store = PostgresStore::new(shop.pool.clone(), "orders").await;
+    let store = FaultyStore::new(store.unwrap());
+    store.always(Operation::Release, Fault::Delay(Duration::from_secs(1)));
+    let script = async |attempt: Attempt| -> Outcome<()> {
+        drop(attempt.place().await?);
+        Err("the reply to the commit was lost".into())
+    };
+    let replica = Replica::new(
+        runtime(store, Settings::default()),
+        shop.pool.clone(),
+        script,
+    );
+    replica.order().await.assert_replayed(201);
+}
+
+#[tokio::test]
+async fn a_namespace_may_contain_any_punctuation() {
+    let shop = Shop::new().await;
+    let store = PostgresStore::new(shop.pool.clone(), r#"a,b'"\;$1"#).await;
+    let runtime = runtime(store.unwrap(), Settings::default());
+    let replica = Replica::new(runtime, shop.pool.clone(), Attempt::place);
+    replica.order().await.assert_fresh(201);
+    replica.order().await.assert_replayed(201);
+}
+
 async fn place(pool: PgPool, context: IdempotencyContext) -> axum::response::Response {
     let item = "tea".to_owned();
     let attempt = Attempt {
@@ -363,7 +440,7 @@ async fn a_request_without_a_key_needs_neither_a_branch_nor_a_store() {
     ) -> axum::response::Response {
         place(pool, context).await
     }
-    #[idempotent]
+    #[idempotent(own_transaction)]
     async fn context_first(
         context: IdempotencyContext,
         State(pool): State<PgPool>,
@@ -400,7 +477,7 @@ async fn a_handler_below_the_layer_records_its_response() {
     };
     let app = Router::new()
         .route("/", post(handler))
-        .route_layer(IdempotencyLayer::new(shop.runtime().await))
+        .route_layer(IdempotencyLayer::new(shop.runtime().await).own_transaction())
         .with_state(shop.pool.clone());
     for _ in 0..2 {
         assert_eq!(send(&app, keyed("/", "k", "")).await.text(), "1");

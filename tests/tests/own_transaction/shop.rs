@@ -41,7 +41,8 @@ impl Shop {
         let shop = Self {
             database,
             pool,
-            settings: Settings::default(),
+            // No renewal comes between the steps of a test, however slow the machine is.
+            settings: Settings::default().lease(Duration::from_hours(1)),
         };
         // No unique index, so that a second run leaves a second row.
         shop.execute("CREATE TABLE orders (id bigserial PRIMARY KEY, item text NOT NULL)")
@@ -63,6 +64,13 @@ impl Shop {
     pub(crate) async fn expire_claims(&self) {
         self.execute("UPDATE idempotency_records SET expires_at = now() WHERE record IS NULL")
             .await;
+    }
+
+    /// The number of claims whose lease has not ended.
+    pub(crate) async fn valid_claims(&self) -> i64 {
+        let sql =
+            "SELECT count(*) FROM idempotency_records WHERE record IS NULL AND expires_at > now()";
+        sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap()
     }
 
     pub(crate) async fn order_ids(&self) -> Vec<i64> {
@@ -155,6 +163,7 @@ pub(crate) fn respond(outcome: Outcome<impl IntoResponse>) -> Response {
 
 type Script = Arc<dyn Fn(IdempotencyContext, String) -> BoxFuture<'static, Response> + Send + Sync>;
 
+/// Has the route `/`, and the same handler without `own_transaction` at `/plain`.
 #[derive(Clone)]
 pub(crate) struct Replica {
     pub(crate) app: Router,
@@ -171,8 +180,16 @@ impl Replica {
         F: Future<Output = Outcome<T>> + Send + 'static,
         T: IntoResponse,
     {
-        #[idempotent]
+        #[idempotent(own_transaction)]
         async fn create(
+            Extension(script): Extension<Script>,
+            context: IdempotencyContext,
+            item: String,
+        ) -> Response {
+            script(context, item).await
+        }
+        #[idempotent]
+        async fn plain(
             Extension(script): Extension<Script>,
             context: IdempotencyContext,
             item: String,
@@ -190,6 +207,7 @@ impl Replica {
         });
         let app = Router::new()
             .route("/", post(create))
+            .route("/plain", post(plain))
             .layer(Extension(script))
             .layer(Extension(runtime.clone()));
         Self { app, runtime }

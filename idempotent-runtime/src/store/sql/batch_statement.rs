@@ -19,6 +19,10 @@ use crate::{
 };
 
 const BATCH: Statement = statement!("batch.sql");
+const READ_BATCH: Statement = Statement {
+    postgres: include_str!("postgres/read_batch.sql"),
+    ..BATCH
+};
 
 /// A larger record or journal is written alone, so that it delays no other write.
 const MAX_WRITTEN_BYTES: usize = 16 << 10;
@@ -63,70 +67,93 @@ struct JournalColumns<'a> {
     stuck_since: Option<i64>,
 }
 
-/// Encodes one write of a batch as JSON. Returns `None` if the entry is too large for a batch.
-pub(super) fn encode(
-    key: &StorageKey,
-    condition: Condition,
-    entry: &Entry,
-    lifetime: Duration,
-) -> Option<String> {
-    if entry.size() > MAX_WRITTEN_BYTES {
-        return None;
+/// What a batch does with one key.
+pub(super) struct BatchCommand {
+    json: String,
+    is_read: bool,
+}
+
+impl BatchCommand {
+    /// For `batch.sql`, this is a write whose condition is never met. So it returns the stored entry.
+    pub(super) fn read(key: &StorageKey) -> Self {
+        let key = const_hex::encode(key.as_bytes());
+        Self {
+            json: format!(r#"{{"key":"{key}","may_insert":false}}"#),
+            is_read: true,
+        }
     }
-    let row = NewRow::of(entry);
-    let expected = match (condition, entry) {
-        (Condition::Stored(version), _) => Some(version),
-        (Condition::FreeOrOwnClaim, Entry::Journal(_)) => None,
-        (Condition::FreeOrOwnClaim, _) => Some(EntryVersion::Claim { token: row.token }),
-    };
-    let (expected_kind, expected_token) = expected.map(kind_and_token).unzip();
-    let write = BatchWrite {
-        key: const_hex::encode(key.as_bytes()),
-        lock: advisory_lock(key),
-        may_insert: matches!(condition, Condition::FreeOrOwnClaim),
-        expected_kind,
-        expected_token: expected_token.map(|token| const_hex::encode(token.as_bytes())),
-        token: const_hex::encode(row.token.as_bytes()),
-        fingerprint: const_hex::encode(row.fingerprint),
-        lease: row.lease.map(millis),
-        lifetime: millis(lifetime),
-        record: row.record.map(const_hex::encode),
-        journal: row.journal.map(|journal| {
-            let schedule = journal.schedule.as_ref();
-            JournalColumns {
-                journal: const_hex::encode(&journal.content),
-                journal_state: journal.state.name(),
-                caller: journal.caller.map(const_hex::encode),
-                opened_at: journal.opened_at,
-                workflow: schedule.map(|schedule| &*schedule.workflow),
-                due_in: schedule
-                    .and_then(|schedule| schedule.due_in)
-                    .map(clock::to_millis),
-                stuck_since: journal.stuck_since,
-            }
-        }),
-    };
-    serde_json::to_string(&write).ok()
+
+    /// Returns `None` if the entry is too large for a batch.
+    pub(super) fn write(
+        key: &StorageKey,
+        condition: Condition,
+        entry: &Entry,
+        lifetime: Duration,
+    ) -> Option<Self> {
+        if entry.size() > MAX_WRITTEN_BYTES {
+            return None;
+        }
+        let row = NewRow::of(entry);
+        let expected = match (condition, entry) {
+            (Condition::Stored(version), _) => Some(version),
+            (Condition::FreeOrOwnClaim, Entry::Journal(_)) => None,
+            (Condition::FreeOrOwnClaim, _) => Some(EntryVersion::Claim { token: row.token }),
+        };
+        let (expected_kind, expected_token) = expected.map(kind_and_token).unzip();
+        let write = BatchWrite {
+            key: const_hex::encode(key.as_bytes()),
+            lock: advisory_lock(key),
+            may_insert: matches!(condition, Condition::FreeOrOwnClaim),
+            expected_kind,
+            expected_token: expected_token.map(|token| const_hex::encode(token.as_bytes())),
+            token: const_hex::encode(row.token.as_bytes()),
+            fingerprint: const_hex::encode(row.fingerprint),
+            lease: row.lease.map(millis),
+            lifetime: millis(lifetime),
+            record: row.record.map(const_hex::encode),
+            journal: row.journal.map(|journal| {
+                let schedule = journal.schedule.as_ref();
+                JournalColumns {
+                    journal: const_hex::encode(&journal.content),
+                    journal_state: journal.state.name(),
+                    caller: journal.caller.map(const_hex::encode),
+                    opened_at: journal.opened_at,
+                    workflow: schedule.map(|schedule| &*schedule.workflow),
+                    due_in: schedule
+                        .and_then(|schedule| schedule.due_in)
+                        .map(clock::to_millis),
+                    stuck_since: journal.stuck_since,
+                }
+            }),
+        };
+        Some(Self {
+            json: serde_json::to_string(&write).ok()?,
+            is_read: false,
+        })
+    }
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
-    /// Sends [encoded](encode) writes with different keys, and commits them together. Returns at
-    /// most one row for each.
-    pub(super) async fn write_batch(
+    /// Sends commands with different keys, and commits them together. Returns at most one row for
+    /// each.
+    pub(super) async fn execute_batch(
         &self,
         connection: &mut DB::Connection,
-        writes: &[String],
+        commands: &[BatchCommand],
     ) -> sqlx::Result<Vec<EntryRow>> {
-        let max_found_bytes = match writes.len() {
+        let max_found_bytes = match commands.len() {
             ..=1 => usize::MAX,
             count => MAX_FOUND_BYTES / count,
         };
-        let json = format!("[{}]", writes.join(","));
+        let items: Vec<_> = commands.iter().map(|command| &*command.json).collect();
+        let json = format!("[{}]", items.join(","));
         let values = [
             Value::Text(self.namespace.as_str()),
             Value::Text(&json),
             Value::Number(max_found_bytes.try_into().unwrap_or(i64::MAX)),
         ];
-        DB::fetch(connection, &self.sql(BATCH), &values).await
+        let is_read = commands.iter().all(|command| command.is_read);
+        let statement = if is_read { READ_BATCH } else { BATCH };
+        DB::fetch(connection, &self.sql(statement), &values).await
     }
 }

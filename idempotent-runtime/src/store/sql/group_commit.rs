@@ -25,7 +25,7 @@ use tokio::{
 
 use super::{
     SqlStore,
-    batch_statement::{self, Condition},
+    batch_statement::{BatchCommand, Condition},
     connection_guard::ConnectionGuard,
     driver::SqlPool as _,
     errors::{SqlErrorKind, is_file_locked, store_error},
@@ -68,7 +68,7 @@ struct State {
 struct Write {
     /// Ends if the caller leaves before a batch has taken this write.
     turn: Weak<Turn>,
-    json: String,
+    command: BatchCommand,
     /// Dropped without a reply if the caller must send this write alone.
     reply: oneshot::Sender<WriteResult>,
 }
@@ -153,14 +153,24 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         entry: &Entry,
         lifetime: Duration,
     ) -> Result<Option<EntryRow>, StoreError> {
-        let Some(json) = batch_statement::encode(&turn.key, condition, entry, lifetime) else {
-            return Ok(None);
-        };
+        match BatchCommand::write(&turn.key, condition, entry, lifetime) {
+            Some(command) => self.send_in_batch(turn, priority, command).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Like [`write_in_batch`](Self::write_in_batch), for any command.
+    pub(super) async fn send_in_batch(
+        &self,
+        turn: &Arc<Turn>,
+        priority: Priority,
+        command: BatchCommand,
+    ) -> Result<Option<EntryRow>, StoreError> {
         self.table.locate(&*self.pool).await?;
         let (reply, mut replied) = oneshot::channel();
         let write = Write {
             turn: Arc::downgrade(turn),
-            json,
+            command,
             reply,
         };
         let mut batches = self.enqueue(write, priority);
@@ -272,7 +282,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     ) -> Option<ConnectionGuard<DB>> {
         let (writes, mut callers): (Vec<_>, Vec<_>) = batch
             .into_iter()
-            .map(|(turn, write)| (write.json, (turn, write.reply)))
+            .map(|(turn, write)| (write.command, (turn, write.reply)))
             .unzip();
         // Each caller has its own timeout.
         let abandoned = async {
@@ -283,7 +293,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         let rows = select! {
             biased;
-            rows = self.write_batch(&mut connection, &writes) => rows,
+            rows = self.execute_batch(&mut connection, &writes) => rows,
             () = abandoned => return None,
         };
         match rows {

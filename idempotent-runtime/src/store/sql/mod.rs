@@ -30,7 +30,7 @@
 )]
 
 #[cfg(feature = "postgres")]
-mod record_statement;
+mod own_transaction;
 mod group_commit;
 mod key_queue;
 mod new_key_limit;
@@ -61,9 +61,9 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, Pool, SqlSafeStr as _};
 
-use self::purge_limit::Purged;
 #[cfg(feature = "postgres")]
-pub(crate) use self::record_statement::RecordStatement;
+pub(crate) use self::own_transaction::RecordStatement;
+use self::purge_limit::Purged;
 #[cfg(feature = "messages")]
 pub(crate) use self::values::{Columns, FromColumns, Value};
 use self::{

@@ -1,0 +1,121 @@
+//! The statements for a request that commits its record in a transaction of the application: the
+//! renewal of its claim, the record, and the read that confirms the record.
+
+use std::time::Duration;
+
+use sqlx::{Postgres, SqlSafeStr as _, SqlStr};
+
+use super::{
+    PostgresStore,
+    batch_statement::BatchCommand,
+    entry_statements::advisory_lock,
+    errors::unless_conflict,
+    executor::Queries as _,
+    new_key_limit::Priority,
+    result_row::EntryRow,
+    values::{Columns, FromColumns, Value, millis},
+};
+use crate::{
+    key::StorageKey,
+    record::Token,
+    store::{self, Entry, claim_rules::RenewOutcome},
+};
+
+/// Runs `in_transaction.sql`, and then `$file`.
+macro_rules! in_transaction {
+    ($file:literal) => {
+        concat!(
+            "WITH in_transaction (is_open) AS (\n",
+            include_str!("postgres/in_transaction.sql"),
+            ")\n",
+            include_str!($file)
+        )
+    };
+}
+
+const RECORD: &str = in_transaction!("postgres/record.sql");
+const RECORD_NOTHING: &str = in_transaction!("postgres/record_nothing.sql");
+const EXTEND_CLAIM: &str = include_str!("postgres/extend_claim.sql");
+
+/// A statement and its only parameter, which any driver can bind as text.
+pub(crate) struct RecordStatement {
+    pub(crate) sql: SqlStr,
+    pub(crate) value: String,
+}
+
+impl RecordStatement {
+    /// The statement for a request without a key. It only checks that a transaction is open.
+    pub(crate) fn without_key() -> Self {
+        Self {
+            sql: RECORD_NOTHING.into_sql_str(),
+            value: String::new(),
+        }
+    }
+}
+
+impl PostgresStore {
+    /// Returns the statement that replaces a claim with the `record` of the same token. This store
+    /// must have written the claim, so that it knows the schema of its table.
+    pub(crate) fn record_statement(
+        &self,
+        key: &StorageKey,
+        record: &Entry,
+        lifetime: Duration,
+    ) -> RecordStatement {
+        // A namespace has no spaces.
+        let value = format!(
+            "{namespace} {key} {lock} {token} {lifetime} {idle_timeout} {record}",
+            namespace = self.namespace.as_str(),
+            key = const_hex::encode(key.as_bytes()),
+            lock = advisory_lock(key),
+            token = const_hex::encode(record.token().as_bytes()),
+            lifetime = millis(lifetime),
+            idle_timeout = millis(self.idle_timeout),
+            record = const_hex::encode(record.to_bytes()),
+        );
+        let sql = self.table.statement(RECORD);
+        RecordStatement { sql, value }
+    }
+
+    /// Starts the lease of the claim with this token again, even if it has expired. Never creates a
+    /// claim, and never waits for a locked row.
+    pub(crate) async fn extend_claim(
+        &self,
+        key: &StorageKey,
+        token: Token,
+    ) -> store::Result<RenewOutcome> {
+        let (mut connection, _permit) = self.writer().await?;
+        let statement = self.table.statement(EXTEND_CLAIM);
+        let [namespace, key] = self.primary_key(key);
+        let values = [namespace, key, Value::Bytes(token.as_bytes())];
+        let rows = Postgres::fetch(&mut connection, &statement, &values).await;
+        Ok(match unless_conflict(connection.finish(rows))?.as_deref() {
+            Some([]) => RenewOutcome::Lost,
+            Some([OwnRow { is_locked: false }]) => RenewOutcome::Renewed,
+            _ => RenewOutcome::Locked,
+        })
+    }
+
+    /// Reads an entry from the primary, with the next batch. `None` does not prove that the key is
+    /// free, because a batch handles only the usual cases.
+    pub(crate) async fn read_in_batch(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+        let turn = self.queues.keys.turn(key).await;
+        let row = self.send_in_batch(&turn, Priority::Running, BatchCommand::read(key));
+        match row.await? {
+            Some(EntryRow::Found(row)) => self.read(key, *row).map(Some),
+            _ => Ok(None),
+        }
+    }
+}
+
+/// The row of `extend_claim.sql`.
+struct OwnRow {
+    is_locked: bool,
+}
+
+impl FromColumns for OwnRow {
+    fn from_columns(row: &impl Columns) -> sqlx::Result<Self> {
+        let is_locked = row.column("is_locked")?;
+        Ok(Self { is_locked })
+    }
+}
