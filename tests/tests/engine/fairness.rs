@@ -63,3 +63,20 @@ async fn no_lease_ends_while_its_renewal_or_its_record_waits_in_a_queue() {
         assert_eq!(service.runs.count(), keys.len(), "{slow:?}");
     }
 }
+
+/// The renewals are due after 1 s, and the store answers none of them.
+#[tokio::test(start_paused = true)]
+async fn renewals_wait_for_each_other_only_until_the_last_third_of_the_lease() {
+    let service = Service::default();
+    let one = service
+        .replica_with(service.settings.clone().store_timeout(LEASE))
+        .other_runs(Run::new().delay_ms(9000));
+    one.link.always(Operation::Renew, Fault::Hang);
+    for key in 0..40 {
+        drop(one.spawn_with("/", &key.to_string(), "x"));
+    }
+    sleep(millis(1900)).await;
+    assert_eq!(one.link.seen(Operation::Renew), 32);
+    sleep(millis(200)).await;
+    assert_eq!(one.link.seen(Operation::Renew), 40);
+}

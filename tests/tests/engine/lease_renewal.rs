@@ -2,7 +2,7 @@
 
 use axum::{Extension, Router, routing::post};
 use idempotent_runtime::{
-    Settings, idempotent,
+    IdempotencyContext, Settings, idempotent,
     testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::{
@@ -14,6 +14,7 @@ use tokio::{
     runtime::{Builder, Runtime},
     time::{Instant, sleep},
 };
+use tower::ServiceExt as _;
 
 use super::millis;
 
@@ -323,4 +324,63 @@ async fn a_run_that_failed_open_releases_its_later_claim() {
         one.runtime.drain(LEASE).await.unwrap();
         two.send("/", "x").await.assert_fresh(201);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_that_failed_open_gets_a_whole_lease_and_no_warning_of_data_loss() {
+    let (log, _guard) = Log::begin();
+    let service = Service::default();
+    let one = service.replica().next_run(Run::new().delay_ms(5000));
+    one.link.down(Fault::Fail);
+    let run = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    one.link.heal();
+    run.await.unwrap().assert_fresh(201);
+    assert_eq!(one.leases_lost(), [false]);
+    assert_eq!(log.with("data loss"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_renewals_are_reported_only_while_the_handler_runs() {
+    let (log, _guard) = Log::begin();
+    let one = Service::default()
+        .replica()
+        .next_run(Run::new().delay_ms(2950));
+    one.link.always(Operation::Renew, Fault::Fail);
+    one.link.always(Operation::Complete, Fault::Hang);
+    one.send("/", "x").await.assert_fresh(201);
+    let warnings = log.with("was not renewed").len();
+    assert!(warnings > 1, "{warnings}");
+
+    sleep(LEASE * 3).await;
+    assert_eq!(log.with("was not renewed").len(), warnings);
+    assert_eq!(log.with("has lost its claim"), [""; 0]);
+    assert!(log.with("is not confirmed yet").len() > 1);
+}
+
+/// The handler may have given its context to a task.
+#[tokio::test(start_paused = true)]
+async fn the_lease_of_a_finished_run_is_never_lost() {
+    #[idempotent]
+    async fn create(context: IdempotencyContext) -> Extension<IdempotencyContext> {
+        Extension(context)
+    }
+    let runtime = Service::default().replica().runtime;
+    let app = Router::new()
+        .route("/", post(create))
+        .layer(Extension(runtime));
+    let response = app.oneshot(keyed("/", "k", "")).await.unwrap();
+    sleep(LEASE * 2).await;
+    let context: &IdempotencyContext = response.extensions().get().unwrap();
+    assert!(context.is_guarded() && !context.lease_lost());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_after_a_renewal_sends_one_release() {
+    let one = Service::default()
+        .replica()
+        .next_run(Run::new().delay_ms(1500).status(502));
+    one.send("/", "x").await.assert_fresh(502);
+    one.runtime.drain(LEASE).await.unwrap();
+    assert_eq!(one.link.seen(Operation::Release), 1);
 }

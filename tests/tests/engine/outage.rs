@@ -15,6 +15,7 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{Runs, keyed, send, until},
+    log::Log,
     service::{Run, Service},
 };
 use tokio::time::Instant;
@@ -158,7 +159,9 @@ async fn a_key_with_an_unreadable_entry_is_rejected_and_disturbs_no_other_key() 
         })
     };
     let answers: [fn() -> Result<Put, StoreError>; 3] = [unreadable, record, claim];
-    for answer in answers {
+    let causes = ["is damaged", "scheme=99", "scheme=99"];
+    for (answer, cause) in answers.into_iter().zip(causes) {
+        let (log, _guard) = Log::begin();
         let store = OneBadKey {
             answer,
             bad: Arc::default(),
@@ -170,6 +173,7 @@ async fn a_key_with_an_unreadable_entry_is_rejected_and_disturbs_no_other_key() 
             // This handler runs without the store, but an unreadable entry is no outage.
             let bad = one.send("/", "x").await;
             assert_eq!(bad.problem(), "urn:idempotency:store-unavailable");
+            assert_eq!(log.with(cause).len(), n + 1);
             let other = one.spawn_with("/", &n.to_string(), "x").await.unwrap();
             other.assert_fresh(201);
         }

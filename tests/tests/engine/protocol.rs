@@ -2,14 +2,15 @@
 //! clients different responses. The model of the protocol has found them. A, B and C are requests
 //! with the same key.
 
+use axum::{Extension, Router, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Settings,
+    Settings, Verdict, idempotent,
     testing::{Fault, LeasedStore, Operation},
 };
 use idempotent_tests::{
     http::{
         Outcome::{Fresh, Replayed},
-        until,
+        keyed, send, until,
     },
     log::Log,
     service::{LEASE, Run, Service},
@@ -333,4 +334,26 @@ async fn no_run_gets_the_response_to_a_different_payload() {
         service.replica().send("/", "y").await.assert_fresh(201);
         a.await.unwrap().assert_fresh(status);
     }
+}
+
+/// A loses its claim, B succeeds, and then the outcome of A is unknown.
+#[tokio::test(start_paused = true)]
+async fn the_success_of_a_duplicate_does_not_hide_an_unknown_outcome() {
+    #[idempotent]
+    async fn times_out(_: String) -> (StatusCode, Verdict, ()) {
+        sleep(millis(100)).await;
+        (StatusCode::GATEWAY_TIMEOUT, Verdict::OutcomeUnknown, ())
+    }
+    let store = LeasedStore::new();
+    let service = Service::on([store.clone()]);
+    let one = Router::new()
+        .route("/", post(times_out))
+        .layer(Extension(service.replica().runtime));
+    let duplicate = async {
+        sleep(millis(50)).await;
+        store.clear();
+        service.replica().send("/", "x").await.assert_fresh(201);
+    };
+    let (first, ()) = tokio::join!(send(&one, keyed("/", "k", "x")), duplicate);
+    first.assert_fresh(504);
 }

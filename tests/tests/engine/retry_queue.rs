@@ -11,8 +11,10 @@ use idempotent_runtime::{
 };
 use idempotent_tests::{
     http::{keyed, send, until},
+    log::Log,
     service::{Run, Service},
 };
+use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::{
     task::unconstrained,
     time::{advance, sleep, timeout},
@@ -103,6 +105,8 @@ async fn large() -> (StatusCode, [(&'static str, &'static str); 1], Vec<u8>) {
 /// others without.
 #[tokio::test(start_paused = true)]
 async fn the_memory_of_waiting_responses_is_limited() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
     let build = |store| {
         let settings = Settings::default().max_response_bytes(2 * MIB);
         let builder = IdempotencyRuntime::builder(Caller::shared());
@@ -142,6 +146,8 @@ async fn the_memory_of_waiting_responses_is_limited() {
             }
         }
         assert!((60..=64).contains(&replayed), "{replayed}");
+        let dropped = format!("{{reason=\"backlog\",route=\"/\"}} {}", 100 - replayed);
+        assert!(recorder.handle().render().contains(&dropped));
         link.heal();
         runtime.drain(Duration::from_mins(1)).await.unwrap();
     }
@@ -152,6 +158,7 @@ async fn the_memory_of_waiting_responses_is_limited() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "servers"), ignore = "takes seconds")]
 async fn requests_are_rejected_when_their_response_would_not_fit() {
+    let (log, _guard) = Log::begin();
     let link = FaultyStore::new(LeasedStore::new()).yielding();
     let settings = Settings::default().max_response_bytes(32 * MIB);
     let builder = IdempotencyRuntime::builder(Caller::shared());
@@ -169,6 +176,7 @@ async fn requests_are_rejected_when_their_response_would_not_fit() {
         if reply.status == 503 {
             assert!(n > 10_000, "{n}");
             assert_eq!(reply.problem(), "urn:idempotency:store-unavailable");
+            assert_eq!(log.with("too many results of other requests").len(), 1);
             return;
         }
         assert_eq!(reply.status, 201);
@@ -200,10 +208,14 @@ async fn clients_that_disconnect_do_not_hold_up_the_records_of_others() {
         let request = send(&replica.app, keyed("/", &n.to_string(), "x"));
         assert!(unconstrained(request).now_or_never().is_none());
     }
-    replica.link.next(Operation::Complete, Fault::Fail);
+    // The circuit breaker repeats the first try. Only then does the record join the queue.
+    for _ in 0..2 {
+        replica.link.next(Operation::Complete, Fault::Fail);
+    }
     replica.send("/", "x").await.assert_fresh(201);
-    sleep(Duration::from_secs(5)).await;
-    assert!(service.replica().send("/", "x").await.is_replay());
+    sleep(millis(500)).await;
+    let other = service.replica_with(service.settings.clone().wait(Duration::ZERO));
+    other.send("/", "x").await.assert_replayed(201);
 }
 
 #[tokio::test(start_paused = true)]

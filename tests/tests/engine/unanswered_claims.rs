@@ -2,7 +2,10 @@
 //! because the store may have a record.
 
 use idempotent_runtime::testing::{Fault, Operation};
-use idempotent_tests::service::Service;
+use idempotent_tests::{
+    http::until,
+    service::{LEASE, Run, Service},
+};
 use tokio::time::{Instant, sleep};
 
 use super::millis;
@@ -92,4 +95,51 @@ async fn a_request_waits_for_a_slow_record() {
         let probes = usize::from(!others);
         assert_eq!(one.link.seen(Operation::Probe), probes, "others: {others}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_second_release_removes_a_claim_that_has_arrived_just_after_the_first() {
+    let service = Service::default();
+    let one = service.replica().next_run(Run::new().status(502));
+    let two = service.replica_with(service.settings.clone().wait(millis(0)));
+    one.link.next(Operation::Claim, Fault::Late(millis(20)));
+    one.link
+        .next(Operation::Release, Fault::DelayReply(millis(50)));
+    one.send("/", "x").await.assert_fresh(502);
+    one.runtime.drain(LEASE).await.unwrap();
+    two.send("/", "x").await.assert_fresh(201);
+}
+
+/// The second try of the claim finds the claim of another request. That request fails, and then the
+/// first try arrives.
+#[tokio::test(start_paused = true)]
+async fn a_rejected_duplicate_releases_its_late_claim() {
+    let mut service = Service::default();
+    service.settings = service.settings.wait(millis(0));
+    let one = service
+        .replica()
+        .next_run(Run::new().delay_ms(10).status(502));
+    let two = service.replica();
+    let first = one.spawn("/", "x");
+    until(|| service.runs.count() == 1).await;
+    two.link.next(Operation::Claim, Fault::Late(millis(20)));
+    two.link
+        .next(Operation::Claim, Fault::DelayReply(millis(50)));
+    two.send("/", "x").await.assert_fresh(409);
+    first.await.unwrap().assert_fresh(502);
+    two.runtime.drain(LEASE).await.unwrap();
+    one.send("/", "x").await.assert_fresh(201);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_has_sent_no_claim_leaves_nothing_to_release() {
+    let one = Service::default()
+        .replica()
+        .other_runs(Run::new().status(502));
+    one.link.down(Fault::Fail);
+    one.spawn_with("/", "finds-the-outage", "x").await.unwrap();
+    let before = one.runtime.health().await.pending_writes;
+    one.send("/closed", "x").await.assert_fresh(503);
+    one.send("/", "x").await.assert_fresh(502);
+    assert_eq!(one.runtime.health().await.pending_writes, before);
 }

@@ -531,3 +531,10 @@ async fn a_mocked_address_does_not_hide_real_ones() {
         send(&app, from(address, &[])).await.assert_fresh(200);
     }
 }
+
+#[tokio::test]
+async fn a_repeated_header_that_does_not_identify_the_caller_is_accepted() {
+    let app = InMemory::shared().on(router(&Runs::default()));
+    let request = with_all(&[("authorization", "Bearer a"), ("authorization", "Bearer b")]);
+    send(&app, request).await.assert_fresh(200);
+}

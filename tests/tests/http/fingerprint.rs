@@ -195,6 +195,7 @@ async fn another_body_is_rejected_even_if_it_is_not_json() {
         (r#"{"a":1}"#, "a=1"),
         ("a=1", r#"{"a":1}"#),
         (r#"{"a":1}"#, ""),
+        (r#"{"a":1}"#, r#"{"a":1} {"a":2}"#),
         (r#"{"a":1}"#, r#"{"a":"\ud800"}"#),
     ] {
         let (app, runs) = app();
@@ -405,5 +406,27 @@ async fn a_field_that_only_looks_like_an_ignored_pointer_is_compared() {
         let request = |value: u8| keyed("/", "k", format!(r#"{{"{field}":{value}}}"#));
         send(&app, request(1)).await.assert_fresh(200);
         assert_eq!(send(&app, request(2)).await.outcome(), expected, "{field}");
+    }
+}
+
+#[tokio::test]
+async fn a_form_may_have_a_preamble_and_any_line_end_but_needs_a_boundary() {
+    for (preamble, end, second_boundary, status) in [
+        ("preamble\r\n", "\r\n", "two", 200),
+        ("", "", "two", 200),
+        ("", "\n", "two", 200),
+        ("", "\r\n", "", 422),
+    ] {
+        let routes = Router::new().route("/", post(create));
+        let app = InMemory::shared().on(routes.with_state(Runs::default()));
+        for (boundary, status) in [("one", 200), (second_boundary, status)] {
+            let body = format!("{preamble}--{boundary}\r\na: b\r\n\r\ntea\r\n--{boundary}--{end}");
+            let content_type = format!("multipart/form-data; boundary={boundary}");
+            let mut request = keyed("/", "k", body.clone());
+            request
+                .headers_mut()
+                .insert("content-type", content_type.parse().unwrap());
+            assert_eq!(send(&app, request).await.status, status, "{body:?}");
+        }
     }
 }

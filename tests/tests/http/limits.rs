@@ -8,10 +8,11 @@ use std::{
     time::Duration,
 };
 
-use axum::{Router, extract::State, http::StatusCode, routing::post};
+use axum::{Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{Caller, Settings, Subject, idempotent};
 use idempotent_tests::http::{InMemory, Outcome::Fresh, Reply, Runs, hang_up, keyed, send};
 use tokio::{
+    runtime::Builder,
     task::JoinHandle,
     time::{Instant, sleep},
 };
@@ -221,4 +222,41 @@ async fn one_caller_cannot_use_up_max_in_flight() {
         let other = send(&app, request("other", round.to_string())).await;
         other.assert_fresh(201);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_that_ends_frees_one_slot_of_its_caller() {
+    let routes = Router::new()
+        .route("/", post(work))
+        .with_state(Runs::default());
+    let app = InMemory::with(Caller::subject(), Settings::default().max_in_flight(4))
+        .on(routes)
+        .layer(Extension(Subject::new("ada")));
+    let _long = spawn(&app, "a", "1000");
+    spawn(&app, "b", "10").await.unwrap().0.assert_fresh(201);
+    let second = spawn(&app, "c", "1000");
+    spawn(&app, "d", "10").await.unwrap().0.assert_fresh(503);
+    second.await.unwrap().0.assert_fresh(201);
+}
+
+#[test]
+fn a_caller_whose_runs_have_ended_takes_no_memory() {
+    let runtime = Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .unwrap();
+    let routes = Router::new()
+        .route("/", post(work))
+        .with_state(Runs::default());
+    let app = InMemory::with(Caller::subject(), Settings::default()).on(routes);
+    let fail_as = |caller: u32| {
+        let mut request = keyed("/", "k", "0 9999");
+        request.extensions_mut().insert(Subject::new(caller));
+        runtime.block_on(send(&app, request)).assert_fresh(500);
+    };
+    // The first requests allocate the maps of the runtime and the store.
+    (0..1000).for_each(fail_as);
+    let memory = allocation_counter::measure(|| (1000..2000).for_each(fail_as));
+    assert!(memory.bytes_current < 10_000, "{memory:?}");
 }

@@ -2,20 +2,25 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use axum::{
-    Extension, Router, body::Body, extract::State, http::StatusCode, response::Response,
+    Extension, Router,
+    body::Body,
+    extract::State,
+    http::StatusCode,
+    response::{IntoResponse as _, Response},
     routing::post,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, MemoryStore, Settings, idempotent,
+    Caller, IdempotencyRuntime, MemoryStore, Settings, Verdict, idempotent,
     testing::{Fault, FaultyStore, Operation},
 };
 use idempotent_tests::{
-    http::{Runs, keyed, send, until},
+    http::{Runs, chunked, keyed, send, until},
+    log::Log,
     service::{Run, Service},
 };
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 
-/// The body decides about the response: `ok`, `fail`, `stream`, `large` or `slow`.
+/// The body decides about the response: `ok`, `fail`, `stream`, `large`, `slow` and others.
 #[idempotent]
 async fn create(State(runs): State<Runs>, body: String) -> Response {
     let run = runs.add();
@@ -29,6 +34,8 @@ async fn create(State(runs): State<Runs>, body: String) -> Response {
             })),
         ),
         "large" => (StatusCode::OK, Body::from(vec![b'x'; 1000])),
+        "chunks" => (StatusCode::OK, chunked(vec![b'x'; 1000])),
+        "unknown" => return (Verdict::OutcomeUnknown, ()).into_response(),
         "huge" => (StatusCode::OK, Body::from(vec![b'x'; 12 << 10])),
         "slow" => {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -341,4 +348,24 @@ fn a_record_without_its_response_is_counted() {
             .any(|(key, _, _, _)| key.key().name() == "idempotency.unreplayable"),
         "not counted"
     );
+}
+
+#[test]
+fn a_long_stream_is_counted_as_too_large() {
+    run(async |seen, _, app| {
+        send(&app, keyed("/", "k", "chunks")).await;
+        assert_eq!(seen.get("idempotency.unreplayable{reason=too_large}"), 1.0);
+    });
+}
+
+#[test]
+fn an_unknown_outcome_is_counted_once_and_each_of_its_retries_is_logged() {
+    let (log, _guard) = Log::begin();
+    run(async |seen, _, app| {
+        for _ in 0..3 {
+            send(&app, keyed("/", "k", "unknown")).await;
+        }
+        assert_eq!(seen.get("idempotency.outcome_unknown"), 1.0);
+        assert_eq!(log.with("a retry gets a 409, because the outcome").len(), 2);
+    });
 }

@@ -332,3 +332,17 @@ async fn a_record_keeps_no_network_buffer_in_memory() {
     }
     assert_eq!(Arc::strong_count(&buffer), references);
 }
+
+#[tokio::test]
+async fn a_sensitive_header_stays_sensitive() {
+    #[idempotent]
+    async fn issue_token() -> [(&'static str, HeaderValue); 1] {
+        let mut token = HeaderValue::from_static("secret");
+        token.set_sensitive(true);
+        [("x-token", token)]
+    }
+    let app = app(issue_token, &Runs::default());
+    send(&app, keyed("/", "k", "")).await.assert_fresh(200);
+    let replay = send(&app, keyed("/", "k", "")).await;
+    assert!(replay.is_replay() && replay.headers["x-token"].is_sensitive());
+}

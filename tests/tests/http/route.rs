@@ -284,3 +284,14 @@ async fn a_route_keeps_its_keys_when_a_parameter_is_renamed() {
         assert_eq!(runs.count(), n + 1);
     }
 }
+
+#[tokio::test]
+async fn text_between_escaped_braces_is_no_parameter() {
+    let routes = Router::new()
+        .route("/{{a}}", post(create))
+        .route("/{{b}}", post(create));
+    let app = InMemory::shared().on(routes.with_state(Runs::default()));
+    for path in ["/{a}", "/{b}"] {
+        send(&app, keyed(path, "k", "")).await.assert_fresh(200);
+    }
+}

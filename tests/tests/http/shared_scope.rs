@@ -1,11 +1,12 @@
 //! The option `shared_scope`: guests have no subject, so only their random keys separate them.
 
-use axum::{Extension, Router, routing::post};
+use axum::{Extension, Json, Router, routing::post};
 use idempotent_runtime::{Caller, IdempotencyLayer, Settings, Subject, idempotent};
 use idempotent_tests::{
     by_key::ByKey as _,
     http::{InMemory, Reply, keyed, send},
 };
+use serde_json::{Value, json};
 
 const VERSION_4: &str = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d";
 const VERSION_7: &str = "\"017F22E2-79B0-7CC3-98C4-DC0C0C07398F\"";
@@ -78,4 +79,14 @@ async fn a_guest_who_signs_in_before_the_retry_gets_the_replay() {
     let signed_in = app.layer(Extension(Subject::new("alice")));
     let retry = send(&signed_in, keyed("/checkout", VERSION_4, "")).await;
     retry.assert_replayed(200);
+}
+
+#[tokio::test]
+async fn the_key_can_be_a_string_in_a_json_value() {
+    #[idempotent(shared_scope, key = cart["id"])]
+    async fn buy(Json(cart): Json<Value>) {}
+    let app = InMemory::shared().on(Router::new().route("/", post(buy)));
+    let request = || keyed("/", "", json!({ "id": VERSION_4 }).to_string());
+    send(&app, request()).await.assert_fresh(200);
+    send(&app, request()).await.assert_replayed(200);
 }

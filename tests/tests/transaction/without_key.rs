@@ -1,5 +1,11 @@
 //! Requests without a key have a transaction too, but no record.
 
+use axum::{Extension, Router, body::Body, extract::Request, routing::post};
+use idempotent_runtime::{Tx, Verdict, idempotent};
+use idempotent_tests::log::Log;
+use sqlx::Sqlite;
+use tower::ServiceExt as _;
+
 use crate::{
     on_both,
     order_service::{Database, OrderService},
@@ -43,4 +49,46 @@ async fn failures_are_rolled_back(service: OrderService) {
         Database::Postgres(_) => assert_eq!(service.rows("milk").await, 1),
         Database::Sqlite(_) => assert_eq!(service.rows("milk").await, 0),
     }
+}
+
+#[tokio::test]
+async fn a_transaction_that_cannot_commit_or_begin_is_logged() {
+    let (log, _guard) = Log::begin();
+    let errors = || {
+        log.with("could not begin or may not have been committed")
+            .len()
+    };
+    let service = OrderService::sqlite().await;
+    service
+        .order_without_key("tea", "roll_back")
+        .await
+        .assert_fresh(500);
+    assert_eq!(errors(), 1);
+
+    let Database::Sqlite(pool) = &service.database else {
+        panic!("a service on SQLite")
+    };
+    pool.close().await;
+    service
+        .order_without_key("tea", "succeed")
+        .await
+        .assert_fresh(503);
+    assert_eq!((errors(), service.runs.count()), (2, 1));
+}
+
+/// Otherwise it would free the key of a handler that passes this response on.
+#[tokio::test]
+async fn the_verdict_release_does_not_stay_in_the_response() {
+    #[idempotent(transaction)]
+    async fn read(_tx: Tx<Sqlite>) -> (Verdict, ()) {
+        (Verdict::Release, ())
+    }
+    let service = OrderService::sqlite().await;
+    let app = Router::new()
+        .route("/", post(read))
+        .layer(Extension(service.runtime.clone()));
+    let request = Request::post("/").body(Body::empty()).unwrap();
+    let response = app.oneshot(request).await.unwrap();
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.extensions().get::<Verdict>(), None);
 }

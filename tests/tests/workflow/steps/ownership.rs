@@ -3,6 +3,8 @@
 use axum::{Extension, Json, http::StatusCode, routing::post};
 use idempotent_runtime::idempotent;
 use idempotent_tests::{
+    http::keyed,
+    log::Log,
     provider::{Plan, Provider},
     service::LEASE,
     shop::{Shop, ShopVersion, checkout::Checkout, close},
@@ -153,7 +155,11 @@ pub(crate) async fn a_version_without_the_workflow_leaves_its_journal_alone(shop
             .with_version(ShopVersion::NoWorkflows)
             .replica(),
     ] {
+        let (log, _guard) = Log::begin();
         assert_eq!(old.pay("a").await, "503 workflow-unavailable");
+        assert_eq!(log.with("keep the option `workflow`").len(), 1);
+        let other_payload = keyed("/checkout", "a", r#""b""#);
+        assert_eq!(old.send(other_payload).await, "422 key-reused");
         assert_eq!(replica.only_journal().await.version, before.version);
     }
     assert_eq!(replica.pay("a").await, "201");
