@@ -48,6 +48,8 @@ pub(crate) async fn a_skip_is_stored(shop: Shop) {
         attempt.call("charge").await?;
         // No write of the journal lies between this time and the next call.
         sleep(Duration::from_millis(100)).await;
+        // A `MemoryStore` takes the later of the paused and the real time, so both must advance.
+        std::thread::sleep(Duration::from_millis(100));
         let shipment = attempt.call("ship").skip_after(Duration::from_millis(50));
         assert_eq!(shipment.await?, None);
         Err("the invoice cannot be rendered".into())
