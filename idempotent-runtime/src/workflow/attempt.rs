@@ -59,6 +59,9 @@ struct HolderState {
     end: Option<RunEnd>,
     /// True if the release has found an open journal of another attempt.
     is_overtaken: bool,
+    /// True while the store has not confirmed the release of a woken journal. If that reply is lost,
+    /// the repeated release must pass the wake-up on to the worker.
+    has_pending_wake_up: bool,
 }
 
 /// The journal that a workflow runs on. It may have changes that are not stored yet.
@@ -452,13 +455,19 @@ impl KeyHolder for Attempt {
             let Some(mut journal) = Journal::owned_by(*token, stored.as_ref())? else {
                 self.state.lock().is_overtaken =
                     matches!(&stored, Some(Entry::Journal(other)) if other.state.is_open());
+                if mem::take(&mut self.state.lock().has_pending_wake_up)
+                    && let Some(Entry::Journal(released)) = &stored
+                {
+                    self.registry
+                        .continue_if_due(*key, &Journal::read(released)?);
+                }
                 return Ok(match stored {
                     Some(Entry::Record { record, .. }) => Some(record),
                     _ => None,
                 });
             };
             self.state.lock().resolve_doubt(&mut journal);
-            let is_woken = journal.is_woken();
+            self.state.lock().has_pending_wake_up = journal.is_woken();
             let settings = &engine.settings.workflows;
             self.state.lock().end_ownership(&mut journal, settings);
             if journal.is_open()
@@ -470,7 +479,7 @@ impl KeyHolder for Attempt {
             match journal.replace(request.store(), key, expected).await? {
                 Swap::Written { .. } => {
                     report_parked(request, &journal);
-                    if is_woken {
+                    if mem::take(&mut self.state.lock().has_pending_wake_up) {
                         self.registry.continue_if_due(*key, &journal);
                     }
                     return Ok(None);

@@ -58,6 +58,7 @@ stores! {
 
     // The memory store is left out where a replica must lose its connection.
     [leased, redis, postgres, sqlite] => {
+        wake::a_wake_up_needs_no_poll_if_the_reply_to_the_release_is_lost,
         wake::a_wake_up_reaches_an_owner_whose_lease_has_ended,
         customers::only_the_stored_result_of_a_wait_has_effects,
         start::a_start_whose_reply_was_lost_can_be_repeated,

@@ -64,6 +64,23 @@ pub(crate) async fn a_wake_up_during_a_check_causes_another_check(shop: Shop) {
     assert_eq!(shop.checks(), 2);
 }
 
+pub(crate) async fn a_wake_up_needs_no_poll_if_the_reply_to_the_release_is_lost(shop: Shop) {
+    let shop = shop.waiting().without_polling().with_script(wait_and_ship);
+    let (replica, webhook) = (shop.worker(), shop.front());
+    let request = replica.pay_until("check", "a", Plan::WaitAtGate).await;
+    shop.provider.customer("pay", "a").await;
+    webhook.webhook("a").await;
+    // The circuit breaker repeats the write once.
+    for _ in 0..2 {
+        replica.link.next(Operation::Journal, Fault::LoseReply);
+    }
+    shop.provider.open_gate();
+
+    assert_eq!(request.await.unwrap(), "202 unfinished");
+    assert_eq!(webhook.finished("a").await, SHIPPED);
+    assert_eq!(shop.checks(), 2);
+}
+
 pub(crate) async fn a_wake_up_reaches_an_owner_whose_lease_has_ended(shop: Shop) {
     let shop = shop.waiting().without_polling();
     let frozen = shop.with_settings(|settings| settings.lease(LEASE)).front();
