@@ -136,6 +136,12 @@ async fn compare(variants: &[Variant], connections: usize) {
     for (name, times) in names.iter().zip(others) {
         stats::print_ratio(&format!("{group}/by_hand_vs_{name}"), by_hand, times);
     }
+    let times_of = |name| &times[names.iter().position(|it| *it == name).expect("a variant")];
+    stats::print_ratio(
+        &format!("{group}/redis_encrypted_vs_redis"),
+        times_of("redis_encrypted"),
+        times_of("redis"),
+    );
     for ((name, times), latencies) in names.iter().zip(&times).zip(&latencies) {
         let rates = times.iter().copied().map(f64::recip);
         println!("RPS {group}/{name} {}", stats::spread(rates, 0));

@@ -8,8 +8,9 @@ use axum::{
     serve::ListenerExt as _,
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, MemoryStore, OnStoreFailure, PostgresStore, RedisStore, Settings,
-    SqliteStore, store::Store,
+    Caller, IdempotencyRuntime, MemoryStore, OnStoreFailure, PostgresStore, RedisStore,
+    RuntimeBuilder, Settings, SqliteStore,
+    store::{Encryption, EncryptionKey, Store},
 };
 use sqlx::{
     PgPool,
@@ -67,6 +68,8 @@ pub(crate) async fn serve_all(pool: &PgPool, redis_url: &str, directory: &Path) 
     let memory = with_store(post(guarded), MemoryStore::new());
     let store = RedisStore::connect(redis_url, "bench").await;
     let redis = with_store(post(guarded), store.expect("a store"));
+    let store = RedisStore::connect(redis_url, "encrypted").await;
+    let redis_encrypted = with_encryption(post(guarded), store.expect("a store"));
     let store = sqlite_store(directory).await;
     let sqlite = with_store(post(guarded), store);
     let mut variants = Vec::new();
@@ -75,6 +78,7 @@ pub(crate) async fn serve_all(pool: &PgPool, redis_url: &str, directory: &Path) 
         ("bare_again", OnRetry::Insert, post(bare)),
         ("memory", OnRetry::Replay, memory),
         ("redis", OnRetry::Replay, redis),
+        ("redis_encrypted", OnRetry::Replay, redis_encrypted),
         ("sqlite", OnRetry::Replay, sqlite),
     ] {
         variants.push(serve(name, on_retry, route, pool).await);
@@ -101,19 +105,27 @@ pub(crate) async fn serve_on_postgres(pool: &PgPool) -> Vec<Variant> {
 }
 
 fn with_store(route: MethodRouter<PgPool>, store: impl Store) -> MethodRouter<PgPool> {
+    let runtime = builder(store).build();
+    route.layer(Extension(runtime.expect("the settings are valid")))
+}
+
+fn with_encryption(route: MethodRouter<PgPool>, store: impl Store) -> MethodRouter<PgPool> {
+    let encryption = Encryption::new(EncryptionKey::from_bytes([7; 32]));
+    let runtime = builder(store).encryption(encryption).build();
+    route.layer(Extension(runtime.expect("the settings are valid")))
+}
+
+fn builder(store: impl Store) -> RuntimeBuilder {
     // A request that fails open skips the store, and would make a slow store look fast.
     let settings = Settings::default()
         .on_store_failure(OnStoreFailure::Closed)
         .store_timeout(Duration::from_secs(10))
         // No payment is abandoned, and the polls of a worker would count as round trips.
         .workflows(|workflows| workflows.worker_concurrency(0));
-    let runtime = IdempotencyRuntime::builder(Caller::authorization())
+    IdempotencyRuntime::builder(Caller::authorization())
         .settings(settings)
         .store(store)
         .workflow::<Payment>(())
-        .build()
-        .expect("the settings are valid");
-    route.layer(Extension(runtime))
 }
 
 async fn sqlite_store(directory: &Path) -> SqliteStore {

@@ -4,7 +4,10 @@ use std::{mem, sync::Arc};
 
 use axum::{Extension, Router, body::Body, extract::Request, routing::post};
 use futures_util::{StreamExt as _, stream};
-use idempotent_runtime::{Caller, IdempotencyRuntime, store::Store};
+use idempotent_runtime::{
+    Caller, IdempotencyRuntime, RuntimeBuilder,
+    store::{Encryption, EncryptionKey},
+};
 use sqlx::PgPool;
 use tower::ServiceExt as _;
 
@@ -37,11 +40,18 @@ pub(crate) async fn report() {
         position - mem::replace(&mut last_position, position)
     };
 
-    let app = payment_service(Arc::clone(&store));
-    for clients in [1, 16] {
-        take_bytes().await;
-        send_payments(&app, clients).await;
-        println!("WAL c{clients}/payment {}", take_bytes().await / PAYMENTS);
+    let builder = || IdempotencyRuntime::builder(Caller::authorization()).store(Arc::clone(&store));
+    let encryption = Encryption::new(EncryptionKey::from_bytes([7; 32]));
+    for (name, builder) in [
+        ("payment", builder()),
+        ("payment_encrypted", builder().encryption(encryption)),
+    ] {
+        let app = payment_service(builder);
+        for clients in [1, 16] {
+            take_bytes().await;
+            send_payments(&app, name, clients).await;
+            println!("WAL c{clients}/{name} {}", take_bytes().await / PAYMENTS);
+        }
     }
     for (phase, bytes) in wait_cycle::measure(&store, take_bytes).await {
         println!("WAL c1/{phase} {}", bytes / i64::from(CHECKOUTS));
@@ -49,9 +59,8 @@ pub(crate) async fn report() {
 }
 
 /// Serves the payment of the benchmark `sockets`.
-fn payment_service(store: Arc<dyn Store>) -> Router {
-    let runtime = IdempotencyRuntime::builder(Caller::authorization())
-        .store(store)
+fn payment_service(builder: RuntimeBuilder) -> Router {
+    let runtime = builder
         .workflow::<Payment>(())
         .build()
         .expect("the settings are valid");
@@ -60,14 +69,14 @@ fn payment_service(store: Arc<dyn Store>) -> Router {
         .layer(Extension(runtime))
 }
 
-async fn send_payments(app: &Router, clients: usize) {
+async fn send_payments(app: &Router, name: &str, clients: usize) {
     stream::iter(0..PAYMENTS)
         .for_each_concurrent(clients, async |number| {
             let request = Request::post("/orders")
                 .header("authorization", "Bearer 0123456789abcdef0123456789abcdef")
                 .header(
                     "idempotency-key",
-                    format!("\"payment-{clients}-{number:016}\""),
+                    format!("\"{name}-{clients}-{number:016}\""),
                 )
                 .header("content-type", "application/json")
                 .body(Body::from(r#"{"item":"payment"}"#))

@@ -91,18 +91,11 @@ impl AttributeOptions {
             errors.extend(options.add(item, &earlier).err());
             earlier.extend(option_name(item));
         }
-        let (rejected, why) = match find("key") {
-            Some(_) => (
-                "ignore",
-                "the body is not compared if the handler has a `key`: remove `ignore`, and name what must be equal, \
-                 for example `compare = order.amount`",
-            ),
-            None => (
-                "compare",
-                "without the option `key`, the whole body is compared: remove `compare`, or add `key`",
-            ),
-        };
-        errors.extend(find(rejected).map(|option| Error::new(option.span(), why)));
+        if let (Some(option), Some(_)) = (find("ignore"), find("key").or_else(|| find("compare"))) {
+            let why = "the body is not compared if the handler has `key` or `compare`: remove `ignore`, and name what \
+                must be equal, for example `compare = order.amount`";
+            errors.push(Error::new(option.span(), why));
+        }
         if let (Some(option), Some(_)) = (find("shared_scope"), find("subject")) {
             let why =
                 "`shared_scope` is for callers without a `subject`: remove one of the two options";
@@ -164,6 +157,10 @@ impl AttributeOptions {
             "openapi" => self.has_openapi = value::<LitBool>(meta, "`true` or `false`")?.value,
             "subject" | "key" | "compare" => {
                 let expression = match value(meta, "an expression")? {
+                    // `compare = ()` must also replace the body, so it compares a constant.
+                    Expr::Tuple(tuple) if name == "compare" && tuple.elems.is_empty() => {
+                        vec![parse_quote!("")]
+                    }
                     // For `compare = (a, b)`, mistakes in `a` and in `b` are reported separately.
                     Expr::Tuple(tuple) if name == "compare" => tuple.elems.into_iter().collect(),
                     Expr::Lit(text) if name != "subject" => {
@@ -472,7 +469,6 @@ mod tests {
     fn the_examples_of_the_messages_are_right() {
         for (name, example) in OPTIONS {
             let needed = match name {
-                "compare" => "key = id, ",
                 "isolation" | "changes_role" => "transaction, ",
                 _ => "",
             };
@@ -498,7 +494,6 @@ mod tests {
     #[test]
     fn a_workflow_rejects_only_the_options_that_it_cannot_follow() {
         for (name, example) in OPTIONS {
-            let key = if name == "compare" { "key = id, " } else { "" };
             let is_rejected = [
                 "workflow",
                 "transaction",
@@ -509,7 +504,7 @@ mod tests {
                 "retention",
             ]
             .contains(&name);
-            let (_, errors) = parse(&format!("{example}, {key}workflow"));
+            let (_, errors) = parse(&format!("{example}, workflow"));
             assert_eq!(errors, usize::from(is_rejected), "{name}");
         }
     }

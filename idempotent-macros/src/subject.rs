@@ -71,8 +71,8 @@ impl<'ast> Visit<'ast> for ExitSearch {
 }
 
 /// Generates the values of the options `subject`, `key` and `compare` for the runtime. Without the
-/// option `key`, the key comes from a header, and `subject` is evaluated only for requests with
-/// this header.
+/// option `key`, the key comes from a header, and the other two are evaluated only for requests
+/// with this header.
 pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> TokenStream {
     if options.expressions.is_empty() {
         return quote!(::core::default::Default::default());
@@ -127,7 +127,7 @@ pub(crate) fn expand(options: &AttributeOptions, arguments: &[Argument]) -> Toke
     let compared = (!compared.is_empty()).then(|| {
         quote! { compared: {
             use #runtime::__private::handler_bounds::{self as __idempotent_bounds, ReadText as _};
-            __idempotent_bounds::compared(&[#(#compared),*])
+            #some(__idempotent_bounds::compared(&[#(#compared),*]))
         },}
     });
     // Clippy reports a `..` after all fields.

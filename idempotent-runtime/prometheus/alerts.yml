@@ -113,6 +113,20 @@ groups:
           summary: Commands to the idempotency store keep failing.
           runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencystorefailing
 
+      - alert: IdempotencyDecryptionFailed
+        expr: |
+          group by (job) (
+            increase(idempotency_decryption_failed[15m]) > 0
+            or (last_over_time(idempotency_decryption_failed[15m]) > 0
+              unless last_over_time(idempotency_decryption_failed[15m])
+                == last_over_time(idempotency_decryption_failed[1h] offset 15m))
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: A record or a journal cannot be decrypted, so its retries get a 503 and its workflow stops.
+          runbook_url: https://docs.rs/idempotent-runtime/latest/idempotent_runtime/guide/runbook/index.html#idempotencydecryptionfailed
+
       # After a timeout, the task `gauges` waits up to eight minutes. The range must be longer.
       - alert: IdempotencyBackgroundFailing
         expr: sum by (job, task) (rate(idempotency_background_errors[10m])) > 0

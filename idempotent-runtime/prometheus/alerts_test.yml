@@ -269,6 +269,45 @@ tests:
         eval_time: 36m
         exp_samples: []
 
+  - name: IdempotencyDecryptionFailed
+    interval: 1m
+    input_series:
+      - series: idempotency_decryption_failed{job="two-replicas", instance="a"}
+        values: 0x39 1x30
+      - series: idempotency_decryption_failed{job="two-replicas", instance="b"}
+        values: 0x39 2x30
+      - series: idempotency_decryption_failed{job="appears-at-1", instance="a"}
+        values: _x40 1x30
+      - series: idempotency_decryption_failed{job="exits-after-event", instance="a"}
+        values: _x40 1 stale
+      - series: idempotency_decryption_failed{job="returns-at-1", instance="a"}
+        values: 0x10 stale _x28 1x30
+      - series: idempotency_decryption_failed{job="same-count-after-restart", instance="a"}
+        values: 1x35 0x3 1x30
+      - series: idempotency_decryption_failed{job="restart", instance="a"}
+        values: 3x39 0x30
+      - series: idempotency_decryption_failed{job="missed-scrapes", instance="a"}
+        values: 3x19 stale _x15 3x35
+      - series: idempotency_decryption_failed{job="due-journal", instance="a"}
+        values: 0x39 12+12x30
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="IdempotencyDecryptionFailed", alertstate="firing"})
+        eval_time: 39m
+        exp_samples: []
+      - expr: count by (job) (ALERTS{alertname="IdempotencyDecryptionFailed", alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{job="due-journal"}', value: 1 }
+          - { labels: '{job="two-replicas"}', value: 1 }
+          - { labels: '{job="appears-at-1"}', value: 1 }
+          - { labels: '{job="exits-after-event"}', value: 1 }
+          - { labels: '{job="returns-at-1"}', value: 1 }
+          - { labels: '{job="same-count-after-restart"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="IdempotencyDecryptionFailed", alertstate="firing"})
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{job="due-journal"}', value: 1 }
+
   - name: IdempotencyBackgroundFailing
     interval: 1m
     input_series:

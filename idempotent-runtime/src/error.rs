@@ -162,8 +162,8 @@ pub enum StoreErrorKind {
     /// A transaction was rolled back instead of committed.
     RolledBack,
     /// The entry under this key cannot be read: another program or another version of this library
-    /// has written it. The request is rejected, even with `on_store_failure = "open"`, because the
-    /// entry may be a record.
+    /// has written it, or this replica cannot [decrypt](crate::guide::encryption) it. The request is
+    /// rejected, even with `on_store_failure = "open"`, because the entry may be a record.
     Unreadable,
 }
 

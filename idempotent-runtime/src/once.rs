@@ -70,7 +70,8 @@ where
 
     fn into_future(self) -> Self::IntoFuture {
         let key = self.key.digest(None);
-        let fingerprint = Fingerprint::of(&[], None, &[], &[], Comparison::Literal);
+        // Work has no payload, so it counts as a request with an empty path and an empty body.
+        let fingerprint = Fingerprint::of(&[b""], None, &[], &[], Comparison::Literal);
         let request = Request::new(
             self.engine,
             key,
@@ -159,9 +160,9 @@ pub enum OnceError<E> {
     /// waited, or more than 1,000 calls wait. Try again later.
     #[error("the work has no result yet, because another call still runs it")]
     StillRunning,
-    /// The work did not run, because the store cannot be used, or because `max_in_flight` handlers
-    /// are running. Try again later.
-    #[error("the work did not run: the store cannot be used, or too many handlers are running")]
+    /// This call did not run the work, because the store cannot be used, or because `max_in_flight`
+    /// handlers are running. An earlier call may have run it. Try again later.
+    #[error("this call did not run the work: the store cannot be used, or too many handlers run")]
     StoreUnavailable,
     /// The work has succeeded, but its result is too large, or cannot be written as JSON and read
     /// back. The work does not run again before the end of its retention.

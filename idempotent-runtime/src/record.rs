@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::{clock, key::Fingerprint, random};
 
 /// What a store keeps about a request that has ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Record {
     /// The digest of path, query and body of the request.
@@ -24,6 +24,17 @@ pub struct Record {
     /// not interpret them. It must not evict such a record, because a new request could then reuse
     /// the provider keys of that journal.
     pub journal: Option<String>,
+}
+
+/// Shows no content, because it can contain secrets.
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record")
+            .field("outcome", &self.outcome)
+            .field("completed_at_secs", &self.completed_at_secs)
+            .field("journal_bytes", &self.journal.as_ref().map(String::len))
+            .finish_non_exhaustive()
+    }
 }
 
 /// How a request has ended.
@@ -39,7 +50,7 @@ pub enum RecordedOutcome {
 }
 
 /// The response in a [`Record`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecordedResponse {
     /// The status of the response.
@@ -49,6 +60,17 @@ pub struct RecordedResponse {
     /// The body. `None` if it was not recorded, because it was too large or its length was unknown.
     /// Then a retry is rejected, and the handler does not run again.
     pub body: Option<Bytes>,
+}
+
+/// Shows neither the headers nor the body, because they can contain secrets.
+impl fmt::Debug for RecordedResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordedResponse")
+            .field("status", &self.status)
+            .field("header_count", &self.headers.len())
+            .field("body_bytes", &self.body.as_ref().map(Bytes::len))
+            .finish_non_exhaustive()
+    }
 }
 
 impl Record {

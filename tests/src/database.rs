@@ -16,22 +16,38 @@ use crate::{postgres::PostgresDatabase, sqlite::SqliteFile};
 
 /// Makes a test of each promise for each database. The module needs a generic type `Database`
 /// with a function `new`.
+///
+/// If the list begins with `also encrypted:`, the feature `servers` adds the tests
+/// `encrypted::promise::database`. They call `Database::with_form` instead.
 #[macro_export]
 macro_rules! databases {
-    ($($promise:ident,)+) => {$(
+    ($($promise:ident,)+) => {
+        $( $crate::databases!(@ $promise super::$promise, super::Database::new()); )+
+    };
+    (also encrypted: $($promise:ident,)+) => {
+        $crate::databases!($($promise,)+);
+
+        #[cfg(feature = "servers")]
+        mod encrypted {
+            $( $crate::databases!(@ $promise super::super::$promise,
+                super::super::Database::with_form($crate::stored_form::StoredForm::Ciphertext)
+            ); )+
+        }
+    };
+    (@ $promise:ident $($test:ident)::+, $database:expr) => {
         mod $promise {
             #[tokio::test]
             #[cfg_attr(not(feature = "servers"), ignore = "needs a server")]
             async fn postgres() {
-                super::$promise::<sqlx::Postgres>(super::Database::new().await).await;
+                $($test)::+::<sqlx::Postgres>($database.await).await;
             }
 
             #[tokio::test]
             async fn sqlite() {
-                super::$promise::<sqlx::Sqlite>(super::Database::new().await).await;
+                $($test)::+::<sqlx::Sqlite>($database.await).await;
             }
         }
-    )+};
+    };
 }
 
 /// What differs between PostgreSQL and SQLite.

@@ -19,18 +19,34 @@ pub const REPLICAS: usize = 3;
 
 /// Makes a test of each promise for each store. Its name is `promise::store`. The test binary needs
 /// a module `each_store` at its root, with a function for each store.
+///
+/// With the feature `servers`, `[memory, leased] encrypted [leased]` also makes the test
+/// `promise::encrypted::leased`, whose replicas have an encryption key.
 #[macro_export]
 #[expect(
     clippy::crate_in_macro_def,
     reason = "a test binary can add stores of its own"
 )]
 macro_rules! stores {
-    ($($stores:tt => { $($file:ident::$promise:ident,)+ })+) => {
-        $( $( $crate::stores!(@ $stores $file $promise); )+ )+
+    ($([$($store:ident),*] $(encrypted [$($encrypted:ident),+])? => $promises:tt)+) => {
+        $( $crate::stores!(@group [$($store)*] [$($($encrypted)+)?] $promises); )+
     };
-    (@ [$($store:ident),+] $file:ident $promise:ident) => {
+    (@group $stores:tt $encrypted:tt { $($file:ident::$promise:ident,)+ }) => {
+        $( $crate::stores!(@promise $stores $encrypted $file $promise); )+
+    };
+    (@promise [$($store:ident)*] [$($encrypted:ident)*] $file:ident $promise:ident) => {
         mod $promise {
-            $( $crate::stores!(@store $store $file $promise); )+
+            const TEST: $crate::each_store::Test<'_> =
+                &|service| Box::pin(super::$file::$promise(service.into()));
+
+            $( $crate::stores!(@store $store TEST); )*
+
+            #[cfg(feature = "servers")]
+            mod encrypted {
+                $( $crate::stores!(@test $encrypted &|service| {
+                    super::TEST(service.with_form($crate::stored_form::StoredForm::Ciphertext))
+                }); )*
+            }
         }
     };
     (@store memory $($rest:tt)+) => { $crate::stores!(@test memory $($rest)+); };
@@ -43,11 +59,11 @@ macro_rules! stores {
             $($rest)+
         );
     };
-    (@test $(#[$attribute:meta])* $store:ident $file:ident $promise:ident) => {
+    (@test $(#[$attribute:meta])* $store:ident $test:expr) => {
         #[test]
         $(#[$attribute])*
         fn $store() {
-            crate::each_store::$store(&|service| Box::pin(super::$file::$promise(service.into())));
+            crate::each_store::$store($test);
         }
     };
 }

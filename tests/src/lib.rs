@@ -21,6 +21,9 @@ pub mod background;
 pub mod log;
 pub mod by_key;
 pub mod cause;
+pub mod stored_form;
+#[cfg(feature = "servers")]
+mod decryption;
 pub mod store;
 pub mod database;
 pub mod postgres;

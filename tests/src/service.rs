@@ -20,7 +20,10 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::http::{Reply, Runs, keyed, send, until};
+use crate::{
+    http::{Reply, Runs, keyed, send, until},
+    stored_form::StoredForm,
+};
 
 /// The lease of each request, unless a test chooses another one. Claims are renewed every second.
 pub const LEASE: Duration = Duration::from_secs(3);
@@ -38,6 +41,8 @@ pub struct Service {
     pub runs: Runs,
     /// The runs that ended with a success.
     pub effects: Runs,
+    /// Whether the replicas have an encryption key.
+    pub form: StoredForm,
     pub(crate) has_paused_clock: bool,
     stores: Vec<Arc<dyn Store>>,
     replicas: Runs,
@@ -174,6 +179,7 @@ impl Service {
             settings: Settings::default().lease(LEASE),
             runs: Runs::default(),
             effects: Runs::default(),
+            form: StoredForm::Plaintext,
             has_paused_clock: false,
             stores: stores.collect(),
             replicas: Runs::default(),
@@ -189,6 +195,12 @@ impl Service {
             .lease(Duration::from_hours(1))
             .wait(Duration::from_mins(1));
         self
+    }
+
+    /// Chooses whether new replicas have an encryption key.
+    #[must_use]
+    pub fn with_form(self, form: StoredForm) -> Self {
+        Self { form, ..self }
     }
 
     /// Checks a time limit, but only on the stores that [`stores!`](crate::stores) runs on paused time.
@@ -223,7 +235,7 @@ impl Service {
     #[must_use]
     pub fn replica_with(&self, settings: Settings) -> Replica {
         let store = self.next_store();
-        let builder = IdempotencyRuntime::builder(Caller::shared()).settings(settings);
+        let builder = self.form.builder(Caller::shared()).settings(settings);
         let any: &dyn Any = &*store;
         let memory = any.downcast_ref::<MemoryStore>().cloned();
         let link = FaultyStore::from(store).yielding();

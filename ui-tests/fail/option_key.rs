@@ -9,8 +9,8 @@ struct Event {
 #[idempotent(key = event.id)]
 async fn not_a_text(Json(event): Json<Event>) {}
 
-#[idempotent(compare = event.id)]
-async fn compare_without_key(Json(event): Json<Event>) {}
+#[idempotent(compare = event.id, ignore("/sentAt"))]
+async fn ignore_with_compare(Json(event): Json<Event>) {}
 
 #[idempotent(key = headers.get("x-id"), ignore("/sentAt"))]
 async fn ignore_with_key(headers: HeaderMap) {}

@@ -137,8 +137,7 @@ fn rejection_after_error(
 ) -> Option<Rejection> {
     let is_outage = error.kind() == StoreErrorKind::Unavailable;
     let (rejection, consequence) = if error.kind() == StoreErrorKind::Unreadable {
-        let consequence = "the request gets a 503, because the entry under its key is damaged or \
-            comes from another program or version";
+        let consequence = "the request gets a 503, because the entry under its key cannot be read";
         (Some(Rejection::RecordUnreadable), consequence)
     } else if saw_other_claim {
         let consequence = "the request gets a 409, because another request with the same \

@@ -100,7 +100,10 @@ impl ClaimResult {
             ClaimOutcome::InProgress {
                 fingerprint,
                 lease_left,
-            } => Self::InProgress(lease_left.map(|_| fingerprint)),
+            } => {
+                let is_readable = lease_left.is_some() && !fingerprint.is_hidden();
+                Self::InProgress(is_readable.then_some(fingerprint))
+            }
             ClaimOutcome::LeaseExpired { fingerprint } => {
                 Self::Rejected(request.reject_unknown(&fingerprint))
             }

@@ -93,6 +93,12 @@ impl Lease {
             Ok(ClaimResult::Claimed) => self.claimed_at = sent,
             // Another request has the key, so there is nothing to release.
             Ok(_) if !self.may_have_late_claim() => self.last_write = None,
+            // The claim of this request would be readable, so this entry belongs to another one.
+            Err(error)
+                if error.kind() == StoreErrorKind::Unreadable && !self.may_have_late_claim() =>
+            {
+                self.last_write = None;
+            }
             _ => {}
         }
         outcome
@@ -284,9 +290,10 @@ impl Drop for Lease {
         };
         if !request.is_leased() && !request.holder.is_atomic() {
             // A store in this process answers at once and needs no task. So this works even while
-            // the Tokio runtime shuts down.
-            drop(last_write.send(request, Duration::ZERO).now_or_never());
-            return;
+            // the Tokio runtime shuts down. If a wrapper waits or fails, the retry queue takes over.
+            if let Some(Ok(_)) = last_write.send(request, Duration::ZERO).now_or_never() {
+                return;
+            }
         }
         request.engine.retry_queue.push(PendingWrite {
             request: Arc::clone(request),

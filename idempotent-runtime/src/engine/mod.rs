@@ -36,6 +36,7 @@ mod events;
 mod detached;
 
 use std::{
+    iter,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -67,11 +68,13 @@ use self::{
     run_limit::RunLimit,
     single_flight::SingleFlight,
 };
+#[cfg(feature = "_sql")]
+use crate::store::{SqlDatabase, TransactionStore};
 use crate::{
     key::{Fingerprint, Payloads, Scope, StorageKey},
     record::{Record, Token},
     settings::{OnStoreFailure, Settings},
-    store::{CircuitBreaker, Claim, Store},
+    store::{CircuitBreaker, Claim, EncryptingStore, Encryption, Store},
     telemetry::metrics::RouteMetrics,
 };
 
@@ -94,6 +97,9 @@ pub(crate) struct Engine {
     health_check: SharedCheck,
     /// The first is the store of the runtime. The others are databases that only transactions use.
     pub(crate) stores: Arc<[Arc<dyn Store>]>,
+    /// The same stores, for transactions, which have their own timeouts.
+    #[cfg(feature = "_sql")]
+    stores_without_breakers: Vec<Arc<EncryptingStore>>,
     /// True if the service works without requests, so that it is never idle.
     has_worker: bool,
     background: Mutex<Background>,
@@ -177,8 +183,8 @@ pub(crate) enum Rejection {
     /// The caller has too many unfinished workflows.
     TooManyWorkflows,
     StoreUnavailable,
-    /// The entry that is stored under the key cannot be read, or its fingerprint was written by
-    /// another version of this library and cannot be compared.
+    /// The entry that is stored under the key cannot be read or decrypted, or its fingerprint was
+    /// written by another version of this library and cannot be compared.
     RecordUnreadable,
     /// The handler has succeeded, but its transaction was probably not committed, because the
     /// database gave an error or no answer. A retry finds out.
@@ -193,20 +199,27 @@ impl Engine {
     pub(crate) fn new(
         store: Arc<dyn Store>,
         other_stores: Vec<Arc<dyn Store>>,
+        encryption: Option<&Encryption>,
         settings: &Settings,
         has_worker: bool,
     ) -> Arc<Self> {
-        let with_breaker = |store| CircuitBreaker::new(store, settings);
-        let breaker = (!store.is_in_process()).then(|| with_breaker(Arc::clone(&store)));
-        let store = breaker.clone().map_or(store, |breaker| breaker as _);
-        let other_stores = other_stores
-            .into_iter()
-            .map(|other| with_breaker(other) as _);
+        let with_encryption = |store| EncryptingStore::new(store, encryption.cloned());
+        let with_breaker =
+            |store: &Arc<EncryptingStore>| CircuitBreaker::new(Arc::clone(store) as _, settings);
+        let main_store = with_encryption(store);
+        let other_stores: Vec<_> = other_stores.into_iter().map(with_encryption).collect();
+        let breaker = (!main_store.is_in_process()).then(|| with_breaker(&main_store));
+        let store: Arc<dyn Store> = match &breaker {
+            Some(breaker) => Arc::clone(breaker) as _,
+            None => Arc::clone(&main_store) as _,
+        };
+        let other_breakers = other_stores.iter().map(|other| with_breaker(other) as _);
         Arc::new(Self {
-            stores: [Arc::clone(&store)]
-                .into_iter()
-                .chain(other_stores)
+            stores: iter::once(Arc::clone(&store))
+                .chain(other_breakers)
                 .collect(),
+            #[cfg(feature = "_sql")]
+            stores_without_breakers: iter::once(main_store).chain(other_stores).collect(),
             store,
             breaker,
             flights: SingleFlight::default(),
@@ -237,6 +250,20 @@ impl Engine {
     /// The store of the runtime.
     pub(crate) fn store(&self) -> &dyn Store {
         &*self.store
+    }
+
+    /// The store of the runtime, if it is in a database of the kind `DB`.
+    #[cfg(feature = "_sql")]
+    pub(crate) fn main_database<DB: SqlDatabase>(&self) -> Option<TransactionStore<DB>> {
+        TransactionStore::of(self.stores_without_breakers.first()?)
+    }
+
+    /// The store for a handler with a `Tx<DB>`. A database that only transactions use takes
+    /// precedence over the store of the runtime.
+    #[cfg(feature = "_sql")]
+    pub(crate) fn handler_database<DB: SqlDatabase>(&self) -> Option<TransactionStore<DB>> {
+        let mut stores = self.stores_without_breakers.iter().rev();
+        stores.find_map(TransactionStore::of)
     }
 
     /// How many handlers run now, whether or not their clients still wait.
@@ -364,7 +391,9 @@ impl Request {
 
     /// The rejection if the outcome of an earlier request with the fingerprint `stored` is unknown.
     fn reject_unknown(&self, stored: &Fingerprint) -> Rejection {
-        if let Err(rejection) = self.compare_unfinished(stored) {
+        if !stored.is_hidden()
+            && let Err(rejection) = self.compare_unfinished(stored)
+        {
             return rejection;
         }
         events::retry_of_unknown_outcome(self);

@@ -47,7 +47,7 @@ enum Progress {
     /// A request with this key is running, in this process or in another process, or the store
     /// still has its claim. Followers with the same fingerprint wait for its record. Followers with
     /// a different fingerprint are rejected. The fingerprint is `None` if the claim is in an open
-    /// transaction, where nobody can read it.
+    /// transaction, where nobody can read it, or if encryption hides it.
     Running(Option<Fingerprint>),
     Succeeded(Arc<Record>),
     /// The store did not execute the claim of the leader, so the followers get a 503 too.

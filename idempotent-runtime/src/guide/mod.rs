@@ -11,6 +11,7 @@
 #![cfg_attr(
     not(all(
         feature = "client",
+        feature = "encryption",
         feature = "nats",
         feature = "rabbitmq",
         feature = "redis",
@@ -102,6 +103,10 @@ pub mod openapi {}
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("servers.md")]
 pub mod servers {}
+
+#[doc = include_str!("rustdoc_links.txt")]
+#[cfg_attr(any(not(doctest), all(feature = "encryption", feature = "postgres")), doc = include_str!("encryption.md"))]
+pub mod encryption {}
 
 #[doc = include_str!("rustdoc_links.txt")]
 #[doc = include_str!("capacity.md")]

@@ -163,7 +163,7 @@ pub(super) fn new_holder(
             handler = options.handler,
             "the option `own_transaction` needs a `PostgresStore`, so the request gets a 500: pass \
              one in the database of your tables to `RuntimeBuilder::store`, or use a receipt as the \
-             guide shows"
+             guide shows. A store that wraps one must implement `Store::inner`"
         );
         return Err(Problem::Misconfigured.response(Some(runtime)));
     };

@@ -115,16 +115,19 @@ impl KeyedRequest {
         }))
     }
 
-    /// Sets the key from the option `key`. Retries are compared by `compared`, the values of the
-    /// option `compare`, instead of the body. Fails if the key is malformed.
-    pub(super) fn set_key(&mut self, key: ParsedKey, compared: Vec<u8>) -> Result<(), Response> {
+    /// Sets the key from the option `key`. Fails if the key is malformed.
+    pub(super) fn set_key(&mut self, key: ParsedKey) -> Result<(), Response> {
         let key = key
             .map_err(|error| Problem::ArgumentKeyMalformed(&error).response(Some(&self.runtime)))?;
         self.scope
             .push_key(Part::ArgumentKey, key.as_str().as_bytes());
+        Ok(())
+    }
+
+    /// Compares retries by the values of the option `compare`, instead of the body.
+    pub(super) fn set_compared(&mut self, compared: Vec<u8>) {
         self.body = compared.into();
         self.multipart = None;
-        Ok(())
     }
 
     /// Applies the options `shared_scope` and `subject`, which replace the caller that the runtime
@@ -197,8 +200,8 @@ impl KeyedRequest {
         } else {
             Comparison::Literal
         };
-        let fingerprint =
-            Fingerprint::of(&self.target, multipart, &body, options.ignore, comparison);
+        let head = [self.scope.key(), key.as_bytes(), &self.target];
+        let fingerprint = Fingerprint::of(&head, multipart, &body, options.ignore, comparison);
         let policy = options.policy(&*holder, self.key_source, &self.runtime, self.metrics);
         let scope = mem::take(&mut self.scope);
         let engine = Arc::clone(&self.runtime.engine);

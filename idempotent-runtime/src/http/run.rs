@@ -150,7 +150,7 @@ pub struct FromArguments {
     pub key: Option<ParsedKey>,
     /// The values of the option `compare`, as bytes. The fingerprint contains them instead of the
     /// body.
-    pub compared: Vec<u8>,
+    pub compared: Option<Vec<u8>>,
 }
 
 impl<F, D> HandlerFuture<F, D> {
@@ -266,7 +266,7 @@ impl Key {
         self,
         options: &Options<'_>,
         argument: Option<ParsedKey>,
-        compared: Vec<u8>,
+        compared: Option<Vec<u8>>,
     ) -> Result<Option<Box<KeyedRequest>>, Response> {
         let is_required = |runtime: Option<&Runtime>| {
             options.required || runtime.is_some_and(|runtime| runtime.protocol.requires_key)
@@ -277,12 +277,16 @@ impl Key {
                 let runtime = runtime::or_installed(runtime.as_ref()).map(Arc::as_ref);
                 return Err(Problem::Misconfigured.response(runtime));
             }
-            Self::Present(keyed) if keyed.key_source == KeySource::Header => {
+            Self::Present(mut keyed) if keyed.key_source == KeySource::Header => {
+                if let Some(compared) = compared {
+                    keyed.set_compared(compared);
+                }
                 return Ok(Some(keyed));
             }
             Self::Present(mut keyed) => {
                 if let Some(key) = argument {
-                    keyed.set_key(key, compared)?;
+                    keyed.set_key(key)?;
+                    keyed.set_compared(compared.unwrap_or_default());
                     return Ok(Some(keyed));
                 }
                 if is_required(Some(&keyed.runtime)) {

@@ -76,16 +76,17 @@ impl<S: Sync, DB: SqlDatabase> FromRequestParts<S> for PendingTx<Tx<DB>> {
         let Some(runtime) = runtime::of(&parts.extensions) else {
             return Err(no_runtime(&parts.method, &parts.extensions));
         };
-        let Some(store) = runtime.transactions::<DB>() else {
+        let Some(store) = runtime.engine.handler_database::<DB>() else {
             tracing::error!(
                 database = DB::NAME,
                 "a handler needs a transaction, but the runtime has no store in a database of this \
                  kind, so the request gets a 500: add `.store(..)` or `.transactions(..)` with \
-                 such a store to the builder of the runtime"
+                 such a store to the builder of the runtime. A store that wraps one must implement \
+                 `Store::inner`"
             );
             return Err(Problem::Misconfigured.response(Some(runtime)));
         };
-        let transaction = Arc::new(OpenTransaction::new(store.clone()));
+        let transaction = Arc::new(OpenTransaction::new(store));
         let context = Some(TransactionContext {
             runtime: Arc::clone(runtime),
             transaction: Arc::clone(&transaction) as _,

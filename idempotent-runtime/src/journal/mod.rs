@@ -14,7 +14,7 @@
 pub(crate) mod id;
 mod rules;
 
-use std::{mem, time::Duration};
+use std::{fmt, mem, time::Duration};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -99,7 +99,7 @@ impl Owner {
 
 /// Tells an operator which request a journal belongs to. A subject or a reference of more than 256
 /// characters is cut off, and ends with `…`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct JournalLabel {
@@ -115,6 +115,15 @@ pub struct JournalLabel {
     /// The id of [`start`](crate::IdempotencyRuntime::start). `None` for a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_id: Option<String>,
+}
+
+/// Shows only the route, because the other fields can contain personal data.
+impl fmt::Debug for JournalLabel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JournalLabel")
+            .field("route", &self.route)
+            .finish_non_exhaustive()
+    }
 }
 
 impl JournalLabel {
@@ -673,8 +682,8 @@ pub(crate) async fn count_journals(store: &dyn Store) -> Result<JournalStats, St
 
 fn unreadable() -> StoreError {
     StoreError::unreadable(
-        "a journal cannot be read, because it is damaged or another version of this library wrote \
-         it",
+        "a journal cannot be read, because it is damaged, another version of this library wrote \
+         it, or this replica cannot decrypt it",
     )
 }
 

@@ -9,6 +9,9 @@ use sha2::{Digest, Sha256};
 
 /// A SHA-256 digest of the path, the query and the body of a request.
 ///
+/// The digest of an HTTP request is salted with its idempotency key, which no store has, and with
+/// its storage key. So a reader of the store must know the idempotency key to test a guess.
+///
 /// Bodies are compared byte for byte. So the same JSON with its fields in another order counts as a
 /// different request. There are two exceptions:
 ///
@@ -49,6 +52,10 @@ pub(crate) enum Comparison {
 }
 
 impl Fingerprint {
+    /// What a store gets instead of the fingerprint if its entries are encrypted. It matches no
+    /// payload.
+    pub(crate) const HIDDEN: Self = Self::from_parts(128, [0; 32]);
+
     /// Creates a fingerprint, for example in a test of a store. `scheme` says how the digest was
     /// computed.
     #[must_use]
@@ -65,11 +72,15 @@ impl Fingerprint {
         &self.digest
     }
 
-    /// Computes the fingerprint of a request. `target` is its path and query. `content_type` is
-    /// `None` unless the body is a multipart form. `ignored` has the JSON pointers (RFC 6901) of
-    /// the fields that a retry may change.
+    pub(crate) fn is_hidden(&self) -> bool {
+        self.scheme == Self::HIDDEN.scheme
+    }
+
+    /// Computes the fingerprint of a request. `head` has the values that count beside the body: the
+    /// salt, and the path with the query. `content_type` is `None` unless the body is a multipart
+    /// form. `ignored` has the JSON pointers (RFC 6901) of the fields that a retry may change.
     pub(crate) fn of(
-        target: &[u8],
+        head: &[&[u8]],
         content_type: Option<&[u8]>,
         body: &[u8],
         ignored: &[&str],
@@ -80,8 +91,10 @@ impl Fingerprint {
             // No length begins with these bytes, so no other body can imitate a form.
             hasher.update(b"form");
         }
-        update_with_length(&mut hasher, target);
-        let with_target = hasher.clone();
+        for value in head {
+            update_with_length(&mut hasher, value);
+        }
+        let with_head = hasher.clone();
         if let Some(delimiter) = content_type.and_then(|it| delimiter(it, body)) {
             update_with_form(&mut hasher, body, delimiter.as_bytes());
         } else {
@@ -99,7 +112,7 @@ impl Fingerprint {
             };
         }
         if let Some(json) = CanonicalJson::of(body, ignored, comparison) {
-            let json = with_target.chain_update(json).finalize();
+            let json = with_head.chain_update(json).finalize();
             digest
                 .split_at_mut(HALF)
                 .1
@@ -126,7 +139,7 @@ impl Fingerprint {
             (JSON, JSON) | (JSON_VALUES, JSON_VALUES) => {
                 has_same_bytes || self.canonical_part() == other.canonical_part()
             }
-            (one, another) if one == another => self.digest == other.digest,
+            (one, another) if one == another && !self.is_hidden() => self.digest == other.digest,
             (RAW..=JSON_VALUES, RAW..=JSON_VALUES) => has_same_bytes,
             _ => return Payloads::Incomparable,
         };
@@ -156,14 +169,12 @@ pub(crate) fn json_digest(json: &[u8]) -> [u8; 32] {
     Sha256::digest(canonical.as_deref().unwrap_or(json)).into()
 }
 
+/// Leaves out the digest, because it lets a reader test guesses of the request.
 impl fmt::Debug for Fingerprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Fingerprint({}:{})",
-            self.scheme,
-            const_hex::display(self.digest)
-        )
+        f.debug_struct("Fingerprint")
+            .field("scheme", &self.scheme)
+            .finish_non_exhaustive()
     }
 }
 
@@ -420,7 +431,13 @@ mod tests {
     const IGNORED: [&str; 4] = ["/sentAt", "/meta/try", "/list/1", "/a~1b"];
 
     fn json(body: &str) -> Fingerprint {
-        Fingerprint::of(b"/", None, body.as_bytes(), &IGNORED, Comparison::Literal)
+        Fingerprint::of(
+            &[b"/"],
+            None,
+            body.as_bytes(),
+            &IGNORED,
+            Comparison::Literal,
+        )
     }
 
     fn form(boundary: &str, value: &str) -> Fingerprint {
@@ -430,7 +447,7 @@ mod tests {
         );
         let content_type = format!("Multipart/Form-Data; charset=utf-8; boundary=\"{boundary}\"");
         Fingerprint::of(
-            b"/",
+            &[b"/"],
             Some(content_type.as_bytes()),
             body.as_bytes(),
             &[],
@@ -448,7 +465,8 @@ mod tests {
 
     #[test]
     fn target_and_body_do_not_run_into_each_other() {
-        let of = |target, body| Fingerprint::of(target, None, body, &[], Comparison::Literal);
+        let of =
+            |target: &[u8], body| Fingerprint::of(&[target], None, body, &[], Comparison::Literal);
         assert_ne!(of(b"/a", b"b"), of(b"/ab", b""));
     }
 

@@ -42,7 +42,7 @@ pub enum Decision {
     /// first.
     ///
     /// For a request [without a workflow](super::StepKind::Run), this is the same as `Close` with
-    /// a 200.
+    /// a 200, and is rejected in the same cases.
     #[non_exhaustive]
     StepResult {
         /// The result of the step, as JSON.
@@ -54,7 +54,8 @@ pub enum Decision {
     /// **If this is wrong, the effect happens twice.** The search of a provider can lag.
     NoEffect,
     /// Ends the request. Retries get this response for a week, and no further step runs. This
-    /// is rejected while a call of a workflow is in doubt.
+    /// is rejected while a call of a workflow is in doubt. With
+    /// [encryption](crate::guide::encryption), it is also rejected after a `COMMIT` by hand.
     ///
     /// **This refunds nothing and frees no stock.** For a workflow it is the last resort: try
     /// [`cancel`](OperatorHandle::cancel) first. If you refund by hand, do so after the close. A
@@ -203,6 +204,14 @@ async fn decide_request(
             return require_written(id, &deleted.await?);
         }
     };
+    if entry.fingerprint().is_hidden() {
+        let message = format!(
+            "the request {id} cannot get a response, because its handler has committed by hand, and \
+             with encryption its claim does not show which payload it had. If the request has \
+             taken effect, leave it: its retries get a 409 until its retention ends"
+        );
+        return Err(Error::new(ErrorKind::InvalidArgument, message));
+    }
     close(store, id, entry, status, body, None).await
 }
 

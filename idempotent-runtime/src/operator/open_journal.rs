@@ -45,7 +45,7 @@ pub struct OpenJournal {
 }
 
 /// Whether and when an unfinished workflow continues. Its input is never shown.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WorkflowStatus {
     /// The [name](crate::workflow::Workflow::NAME) of the workflow.
@@ -68,6 +68,20 @@ pub struct WorkflowStatus {
     pub next_attempt: Option<SystemTime>,
 }
 
+/// Leaves out the last error, because it can contain personal data.
+impl fmt::Debug for WorkflowStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WorkflowStatus")
+            .field("name", &self.name)
+            .field("is_paused", &self.is_paused)
+            .field("is_cancelled", &self.is_cancelled)
+            .field("parked", &self.parked)
+            .field("lost_attempts", &self.lost_attempts)
+            .field("next_attempt", &self.next_attempt)
+            .finish_non_exhaustive()
+    }
+}
+
 /// One step of a journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -87,7 +101,7 @@ pub struct RecordedStep {
 }
 
 /// How a step has ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StepOutcome {
     /// The step may or may not have taken effect.
@@ -110,6 +124,26 @@ pub enum StepOutcome {
     ResultOmitted,
     /// The step is a [wait](crate::workflow::Steps::wait) that has no result yet.
     Waiting,
+}
+
+/// Shows only the length of a result, because it can contain secrets.
+impl fmt::Debug for StepOutcome {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InDoubt {
+                retry_deadline,
+                decidable_at,
+            } => f
+                .debug_struct("InDoubt")
+                .field("retry_deadline", retry_deadline)
+                .field("decidable_at", decidable_at)
+                .finish(),
+            Self::Skipped => f.write_str("Skipped"),
+            Self::Result(json) => write!(f, "Result({} bytes)", json.len()),
+            Self::ResultOmitted => f.write_str("ResultOmitted"),
+            Self::Waiting => f.write_str("Waiting"),
+        }
+    }
 }
 
 /// The version of a journal. It round-trips through `Display` and `FromStr`.

@@ -57,7 +57,7 @@ impl Form {
 }
 
 fn fingerprint(content_type: Option<&[u8]>, body: &[u8]) -> Fingerprint {
-    Fingerprint::of(b"/", content_type, body, &[], Comparison::Literal)
+    Fingerprint::of(&[b"/"], content_type, body, &[], Comparison::Literal)
 }
 
 fn template(values: &[String]) -> String {

@@ -112,7 +112,7 @@ fn text() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn fingerprint(body: impl AsRef<[u8]>, ignored: &[&str], comparison: Comparison) -> Fingerprint {
-    Fingerprint::of(b"/", None, body.as_ref(), ignored, comparison)
+    Fingerprint::of(&[b"/"], None, body.as_ref(), ignored, comparison)
 }
 
 fn agree(one: impl AsRef<[u8]>, other: impl AsRef<[u8]>, comparison: Comparison) -> bool {

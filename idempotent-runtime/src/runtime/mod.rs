@@ -30,7 +30,7 @@ use crate::{
     once::RunOnce,
     protocol::Protocol,
     settings::Settings,
-    store::{MemoryStore, Store},
+    store::{Encryption, MemoryStore, Store},
     telemetry::metrics,
     verdict::Verdict,
 };
@@ -88,6 +88,7 @@ impl IdempotencyRuntime {
             settings: Settings::default(),
             store: None,
             transactions: Vec::new(),
+            encryption: None,
             workflows: Registry::default(),
             verdict: None,
             scope_headers: Vec::new(),
@@ -265,16 +266,6 @@ impl Runtime {
             None => Verdict::Release,
         }
     }
-
-    /// The store whose transactions a `Tx<DB>` uses. `None` if the runtime has no store in a
-    /// database of the kind `DB`.
-    #[cfg(feature = "_sql")]
-    pub(crate) fn transactions<DB: SqlDatabase>(&self) -> Option<&SqlStore<DB>> {
-        // Searches from the end, because the stores from [`RuntimeBuilder::transactions`] come
-        // after the main store and take precedence.
-        let mut stores = self.engine.stores.iter().rev();
-        stores.find_map(|store| store.journals()?.sql_store()?.downcast_ref())
-    }
 }
 
 /// Returns the runtime that was added to the router of a request. If there is none, returns the
@@ -314,6 +305,7 @@ pub struct RuntimeBuilder {
     settings: Settings,
     store: Option<Arc<dyn Store>>,
     transactions: Vec<Arc<dyn Store>>,
+    encryption: Option<Encryption>,
     workflows: Registry,
     verdict: Option<Box<VerdictFn>>,
     scope_headers: Vec<String>,
@@ -359,6 +351,14 @@ impl RuntimeBuilder {
     #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
     pub fn transactions<DB: SqlDatabase>(mut self, store: SqlStore<DB>) -> Self {
         self.transactions.push(Arc::new(store));
+        self
+    }
+
+    /// Encrypts records and journals in all stores of this runtime, also in transactions. Default:
+    /// they are stored as plaintext. The [guide](crate::guide::encryption) says what stays readable.
+    #[cfg(feature = "encryption")]
+    pub fn encryption(mut self, encryption: Encryption) -> Self {
+        self.encryption = Some(encryption);
         self
     }
 
@@ -488,7 +488,13 @@ impl RuntimeBuilder {
         }
         metrics::describe();
         let has_workflows = !self.workflows.is_empty();
-        let engine = Engine::new(store, self.transactions, &self.settings, has_workflows);
+        let engine = Engine::new(
+            store,
+            self.transactions,
+            self.encryption.as_ref(),
+            &self.settings,
+            has_workflows,
+        );
         let workflows = Arc::new(self.workflows);
         workflows.start_worker(&engine);
         let mut scope_headers: Vec<_> = self

@@ -134,7 +134,8 @@ impl RuntimeBuilder {
             .is_some_and(|store| store.journals().is_none())
         {
             problems.push(
-                "a workflow needs a store with journals: use `PostgresStore` or `SqliteStore`"
+                "a workflow needs a store with journals: use `PostgresStore` or `SqliteStore`. A \
+                 store that wraps one must implement `Store::inner`"
                     .to_owned(),
             );
         }

@@ -494,7 +494,8 @@ impl Journals for CircuitBreaker {
         namespace_of(&*self.store)
     }
 
+    /// Transactions use a `TransactionStore` instead.
     fn sql_store(&self) -> Option<&dyn Any> {
-        self.store.journals()?.sql_store()
+        None
     }
 }

@@ -1,6 +1,6 @@
 //! A journal as a store sees it: bytes, a version, and the values of the index.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ use crate::{
 ///
 /// A store returns all fields as they were written, except the four times. It sets these from its
 /// own clock. [`Entry::to_bytes`](super::Entry::to_bytes) encodes all fields.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JournalEntry {
     /// Changes with every write, except with the renewal of a lease.
@@ -42,6 +42,22 @@ pub struct JournalEntry {
     pub written_at: UnixMillis,
     /// When the store read this entry. A store ignores the value that it is given.
     pub read_at: UnixMillis,
+}
+
+/// Shows neither the content nor the caller, because they can contain personal data.
+impl fmt::Debug for JournalEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JournalEntry")
+            .field("version", &self.version)
+            .field("state", &self.state)
+            .field("schedule", &self.schedule)
+            .field("content_bytes", &self.content.len())
+            .field("opened_at", &self.opened_at)
+            .field("stuck_since", &self.stuck_since)
+            .field("written_at", &self.written_at)
+            .field("read_at", &self.read_at)
+            .finish_non_exhaustive()
+    }
 }
 
 impl JournalEntry {

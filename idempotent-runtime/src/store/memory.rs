@@ -92,7 +92,7 @@ pub enum WhenFull {
     /// Records above 4 KiB get at most half of a full store, so a few large responses cannot evict
     /// all other records. Beyond that, the oldest of them lose their response. A retry of such a
     /// request gets a 409, and the handler does not run. The metric `idempotency.unreplayable`
-    /// counts these responses with the reason `full`.
+    /// counts these responses with the reason `full`. With encryption, the retry gets a 503 instead.
     #[default]
     Evict,
     /// Requests with new keys get a 503 until records have expired, even with

@@ -14,14 +14,11 @@
 //! These are enough for all transitions in the diagram. The other methods have defaults.
 //!
 //! The stores of this crate, except [`LockedStore`], also keep journals. Workflows and the
-//! decisions of operators need them. The contract for journals is not stable yet:
+//! decisions of operators need them. The contract for journals is not stable yet, so a custom store
+//! has no journals, and never gets an [`Entry::Journal`].
 //!
-//! * **A custom store has no journals.** It never gets an [`Entry::Journal`].
-//! * **A store that wraps another one** passes each `Entry` on unchanged, and forwards all methods.
-//!   To keep the journals, also forward the hidden method `journals`:
-//!   `fn journals(&self) -> Option<&dyn store::unstable::Journals> { self.inner.journals() }`.
-//!   Commands for journals then bypass the wrapper. `store::unstable` is exempt from semantic
-//!   versioning, so pin the exact version of this crate.
+//! To wrap a store, for example for metrics, see [`Store::inner`]. To encrypt its entries, see the
+//! [guide](crate::guide::encryption).
 //!
 //! # Your cache and your lock
 //!
@@ -149,6 +146,13 @@
 //!   key as free, because the request would run again.
 
 mod circuit_breaker;
+#[cfg(feature = "_sql")]
+mod transaction_store;
+mod encrypting_store;
+#[cfg(feature = "encryption")]
+mod encryption;
+#[cfg(not(feature = "encryption"))]
+mod no_encryption;
 #[cfg(feature = "redis")]
 mod redis;
 mod cache_and_lock;
@@ -168,6 +172,10 @@ use std::{any::Any, future::pending, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
+#[cfg(feature = "encryption")]
+pub use self::encryption::{Encryption, EncryptionKey};
+#[cfg(not(feature = "encryption"))]
+pub(crate) use self::no_encryption::Encryption;
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisCache, RedisLock, RedisStore};
 #[cfg(feature = "postgres")]
@@ -177,11 +185,16 @@ pub use self::sql::SqliteStore;
 #[cfg(feature = "_sql")]
 #[cfg_attr(docsrs, doc(cfg(any(feature = "postgres", feature = "sqlite"))))]
 pub use self::sql::{Migration, SqlDatabase, SqlStore, Table};
+#[cfg(feature = "_sql")]
+pub(crate) use self::transaction_store::TransactionStore;
 pub use self::{
     cache_and_lock::{Cache, LockedStore},
     memory::{MemoryStore, WhenFull},
 };
-pub(crate) use self::{circuit_breaker::CircuitBreaker, journal_entry::report_unlisted};
+pub(crate) use self::{
+    circuit_breaker::CircuitBreaker, encrypting_store::EncryptingStore,
+    journal_entry::report_unlisted,
+};
 pub(crate) use self::{
     journal_entry::{
         JournalEntry, JournalList, JournalState, JournalStats, ListPosition, Schedule,
@@ -227,28 +240,86 @@ pub trait Store: Any + Send + Sync {
     /// stored, whether it was removed or not.
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>>;
 
+    /// Returns the store that this one wraps. Default: `None`.
+    ///
+    /// A wrapper implements the three required methods and this one. The defaults of all other
+    /// methods then call the inner store, and workflows and transactions use it too. Without this
+    /// method, the runtime has no workflows and no transactions, and never purges or probes the
+    /// inner store.
+    ///
+    /// These commands go directly to the inner store, so the wrapper does not see them:
+    ///
+    /// * the renewal of a claim, unless the wrapper implements [`put_renewal`](Self::put_renewal)
+    /// * the claim and the record of a handler with the option `transaction`
+    /// * the renewals and the record of a handler with the option `own_transaction`
+    /// * the steps of a workflow, the record that ends it, and the lists of journals
+    /// * all changes by an operator
+    ///
+    /// So a wrapper must pass each key and each entry on unchanged. It sees entries as they are
+    /// stored, and each [encrypted](crate::guide::encryption) record has the status 200.
+    ///
+    /// Encrypted entries are bound to the namespace, which the runtime also finds through this
+    /// method. If you add or remove the method later, the earlier entries cannot be decrypted.
+    ///
+    /// ```
+    /// use idempotent_runtime::store::{Entry, Put, Result, StorageKey, Store, Token};
+    /// use std::time::{Duration, Instant};
+    ///
+    /// struct Timed<S>(S);
+    ///
+    /// #[idempotent_runtime::async_trait]
+    /// impl<S: Store> Store for Timed<S> {
+    ///     async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
+    ///         self.0.get(key).await
+    ///     }
+    ///
+    ///     async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
+    ///         let start = Instant::now();
+    ///         let put = self.0.put(key, entry, lifetime).await;
+    ///         metrics::histogram!("store.put").record(start.elapsed());
+    ///         put
+    ///     }
+    ///
+    ///     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
+    ///         self.0.remove(key, token).await
+    ///     }
+    ///
+    ///     fn inner(&self) -> Option<&dyn Store> {
+    ///         Some(&self.0)
+    ///     }
+    /// }
+    /// # assert!(Timed(idempotent_runtime::MemoryStore::new()).is_in_process());
+    /// ```
+    fn inner(&self) -> Option<&dyn Store> {
+        None
+    }
+
     /// Puts the claim of a request whose handler is already running. This method must behave like
-    /// [`put`](Self::put), which it calls by default. The key may be free, for example because the
-    /// handler has failed open.
+    /// [`put`](Self::put), which it calls by default if there is no [inner](Self::inner) store. The
+    /// key may be free, for example because the handler has failed open.
     ///
     /// A store whose writes wait in a queue sends a renewal before the claims of new keys. Otherwise
-    /// a flood of new keys could let the lease of a running request expire. So a store that wraps
-    /// another one must forward this method.
+    /// a flood of new keys could let the lease of a running request expire.
     async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> Result<Put> {
-        self.put(key, Entry::Claim(claim), claim.lease).await
+        match self.inner() {
+            Some(inner) => inner.put_renewal(key, claim).await,
+            None => self.put(key, Entry::Claim(claim), claim.lease).await,
+        }
     }
 
     /// Returns the journals of this store. This method is [unstable].
     #[doc(hidden)]
     fn journals(&self) -> Option<&dyn Journals> {
-        None
+        self.inner()?.journals()
     }
 
     /// Waits until the entry under `key` has changed. This method is optional. Without it, a
     /// duplicate waits longer, until the engine polls the store.
     async fn changed(&self, key: &StorageKey) {
-        let _ = key;
-        pending::<()>().await;
+        match self.inner() {
+            Some(inner) => inner.changed(key).await,
+            None => pending().await,
+        }
     }
 
     /// Checks after a failed command whether the store is down. A store with a network connection
@@ -266,7 +337,10 @@ pub trait Store: Any + Send + Sync {
     /// * [`busy`](StoreError::busy): any other failure, such as too many connections, a wrong
     ///   password, or a server that is starting or is a replica. A store that answers is not down.
     async fn probe(&self) -> Result<()> {
-        Ok(())
+        match self.inner() {
+            Some(inner) => inner.probe().await,
+            None => Ok(()),
+        }
     }
 
     /// Removes some of the expired entries, and returns their number. The engine calls this method
@@ -274,26 +348,32 @@ pub trait Store: Any + Send + Sync {
     /// service is idle, only a store [in this process](Self::is_in_process) is purged. Several
     /// processes may call this method at the same time.
     async fn purge(&self) -> Result<u64> {
-        Ok(0)
+        match self.inner() {
+            Some(inner) => inner.purge().await,
+            None => Ok(0),
+        }
     }
 
     /// Returns `true` if the entries are in the memory of this process. Such a store always
     /// answers, and its claims need no renewal because they disappear together with the process.
     fn is_in_process(&self) -> bool {
-        false
+        self.inner().is_some_and(Store::is_in_process)
     }
 
     /// Returns the time that one command can need on a healthy store. It is the lowest valid value
     /// of [`Settings::store_timeout`](crate::Settings::store_timeout), and can raise its default.
     fn timeout(&self) -> Duration {
-        Duration::ZERO
+        self.inner().map_or(Duration::ZERO, Store::timeout)
     }
 }
 
 /// Like [`Store::journals`], for a command that needs them.
 pub(crate) fn journals_of(store: &(impl Store + ?Sized)) -> Result<&dyn Journals> {
     store.journals().ok_or_else(|| {
-        StoreError::unsupported("the store has no journals: use `PostgresStore` or `SqliteStore`")
+        StoreError::unsupported(
+            "the store has no journals: use `PostgresStore` or `SqliteStore`. A store that wraps \
+             one must implement `Store::inner`",
+        )
     })
 }
 
@@ -315,6 +395,10 @@ impl<S: Store + ?Sized> Store for Arc<S> {
 
     async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
         (**self).remove(key, token).await
+    }
+
+    fn inner(&self) -> Option<&dyn Store> {
+        (**self).inner()
     }
 
     async fn put_renewal(&self, key: &StorageKey, claim: Claim) -> Result<Put> {
@@ -437,7 +521,7 @@ pub struct Claim {
     /// A unique number, by which the request recognizes its own claim.
     pub token: Token,
     /// The digest of the request. The same key with a different payload is
-    /// rejected, even while the first request still runs.
+    /// rejected, even while the first request still runs. With encryption, this is a constant.
     pub fingerprint: Fingerprint,
     /// How long the claim is valid unless it is renewed. In a claim that a store returns, this is
     /// the remaining time. Zero means that the claim has outlived its lease, which happens only in

@@ -80,7 +80,8 @@ pub trait Journals: Send + Sync {
     fn namespace(&self) -> &str;
 
     /// Returns the `SqlStore` in which the transactions of handlers and steps run, or `None` if
-    /// the journals are not in such a store.
+    /// the journals are not in such a store. The runtime's own layers return `None` too, because a
+    /// write to the `SqlStore` would bypass encryption.
     fn sql_store(&self) -> Option<&dyn Any>;
 }
 

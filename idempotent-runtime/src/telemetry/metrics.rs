@@ -49,10 +49,16 @@ pub(crate) fn describe() {
     ] {
         describe_counter!(name, help);
     }
-    begin_counters(&[(
-        "idempotency.evicted",
-        "Records dropped before the end of their retention",
-    )]);
+    begin_counters(&[
+        (
+            "idempotency.evicted",
+            "Records dropped before the end of their retention",
+        ),
+        (
+            "idempotency.decryption_failed",
+            "Reads of entries that this replica cannot decrypt, or that are unexpected plaintext",
+        ),
+    ]);
     describe_histogram!(
         "idempotency.wait",
         Unit::Seconds,
@@ -247,6 +253,10 @@ pub(crate) fn background_errors(task: &'static str) -> Counter {
         "Failed attempts of background work: `task` says which"
     );
     counter!("idempotency.background_errors", "task" => task)
+}
+
+pub(crate) fn decryption_failed() {
+    counter!("idempotency.decryption_failed").increment(1);
 }
 
 pub(crate) fn evicted(records: u64) {

@@ -13,9 +13,9 @@ use crate::{
     key::StorageKey,
     settings::IsolationLevel,
     store::{
-        self, Entry, EntryVersion, SqlDatabase, SqlStore, Swap,
+        self, Entry, EntryVersion, SqlDatabase, Swap, TransactionStore,
         sql::{
-            Dialect, Role, RoleChange, SqlErrorKind, SqlPool as _, Statement, TIMEOUT, WritePermit,
+            Dialect, Role, RoleChange, SqlErrorKind, Statement, TIMEOUT, WritePermit,
             is_access_denied, reason, source,
             sqlx_internals::{TransactionManager as _, close, depth},
             within,
@@ -79,11 +79,10 @@ impl<DB: SqlDatabase> TxOwner<DB> {
     }
 
     pub(crate) async fn begin(
-        store: &SqlStore<DB>,
+        store: &TransactionStore<DB>,
         isolation: Option<IsolationLevel>,
     ) -> Result<(Tx<DB>, Self), StoreError> {
-        store.table.locate(&*store.pool).await?;
-        let (transaction, permit) = store.pool.begin(store.idle_timeout, isolation).await?;
+        let (transaction, permit) = store.begin(isolation).await?;
         Ok(Self::new(transaction, permit).await?)
     }
 
@@ -121,7 +120,7 @@ impl<DB: SqlDatabase> TxOwner<DB> {
     /// Same as [`commit`](Self::commit).
     pub(super) async fn commit_with_record(
         mut self,
-        store: &SqlStore<DB>,
+        store: &TransactionStore<DB>,
         key: &StorageKey,
         record: &Entry,
         changes_role: bool,
@@ -146,7 +145,7 @@ impl<DB: SqlDatabase> TxOwner<DB> {
     /// Same as [`commit`](Self::commit).
     pub(crate) async fn commit_with_swap(
         mut self,
-        store: &SqlStore<DB>,
+        store: &TransactionStore<DB>,
         key: &StorageKey,
         expected: EntryVersion,
         new: &Entry,
@@ -193,10 +192,10 @@ impl HandlerRole {
     /// Switches to the role of the service, which may write to the table of the store. Fails if the
     /// handler has ended its transaction.
     async fn leave<DB: SqlDatabase>(
-        store: &SqlStore<DB>,
+        store: &TransactionStore<DB>,
         transaction: &mut DB::Connection,
     ) -> Result<Self, StoreError> {
-        let values = store.table.locate(&*store.pool).await?.role.values();
+        let values = store.locate_table().await?.role.values();
         let check_open = CHECK_OPEN.sql::<DB>().into_sql_str();
         let changes = DB::fetch::<RoleChange>(transaction, &check_open, &values).await;
         let change = changes.map_err(not_committed)?.pop();
@@ -213,7 +212,7 @@ impl HandlerRole {
 }
 
 async fn write_record<DB: SqlDatabase>(
-    store: &SqlStore<DB>,
+    store: &TransactionStore<DB>,
     transaction: &mut DB::Connection,
     key: &StorageKey,
     record: &Entry,
@@ -245,7 +244,7 @@ async fn write_record<DB: SqlDatabase>(
 
 /// A step does not declare `changes_role`. It leaves its role whenever the service has other roles.
 async fn swap_entry<DB: SqlDatabase>(
-    store: &SqlStore<DB>,
+    store: &TransactionStore<DB>,
     transaction: &mut DB::Connection,
     key: &StorageKey,
     expected: EntryVersion,
@@ -253,7 +252,7 @@ async fn swap_entry<DB: SqlDatabase>(
     lifetime: Duration,
 ) -> store::Result<Swap> {
     check_savepoints::<DB>(transaction)?;
-    let has_other_roles = &store.table.locate(&*store.pool).await?.has_other_roles;
+    let has_other_roles = &store.locate_table().await?.has_other_roles;
     // SQLite has no roles, but only `leave` notices that its transaction has ended.
     let leaves_role = DB::DIALECT == Dialect::Sqlite || has_other_roles.load(Relaxed);
     let role = if leaves_role {
@@ -262,7 +261,7 @@ async fn swap_entry<DB: SqlDatabase>(
         HandlerRole(None)
     };
     let error = loop {
-        let swap = store.compare_and_set_in_transaction(transaction, key, expected, new, lifetime);
+        let swap = store.compare_and_set(transaction, key, expected, new, lifetime);
         match swap.await {
             Ok(Some(swap)) => return role.restore::<DB>(transaction).await.map(|()| swap),
             // A renewal of the lease is writing the row.

@@ -13,22 +13,19 @@ use super::{
 };
 use crate::{
     engine::{ClaimResult, KeyHolder, Request},
-    error::StoreError,
+    error::{StoreError, StoreErrorKind},
     key::StorageKey,
     record::Record,
     store::{
-        self, Claim, Entry, EntryVersion, Put, SqlDatabase, SqlStore, Swap,
+        self, Claim, Entry, EntryVersion, Put, SqlDatabase, Swap, TransactionStore,
         claim_rules::{self, CompleteOutcome, RenewOutcome},
-        sql::{
-            Dialect, SqlPool as _, TIMEOUT, TRANSACTION_QUEUE_TIMEOUT, sqlx_internals::close,
-            within,
-        },
+        sql::{Dialect, TIMEOUT, sqlx_internals::close, within},
     },
 };
 
 /// The transaction that a request runs in.
 pub(crate) struct OpenTransaction<DB: SqlDatabase> {
-    store: SqlStore<DB>,
+    store: TransactionStore<DB>,
     options: Mutex<TransactionOptions>,
     /// The argument of the handler, until the handler takes it.
     tx: Mutex<Option<Tx<DB>>>,
@@ -37,7 +34,7 @@ pub(crate) struct OpenTransaction<DB: SqlDatabase> {
 }
 
 impl<DB: SqlDatabase> OpenTransaction<DB> {
-    pub(crate) fn new(store: SqlStore<DB>) -> Self {
+    pub(crate) fn new(store: TransactionStore<DB>) -> Self {
         Self {
             store,
             options: Mutex::default(),
@@ -80,33 +77,32 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         lifetime: Duration,
     ) -> Result<Put, StoreError> {
         tracing::trace!(%key, "beginning a transaction");
-        self.store.table.locate(&*self.store.pool).await?;
-        if DB::DIALECT == Dialect::Sqlite {
-            let mut connection = self.store.pool.reader(TRANSACTION_QUEUE_TIMEOUT).await?;
-            // If the key is taken already, this request need not wait for other writers. So this is
-            // checked first.
-            let found = self.store.find_rejection(&mut connection, key, claim);
-            if let Some(rejection) = within(TIMEOUT, found).await? {
-                return Ok(rejection);
-            }
+        // If the key is taken already, this request need not wait for the other writers of SQLite.
+        if DB::DIALECT == Dialect::Sqlite
+            && let Some(rejection) = self.store.find_rejection(key, claim).await?
+        {
+            return Ok(rejection);
         }
         let isolation = self.options.lock().isolation;
-        let begun = self.store.pool.begin(self.store.idle_timeout, isolation);
-        let (transaction, permit) = begun.await?;
+        let (transaction, permit) = self.store.begin(isolation).await?;
         tracing::trace!(%key, "claiming in the transaction");
         // After an error, or if the client disconnects meanwhile, the connection is closed, because
         // its last command may never get a reply.
         let mut transaction = guard(transaction, close::<DB>);
         let claimed = self.store.write(&mut transaction, key, claim, lifetime);
-        let put = within(TIMEOUT, claimed).await?.unwrap_or(Put::Locked);
+        let put = match within(TIMEOUT, claimed).await {
+            // An unreadable entry is a reply, so the connection can be used again.
+            Err(error) if error.kind() != StoreErrorKind::Unreadable => return Err(error),
+            put => put,
+        };
         let transaction = ScopeGuard::into_inner(transaction);
-        if let Put::Written { .. } = put {
+        if let Ok(Put::Written { .. }) = put {
             tracing::trace!(%key, "claimed in the transaction");
             self.lend(TxOwner::new(transaction, permit).await?);
         } else {
             abandon(transaction).await;
         }
-        Ok(put)
+        put
     }
 
     /// Commits the transaction with the record of an unknown outcome, so that the database shows
@@ -136,7 +132,7 @@ impl<DB: SqlDatabase> OpenTransaction<DB> {
         let record = Arc::clone(record);
         within(
             TIMEOUT,
-            claim_rules::complete(&self.store, key, *token, record, lifetime),
+            claim_rules::complete(self.store.as_store(), key, *token, record, lifetime),
         )
         .await
     }

@@ -17,6 +17,7 @@ use std::{
 
 use async_trait::async_trait;
 use axum::http::StatusCode;
+use sqlx::Postgres;
 
 use crate::{
     engine::{ClaimResult, Engine, KeyHolder, Rejection, Request, StoreClaim},
@@ -24,7 +25,7 @@ use crate::{
     record::Record,
     settings::MAX_RETENTION,
     store::{
-        self, CircuitBreaker, Entry, EntryVersion, Journals as _, PostgresStore, Swap,
+        self, CircuitBreaker, Entry, EntryVersion, Journals as _, Swap, TransactionStore,
         claim_rules::{CompleteOutcome, RenewOutcome},
         sql::RecordStatement,
     },
@@ -32,7 +33,7 @@ use crate::{
 
 /// The holder for a handler with the option `own_transaction`.
 pub(crate) struct OwnTransaction {
-    store: PostgresStore,
+    store: TransactionStore<Postgres>,
     breaker: Arc<CircuitBreaker>,
     /// True once the handler has a statement. From then on, only the database knows whether the
     /// request has taken effect.
@@ -44,11 +45,9 @@ pub(crate) struct OwnTransaction {
 impl OwnTransaction {
     /// Returns `None` unless the engine keeps its claims in PostgreSQL.
     pub(crate) fn new(engine: &Engine) -> Option<Self> {
-        let breaker = engine.breaker.clone()?;
-        let store: &PostgresStore = breaker.sql_store()?.downcast_ref()?;
         Some(Self {
-            store: store.clone(),
-            breaker,
+            store: engine.main_database()?,
+            breaker: engine.breaker.clone()?,
             is_prepared: AtomicBool::new(false),
             has_reported_missing_call: AtomicBool::new(false),
         })
@@ -62,7 +61,7 @@ impl OwnTransaction {
             record: Arc::new(record),
         };
         self.store
-            .record_statement(&request.key, &entry, request.policy.retention)
+            .record_statement(&request.key, entry, request.policy.retention)
     }
 
     fn is_prepared(&self) -> bool {

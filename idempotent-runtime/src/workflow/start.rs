@@ -12,7 +12,7 @@ use super::{
 use crate::{
     clock,
     engine::Engine,
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, StoreError},
     journal::{IdleUntil, Journal, MAX_CONFLICTS, id, too_many_conflicts},
     key::{Comparison, Fingerprint, Payloads, StorageKey, json_digest},
     settings::Settings,
@@ -77,7 +77,13 @@ fn new_journal<W: Workflow>(
     let mut stored = stored_workflow(workflow, settings, settings.lease)?;
     stored.idle_until = Some(IdleUntil::FirstStep);
     let input = json_digest(stored.input.as_bytes());
-    let fingerprint = Fingerprint::of(W::NAME.as_bytes(), None, &input, &[], Comparison::Literal);
+    let fingerprint = Fingerprint::of(
+        &[W::NAME.as_bytes()],
+        None,
+        &input,
+        &[],
+        Comparison::Literal,
+    );
     let mut journal = Journal::new(fingerprint);
     "start".clone_into(&mut journal.content.label.route);
     journal.content.label.start_id = Some(id.to_owned());
@@ -111,6 +117,12 @@ async fn write_if_free(
                 if let Swap::Written { .. } = journal.replace(store, key, stored.version()).await? {
                     return Ok(Found::Nothing);
                 }
+            }
+            Entry::Claim(_) => {
+                return Err(StoreError::unreadable(format!(
+                    "the entry {key} is a claim, which this library never writes under the id of a \
+                     workflow: find out who has written it, and delete it"
+                )));
             }
             _ if stored.fingerprint().compare(&journal.fingerprint) == Payloads::Different => {
                 return Ok(Found::OtherWorkflow);

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     journal::{Step, StepKind},
     record::Token,
-    store::{Journals, SqlDatabase, SqlStore},
+    store::{SqlDatabase, TransactionStore},
     transaction::{Tx, TxOwner},
 };
 
@@ -128,24 +128,19 @@ impl Steps {
 }
 
 /// The worker leaves the other half of the connections to requests.
-fn half_of_pool<DB: SqlDatabase>(store: &SqlStore<DB>) -> Semaphore {
-    let connections = store.pool().options().get_max_connections() as usize;
-    Semaphore::new((connections / 2).max(1))
+fn half_of_pool<DB: SqlDatabase>(store: &TransactionStore<DB>) -> Semaphore {
+    Semaphore::new((store.max_connections() / 2).max(1))
 }
 
 fn journal_database<DB: SqlDatabase>(
     step: &mut CurrentStep<'_>,
-) -> Result<SqlStore<DB>, StepError> {
-    let journals = step.steps.request.store().journals();
-    let store = journals.and_then(Journals::sql_store);
-    store
-        .and_then(|store| store.downcast_ref().cloned())
-        .ok_or_else(|| {
-            let message = format!(
-                "did not run, because its transaction must also write the journal, which is not in \
-                 {0}: give `RuntimeBuilder::store` a store in your {0} database",
-                DB::NAME
-            );
-            step.error(StepErrorKind::Misuse, &message)
-        })
+) -> Result<TransactionStore<DB>, StepError> {
+    step.steps.request.engine.main_database().ok_or_else(|| {
+        let message = format!(
+            "did not run, because its transaction must also write the journal, which is not in \
+             {0}: give `RuntimeBuilder::store` a store in your {0} database",
+            DB::NAME
+        );
+        step.error(StepErrorKind::Misuse, &message)
+    })
 }

@@ -29,7 +29,7 @@ use axum::{
     routing::{MethodRouter, post},
 };
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, RuntimeBuilder, Settings,
+    Caller, RuntimeBuilder, Settings,
     store::Store,
     testing::{FaultyStore, LeasedStore},
     workflow::Workflow,
@@ -48,6 +48,7 @@ pub use self::{
 use crate::{
     provider::{Order, Provider},
     service::Service,
+    stored_form::StoredForm,
 };
 
 /// The `worker_interval` of the shop.
@@ -129,6 +130,13 @@ impl Shop {
         shop
     }
 
+    /// Chooses whether the runtimes have an encryption key.
+    pub fn with_form(&self, form: StoredForm) -> Self {
+        let mut shop = self.clone();
+        shop.service.form = form;
+        shop
+    }
+
     /// Lets operators decide a step two seconds after its last try, instead of 90 seconds.
     pub fn with_short_margin(&self) -> Self {
         self.with_settings(|settings| {
@@ -199,7 +207,10 @@ impl Shop {
         } else {
             Arc::new(link.clone())
         };
-        let builder = IdempotencyRuntime::builder(self.caller.clone())
+        let builder = self
+            .service
+            .form
+            .builder(self.caller.clone())
             .settings(self.service.settings.clone())
             .store(store);
         let shop = self.clone();

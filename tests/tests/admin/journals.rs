@@ -14,6 +14,7 @@ use idempotent_tests::{
     http::{keyed, send},
     redis::RedisServer,
     service::Service,
+    stored_form::StoredForm,
     wait::eventually,
 };
 use serde_json::{Value, json};
@@ -114,9 +115,9 @@ pub(crate) async fn the_next_page_keeps_the_filter(site: Site) {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
-    let site = Site::new();
+pub(crate) async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown(
+    site: Site,
+) {
     let offered = async || site.look_up("ada").await["journal"]["decisions"].clone();
     site.pay("ada").await;
     assert_eq!(offered().await, json!([]));
@@ -149,12 +150,13 @@ async fn only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_request_with_an_unknown_outcome_can_be_closed_but_not_steered() {
+pub(crate) async fn a_request_with_an_unknown_outcome_can_be_closed_but_not_steered(
+    service: Service,
+) {
     let moment = Duration::from_millis(100);
     let settings = Settings::default()
         .workflows(|workflows| workflows.call_timeout(moment).call_grace_period(moment));
-    let replica = Service::default().replica_with(settings);
+    let replica = service.replica_with(settings);
     let unknown_outcome = post(async || (Verdict::OutcomeUnknown, ()));
     let app = Router::new().route("/unknown", unknown_outcome);
     let app = app.layer(IdempotencyLayer::new(replica.runtime.clone()));
@@ -191,10 +193,8 @@ async fn a_request_with_an_unknown_outcome_can_be_closed_but_not_steered() {
 }
 
 /// As a `serde_json::Value`, the number would be rounded and the fields would be sorted.
-#[tokio::test(start_paused = true)]
-async fn json_stays_text_from_a_decision_to_the_journal_and_back() {
+pub(crate) async fn json_stays_text_from_a_decision_to_the_journal_and_back(site: Site) {
     const TEXT: &str = r#"{"wei":25000000000000000001,"rate":0.10}"#;
-    let site = Site::new();
     for is_form in [true, false] {
         let customer = &is_form.to_string();
         let decide = async |form_kind: &str, decision: Value| {
@@ -221,9 +221,7 @@ async fn json_stays_text_from_a_decision_to_the_journal_and_back() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn an_invalid_form_changes_nothing_and_keeps_its_input() {
-    let site = Site::new();
+pub(crate) async fn an_invalid_form_changes_nothing_and_keeps_its_input(site: Site) {
     let stuck = site.fail_payment("ada").await;
     let valid = stuck.form("\"ch_1\"");
     for (form, message) in [
@@ -240,9 +238,7 @@ async fn an_invalid_form_changes_nothing_and_keeps_its_input() {
     assert_eq!(site.stuck("ada").await, stuck);
 }
 
-#[tokio::test(start_paused = true)]
-async fn stale_input_is_shown_but_never_moved_to_the_new_version() {
-    let site = Site::new();
+pub(crate) async fn stale_input_is_shown_but_never_moved_to_the_new_version(site: Site) {
     let stale = site.fail_payment("ada").await;
     let current = site.fail_payment("ada").await;
     for result in ["\"ch_1\"", "ch_1"] {
@@ -256,9 +252,7 @@ async fn stale_input_is_shown_but_never_moved_to_the_new_version() {
     assert_eq!(site.stuck("ada").await, current);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_form_survives_an_outage_of_the_store() {
-    let site = Site::new();
+pub(crate) async fn a_form_survives_an_outage_of_the_store(site: Site) {
     let stuck = site.fail_payment("ada").await;
     site.store.down(Fault::Fail);
     let reply = site.submit(&stuck.page(), &stuck.form("42")).await;
@@ -290,9 +284,7 @@ async fn a_form_survives_an_outage_of_the_store() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_request_is_found_by_id_by_key_or_by_job() {
-    let site = Site::new();
+pub(crate) async fn a_request_is_found_by_id_by_key_or_by_job(site: Site) {
     let stuck = site.fail_payment("ada").await;
     for form in [
         &format!("id={}", stuck.id),
@@ -315,6 +307,14 @@ async fn a_request_is_found_by_id_by_key_or_by_job() {
         .await
         .unwrap();
     assert_eq!(job().await["state"], "finished");
+}
+
+pub(crate) async fn a_page_shows_a_journal_that_the_store_has_as_ciphertext(site: Site) {
+    let stuck = site.fail_payment("ada").await;
+    let id = stuck.id.parse().unwrap();
+    let entry = site.store.get(&id).await.unwrap().unwrap();
+    assert_eq!(StoredForm::of(&entry), StoredForm::Ciphertext);
+    assert_shows(&site.get(&stuck.page()).await, 200, &["stock for ada"]);
 }
 
 #[tokio::test]

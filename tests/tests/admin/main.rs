@@ -22,7 +22,7 @@ use idempotent_tests::{each_store, stores};
 use self::scripted_relay::ScriptedRelay as Fixture;
 
 stores! {
-    [memory, redis, postgres, sqlite] => {
+    [memory, redis, postgres, sqlite] encrypted [memory, redis, postgres, sqlite] => {
         journals::a_retry_continues_with_the_decided_result,
         journals::of_two_operators_at_once_exactly_one_decides,
         journals::the_next_page_keeps_the_filter,
@@ -31,5 +31,38 @@ stores! {
         workflows::a_cancelled_payment_keeps_its_steps_after_its_end,
         waits::an_operator_ends_a_wait_only_after_a_pause,
         waits::a_started_workflow_is_found_by_its_id_before_and_after_its_end,
+    }
+
+    // These need a paused clock, or send no commands that the tests above do not send.
+    [leased] encrypted [leased] => {
+        journals::only_allowed_decisions_are_offered_and_a_stored_body_is_never_shown,
+        journals::a_request_with_an_unknown_outcome_can_be_closed_but_not_steered,
+        journals::json_stays_text_from_a_decision_to_the_journal_and_back,
+        journals::an_invalid_form_changes_nothing_and_keeps_its_input,
+        journals::stale_input_is_shown_but_never_moved_to_the_new_version,
+        journals::a_form_survives_an_outage_of_the_store,
+        journals::a_request_is_found_by_id_by_key_or_by_job,
+        workflows::the_worker_finishes_a_payment_after_its_decision,
+        workflows::the_steps_of_a_finished_payment_are_shown_after_six_days,
+        workflows::without_a_worker_the_state_follows_the_time,
+        workflows::a_parked_workflow_says_why_and_what_helps,
+        workflows::a_cancelled_call_in_doubt_is_parked_until_it_is_decided,
+        workflows::a_result_of_the_wrong_type_fails_visibly_and_can_be_corrected,
+        workflows::lists_omit_errors_and_results_and_nothing_shows_the_input,
+        workflows::a_workflow_without_steps_is_shown_and_can_be_closed,
+        workflows::a_rejected_action_changes_nothing_and_keeps_its_reason,
+        workflows::each_audit_line_has_the_reference,
+        workflows::a_parked_workflow_that_is_paused_counts_only_as_paused,
+        waits::the_pages_say_what_a_workflow_waits_for_since_when_and_its_next_check,
+        waits::the_page_says_what_cancel_does_to_a_wait,
+        waits::a_payment_that_cannot_be_cancelled_is_stuck_and_its_page_shows_the_reason,
+        waits::a_healthy_wait_is_old_but_not_stuck,
+        waits::the_list_counts_all_journals_of_a_workflow_on_request,
+        waits::the_id_of_start_is_escaped,
+        waits::a_call_that_is_safe_to_repeat_has_no_retry_deadline,
+    }
+
+    [] encrypted [leased] => {
+        journals::a_page_shows_a_journal_that_the_store_has_as_ciphertext,
     }
 }

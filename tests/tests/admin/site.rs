@@ -91,8 +91,7 @@ impl Site {
         Service::default().into()
     }
 
-    pub(crate) fn with_worker() -> Self {
-        let mut service = Service::default();
+    pub(crate) fn with_worker(mut service: Service) -> Self {
         let moment = Duration::from_secs(1);
         service.settings = service
             .settings
@@ -107,7 +106,9 @@ impl Site {
                 .call_timeout(Duration::from_secs(2))
                 .call_grace_period(Duration::from_millis(1))
         });
-        let runtime = IdempotencyRuntime::builder(Caller::subject())
+        let runtime = service
+            .form
+            .builder(Caller::subject())
             .settings(settings)
             .store(store.clone())
             .workflow::<Payment>(())

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use idempotent_tests::service::Service;
 use serde_json::{Value, json};
 use tokio::time::{advance, sleep};
 
@@ -72,9 +73,9 @@ pub(crate) async fn a_started_workflow_is_found_by_its_id_before_and_after_its_e
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_pages_say_what_a_workflow_waits_for_since_when_and_its_next_check() {
-    let site = Site::new();
+pub(crate) async fn the_pages_say_what_a_workflow_waits_for_since_when_and_its_next_check(
+    site: Site,
+) {
     site.pay(UNAPPROVED).await;
     advance(Duration::from_hours(1)).await;
     site.pay(UNAPPROVED).await;
@@ -109,9 +110,7 @@ async fn the_pages_say_what_a_workflow_waits_for_since_when_and_its_next_check()
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_page_says_what_cancel_does_to_a_wait() {
-    let site = Site::new();
+pub(crate) async fn the_page_says_what_cancel_does_to_a_wait(site: Site) {
     site.pay(UNAPPROVED).await;
     let page = site.stuck(UNAPPROVED).await.page();
     assert_shows(
@@ -124,9 +123,10 @@ async fn the_page_says_what_cancel_does_to_a_wait() {
     assert_shows(&site.get(&page).await, 200, &["Its wait goes on"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_payment_that_cannot_be_cancelled_is_stuck_and_its_page_shows_the_reason() {
-    let site = Site::with_worker();
+pub(crate) async fn a_payment_that_cannot_be_cancelled_is_stuck_and_its_page_shows_the_reason(
+    service: Service,
+) {
+    let site = Site::with_worker(service);
     site.pay(UNCANCELLABLE).await;
     assert_eq!(site.steer(UNCANCELLABLE, "cancel").await.status, 204);
     sleep(Duration::from_mins(6)).await;
@@ -136,9 +136,8 @@ async fn a_payment_that_cannot_be_cancelled_is_stuck_and_its_page_shows_the_reas
     assert_shows(&page, 200, &["Its last attempt has failed", reason]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_healthy_wait_is_old_but_not_stuck() {
-    let site = Site::with_worker();
+pub(crate) async fn a_healthy_wait_is_old_but_not_stuck(service: Service) {
+    let site = Site::with_worker(service);
     site.pay(UNAPPROVED).await;
     sleep(Duration::from_mins(10)).await;
     site.pay("ada").await;
@@ -157,9 +156,7 @@ async fn a_healthy_wait_is_old_but_not_stuck() {
     assert_eq!(subjects(&site, "waiting=false").await, ["ada"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_list_counts_all_journals_of_a_workflow_on_request() {
-    let site = Site::new();
+pub(crate) async fn the_list_counts_all_journals_of_a_workflow_on_request(site: Site) {
     for number in 0..120 {
         let id = format!("invoice-{number}");
         site.runtime.start(&id, Payment::of("ada")).await.unwrap();
@@ -183,9 +180,7 @@ async fn the_list_counts_all_journals_of_a_workflow_on_request() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_id_of_start_is_escaped() {
-    let site = Site::new();
+pub(crate) async fn the_id_of_start_is_escaped(site: Site) {
     site.runtime
         .start(SCRIPT, Payment::of("ada"))
         .await
@@ -199,9 +194,7 @@ async fn the_id_of_start_is_escaped() {
     assert_escaped(&site.get("journals").await);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_call_that_is_safe_to_repeat_has_no_retry_deadline() {
-    let site = Site::new();
+pub(crate) async fn a_call_that_is_safe_to_repeat_has_no_retry_deadline(site: Site) {
     for (customer, has_deadline) in [("ada", true), (REPEATABLE, false)] {
         let page = site.get(&site.fail_payment(customer).await.page()).await;
         assert_eq!(page.text().contains("Retry deadline"), has_deadline);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use idempotent_runtime::testing::Fault;
-use idempotent_tests::{log::Log, wait::eventually};
+use idempotent_tests::{log::Log, service::Service, wait::eventually};
 use serde_json::{Value, json};
 use tokio::time::{advance, sleep};
 
@@ -93,9 +93,8 @@ pub(crate) async fn a_cancelled_payment_keeps_its_steps_after_its_end(site: Site
     assert_shows(&too_late, 409, &["no open journal"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_worker_finishes_a_payment_after_its_decision() {
-    let site = Site::with_worker();
+pub(crate) async fn the_worker_finishes_a_payment_after_its_decision(service: Service) {
+    let site = Site::with_worker(service);
     site.pay(KEYLESS).await;
     site.wait_for_state(KEYLESS, "parked").await;
     let stuck = site.stuck(KEYLESS).await;
@@ -106,9 +105,7 @@ async fn the_worker_finishes_a_payment_after_its_decision() {
     assert_eq!(site.pay(KEYLESS).await.text(), "ch_1");
 }
 
-#[tokio::test(start_paused = true)]
-async fn the_steps_of_a_finished_payment_are_shown_after_six_days() {
-    let site = Site::new();
+pub(crate) async fn the_steps_of_a_finished_payment_are_shown_after_six_days(site: Site) {
     let stuck = site.fail_payment("ada").await;
     site.submit(&stuck.page(), &stuck.form("\"ch_1\"")).await;
     assert_eq!(site.pay("ada").await.status, 200);
@@ -116,9 +113,7 @@ async fn the_steps_of_a_finished_payment_are_shown_after_six_days() {
     assert_shows(&site.get(&stuck.page()).await, 200, &["ch_1"]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn without_a_worker_the_state_follows_the_time() {
-    let site = Site::new();
+pub(crate) async fn without_a_worker_the_state_follows_the_time(site: Site) {
     let running = async {
         sleep(Duration::from_millis(500)).await;
         site.look_up(SLOW).await
@@ -144,9 +139,8 @@ async fn without_a_worker_the_state_follows_the_time() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_parked_workflow_says_why_and_what_helps() {
-    let site = Site::with_worker();
+pub(crate) async fn a_parked_workflow_says_why_and_what_helps(service: Service) {
+    let site = Site::with_worker(service);
     for (customer, reason, listed, advice) in [
         (KEYLESS, "needs_decision", "Needs a decision", "can lag"),
         (ENDLESS, "journal_full", "is full", "max_journal_steps"),
@@ -167,9 +161,8 @@ async fn a_parked_workflow_says_why_and_what_helps() {
     assert_shows(&site.get("overview").await, 200, &[tile]);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_cancelled_call_in_doubt_is_parked_until_it_is_decided() {
-    let site = Site::with_worker();
+pub(crate) async fn a_cancelled_call_in_doubt_is_parked_until_it_is_decided(service: Service) {
+    let site = Site::with_worker(service);
     site.pay("ada").await;
     assert_eq!(site.steer("ada", "cancel").await.status, 204);
     site.wait_for_state("ada", "parked").await;
@@ -179,9 +172,7 @@ async fn a_cancelled_call_in_doubt_is_parked_until_it_is_decided() {
     assert_eq!(site.pay("ada").await.text(), "not paid");
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_result_of_the_wrong_type_fails_visibly_and_can_be_corrected() {
-    let site = Site::new();
+pub(crate) async fn a_result_of_the_wrong_type_fails_visibly_and_can_be_corrected(site: Site) {
     let stuck = site.fail_payment("ada").await;
     let warning = ["If the type is wrong, no further step runs", "Option"];
     assert_shows(&site.get(&stuck.page()).await, 200, &warning);
@@ -202,9 +193,7 @@ async fn a_result_of_the_wrong_type_fails_visibly_and_can_be_corrected() {
     assert_eq!(site.pay("ada").await.text(), "ch_1");
 }
 
-#[tokio::test(start_paused = true)]
-async fn lists_omit_errors_and_results_and_nothing_shows_the_input() {
-    let site = Site::new();
+pub(crate) async fn lists_omit_errors_and_results_and_nothing_shows_the_input(site: Site) {
     let stuck = site.fail_payment("ada").await;
     let details = ["no answer for ada", "stock for ada"];
     for path in ["overview", "journals", "api/overview", "api/journals"] {
@@ -221,9 +210,7 @@ async fn lists_omit_errors_and_results_and_nothing_shows_the_input() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_workflow_without_steps_is_shown_and_can_be_closed() {
-    let site = Site::new();
+pub(crate) async fn a_workflow_without_steps_is_shown_and_can_be_closed(site: Site) {
     let stuck = site.fail_payment(UNRESERVED).await;
     site.post("api/request", stuck.json(&json!("no_effect")))
         .await;
@@ -239,9 +226,7 @@ async fn a_workflow_without_steps_is_shown_and_can_be_closed() {
     assert_eq!(site.pay(UNRESERVED).await.status, 410);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_rejected_action_changes_nothing_and_keeps_its_reason() {
-    let site = Site::new();
+pub(crate) async fn a_rejected_action_changes_nothing_and_keeps_its_reason(site: Site) {
     let stuck = site.fail_payment("ada").await;
     let path = format!("workflow?id={}", stuck.id);
     let valid = form("cancel");
@@ -263,10 +248,8 @@ async fn a_rejected_action_changes_nothing_and_keeps_its_reason() {
     assert_eq!(site.stuck("ada").await, stuck);
 }
 
-#[tokio::test(start_paused = true)]
-async fn each_audit_line_has_the_reference() {
+pub(crate) async fn each_audit_line_has_the_reference(site: Site) {
     let (log, _guard) = Log::begin();
-    let site = Site::new();
     let stale = site.fail_payment("ada").await;
     site.post_as("reader", &stale.page(), FORM, &stale.form("1"))
         .await;
@@ -291,9 +274,8 @@ async fn each_audit_line_has_the_reference() {
 }
 
 /// A script that resumes parked workflows must not resume one that an operator has stopped.
-#[tokio::test(start_paused = true)]
-async fn a_parked_workflow_that_is_paused_counts_only_as_paused() {
-    let site = Site::with_worker();
+pub(crate) async fn a_parked_workflow_that_is_paused_counts_only_as_paused(service: Service) {
+    let site = Site::with_worker(service);
     site.pay(KEYLESS).await;
     site.wait_for_state(KEYLESS, "parked").await;
     site.steer(KEYLESS, "pause").await;

@@ -18,6 +18,7 @@ mod retry_queue;
 mod drain;
 mod fairness;
 mod background;
+mod wrapper;
 mod protocol;
 mod stress;
 

@@ -159,7 +159,7 @@ async fn a_key_with_an_unreadable_entry_is_rejected_and_disturbs_no_other_key() 
         })
     };
     let answers: [fn() -> Result<Put, StoreError>; 3] = [unreadable, record, claim];
-    let causes = ["is damaged", "scheme=99", "scheme=99"];
+    let causes = ["cannot be read", "scheme=99", "scheme=99"];
     for (answer, cause) in answers.into_iter().zip(causes) {
         let (log, _guard) = Log::begin();
         let store = OneBadKey {

@@ -4,7 +4,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use idempotent_runtime::{
-    BoxError, Caller, IdempotencyRuntime,
+    BoxError, Caller, IdempotencyRuntime, RuntimeBuilder,
     operator::OperatorHandle,
     store::{Entry, StorageKey, Store as _},
     testing::LeasedStore,
@@ -17,14 +17,14 @@ use tokio::time::sleep;
 
 use crate::fixture::{self, encoded, masked};
 
-const ID: &str = "order-7";
+pub(crate) const ID: &str = "order-7";
 const STEP_TIME: Duration = Duration::from_secs(2);
 /// The last step and its provider key, in the week of the fixtures.
-const SHIP: &str = "ship 0a2a39b3-47f5-4e38-9b6b-a02445bae29a";
+pub(crate) const SHIP: &str = "ship 0a2a39b3-47f5-4e38-9b6b-a02445bae29a";
 
 #[derive(Clone, Default)]
-struct Provider {
-    requests: Arc<Mutex<Vec<String>>>,
+pub(crate) struct Provider {
+    pub(crate) requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Provider {
@@ -36,8 +36,16 @@ impl Provider {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Checkout {
+pub(crate) struct Checkout {
     note: String,
+}
+
+impl Checkout {
+    /// A checkout whose journal has a summary.
+    pub(crate) fn large() -> Self {
+        let note = "x".repeat(4096);
+        Self { note }
+    }
 }
 
 impl Workflow for Checkout {
@@ -63,16 +71,20 @@ impl Workflow for Checkout {
     }
 }
 
-struct Shop {
-    store: LeasedStore,
-    runtime: IdempotencyRuntime,
-    provider: Provider,
+pub(crate) struct Shop {
+    pub(crate) store: LeasedStore,
+    pub(crate) runtime: IdempotencyRuntime,
+    pub(crate) provider: Provider,
 }
 
 impl Shop {
     fn new() -> Self {
+        Self::from_builder(IdempotencyRuntime::builder(Caller::shared()))
+    }
+
+    pub(crate) fn from_builder(builder: RuntimeBuilder) -> Self {
         let (store, provider) = (LeasedStore::new(), Provider::default());
-        let runtime = IdempotencyRuntime::builder(Caller::shared())
+        let runtime = builder
             .store(store.clone())
             .workflow::<Checkout>(provider.clone())
             .build()
@@ -94,7 +106,7 @@ impl Shop {
     }
 }
 
-fn key() -> StorageKey {
+pub(crate) fn key() -> StorageKey {
     OperatorHandle::id_of_workflow(ID).unwrap()
 }
 
@@ -126,8 +138,7 @@ async fn a_new_checkout_writes_what_the_fixtures_have() {
 #[tokio::test(start_paused = true)]
 async fn a_large_journal_has_the_summary_of_the_fixture() {
     let shop = Shop::new();
-    let note = "x".repeat(4096);
-    shop.runtime.start(ID, Checkout { note }).await.unwrap();
+    shop.runtime.start(ID, Checkout::large()).await.unwrap();
     shop.assert_like("with_summary").await;
 }
 

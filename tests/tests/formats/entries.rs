@@ -141,7 +141,7 @@ async fn new_requests_write_what_the_fixtures_have() {
     let database = Database::<Sqlite>::new().await;
     let service = RecordedService::on(database.open().await);
     service.send("/orders", "record").await.assert_fresh(201);
-    Request::named("claim").assert_like(&service.seen("record"));
+    Request::named("record").assert_at_stage("claim", &service.seen("record"));
 
     let once = service
         .runtime

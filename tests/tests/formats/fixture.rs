@@ -5,12 +5,16 @@ use std::{fs, time::Duration};
 use idempotent_runtime::store::{Entry, StorageKey};
 use serde::{Deserialize, de::DeserializeOwned};
 
-pub(crate) fn text(path: &str) -> String {
+pub(crate) fn bytes(path: &str) -> Vec<u8> {
     let path = format!(
         "{}/tests/formats/fixtures/1/{path}",
         env!("CARGO_MANIFEST_DIR")
     );
-    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
+    fs::read(&path).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+pub(crate) fn text(path: &str) -> String {
+    String::from_utf8(bytes(path)).unwrap()
 }
 
 pub(crate) fn json<T: DeserializeOwned>(path: &str) -> T {
@@ -61,12 +65,22 @@ impl Request {
     /// Compares a new entry with the fixture, except for tokens, salts and times.
     #[track_caller]
     pub(crate) fn assert_like(&self, entry: &Entry) {
-        assert_eq!(
-            masked(&encoded(entry), 10),
-            masked(&self.bytes(), 10),
-            "{}",
-            self.name
-        );
+        self.assert_at_stage(&self.name, entry);
+    }
+
+    /// Like `assert_like`, with the fixture of another request and the fingerprint of this one.
+    #[track_caller]
+    pub(crate) fn assert_at_stage(&self, name: &str, entry: &Entry) {
+        let stage = Self::named(name);
+        let expected = stage.bytes().replace(&stage.digest(), &self.digest());
+        assert_eq!(masked(&encoded(entry), 10), masked(&expected, 10), "{name}");
+    }
+
+    /// The digest of the fingerprint.
+    fn digest(&self) -> String {
+        let bytes = self.bytes();
+        let mut fields = bytes.split([' ', ':', '\n']);
+        fields.find(|field| field.len() == 64).unwrap().to_owned()
     }
 }
 

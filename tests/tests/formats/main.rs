@@ -14,6 +14,7 @@ mod keys;
 mod entries;
 mod payments;
 mod waits;
+mod encrypted;
 mod checkout;
 #[cfg(feature = "servers")]
 mod postgres;

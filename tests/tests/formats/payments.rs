@@ -49,7 +49,8 @@ async fn retries_finish_stored_payments_with_the_same_provider_keys(raw: impl Ra
         assert_eq!(service.take_effects(), Request::named(name).calls, "{name}");
     }
     let closed = Request::named("record_of_payment");
-    closed.assert_like(&service.entry(&Request::named("open_running")).await);
+    let finished = Request::named("open_running");
+    finished.assert_at_stage(&closed.name, &service.entry(&finished).await);
     let journal = service
         .runtime
         .operator()
@@ -145,14 +146,14 @@ async fn a_new_payment_writes_what_the_fixtures_have() {
         RECEIPT
     );
     request.assert_like(&service.seen(&request.name));
-    Request::named("record_of_payment").assert_like(&service.entry(&request).await);
+    request.assert_at_stage("record_of_payment", &service.entry(&request).await);
     service
         .runtime
         .operator()
         .forget(request.key())
         .await
         .unwrap();
-    Request::named("empty_journal").assert_like(&service.entry(&request).await);
+    request.assert_at_stage("empty_journal", &service.entry(&request).await);
 }
 
 #[tokio::test]

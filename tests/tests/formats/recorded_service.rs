@@ -4,7 +4,7 @@ use std::{mem, sync::Arc, time::Duration};
 
 use axum::{BoxError, Extension, Router, extract::State, http::StatusCode, routing::post};
 use idempotent_runtime::{
-    Caller, IdempotencyRuntime, Settings, Tx, idempotent,
+    Caller, IdempotencyRuntime, RuntimeBuilder, Settings, Tx, idempotent,
     store::{Entry, Store},
     workflow::{CallSafety, Steps, Workflow},
 };
@@ -108,26 +108,27 @@ pub(crate) struct RecordedService {
 
 impl RecordedService {
     pub(crate) fn on(store: Arc<dyn Store>) -> Self {
-        Self::with(
-            store,
-            payments::settings().workflows(|workflows| workflows.worker_concurrency(0)),
-        )
+        Self::from_builder(IdempotencyRuntime::builder(Caller::shared()), store)
+    }
+
+    pub(crate) fn from_builder(builder: RuntimeBuilder, store: Arc<dyn Store>) -> Self {
+        let settings = payments::settings().workflows(|workflows| workflows.worker_concurrency(0));
+        Self::with(builder, store, settings)
     }
 
     pub(crate) fn with_worker(store: Arc<dyn Store>) -> Self {
-        Self::with(store, payments::settings())
+        let builder = IdempotencyRuntime::builder(Caller::shared());
+        Self::with(builder, store, payments::settings())
     }
 
-    fn with(store: Arc<dyn Store>, settings: Settings) -> Self {
+    fn with(builder: RuntimeBuilder, store: Arc<dyn Store>, settings: Settings) -> Self {
         let world = World {
             store: Arc::clone(&store),
             effects: Arc::default(),
             seen: Arc::default(),
         };
         let has_journals = store.journals().is_some();
-        let mut builder = IdempotencyRuntime::builder(Caller::shared())
-            .settings(settings)
-            .store(store);
+        let mut builder = builder.settings(settings).store(store);
         if has_journals {
             builder = builder.workflow::<Payment>(world.clone());
         }

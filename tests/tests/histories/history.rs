@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use idempotent_tests::history::on_paused_time;
+use idempotent_tests::{history::on_paused_time, stored_form::StoredForm};
 use tokio::{
     task::JoinSet,
     time::{advance, sleep},
@@ -27,9 +27,9 @@ const REPLICAS: usize = 3;
 const MAX_FINAL_TURNS: usize = 16;
 
 /// Returns the log of the history. Panics with this log if a promise is broken.
-pub(crate) fn run(seed: u64) -> String {
+pub(crate) fn run(seed: u64, form: StoredForm) -> String {
     on_paused_time(seed, async {
-        let world = World::new(seed).await;
+        let world = World::new(seed, form).await;
         world.log.record(seed, History::new(&world).run()).await
     })
 }

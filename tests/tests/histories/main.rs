@@ -34,10 +34,10 @@ mod wait;
 mod provider;
 mod ledger;
 
-use idempotent_tests::history::Histories;
+use idempotent_tests::{history::Histories, stored_form::StoredForm};
 
 const HISTORIES: Histories = Histories {
-    run: history::run,
+    run: |seed| history::run(seed, StoredForm::Plaintext),
     count: 10_000,
     situations: SITUATIONS,
 };
@@ -167,4 +167,31 @@ fn every_history_ends_by_itself_with_one_charge_and_balanced_books() {
 #[test]
 fn a_seed_gives_the_same_log_twice() {
     HISTORIES.assert_repeatable();
+}
+
+#[cfg(feature = "servers")]
+mod encrypted {
+    use super::{Histories, StoredForm, history};
+
+    const HISTORIES: Histories = Histories {
+        run: |seed| history::run(seed, StoredForm::Ciphertext),
+        count: 300,
+        situations: &[
+            "worker returns 201",
+            "replays 201",
+            "key-reused",
+            "worker checks: None",
+            "pauses: Ok",
+        ],
+    };
+
+    #[test]
+    fn every_history_ends_by_itself_with_one_charge_and_balanced_books() {
+        HISTORIES.check();
+    }
+
+    #[test]
+    fn a_seed_gives_the_same_log_twice() {
+        HISTORIES.assert_repeatable();
+    }
 }

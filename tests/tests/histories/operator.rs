@@ -45,8 +45,10 @@ pub(crate) struct Operator {
 impl Operator {
     pub(crate) fn new(world: &Arc<World>) -> Self {
         let process = Process::new(world, "operator".to_owned(), 0);
-        let runtime =
-            IdempotencyRuntime::builder(Caller::shared()).store(Connection::new(&process, FAULTS));
+        let runtime = world
+            .form
+            .builder(Caller::shared())
+            .store(Connection::new(&process, FAULTS));
         Self {
             process,
             runtime: runtime.build().unwrap(),

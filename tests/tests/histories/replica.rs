@@ -105,7 +105,9 @@ impl Replica {
                     .worker_interval(service.worker_interval)
                     .max_backoff(service.max_backoff)
             });
-        let runtime = IdempotencyRuntime::builder(Caller::shared())
+        let runtime = world
+            .form
+            .builder(Caller::shared())
             .settings(settings)
             .store(Connection::new(&process, FAULTS))
             .workflow::<Payment>(Arc::clone(&process));

@@ -15,7 +15,7 @@ use idempotent_runtime::{
     },
     testing::LeasedStore,
 };
-use idempotent_tests::{history::Log, random::Random};
+use idempotent_tests::{history::Log, random::Random, stored_form::StoredForm};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::Notify,
@@ -32,6 +32,7 @@ use crate::{
 pub(crate) struct World {
     pub(crate) log: Arc<Log>,
     pub(crate) store: LeasedStore,
+    pub(crate) form: StoredForm,
     /// Known after the first command to the store.
     pub(crate) id: OnceLock<StorageKey>,
     /// What `steps.id()` returns. Known after the first attempt has begun.
@@ -55,7 +56,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) async fn new(seed: u64) -> Arc<Self> {
+    pub(crate) async fn new(seed: u64, form: StoredForm) -> Arc<Self> {
         let mut random = Random::new(seed);
         let store = store_at_start_of_week().await;
         advance(Duration::from_secs(random.between(0, WEEK.as_secs()))).await;
@@ -64,6 +65,7 @@ impl World {
             providers: Mutex::new(Providers::new(random.fork(), Arc::clone(&log))),
             log,
             store,
+            form,
             id: OnceLock::new(),
             workflow_id: OnceLock::new(),
             webhooks: Notify::new(),
@@ -103,8 +105,13 @@ impl World {
         self.inputs().id_state(self.has_record.load(Relaxed))
     }
 
+    async fn entry(&self, id: &StorageKey) -> Option<Entry> {
+        let entry = self.store.get(id).await.unwrap()?;
+        Some(self.form.read(entry))
+    }
+
     pub(crate) async fn is_in_doubt(&self) -> bool {
-        let entry = self.store.get(self.id.get().unwrap()).await.unwrap();
+        let entry = self.entry(self.id.get().unwrap()).await;
         // The state of a journal that keeps crashing does not say this.
         let end = r#""state":"in_doubt"}]"#;
         matches!(entry, Some(Entry::Journal(journal)) if contains(&journal, end))
@@ -112,7 +119,7 @@ impl World {
 
     /// Call this before and after each write. Returns the open journal.
     pub(crate) async fn watch_entry(&self) -> Option<Box<JournalEntry>> {
-        let entry = self.store.get(self.id.get()?).await.unwrap();
+        let entry = self.entry(self.id.get()?).await;
         let has_record = matches!(entry, Some(Entry::Record { .. }));
         self.watch_record(has_record);
         let journal = match entry {

@@ -12,6 +12,7 @@ mod lease;
 mod open_statement;
 mod isolation;
 mod roles;
+mod wrapper;
 mod misuse;
 mod assert_atomic;
 mod guide;

@@ -78,7 +78,7 @@ impl Connection {
     /// The number of the request that has written `entry`. If that request has failed open, its token
     /// may be unknown.
     fn writer_of(&self, entry: &Entry) -> Option<usize> {
-        if let Entry::Record { record, .. } = entry
+        if let Entry::Record { record, .. } = self.world.form.read(entry.clone())
             && let Some(response) = record.response()
         {
             let (_, number) = response

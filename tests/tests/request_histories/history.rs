@@ -2,7 +2,7 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use idempotent_tests::{history::on_paused_time, http::Reply};
+use idempotent_tests::{history::on_paused_time, http::Reply, stored_form::StoredForm};
 use tokio::{
     task::JoinSet,
     time::{Instant, advance, sleep, timeout},
@@ -25,9 +25,9 @@ const USUAL_PAYLOAD: Payload = Payload {
 };
 
 /// Returns the log of the history. Panics with this log if a promise is broken.
-pub(crate) fn run(seed: u64) -> String {
+pub(crate) fn run(seed: u64, form: StoredForm) -> String {
     on_paused_time(seed, async {
-        let world = World::new(seed);
+        let world = World::new(seed, form);
         world.log.record(seed, History::new(&world).run()).await
     })
 }

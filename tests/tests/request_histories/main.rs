@@ -21,10 +21,10 @@ mod promises;
 mod world;
 mod process;
 
-use idempotent_tests::history::Histories;
+use idempotent_tests::{history::Histories, stored_form::StoredForm};
 
 const HISTORIES: Histories = Histories {
-    run: history::run,
+    run: |seed| history::run(seed, StoredForm::Plaintext),
     count: 3000,
     situations: &[
         "gets Slow",
@@ -66,4 +66,31 @@ fn a_handler_runs_twice_only_where_the_guide_says_so() {
 #[test]
 fn a_seed_gives_the_same_log_twice() {
     HISTORIES.assert_repeatable();
+}
+
+#[cfg(feature = "servers")]
+mod encrypted {
+    use super::{Histories, StoredForm, history};
+
+    const HISTORIES: Histories = Histories {
+        run: |seed| history::run(seed, StoredForm::Ciphertext),
+        count: 500,
+        situations: &[
+            "runs after it has waited",
+            "runs again: it fails open",
+            "in-flight",
+            "key-reused",
+            "outcome-unknown",
+        ],
+    };
+
+    #[test]
+    fn a_handler_runs_twice_only_where_the_guide_says_so() {
+        HISTORIES.check();
+    }
+
+    #[test]
+    fn a_seed_gives_the_same_log_twice() {
+        HISTORIES.assert_repeatable();
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use idempotent_tests::http::Reply;
+use idempotent_tests::{http::Reply, stored_form::StoredForm};
 use tokio::time::Instant;
 
 use crate::world::{Ending, Facts, LEASE, REQUEST_HEADER, RETENTION, Request};
@@ -173,10 +173,15 @@ impl Facts {
         Ok("the lease of the first run has expired")
     }
 
-    pub(crate) fn check_reply(&self, request: &Request, reply: &Reply) -> Checked {
+    pub(crate) fn check_reply(
+        &self,
+        request: &Request,
+        reply: &Reply,
+        form: StoredForm,
+    ) -> Checked {
         if let Some(problem) = reply.problem().strip_prefix("urn:idempotency:") {
             require(request.run.is_none(), "a request is rejected after its run")?;
-            return self.check_rejection(request, reply.status.as_u16(), problem);
+            return self.check_rejection(request, reply.status.as_u16(), problem, form);
         }
         let number = reply
             .headers
@@ -210,7 +215,13 @@ impl Facts {
         require(is_success, "a replay is not a recorded success")
     }
 
-    fn check_rejection(&self, request: &Request, status: u16, problem: &str) -> Checked {
+    fn check_rejection(
+        &self,
+        request: &Request,
+        status: u16,
+        problem: &str,
+        form: StoredForm,
+    ) -> Checked {
         let mut holders = self
             .duplicates(request)
             .filter(|other| other.may_hold_key_at(request.sent_at))
@@ -231,7 +242,10 @@ impl Facts {
                 // While the claim of a failure is being released, any payload waits for the key.
                 let is_awaited = |other: &Request| {
                     let has_failed = !other.is_running() && !other.has_effect();
-                    (other.payload == request.payload || has_failed)
+                    // With an encryption key, a claim does not show its payload to other replicas.
+                    let is_hidden = form == StoredForm::Ciphertext
+                        && other.process.number != request.process.number;
+                    (other.payload == request.payload || has_failed || is_hidden)
                         && self.may_have_claim_at(other, last_poll)
                 };
                 require(

@@ -68,7 +68,9 @@ impl Replica {
             world: Arc::clone(world),
             process: Arc::clone(&process),
         };
-        let runtime = IdempotencyRuntime::builder(Caller::subject())
+        let runtime = world
+            .form
+            .builder(Caller::subject())
             .settings(settings)
             .store(connection)
             .build()
@@ -117,7 +119,7 @@ impl Replica {
                 if reply.is_replay() && request.run.is_some() {
                     log(world, number, "gets a replay although it has run");
                 }
-                if let Err(violation) = facts.check_reply(request, &reply) {
+                if let Err(violation) = facts.check_reply(request, &reply, world.form) {
                     world.log.report(violation);
                 }
                 return Some(reply);

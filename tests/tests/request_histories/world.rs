@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use idempotent_runtime::{store::Token, testing::LeasedStore};
-use idempotent_tests::{history::Log, random::Random};
+use idempotent_tests::{history::Log, random::Random, stored_form::StoredForm};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -19,15 +19,17 @@ pub(crate) const REQUEST_HEADER: &str = "x-request";
 pub(crate) struct World {
     pub(crate) log: Log,
     pub(crate) store: LeasedStore,
+    pub(crate) form: StoredForm,
     pub(crate) facts: Mutex<Facts>,
     random: Mutex<Random>,
 }
 
 impl World {
-    pub(crate) fn new(seed: u64) -> Arc<Self> {
+    pub(crate) fn new(seed: u64, form: StoredForm) -> Arc<Self> {
         Arc::new(Self {
             log: Log::default(),
             store: LeasedStore::new(),
+            form,
             facts: Mutex::default(),
             random: Mutex::new(Random::new(seed)),
         })

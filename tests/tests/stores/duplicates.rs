@@ -148,7 +148,20 @@ pub(crate) async fn another_body_is_rejected_while_the_first_request_is_running(
         !first.is_finished(),
         "the rejection did not wait for the first request"
     );
-    // Duplicates whose clients leave do not disturb the first request either.
+    first.await.unwrap().assert_fresh(201);
+    replicas[1].send("/", "tea").await.assert_replayed(201);
+    assert_eq!(service.runs.count(), 1);
+}
+
+pub(crate) async fn duplicates_whose_clients_leave_do_not_disturb_the_first_request(
+    service: Service,
+) {
+    let replicas = [
+        service.replica().next_run(Run::new().delay_ms(500)),
+        service.replica(),
+    ];
+    let first = replicas[0].spawn("/", "tea");
+    until(|| service.runs.count() == 1).await;
     let leaving = send_to_all(&replicas, 2);
     sleep(Duration::from_millis(100)).await;
     leaving.iter().for_each(JoinHandle::abort);

@@ -1,5 +1,5 @@
 //! What a service promises, whatever its store is. Each promise is written once, and checked on
-//! every store.
+//! every store, with and without an encryption key.
 
 #![expect(
     clippy::cast_precision_loss,
@@ -12,6 +12,8 @@
 
 mod each_store;
 mod duplicates;
+#[cfg(feature = "servers")]
+mod encrypted_claims;
 mod failures;
 mod leases;
 mod once;
@@ -26,7 +28,8 @@ mod locks;
 mod tokens;
 
 idempotent_tests::stores! {
-    [memory, leased, cache_and_lock, redis, postgres, sqlite] => {
+    [memory, leased, cache_and_lock, redis, postgres, sqlite]
+    encrypted [memory, leased, cache_and_lock, redis, postgres, sqlite] => {
         duplicates::a_retry_gets_the_first_response,
         duplicates::duplicates_on_two_replicas_run_once,
         duplicates::a_waiting_duplicate_gets_the_response_at_once,
@@ -34,7 +37,7 @@ idempotent_tests::stores! {
         duplicates::a_duplicate_at_the_end_of_a_run_does_not_run,
         duplicates::requests_with_other_keys_do_not_wait,
         duplicates::another_body_is_rejected,
-        duplicates::another_body_is_rejected_while_the_first_request_is_running,
+        duplicates::duplicates_whose_clients_leave_do_not_disturb_the_first_request,
         failures::a_failure_frees_the_key,
         failures::a_panic_frees_the_key,
         failures::after_a_failure_one_waiting_duplicate_runs,
@@ -48,18 +51,38 @@ idempotent_tests::stores! {
         once::a_limited_wait_ends,
     }
 
+    // With an encryption key, another replica waits. See `encrypted_claims`.
+    [memory, leased, cache_and_lock, redis, postgres, sqlite] => {
+        duplicates::another_body_is_rejected_while_the_first_request_is_running,
+    }
+
     // A cache has no journals.
-    [memory, leased, redis, postgres, sqlite] => {
+    [memory, leased, redis, postgres, sqlite]
+    encrypted [memory, leased, redis, postgres, sqlite] => {
         unknown_outcome::an_unknown_outcome_is_rejected_until_it_is_decided,
         unknown_outcome::a_request_that_had_no_effect_can_run_again,
     }
 
     // The store in memory is left out: its commands cannot fail, and its replicas cannot die
     // without it.
-    [leased, cache_and_lock, redis, postgres, sqlite] => {
+    [leased, cache_and_lock, redis, postgres, sqlite]
+    encrypted [leased, cache_and_lock, redis, postgres, sqlite] => {
         failures::a_lost_answer_to_a_claim_costs_nothing,
         failures::a_response_that_could_not_be_stored_is_stored_later,
         leases::a_dead_replica_frees_its_key_after_the_lease,
         leases::a_late_failure_does_not_free_the_key_of_another_run,
+    }
+}
+
+#[cfg(feature = "servers")]
+idempotent_tests::stores! {
+    [] encrypted [memory, leased, cache_and_lock, redis, postgres, sqlite] => {
+        encrypted_claims::another_body_is_in_flight_only_on_another_replica,
+    }
+
+    // These need a paused clock.
+    [] encrypted [memory, leased, cache_and_lock] => {
+        encrypted_claims::another_body_waits_on_another_replica_and_is_then_rejected,
+        encrypted_claims::another_body_runs_on_another_replica_if_the_first_request_fails,
     }
 }

@@ -182,7 +182,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// Returns `Put::Rejected` if `entry` may not replace the stored entry. Writes nothing.
-    pub(crate) async fn find_rejection(
+    pub(in crate::store) async fn find_rejection(
         &self,
         connection: &mut DB::Connection,
         key: &StorageKey,
@@ -196,7 +196,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// Writes `entry` if it may replace the stored entry. Returns `None` if another request has
     /// just written under this key, or if an open transaction has written it.
-    pub(crate) async fn write(
+    pub(in crate::store) async fn write(
         &self,
         connection: &mut DB::Connection,
         storage_key: &StorageKey,
@@ -248,7 +248,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// Adds the record to a claim, at the end of the transaction that has written the claim.
     /// Returns false if that transaction has ended, or has removed the claim.
-    pub(crate) async fn complete(
+    pub(in crate::store) async fn complete(
         &self,
         connection: &mut DB::Connection,
         key: &StorageKey,
@@ -295,7 +295,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// Like [`compare_and_set`](Self::compare_and_set), at the end of a handler's transaction.
-    pub(crate) async fn compare_and_set_in_transaction(
+    pub(in crate::store) async fn compare_and_set_in_transaction(
         &self,
         transaction: &mut DB::Connection,
         key: &StorageKey,

@@ -78,7 +78,8 @@ use self::{
 };
 pub(crate) use self::{
     driver::{
-        CommitGuard, Dialect, OwnConnections, Role, SqlPool, Statement, WritePermit, statement,
+        CommitGuard, Dialect, Location, OwnConnections, Role, SqlPool, Statement, WritePermit,
+        statement,
     },
     errors::{SqlErrorKind, is_access_denied, reason, source},
     migration::{migration_functions, migrations},
@@ -185,14 +186,14 @@ const SPARE_CONNECTIONS: u32 = 3;
 /// not wait for writers. `migrate` and `new` reject [some settings](crate::guide::servers#sqlite).
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
-    pub(crate) pool: Arc<DB::Pool>,
-    pub(crate) table: Arc<SqlTable>,
+    pub(super) pool: Arc<DB::Pool>,
+    pub(super) table: Arc<SqlTable>,
     queues: Arc<Queues>,
     purge_limit: Arc<PurgeLimit>,
     purge_scans: Arc<Mutex<ScanSchedule>>,
     namespace: Namespace,
     /// PostgreSQL ends the transaction of a handler after this time without a statement.
-    pub(crate) idle_timeout: Duration,
+    pub(super) idle_timeout: Duration,
 }
 
 /// Where writes wait before they ask for a connection.

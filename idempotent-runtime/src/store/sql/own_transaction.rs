@@ -56,7 +56,7 @@ impl RecordStatement {
 impl PostgresStore {
     /// Returns the statement that replaces a claim with the `record` of the same token. This store
     /// must have written the claim, so that it knows the schema of its table.
-    pub(crate) fn record_statement(
+    pub(in crate::store) fn record_statement(
         &self,
         key: &StorageKey,
         record: &Entry,
@@ -79,7 +79,7 @@ impl PostgresStore {
 
     /// Starts the lease of the claim with this token again, even if it has expired. Never creates a
     /// claim, and never waits for a locked row.
-    pub(crate) async fn extend_claim(
+    pub(in crate::store) async fn extend_claim(
         &self,
         key: &StorageKey,
         token: Token,
@@ -98,7 +98,10 @@ impl PostgresStore {
 
     /// Reads an entry from the primary, with the next batch. `None` does not prove that the key is
     /// free, because a batch handles only the usual cases.
-    pub(crate) async fn read_in_batch(&self, key: &StorageKey) -> store::Result<Option<Entry>> {
+    pub(in crate::store) async fn read_in_batch(
+        &self,
+        key: &StorageKey,
+    ) -> store::Result<Option<Entry>> {
         let turn = self.queues.keys.turn(key).await;
         let row = self.send_in_batch(&turn, Priority::Running, BatchCommand::read(key));
         match row.await? {

@@ -175,7 +175,13 @@ impl<W: Workflow> Round<W> {
         let mut scope = Scope::new();
         scope.push_key(Part::Key, Token::unique().as_bytes());
         Self {
-            engine: Engine::new(Arc::new(store), Vec::new(), &Settings::default(), false),
+            engine: Engine::new(
+                Arc::new(store),
+                Vec::new(),
+                None,
+                &Settings::default(),
+                false,
+            ),
             registry: Arc::new(registry),
             state: Arc::clone(state),
             key: id

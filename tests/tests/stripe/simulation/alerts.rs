@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fs};
 use idempotent_tests::example::workspace;
 
 /// Each alert about the runtime, its metric, and the largest value that raises no alert.
-const RULES: [(&str, &str, f64); 13] = [
+const RULES: [(&str, &str, f64); 14] = [
     ("DoubleEffect", "double_effect", 0.0),
     ("LeaseLost", "lease_lost", 0.0),
     ("OutcomeUnknown", "outcome_unknown", 0.0),
@@ -21,6 +21,7 @@ const RULES: [(&str, &str, f64); 13] = [
         4.0 * 7.0 * 24.0 * 3600.0,
     ),
     ("StoreFailing", "degraded", 0.0),
+    ("DecryptionFailed", "decryption_failed", 0.0),
     ("BackgroundFailing", "background_errors", 0.0),
     ("RecordsEvicted", "evicted", 0.0),
     ("ResponsesDropped", "unreplayable", 0.0),

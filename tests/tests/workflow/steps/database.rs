@@ -3,17 +3,22 @@
 use std::any::Any;
 
 use idempotent_runtime::{Tx, store::SqlStore};
-use idempotent_tests::{database::Backend, shop::Shop};
+use idempotent_tests::{database::Backend, shop::Shop, stored_form::StoredForm};
 use sqlx::{Pool, pool::PoolOptions};
 
 pub(crate) struct Database<DB: Backend> {
     pub(crate) pool: Pool<DB>,
     pub(crate) store: SqlStore<DB>,
+    pub(crate) form: StoredForm,
     _server: Box<dyn Any>,
 }
 
 impl<DB: Backend> Database<DB> {
     pub(crate) async fn new() -> Self {
+        Self::with_form(StoredForm::Plaintext).await
+    }
+
+    pub(crate) async fn with_form(form: StoredForm) -> Self {
         let (options, server) = DB::start().await;
         let pool = PoolOptions::new()
             .max_connections(2)
@@ -23,6 +28,7 @@ impl<DB: Backend> Database<DB> {
         let database = Self {
             pool,
             store,
+            form,
             _server: server,
         };
         database
@@ -33,7 +39,7 @@ impl<DB: Backend> Database<DB> {
 
     /// The runtimes of this shop get the store as an `Arc<dyn Store>`.
     pub(crate) fn shop(&self) -> Shop {
-        Shop::on(self.store.clone())
+        Shop::on(self.store.clone()).with_form(self.form)
     }
 
     /// The committed events, sorted by name.

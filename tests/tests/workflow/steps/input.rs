@@ -14,7 +14,7 @@ use idempotent_tests::{
     log::Log,
     provider::{DAY, KEYS, Plan, Provider, is_refused},
     shop::{
-        ROUTE, Replica, Shop, close, from_user,
+        ROUTE, Replica, Shop, close, describe, from_user,
         script::{Attempt, Outcome},
     },
 };
@@ -360,7 +360,10 @@ async fn the_input_is_only_in_the_open_journal_and_nothing_else_of_the_request_i
             .unwrap()
             .unwrap();
         assert!(is_stored(ROUTE).await && !is_stored("secret").await);
-        let shown = format!("{problem:?} {journal:?} {by_id:?} {closed:?}");
+        // `Debug` of a journal leaves out its results and its error.
+        let steps = [&journal.steps, &by_id.steps, &closed.steps].map(|steps| describe(steps));
+        let error = &by_id.workflow.as_ref().unwrap().last_error;
+        let shown = format!("{problem:?} {journal:?} {by_id:?} {closed:?} {steps:?} {error:?}");
         assert!(!shown.contains("secret"), "{shown}");
     }
     assert_ne!(log.with("has failed"), [""; 0]);

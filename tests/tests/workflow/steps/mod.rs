@@ -28,13 +28,13 @@ use idempotent_tests::stores;
 
 stores! {
     // The core also runs on Sentinel and Cluster.
-    [memory, leased, redis, sentinel, cluster, postgres, sqlite] => {
+    [memory, leased, redis, sentinel, cluster, postgres, sqlite] encrypted [leased] => {
         retries::a_retry_continues_after_the_last_stored_result,
         listing::journals_are_listed_oldest_first_in_filtered_pages,
         limits::the_limit_stops_only_new_journals_of_the_same_caller,
     }
 
-    [memory, leased, redis, postgres, sqlite] => {
+    [memory, leased, redis, postgres, sqlite] encrypted [leased] => {
         input::the_input_and_the_fingerprint_stay_even_without_steps,
         input::a_retry_does_not_run_the_handler,
         results::a_large_number_keeps_its_digits_in_the_journal_and_in_a_decision,
@@ -59,17 +59,17 @@ stores! {
     }
 
     // The memory store is left out where commands must fail, or a replica must die.
-    [leased, redis, sentinel, cluster, postgres, sqlite] => {
+    [leased, redis, sentinel, cluster, postgres, sqlite] encrypted [leased] => {
         decisions::a_crashed_payment_is_listed_and_decided_without_a_retry,
     }
 
-    [leased, redis, postgres, sqlite] => {
+    [leased, redis, postgres, sqlite] encrypted [leased] => {
         write_ahead::a_write_whose_reply_was_lost_has_succeeded,
         ownership::a_former_owner_cannot_store_its_result,
     }
 
     // These need a paused clock, or send no commands that the tests above do not send.
-    [memory, leased] => {
+    [memory, leased] encrypted [leased] => {
         setup::a_workflow_works_with_a_key_from_an_argument,
         setup::a_workflow_needs_a_key,
         setup::a_workflow_must_be_registered,
@@ -165,7 +165,7 @@ stores! {
         limits::a_lower_limit_does_not_stop_the_steps_that_are_recorded,
     }
 
-    [leased] => {
+    [leased] encrypted [leased] => {
         setup::a_workflow_fails_closed,
         write_ahead::no_call_begins_without_a_confirmed_write,
         write_ahead::a_second_try_also_needs_a_confirmed_write,

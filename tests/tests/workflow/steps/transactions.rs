@@ -5,6 +5,7 @@ use futures_util::future::join_all;
 use idempotent_runtime::{
     MemoryStore, Settings, Tx, idempotent,
     operator::{Decision, StepKind},
+    store::Store as _,
     workflow::{StepError, StepErrorKind},
 };
 use idempotent_tests::{
@@ -17,6 +18,7 @@ use idempotent_tests::{
         Replica, Shop,
         script::{Attempt, Outcome},
     },
+    stored_form::StoredForm,
 };
 use sqlx::{Postgres, Sqlite};
 use tokio::time::sleep;
@@ -27,6 +29,7 @@ use super::{
 };
 
 databases! {
+    also encrypted:
     rows_stay_committed_when_a_later_step_fails,
     a_transaction_that_fails_is_rolled_back_and_is_not_in_doubt,
     a_first_transaction_that_fails_frees_the_key,
@@ -83,7 +86,9 @@ fn replica<DB: Backend>(shop: &Shop) -> Replica {
 async fn rows_stay_committed_when_a_later_step_fails<DB: Backend>(database: Database<DB>) {
     let shop = database.shop();
     let replica = replica::<DB>(&shop);
-    replica.fail_at("charge", "a", Plan::LoseReply).await;
+    let id = replica.fail_at("charge", "a", Plan::LoseReply).await;
+    let entry = database.store.get(&id).await.unwrap().unwrap();
+    assert_eq!(StoredForm::of(&entry), database.form);
     assert_eq!(database.events().await, "ordered");
     assert_eq!(
         replica.only_journal().await.steps[0].kind,
@@ -259,6 +264,7 @@ async fn in_transaction<DB: Backend>(provider: Extension<Provider>, mut tx: Tx<D
 async fn operators_see_and_decide_the_store_for_transactions<DB: Backend>(database: Database<DB>) {
     let store = database.store.clone();
     let shop = Shop::on(MemoryStore::new())
+        .with_form(database.form)
         .with_short_margin()
         .with_builder(move |builder| builder.transactions(store.clone()));
     let replica = shop.with_route(post(in_transaction::<DB>)).replica();

@@ -17,7 +17,7 @@ use idempotent_tests::stores;
 
 stores! {
     // Waiting, waking and starting also run on Sentinel and Cluster.
-    [memory, leased, redis, sentinel, cluster, postgres, sqlite] => {
+    [memory, leased, redis, sentinel, cluster, postgres, sqlite] encrypted [leased] => {
         checks::a_paid_order_ships_without_a_webhook_or_a_client,
         wake::a_wake_up_makes_a_wait_check_now,
         wake::a_wake_up_during_a_check_causes_another_check,
@@ -25,7 +25,7 @@ stores! {
         start::concurrent_starts_all_succeed_and_run_once,
     }
 
-    [memory, leased, redis, postgres, sqlite] => {
+    [memory, leased, redis, postgres, sqlite] encrypted [leased] => {
         checks::a_wait_is_stored_before_its_first_check,
         checks::the_result_of_a_wait_is_final,
         checks::a_waiting_journal_holds_no_slot_connection_or_lease,
@@ -57,7 +57,7 @@ stores! {
     }
 
     // The memory store is left out where a replica must lose its connection.
-    [leased, redis, postgres, sqlite] => {
+    [leased, redis, postgres, sqlite] encrypted [leased] => {
         wake::a_wake_up_needs_no_poll_if_the_reply_to_the_release_is_lost,
         wake::a_wake_up_reaches_an_owner_whose_lease_has_ended,
         customers::only_the_stored_result_of_a_wait_has_effects,
@@ -65,7 +65,7 @@ stores! {
     }
 
     // These need a paused clock.
-    [memory, leased] => {
+    [memory, leased] encrypted [leased] => {
         skipping::time_spent_waiting_does_not_count_for_skip_after,
         wake::a_wake_up_that_comes_before_its_change_can_be_read_is_not_used_up,
         wake::a_wake_up_costs_four_checks_within_a_minute_and_the_schedule_continues,

@@ -20,14 +20,14 @@ use idempotent_tests::stores;
 
 stores! {
     // The core also runs on Sentinel and Cluster.
-    [memory, leased, redis, sentinel, cluster, postgres, sqlite] => {
+    [memory, leased, redis, sentinel, cluster, postgres, sqlite] encrypted [leased] => {
         finishing::a_failed_payment_finishes_without_its_client,
         finishing::only_the_winner_of_a_takeover_runs,
         pause::a_pause_stops_the_worker_and_retries_until_the_resume,
         visibility::waiting_journals_are_shown_found_and_counted,
     }
 
-    [memory, leased, redis, postgres, sqlite] => {
+    [memory, leased, redis, postgres, sqlite] encrypted [leased] => {
         finishing::a_payment_continues_after_its_only_step_had_no_effect,
         finishing::a_call_that_lasts_three_leases_is_not_taken_over,
         finishing::a_retry_waits_for_the_attempt_of_the_worker,
@@ -47,13 +47,13 @@ stores! {
     }
 
     // The memory store is left out where a replica must die.
-    [leased, redis, postgres, sqlite] => {
+    [leased, redis, postgres, sqlite] encrypted [leased] => {
         finishing::a_paid_order_ships_wherever_its_replica_dies,
         parking::a_crashed_call_without_keys_waits_for_a_decision,
     }
 
     // These need a paused clock, or send no commands that the tests above do not send.
-    [memory, leased] => {
+    [memory, leased] encrypted [leased] => {
         finishing::a_decline_that_the_worker_gets_is_final,
         finishing::nothing_continues_after_an_error_before_the_first_step,
         finishing::the_cart_that_was_paid_for_is_shipped,

@@ -15,11 +15,13 @@ use idempotent_tests::{
         let_workers_run,
         script::{Attempt, Outcome},
     },
+    stored_form::StoredForm,
 };
 use sqlx::{Pool, Postgres, pool::PoolOptions};
 use tokio::time::sleep;
 
 databases! {
+    also encrypted:
     the_worker_commits_each_transaction_once,
     a_cancel_during_the_charge_refunds_and_releases_the_stock,
     a_cancel_during_a_transaction_is_not_lost,
@@ -36,6 +38,10 @@ pub(crate) struct Database<DB: Backend> {
 
 impl<DB: Backend> Database<DB> {
     pub(crate) async fn new() -> Self {
+        Self::with_form(StoredForm::Plaintext).await
+    }
+
+    pub(crate) async fn with_form(form: StoredForm) -> Self {
         let (options, server) = DB::start().await;
         let pool = PoolOptions::new()
             .max_connections(CONNECTIONS)
@@ -43,6 +49,7 @@ impl<DB: Backend> Database<DB> {
         SqlStore::migrate(&pool).await.unwrap();
         let store = SqlStore::new(pool.clone(), "shop").await.unwrap();
         let shop = Shop::on(store)
+            .with_form(form)
             .with_script(with_stock::<DB>)
             // No lease ends because the machine is busy.
             .with_settings(|settings| settings.lease(Duration::from_mins(1)));

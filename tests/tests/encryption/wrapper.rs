@@ -1,0 +1,72 @@
+//! Encryption lies outside of a store that wraps another one.
+
+use std::{sync::Arc, time::Duration};
+
+use idempotent_runtime::{
+    async_trait,
+    store::{Encryption, Entry, Put, Result, StorageKey, Store, Token},
+};
+use idempotent_tests::postgres::PostgresDatabase;
+use parking_lot::Mutex;
+
+use super::{
+    replica::{Replica, old_key},
+    stores::{self, AnyStore},
+};
+
+/// Keeps a copy of each entry that it reads or writes.
+struct RecordingStore {
+    inner: AnyStore,
+    seen: Arc<Mutex<Vec<Entry>>>,
+}
+
+#[async_trait]
+impl Store for RecordingStore {
+    async fn get(&self, key: &StorageKey) -> Result<Option<Entry>> {
+        let entry = self.inner.get(key).await?;
+        self.seen.lock().extend(entry.clone());
+        Ok(entry)
+    }
+
+    async fn put(&self, key: &StorageKey, entry: Entry, lifetime: Duration) -> Result<Put> {
+        self.seen.lock().push(entry.clone());
+        self.inner.put(key, entry, lifetime).await
+    }
+
+    async fn remove(&self, key: &StorageKey, token: Token) -> Result<Option<Entry>> {
+        self.inner.remove(key, token).await
+    }
+
+    fn inner(&self) -> Option<&dyn Store> {
+        Some(&self.inner)
+    }
+}
+
+#[tokio::test]
+async fn a_wrapper_sees_only_ciphertext_which_a_replica_without_it_can_read() {
+    for encryption in [None, Some(Encryption::new(old_key()))] {
+        let database = PostgresDatabase::new().await;
+        let inner: AnyStore = Arc::new(stores::postgres(database.pool(4)).await);
+        let direct = Replica::new(&inner, encryption.clone()).with_pool(database.pool(1));
+        let seen = Arc::default();
+        let recording: AnyStore = Arc::new(RecordingStore {
+            inner,
+            seen: Arc::clone(&seen),
+        });
+        let wrapped = Replica::new(&recording, encryption.clone()).with_pool(database.pool(1));
+        for path in ["/plain", "/order", "/postgres", "/own"] {
+            wrapped.complete(path, "secret-postgres").await;
+            direct
+                .send(path, "secret-postgres")
+                .await
+                .assert_replayed(201);
+            let bytes: Vec<_> = seen
+                .lock()
+                .drain(..)
+                .flat_map(|entry| entry.to_bytes())
+                .collect();
+            let has_secret = String::from_utf8_lossy(&bytes).contains("secret-");
+            assert_eq!(has_secret, encryption.is_none(), "{path}");
+        }
+    }
+}
