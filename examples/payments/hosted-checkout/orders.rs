@@ -90,6 +90,14 @@ impl Orders {
         Ok(())
     }
 
+    /// Also returns false if the session has no row.
+    pub(crate) async fn has_workflow(&self, session: &str) -> Result<bool> {
+        sqlx::query_scalar("SELECT EXISTS (SELECT FROM sessions WHERE id = $1 AND has_workflow)")
+            .bind(session)
+            .fetch_one(&self.pool)
+            .await
+    }
+
     /// This names the session and not the order, so a late write cannot close the next session.
     pub(crate) async fn close_session(&self, session: &str) -> Result<()> {
         sqlx::query("UPDATE sessions SET is_closed = true WHERE id = $1 RETURNING id")

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     orders::Order,
+    stripe::SHOP_NAME,
     workflow::{Checkout, Shop},
 };
 
@@ -122,7 +123,7 @@ async fn cancel(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Only wakes the workflow, which then asks Stripe. So an event may be early, late, repeated or
+/// Wakes the workflow, which then asks Stripe. So an event may be early, late, repeated or
 /// lost. A session of another application has no workflow, and its event gets a 200 too.
 async fn webhook(
     State(App { shop, runtime }): State<App>,
@@ -134,9 +135,24 @@ async fn webhook(
         return Err(StatusCode::UNAUTHORIZED);
     }
     let event: Value = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
-    if let Some(session) = event.pointer("/data/object/id").and_then(Value::as_str) {
-        // After an error, Stripe sends the event again.
-        runtime.wake(session).await.map_err(unavailable)?;
+    let field = |path| event.pointer(path).and_then(Value::as_str);
+    let Some(session) = field("/data/object/id") else {
+        return Ok(());
+    };
+    // After an error, Stripe sends the event again.
+    runtime.wake(session).await.map_err(unavailable)?;
+
+    // A customer gets a link only after its row is written. But a failover can lose that write.
+    let is_ours = field("/data/object/metadata/shop") == Some(SHOP_NAME);
+    if is_ours && field("/data/object/status") == Some("complete") {
+        let has_workflow = shop.orders.has_workflow(session).await;
+        if !has_workflow.map_err(unavailable)? {
+            tracing::error!(
+                session,
+                order = field("/data/object/client_reference_id"),
+                "the database has lost a completed session: check its payment and its order"
+            );
+        }
     }
     Ok(())
 }

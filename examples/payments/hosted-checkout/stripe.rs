@@ -1,19 +1,27 @@
 //! The client of Stripe's API. Each answer other than a 2xx is an error, and never a result.
-//! The request log in Stripe's Dashboard has its reason.
+//! Each status is an enum, so a status that Stripe adds later is an error too.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    error::Error,
+    fmt,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use hmac::{Hmac, KeyInit, Mac};
 use idempotent_runtime::{BoxError, workflow::PaymentStatus};
-use reqwest::{Client, RequestBuilder, header::HeaderMap};
+use reqwest::{Client, RequestBuilder, StatusCode, header::HeaderMap};
 use serde::{
     Deserialize, Serialize,
     de::{DeserializeOwned, IgnoredAny},
 };
+use serde_json::Value;
 use sha2::Sha256;
 
 /// Without this header, a setting of the account decides the format of the answers.
-const API_VERSION: &str = "2025-03-31.basil";
+const API_VERSION: &str = "2026-12-16.endive";
+
+/// Marks the sessions of this shop. Each application of a Stripe account needs its own name.
+pub(crate) const SHOP_NAME: &str = "hosted-checkout";
 
 /// A debit can take 14 business days. A payment that is processing for longer counts as stuck.
 const MAX_PROCESSING_TIME: Duration = Duration::from_hours(21 * 24);
@@ -31,28 +39,59 @@ pub(crate) struct Stripe {
     pub(crate) success_url: String,
 }
 
-/// A new Checkout Session.
-#[derive(Deserialize)]
+/// A Checkout Session with its link.
 pub(crate) struct Session {
     pub(crate) id: String,
     pub(crate) url: String,
 }
 
-/// What a read says about a session. This has no `url`, which is null once the session has ended.
+/// A session as Stripe returns it.
 #[derive(Deserialize)]
 struct SessionState {
-    status: String,
-    payment_status: String,
+    id: String,
+    /// Null once the session has ended.
+    url: Option<String>,
+    status: Option<SessionStatus>,
+    payment_status: SessionPayment,
     payment_intent: Option<Intent>,
+    amount_total: Option<i64>,
     /// In seconds since 1970.
     created: u64,
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum SessionStatus {
+    Open,
+    Complete,
+    Expired,
+}
+
+#[derive(PartialEq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum SessionPayment {
+    Paid,
+    Unpaid,
+    NoPaymentRequired,
+}
+
+#[derive(Deserialize)]
 struct Intent {
     id: String,
-    status: String,
+    status: IntentStatus,
     amount: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum IntentStatus {
+    RequiresPaymentMethod,
+    RequiresConfirmation,
+    RequiresAction,
+    Processing,
+    RequiresCapture,
+    Succeeded,
+    Canceled,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -68,8 +107,18 @@ struct RefundList {
 
 #[derive(Deserialize)]
 struct Refund {
-    status: String,
+    status: Option<SingleRefundStatus>,
     amount: i64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum SingleRefundStatus {
+    Pending,
+    RequiresAction,
+    Succeeded,
+    Failed,
+    Canceled,
 }
 
 /// Whether the whole payment has gone back to the customer.
@@ -88,57 +137,67 @@ impl Stripe {
         order: i64,
         item: &str,
         cents: i64,
-    ) -> reqwest::Result<Session> {
+    ) -> Result<Session, BoxError> {
         let form = [
             ("mode", "payment"),
             ("client_reference_id", &order.to_string()),
+            ("metadata[shop]", SHOP_NAME),
+            // Some accounts have this on by default, and then reject a product without a tax code.
+            ("managed_payments[enabled]", "false"),
             ("success_url", &self.success_url),
             ("line_items[0][quantity]", "1"),
             ("line_items[0][price_data][currency]", "eur"),
             ("line_items[0][price_data][unit_amount]", &cents.to_string()),
             ("line_items[0][price_data][product_data][name]", item),
         ];
-        self.send(self.post("checkout/sessions").form(&form)).await
+        let request = self.post("checkout/sessions").form(&form);
+        let SessionState { id, url, .. } = self.send(request).await?;
+        let url = url.ok_or("Stripe has created a session without a `url`")?;
+        Ok(Session { id, url })
     }
 
     pub(crate) async fn payment_status(&self, session: &str) -> Result<PaymentStatus, BoxError> {
+        use SessionPayment::{NoPaymentRequired, Paid, Unpaid};
+        use SessionStatus::{Complete, Expired, Open};
+
         let session = self.read_session(session).await?;
-        let has_failed = session.payment_intent.is_some_and(|intent| {
-            ["requires_payment_method", "canceled"].contains(&intent.status.as_str())
-        });
-        match session.status.as_str() {
-            _ if session.payment_status == "paid" => Ok(PaymentStatus::Paid),
+        match (&session.status, &session.payment_status) {
+            // A coupon can make an order free. The customer must still complete the page.
+            (_, Paid) | (Some(Complete), NoPaymentRequired) => Ok(PaymentStatus::Paid),
             // This includes a declined card, because the page lets the customer try another one.
-            "open" => Ok(PaymentStatus::Open),
-            "expired" => Ok(PaymentStatus::Closed),
-            // A debit completes the session before the money arrives. If the debit fails, the
-            // session stays complete and unpaid for ever, and only its intent shows the failure.
-            "complete" if has_failed => Ok(PaymentStatus::Closed),
-            _ if age(session.created) < MAX_PROCESSING_TIME => Ok(PaymentStatus::Processing),
-            _ => Err("the payment is overdue: ask Stripe why it is still processing".into()),
+            (Some(Open), Unpaid | NoPaymentRequired) => Ok(PaymentStatus::Open),
+            (Some(Expired), Unpaid | NoPaymentRequired) => Ok(PaymentStatus::Closed),
+            (Some(Complete), Unpaid) => delayed_payment_status(session),
+            (None, Unpaid | NoPaymentRequired) => Err("the session has no status".into()),
         }
     }
 
     /// Stripe expires only an open session, so this never undoes a payment.
-    pub(crate) async fn expire_session(&self, key: String, id: &str) -> reqwest::Result<()> {
+    pub(crate) async fn expire_session(&self, key: String, id: &str) -> Result<(), BoxError> {
         let request = self.post(&format!("checkout/sessions/{id}/expire"));
         let request = request.header("Idempotency-Key", key);
         self.send::<IgnoredAny>(request).await?;
         Ok(())
     }
 
-    /// Returns the payment of a paid session.
-    pub(crate) async fn payment(&self, session: &str) -> Result<Payment, BoxError> {
-        let intent = self.read_session(session).await?.payment_intent;
-        let intent = intent.ok_or("the session has no payment")?;
-        Ok(Payment {
-            intent: intent.id,
-            cents: intent.amount,
-        })
+    /// Returns the payment of a paid session, or `None` if the order was free.
+    pub(crate) async fn payment(&self, session: &str) -> Result<Option<Payment>, BoxError> {
+        let session = self.read_session(session).await?;
+        // A session that reads `paid` with a total of zero has no intent either.
+        let is_free = session.payment_status == SessionPayment::NoPaymentRequired
+            || session.amount_total == Some(0);
+        match session.payment_intent {
+            Some(intent) => Ok(Some(Payment {
+                intent: intent.id,
+                cents: intent.amount,
+            })),
+            None if is_free => Ok(None),
+            None => Err("the session has no intent".into()),
+        }
     }
 
     /// Asks for a full refund, unless the payment has one. `refund_status` tells how it ends.
-    pub(crate) async fn refund(&self, key: String, payment: &Payment) -> reqwest::Result<()> {
+    pub(crate) async fn refund(&self, key: String, payment: &Payment) -> Result<(), BoxError> {
         // An earlier try may have created the refund, even if its answer was a 500.
         if self.refund_status(payment).await? != RefundStatus::Missing {
             return Ok(());
@@ -152,7 +211,7 @@ impl Stripe {
 
         // Stripe may have stored a 5xx under the key, and would repeat it for a day. Leaving out
         // the key is safe only for a full refund: Stripe never refunds more than was paid.
-        if error.status().is_some_and(|it| it.is_server_error())
+        if matches!(http_status(&error), Some(500..))
             && let Ok(RefundStatus::Missing) = self.refund_status(payment).await
             && self.send::<IgnoredAny>(request()).await.is_ok()
         {
@@ -162,15 +221,18 @@ impl Stripe {
     }
 
     /// This also counts the refunds that a person has made in Stripe's Dashboard.
-    pub(crate) async fn refund_status(&self, payment: &Payment) -> reqwest::Result<RefundStatus> {
+    pub(crate) async fn refund_status(&self, payment: &Payment) -> Result<RefundStatus, BoxError> {
+        use SingleRefundStatus::{Canceled, Failed, Pending, RequiresAction, Succeeded};
+
         let query = [("payment_intent", &*payment.intent), ("limit", "100")];
         let refunds: RefundList = self.send(self.get("refunds").query(&query)).await?;
         let (mut succeeded, mut pending, mut has_failed) = (0, 0, false);
         for refund in refunds.data {
-            match refund.status.as_str() {
-                "succeeded" => succeeded += refund.amount,
-                "failed" | "canceled" => has_failed = true,
-                _ => pending += refund.amount,
+            match refund.status {
+                Some(Succeeded) => succeeded += refund.amount,
+                Some(Failed | Canceled) => has_failed = true,
+                // A refund without a status may still succeed, so it counts as pending.
+                Some(Pending | RequiresAction) | None => pending += refund.amount,
             }
         }
         Ok(if succeeded >= payment.cents {
@@ -207,7 +269,7 @@ impl Stripe {
             && signatures.any(|signature| expected.clone().verify_slice(&signature).is_ok())
     }
 
-    async fn read_session(&self, id: &str) -> reqwest::Result<SessionState> {
+    async fn read_session(&self, id: &str) -> Result<SessionState, BoxError> {
         let request = self.get(&format!("checkout/sessions/{id}"));
         self.send(request.query(&[("expand[]", "payment_intent")]))
             .await
@@ -221,13 +283,44 @@ impl Stripe {
         self.client.post(format!("{}/v1/{path}", self.url))
     }
 
-    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> reqwest::Result<T> {
+    async fn send<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, BoxError> {
         let response = request
             .bearer_auth(&self.secret_key)
             .header("Stripe-Version", API_VERSION)
             .send()
             .await?;
-        response.error_for_status()?.json().await
+        let status = response.status();
+        if status.is_success() {
+            return Ok(serde_json::from_slice(&response.bytes().await?)?);
+        }
+        // The error page of a gateway is not JSON.
+        let body: Value = response.json().await.unwrap_or_default();
+        let field = |path| body.pointer(path)?.as_str().map(str::to_owned);
+        Err(Box::new(ApiError {
+            status,
+            code: field("/error/code").or_else(|| field("/error/type")),
+            param: field("/error/param"),
+        }))
+    }
+}
+
+/// A debit completes the session before the money arrives. If the debit fails, the session stays
+/// complete and unpaid for ever, and only its intent shows the failure.
+fn delayed_payment_status(session: SessionState) -> Result<PaymentStatus, BoxError> {
+    let intent = session.payment_intent.ok_or("the session has no intent")?;
+    match intent.status {
+        IntentStatus::Succeeded => Ok(PaymentStatus::Paid),
+        IntentStatus::RequiresPaymentMethod | IntentStatus::Canceled => Ok(PaymentStatus::Closed),
+        // A voucher or a bank transfer requires an action until the customer pays it.
+        IntentStatus::Processing | IntentStatus::RequiresAction => {
+            if age(session.created) > MAX_PROCESSING_TIME {
+                return Err("the payment is overdue: ask Stripe why it is still processing".into());
+            }
+            Ok(PaymentStatus::Processing)
+        }
+        IntentStatus::RequiresConfirmation | IntentStatus::RequiresCapture => {
+            Err("the payment needs a confirmation or a capture, which this shop never sends".into())
+        }
     }
 }
 
@@ -237,7 +330,36 @@ fn age(unix_seconds: u64) -> Duration {
     now.abs_diff(Duration::from_secs(unix_seconds))
 }
 
+/// An answer other than a 2xx. Its body can contain a client secret, and the journal stores errors.
+/// So only these fields are kept. The request log in Stripe's Dashboard has the rest.
+#[derive(Debug)]
+struct ApiError {
+    status: StatusCode,
+    code: Option<String>,
+    param: Option<String>,
+}
+
+impl fmt::Display for ApiError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Stripe answered {}", self.status.as_u16())?;
+        if let Some(code) = &self.code {
+            write!(f, " ({code})")?;
+        }
+        if let Some(param) = &self.param {
+            write!(f, " for the parameter `{param}`")?;
+        }
+        Ok(())
+    }
+}
+
+impl Error for ApiError {}
+
+fn http_status(error: &BoxError) -> Option<u16> {
+    Some(error.downcast_ref::<ApiError>()?.status.as_u16())
+}
+
 /// True if Stripe has not run the request. It checks the API key and the rate limit first.
-pub(crate) fn had_no_effect(error: &reqwest::Error) -> bool {
-    error.is_connect() || matches!(error.status().map(u16::from), Some(401 | 403 | 429))
+pub(crate) fn had_no_effect(error: &BoxError) -> bool {
+    error.downcast_ref().is_some_and(reqwest::Error::is_connect)
+        || matches!(http_status(error), Some(401 | 403 | 429))
 }

@@ -73,6 +73,11 @@ impl Workflow for Checkout {
         let is_shipped = is_wanted && self.ship(shop, steps).await?;
         if !is_shipped {
             self.refund(shop, steps).await?;
+            steps
+                .call("mark-refunded", &self.order, SafeToRepeat, |_key| {
+                    shop.orders.mark_refunded(self.order)
+                })
+                .await?;
         }
         Ok(())
     }
@@ -132,6 +137,10 @@ impl Checkout {
         let payment = steps
             .value("find-payment", || shop.stripe.payment(&self.session))
             .await?;
+        // A free order has nothing to refund.
+        let Some(payment) = payment else {
+            return Ok(());
+        };
         steps
             .call("refund", &payment, STRIPE_KEYS, |key| {
                 shop.stripe.refund(key, &payment)
@@ -151,11 +160,6 @@ impl Checkout {
                 }
             }
         };
-        steps.wait("refund-result", MAX_REFUND_TIME, check).await?;
-        steps
-            .call("mark-refunded", &self.order, SafeToRepeat, |_key| {
-                shop.orders.mark_refunded(self.order)
-            })
-            .await
+        steps.wait("refund-result", MAX_REFUND_TIME, check).await
     }
 }

@@ -47,7 +47,7 @@ pub(crate) async fn collect(
         .await?;
     let intent = match created {
         Some(Creation::Created(intent)) => intent,
-        Some(Creation::Declined) => return Ok(None),
+        Some(Creation::Declined(_)) => return Ok(None),
         Some(Creation::Invalid) | None => {
             report_lost_sale(order);
             return Ok(None);
@@ -91,7 +91,7 @@ pub(crate) async fn collect(
     }
     match (confirmation, method) {
         // The bank or the customer has ended this payment.
-        (Some(Confirmation::Declined | Confirmation::RequiresAction), _)
+        (Some(Confirmation::Declined(_) | Confirmation::RequiresAction), _)
         | (Some(Confirmation::Pending), PaymentMethod::SepaDebit { .. }) => {}
         _ => report_lost_sale(order),
     }
@@ -99,7 +99,10 @@ pub(crate) async fn collect(
 }
 
 fn report_lost_sale(order: Order) {
-    tracing::warn!("order {} ends unpaid without a decline", order.id);
+    tracing::warn!(
+        "order {} ends unpaid through no fault of its card",
+        order.id
+    );
     metrics::counter!(LOST_SALES).increment(1);
 }
 
@@ -110,7 +113,10 @@ async fn read_status(stripe: &Stripe, intent: &str) -> Result<PaymentStatus, Str
         // A debit takes days, and cannot be cancelled in this time.
         Status::Processing => PaymentStatus::Processing,
         Status::RequiresAction => PaymentStatus::Open,
-        // The payment has failed, or its confirmation was skipped or rejected.
-        Status::RequiresPaymentMethod | Status::RequiresConfirmation => PaymentStatus::CancelNow,
+        // The payment has failed, or its confirmation was skipped or rejected. A hold is no
+        // payment either, and the cancel releases it.
+        Status::RequiresPaymentMethod | Status::RequiresConfirmation | Status::RequiresCapture => {
+            PaymentStatus::CancelNow
+        }
     })
 }

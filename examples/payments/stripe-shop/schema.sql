@@ -51,11 +51,13 @@ CREATE TABLE IF NOT EXISTS invoices (
     cents BIGINT NOT NULL,
     -- NULL if no collection is planned: one is open, the invoice is paid, or the shop has given up.
     next_collection_at TIMESTAMPTZ DEFAULT now(),
+    -- When the job serves the customer's click on "pay now". NULL if no click is waiting.
+    next_click_at TIMESTAMPTZ,
+    due_at TIMESTAMPTZ GENERATED ALWAYS AS (least(next_collection_at, next_click_at)) STORED,
     UNIQUE (subscription, month)
 );
 
-CREATE INDEX IF NOT EXISTS due_invoices ON invoices (next_collection_at)
-    WHERE next_collection_at IS NOT NULL;
+CREATE INDEX IF NOT EXISTS due_invoices ON invoices (due_at) WHERE due_at IS NOT NULL;
 
 CREATE TABLE IF NOT EXISTS collections (
     id BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -66,6 +68,13 @@ CREATE TABLE IF NOT EXISTS collections (
     payment_intent TEXT UNIQUE,
     -- True if the payment had no outcome right after its confirmation.
     is_waiting BOOLEAN NOT NULL DEFAULT false,
+    -- True if a click has caused this collection, and false if the schedule has.
+    is_click BOOLEAN NOT NULL DEFAULT false,
+    -- The earlier `next_collection_at` of the invoice. After a click, the invoice gets it back.
+    scheduled_at TIMESTAMPTZ,
+    -- NULL without a decline. True after `do_not_try_again`.
+    is_hard_decline BOOLEAN,
+    closed_at TIMESTAMPTZ,
     -- Only the workflow of the collection changes this.
     state TEXT NOT NULL DEFAULT 'open' CHECK (state IN ('open', 'paid', 'declined', 'failed'))
 );
@@ -75,6 +84,14 @@ CREATE UNIQUE INDEX IF NOT EXISTS one_open_or_paid_collection ON collections (in
     WHERE state IN ('open', 'paid');
 CREATE INDEX IF NOT EXISTS collections_of_invoice ON collections (invoice);
 CREATE INDEX IF NOT EXISTS open_collections ON collections (id) WHERE state = 'open';
+
+-- A click cannot charge these cards. Card networks allow about 15 tries in 30 days, and the
+-- schedule needs five of them.
+CREATE OR REPLACE VIEW blocked_cards AS
+    SELECT invoice, stripe_card AS card FROM collections WHERE state = 'declined'
+    GROUP BY invoice, stripe_card
+    HAVING bool_or(is_hard_decline)
+        OR count(*) FILTER (WHERE is_click AND closed_at >= now() - INTERVAL '30 days') >= 10;
 
 -- The consumer of the event `order.shipped` writes here.
 CREATE TABLE IF NOT EXISTS notifications (

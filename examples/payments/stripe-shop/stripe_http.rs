@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::stripe::{Request, StripeError, Transport};
 
 /// Without this header, a setting of the account decides the format of the answers.
-const API_VERSION: &str = "2025-03-31.basil";
+const API_VERSION: &str = "2026-12-16.endive";
 
 pub(crate) struct StripeHttp {
     client: Client,
@@ -61,10 +61,15 @@ async fn answer_error(response: Response) -> StripeError {
     let status = response.status().as_u16();
     let body: Value = response.json().await.unwrap_or_default();
     let field = |path| body.pointer(path).and_then(Value::as_str);
-    // Most 402s have the code `card_declined`, and only their `decline_code` has the reason.
-    let code = ["/error/decline_code", "/error/code", "/error/type"]
-        .into_iter()
-        .find_map(field);
+    let code = field("/error/code").or_else(|| field("/error/type"));
     let code = code.unwrap_or("no code").to_owned();
-    StripeError::Answer { status, code }
+    let param = field("/error/param").map(str::to_owned);
+    StripeError::Answer {
+        status,
+        code,
+        param,
+        is_card_error: field("/error/type") == Some("card_error"),
+        decline_code: field("/error/decline_code").map(str::to_owned),
+        advice_code: field("/error/advice_code").map(str::to_owned),
+    }
 }

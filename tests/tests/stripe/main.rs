@@ -8,6 +8,7 @@
 
 mod ways_to_pay;
 mod stripe_faults;
+mod stripe_answers;
 mod refunds;
 mod operator_cancel;
 mod invoices;

@@ -16,7 +16,7 @@ use crate::{
 async fn an_order_whose_requests_stripe_keeps_rejecting_ends_unpaid() {
     let shop = Shop::start(PATIENT).await;
     for fault in [(Create, Rejected(500)), (Confirm, Rejected(429))] {
-        shop.world.faults.plan(&[fault; 1000]);
+        shop.world.faults.plan(&vec![fault; 1000]);
         let (status, order) = shop.buy("tea", Method::Card).await;
         assert_eq!(status, 502);
         cancel(&shop).await;
@@ -31,7 +31,7 @@ async fn an_order_whose_requests_stripe_keeps_rejecting_ends_unpaid() {
 async fn an_order_whose_creation_gets_no_answer_ends_unpaid_without_a_decision() {
     let shop = Shop::start(PATIENT).await;
     let faults = &shop.world.faults;
-    faults.plan(&[(Create, Held); 1000]);
+    faults.plan(&vec![(Create, Held); 1000]);
     let cancel_during_creation = async {
         eventually("a creation", async || faults.arrived(Create) > 0).await;
         cancel(&shop).await;
@@ -68,7 +68,9 @@ async fn a_payment_that_succeeds_all_the_same_is_refunded_and_does_not_ship() {
 async fn an_order_whose_shipment_the_warehouse_keeps_rejecting_is_refunded() {
     let shop = Shop::start(PATIENT).await;
     for status in [401, 403, 429] {
-        shop.world.faults.plan(&[(Ship, Rejected(status)); 1000]);
+        shop.world
+            .faults
+            .plan(&vec![(Ship, Rejected(status)); 1000]);
         let (_, order) = shop.buy("tea", Method::Card).await;
         cancel(&shop).await;
         shop.until(order, "refunded").await;
@@ -81,7 +83,9 @@ async fn an_order_whose_shipment_the_warehouse_keeps_rejecting_is_refunded() {
 async fn a_confirmation_in_doubt_needs_the_decision_that_the_readme_names() {
     let shop = Shop::start(PATIENT).await;
     let operator = shop.runtime.operator();
-    shop.world.faults.plan(&[(Confirm, Rejected(503)); 1000]);
+    shop.world
+        .faults
+        .plan(&vec![(Confirm, Rejected(503)); 1000]);
     let (_, order) = shop.buy("tea", Method::Card).await;
     cancel(&shop).await;
     let can_decide = async || {

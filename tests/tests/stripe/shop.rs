@@ -243,7 +243,7 @@ impl Shop {
 
     /// The shop logs this line when it counts a lost sale.
     pub(crate) fn is_lost_sale(&self, order: i64) -> bool {
-        let line = format!("order {order} ends unpaid without a decline");
+        let line = format!("order {order} ends unpaid through no fault of its card");
         self.log.lock().contains(&line)
     }
 

@@ -8,8 +8,8 @@ use crate::{
         Call::{Cancel, Confirm, Create, FullRefund, Read},
         Delivery,
         Fault::{
-            Held, IssuerNotAvailable, LostAnswer, Rejected, Stored500WithEffect,
-            Stored500WithoutEffect, Stored503WithEffect,
+            Declined, Held, LostAnswer, Rejected, Stored500WithEffect, Stored500WithoutEffect,
+            Stored503WithEffect,
         },
         Method,
     },
@@ -54,7 +54,6 @@ async fn a_card_is_charged_once_and_ships_after_each_fault_of_the_confirmation()
     for faults in [
         &[(Confirm, Stored500WithEffect)][..],
         &[(Confirm, Stored500WithoutEffect); 3],
-        &[(Confirm, IssuerNotAvailable)],
         // The 400 rejects a repeat whose first try has charged.
         &[
             (Confirm, LostAnswer),
@@ -90,12 +89,18 @@ async fn a_payment_that_stripe_refuses_to_confirm_is_cancelled() {
 }
 
 #[tokio::test]
-async fn an_order_that_ends_unpaid_without_a_decline_is_reported_as_a_lost_sale() {
+async fn an_order_that_ends_unpaid_through_no_fault_of_the_card_is_reported_as_a_lost_sale() {
     let shop = Shop::start(PATIENT).await;
     let (_, declined) = shop.buy("tea", Method::DeclinedCard).await;
     shop.until(declined, "unpaid").await;
-    for call in [Create, Confirm] {
-        shop.world.faults.plan(&[(call, Rejected(400))]);
+    for fault in [
+        (Create, Rejected(400)),
+        (Confirm, Rejected(400)),
+        // This 402 is no card error.
+        (Create, Rejected(402)),
+        (Confirm, Declined("try_again_later")),
+    ] {
+        shop.world.faults.plan(&[fault]);
         let (_, order) = shop.buy("tea", Method::Card).await;
         eventually("a lost sale", async || shop.is_lost_sale(order)).await;
     }

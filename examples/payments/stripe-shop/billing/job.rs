@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::{
     Billing,
-    collection::{Collection, REPEATED_FAILURES},
+    collection::{Collection, GIVEN_UP, REPEATED_FAILURES},
 };
 
 /// While Stripe is down, the other invoices wait in their table. As workflows, they would all be
@@ -21,6 +21,7 @@ const ISSUE_AND_REPAIR_INTERVAL: Duration = Duration::from_mins(5);
 pub(crate) async fn run_job(billing: Billing, runtime: IdempotencyRuntime) {
     // Prometheus sees the first increase only if it has seen the zero.
     metrics::counter!(REPEATED_FAILURES).increment(0);
+    metrics::counter!(GIVEN_UP).increment(0);
     tokio::join!(
         issue_and_repair(&billing, &runtime),
         charge_due_invoices(&billing, &runtime),

@@ -16,7 +16,7 @@ pub(crate) use self::{
     collection::{Collection, CollectionOutcome},
     job::run_job,
 };
-use crate::stripe::{Stripe, Transport};
+use crate::stripe::{Decline, Stripe, Transport};
 
 /// The state of the job and of the workflow.
 #[derive(Clone)]
@@ -65,8 +65,16 @@ pub(crate) trait Invoices: Send + Sync {
     /// From now on, this collection does not count towards `max_open`.
     async fn mark_waiting(&self, collection: i64) -> Result<(), BoxError>;
 
-    /// Makes the invoice of this open collection due again after `delay`.
-    async fn plan_retry(&self, collection: i64, delay: Duration) -> Result<(), BoxError>;
+    /// Stores the decline, unless the collection has one already. Returns the stored decline.
+    async fn store_decline(
+        &self,
+        collection: i64,
+        decline: Option<Decline>,
+    ) -> Result<Option<Decline>, BoxError>;
+
+    /// Repeats this open collection after `delay`, if there is one. The repeat of a click is a click
+    /// too. After a click, the invoice also gets back the date of its next scheduled collection.
+    async fn plan_retry(&self, collection: i64, delay: Option<Duration>) -> Result<(), BoxError>;
 
     async fn close(&self, collection: i64, outcome: CollectionOutcome) -> Result<(), BoxError>;
 }

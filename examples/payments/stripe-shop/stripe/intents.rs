@@ -5,7 +5,10 @@ use std::net::IpAddr;
 use axum::http::Method;
 use serde::{Deserialize, Serialize};
 
-use super::{Request, Stripe, error::StripeError};
+use super::{
+    Request, Stripe,
+    error::{Decline, StripeError},
+};
 
 /// This is stored with the workflow. It has Stripe's ids, and no card number or IBAN.
 #[derive(Serialize, Deserialize)]
@@ -44,8 +47,50 @@ pub(crate) struct Intent {
     id: String,
     pub(crate) status: Status,
     pub(crate) client_secret: Option<String>,
+    /// Stripe clears this at the next change of the intent, such as a cancel.
+    last_payment_error: Option<PaymentError>,
 }
 
+impl Intent {
+    /// Logs why the payment has failed. Returns `None` unless the reason is a card error.
+    pub(crate) fn decline(&self) -> Option<Decline> {
+        let error = self.last_payment_error.as_ref()?;
+        let (decline_code, advice_code) =
+            (error.decline_code.as_deref(), error.advice_code.as_deref());
+        tracing::info!(
+            intent = self.id,
+            code = error.code,
+            decline_code,
+            "a payment has failed"
+        );
+        match error.r#type {
+            ErrorType::Card => Some(Decline::from_codes(decline_code, advice_code)),
+            ErrorType::Api | ErrorType::Idempotency | ErrorType::InvalidRequest => None,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+struct PaymentError {
+    r#type: ErrorType,
+    code: Option<String>,
+    decline_code: Option<String>,
+    advice_code: Option<String>,
+}
+
+#[derive(Deserialize)]
+enum ErrorType {
+    #[serde(rename = "api_error")]
+    Api,
+    #[serde(rename = "card_error")]
+    Card,
+    #[serde(rename = "idempotency_error")]
+    Idempotency,
+    #[serde(rename = "invalid_request_error")]
+    InvalidRequest,
+}
+
+/// Each status of the pinned API version. An answer with any other status is an error.
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Status {
@@ -55,6 +100,8 @@ pub(crate) enum Status {
     Processing,
     /// The payment has failed. With the client secret, the customer could try another card.
     RequiresPaymentMethod,
+    /// The bank only holds the money. The shop never asks for a hold, and never captures one.
+    RequiresCapture,
     Succeeded,
     Canceled,
 }
@@ -64,7 +111,7 @@ pub(crate) enum Status {
 pub(crate) enum Creation {
     /// Contains the id of the unconfirmed intent.
     Created(String),
-    Declined,
+    Declined(Decline),
     /// Stripe rejects a parameter, such as an unknown payment method.
     Invalid,
 }
@@ -73,7 +120,9 @@ pub(crate) enum Creation {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Confirmation {
-    Declined,
+    Declined(Decline),
+    /// A card error that blames the bank or Stripe. The card may be good.
+    TemporaryDecline,
     RequiresAction,
     /// The intent is processing, or Stripe has refused to confirm it.
     Pending,
@@ -86,12 +135,17 @@ impl Stripe {
     pub(crate) async fn create(&self, new: &NewIntent<'_>) -> Result<Creation, StripeError> {
         match self.send::<Intent>(creation(new)).await {
             Ok(intent) => Ok(Creation::Created(intent.id)),
-            Err(error) if error.is_decline() => Ok(Creation::Declined),
             Err(error) if error.is_invalid() => {
                 tracing::warn!(%error, purpose = ?new.purpose, "the payment was not created");
                 Ok(Creation::Invalid)
             }
-            Err(error) => Err(error),
+            Err(error) => {
+                let Some(decline) = error.decline() else {
+                    return Err(error);
+                };
+                tracing::info!(%error, purpose = ?new.purpose, "the payment was declined");
+                Ok(Creation::Declined(decline))
+            }
         }
     }
 
@@ -102,9 +156,18 @@ impl Stripe {
         intent: &str,
         method: &PaymentMethod,
     ) -> Result<Confirmation, StripeError> {
-        let status = match self.send::<Intent>(confirmation(intent, method)).await {
+        let answer = self.send::<Intent>(confirmation(intent, method)).await;
+        if let Err(error) = &answer
+            && let Some(decline) = error.decline()
+        {
+            tracing::info!(%error, intent, "the payment was declined");
+            if error.is_temporary_decline() {
+                return Ok(Confirmation::TemporaryDecline);
+            }
+            return Ok(Confirmation::Declined(decline));
+        }
+        let status = match answer {
             Ok(confirmed) => confirmed.status,
-            Err(error) if error.is_decline() => return Ok(Confirmation::Declined),
             Err(error) if error.had_no_effect() => return Err(error),
             // This try, or an earlier one, may have had its effect. Read the intent to find out.
             Err(error) => match self.read(intent).await {
@@ -120,7 +183,10 @@ impl Stripe {
         Ok(match status {
             Status::RequiresAction => Confirmation::RequiresAction,
             Status::Processing | Status::RequiresConfirmation => Confirmation::Pending,
-            _ => Confirmation::Other,
+            Status::RequiresPaymentMethod
+            | Status::RequiresCapture
+            | Status::Succeeded
+            | Status::Canceled => Confirmation::Other,
         })
     }
 
@@ -156,7 +222,9 @@ fn creation(new: &NewIntent<'_>) -> Request {
     };
     request
         .parameter("payment_method", id)
-        .parameter("payment_method_types[]", payment_type)
+        // Without this list, the Dashboard's settings decide. They can allow a type that redirects
+        // the customer, and each confirmation would then need a `return_url`.
+        .parameter("allowed_payment_method_types[]", payment_type)
 }
 
 fn confirmation(intent: &str, method: &PaymentMethod) -> Request {

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub(crate) use self::{
-    error::StripeError,
+    error::{Decline, StripeError},
     intents::{Confirmation, Creation, NewIntent, PaymentMethod, Purpose, Status},
     refunds::{MAX_REFUND_TIME, RefundStatus},
 };
@@ -74,6 +74,6 @@ impl Stripe {
 
     async fn send<T: DeserializeOwned>(&self, request: Request) -> Result<T, StripeError> {
         let body = self.transport.send(request).await?;
-        serde_json::from_value(body).map_err(|error| StripeError::NoAnswer(error.into()))
+        serde_json::from_value(body).map_err(StripeError::Unexpected)
     }
 }

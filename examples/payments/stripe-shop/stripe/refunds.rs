@@ -14,29 +14,34 @@ pub(crate) const MAX_REFUND_TIME: Duration = Duration::from_hours(21 * 24);
 /// The code of the error for a second full refund.
 const ALREADY_REFUNDED: &str = "charge_already_refunded";
 
+/// The names and aliases are all statuses of the pinned API version. Any other status is an error.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RefundStatus {
-    /// The refund of a debit is pending for days, and can still fail.
+    /// The refund of a debit is pending for days, and can still fail. With `requires_action`,
+    /// Stripe waits for the customer.
+    #[serde(alias = "requires_action")]
     Pending,
     Succeeded,
+    #[serde(alias = "canceled")]
     Failed,
 }
 
 #[derive(Deserialize)]
 struct Refund {
     amount: i64,
-    status: String,
-    metadata: HashMap<String, String>,
+    status: Option<RefundStatus>,
+    metadata: Option<HashMap<String, String>>,
 }
 
 impl Refund {
+    /// A refund without a status may still succeed, so it counts as pending.
     fn status(&self) -> RefundStatus {
-        match self.status.as_str() {
-            "succeeded" => RefundStatus::Succeeded,
-            "pending" => RefundStatus::Pending,
-            _ => RefundStatus::Failed,
-        }
+        self.status.unwrap_or(RefundStatus::Pending)
+    }
+
+    fn key(&self) -> Option<&str> {
+        self.metadata.as_ref()?.get("key").map(String::as_str)
     }
 
     fn is_accepted(&self) -> bool {
@@ -144,7 +149,7 @@ impl Stripe {
 
     /// Prefers an accepted refund to one that has failed.
     async fn find_refund(&self, intent: &str, key: &str) -> Result<Option<Refund>, StripeError> {
-        let has_key = |refund: &Refund| refund.metadata.get("key").is_some_and(|own| own == key);
+        let has_key = |refund: &Refund| refund.key() == Some(key);
         let own = self.list_refunds(intent).await?.into_iter().filter(has_key);
         Ok(own.max_by_key(Refund::is_accepted))
     }

@@ -79,7 +79,7 @@ async fn a_cancel_expires_the_link_or_refunds_and_the_order_is_never_payable_aga
 
         // The expire call always gets a 403, and so the customer can still pay.
         let faults = &shop.world.faults;
-        faults.plan(&[(Call::Cancel, Fault::Rejected(403)); 1000]);
+        faults.plan(&vec![(Call::Cancel, Fault::Rejected(403)); 1000]);
         let late = shop.order("tea").await;
         let link = shop.link(late).await;
         cancel(late, &link).await;

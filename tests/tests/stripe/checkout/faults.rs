@@ -66,14 +66,14 @@ async fn a_refund_that_fails_is_not_sent_again_and_the_operator_reads_why() {
     let is_pending = async || sessions.refunds(order) == ["pending"];
     eventually("the refund is pending", is_pending).await;
 
-    sessions.end_pending_refunds("failed");
+    sessions.set_last_refund_status(Some("failed"));
     shop.until_stuck(&link, "the refund has failed").await;
     assert_eq!(sessions.refunds(order), ["failed"]);
 
     sessions.refund_by_hand(&link);
     shop.until_checked(&link).await;
     assert_eq!(shop.state(order).await, "paid");
-    sessions.end_pending_refunds("succeeded");
+    sessions.set_last_refund_status(Some("succeeded"));
     shop.until(order, "refunded").await;
     assert_eq!(sessions.refunds(order), ["failed", "succeeded"]);
     shop.assert_books_balance().await;

@@ -1,5 +1,6 @@
 //! The example `hosted-checkout`.
 
+mod answers;
 mod clicks;
 mod endings;
 mod faults;

@@ -34,6 +34,8 @@ pub(super) const WEBHOOKS_ONLY: &str = "1h";
 
 pub(super) struct Shop {
     processes: Mutex<Vec<Child>>,
+    /// What all replicas have logged.
+    log: Arc<Mutex<Vec<String>>>,
     pub(super) world: Arc<World>,
     pub(super) pool: PgPool,
     /// It has no workflows, and serves as the operator.
@@ -52,6 +54,7 @@ impl Shop {
         PostgresStore::migrate(&pool).await.unwrap();
         let shop = Self {
             processes: Mutex::default(),
+            log: Arc::default(),
             world: World::start().await,
             runtime: runtime_without_worker(&pool).await.build().unwrap(),
             pool,
@@ -84,9 +87,11 @@ impl Shop {
             .spawn()
             .unwrap();
         let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
+        let lines = Arc::clone(&self.log);
         tokio::spawn(async move {
             while let Ok(Some(line)) = log.next_line().await {
                 eprintln!("{line}");
+                lines.lock().push(line);
             }
         });
         let url = crate::shop::address(&mut process).await;
@@ -171,6 +176,12 @@ impl Shop {
             error.contains(text) && !journal.stuck_age.is_zero()
         })
         .await;
+    }
+
+    pub(super) fn log_lines(&self, text: &str) -> Vec<String> {
+        let mut lines = self.log.lock().clone();
+        lines.retain(|line| line.contains(text));
+        lines
     }
 
     /// Waits until a check has seen the newest change at Stripe, and has said "not yet".

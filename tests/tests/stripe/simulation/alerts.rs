@@ -27,9 +27,11 @@ const RULES: [(&str, &str, f64); 14] = [
     ("ResponsesDropped", "unreplayable", 0.0),
 ];
 
-/// The rule in the README of the example.
-const BILLING_ALERT: &str = "InvoiceKeepsFailing";
-const BILLING_METRIC: &str = "billing_repeated_failures";
+/// The rules in the README of the example.
+const BILLING_RULES: [(&str, &str); 2] = [
+    ("InvoiceKeepsFailing", "billing_repeated_failures"),
+    ("InvoiceGivenUp", "billing_given_up"),
+];
 
 /// `metrics` is the text that Prometheus scrapes.
 pub(super) fn raised(metrics: &str) -> impl Iterator<Item = &'static str> {
@@ -37,7 +39,10 @@ pub(super) fn raised(metrics: &str) -> impl Iterator<Item = &'static str> {
         largest(metrics, &format!("idempotency_{metric}")) > *limit
     };
     let of_runtime = RULES.into_iter().filter(is_raised).map(|(alert, ..)| alert);
-    of_runtime.chain((largest(metrics, BILLING_METRIC) > 0.0).then_some(BILLING_ALERT))
+    let of_billing = BILLING_RULES
+        .into_iter()
+        .filter(|(_, metric)| largest(metrics, metric) > 0.0);
+    of_runtime.chain(of_billing.map(|(alert, _)| alert))
 }
 
 pub(super) fn largest(metrics: &str, metric: &str) -> f64 {
@@ -52,11 +57,13 @@ pub(super) fn largest(metrics: &str, metric: &str) -> f64 {
 }
 
 #[test]
-fn the_readme_has_the_alert_about_billing() {
+fn the_readme_has_the_alerts_about_billing() {
     let readme =
         fs::read_to_string(workspace().join("examples/payments/stripe-shop/README.md")).unwrap();
-    let rule = format!("- alert: {BILLING_ALERT}\n  expr: sum(increase({BILLING_METRIC}[");
-    assert!(readme.contains(&rule));
+    for (alert, metric) in BILLING_RULES {
+        let rule = format!("- alert: {alert}\n  expr: sum(increase({metric}[");
+        assert!(readme.contains(&rule));
+    }
 }
 
 #[test]

@@ -1,4 +1,5 @@
 //! The tables of billing, in memory and on Tokio's clock. The id of a row is its position.
+//! No customer clicks here: `invoices.rs` tests the clicks against the real tables.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::{
     billing::{Collection, CollectionOutcome, Invoices},
-    stripe::PaymentMethod,
+    stripe::{Decline, PaymentMethod},
 };
 
 #[derive(Clone, Default)]
@@ -38,6 +39,7 @@ struct Row {
     card: &'static str,
     intent: Option<String>,
     is_waiting: bool,
+    decline: Option<Decline>,
 }
 
 impl InvoiceModel {
@@ -85,7 +87,10 @@ impl Tables {
                 id: collection.card.to_owned(),
                 stripe_customer: "cus_1".to_owned(),
             },
-            earlier_declines: count(CollectionOutcome::Declined).try_into().unwrap(),
+            is_click: false,
+            earlier_declines: count(CollectionOutcome::Declined(Decline::Soft))
+                .try_into()
+                .unwrap(),
             earlier_failures: count(CollectionOutcome::Failed).try_into().unwrap(),
         }
     }
@@ -123,6 +128,7 @@ impl Invoices for InvoiceModel {
             card: tables.invoices[invoice].card,
             intent: None,
             is_waiting: false,
+            decline: None,
         });
         Ok(Some(tables.input(id)))
     }
@@ -148,10 +154,23 @@ impl Invoices for InvoiceModel {
         Ok(())
     }
 
-    async fn plan_retry(&self, collection: i64, delay: Duration) -> Result<(), BoxError> {
+    async fn store_decline(
+        &self,
+        collection: i64,
+        decline: Option<Decline>,
+    ) -> Result<Option<Decline>, BoxError> {
+        let mut tables = self.0.lock();
+        let stored = &mut tables.open_collection(collection)?.decline;
+        *stored = stored.or(decline);
+        Ok(*stored)
+    }
+
+    async fn plan_retry(&self, collection: i64, delay: Option<Duration>) -> Result<(), BoxError> {
         let mut tables = self.0.lock();
         let invoice = tables.open_collection(collection)?.invoice;
-        tables.due.insert((Instant::now() + delay, invoice));
+        tables
+            .due
+            .extend(delay.map(|delay| (Instant::now() + delay, invoice)));
         Ok(())
     }
 

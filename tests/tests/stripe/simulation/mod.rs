@@ -10,6 +10,7 @@ use std::{collections::BTreeSet, env, time::Duration};
 use idempotent_runtime::{Caller, IdempotencyRuntime, MemoryStore, operator::JournalFilter};
 use idempotent_tests::log::Log;
 use metrics_exporter_prometheus::PrometheusBuilder;
+use serde_json::json;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
@@ -27,7 +28,11 @@ use crate::{
         CollectionOutcome::{Declined, Failed, Paid},
         Invoices as _, run_job,
     },
-    stripe::{Creation, NewIntent, PaymentMethod, Purpose, Status, Stripe, StripeError},
+    stripe::{
+        Creation,
+        Decline::{Hard, Soft},
+        NewIntent, PaymentMethod, Purpose, Status, Stripe, StripeError,
+    },
     world::Call::{self, Cancel, Confirm, Create, Read},
 };
 
@@ -194,13 +199,7 @@ fn collections_that_keep_failing_raise_an_alert_and_the_invoice_is_paid_after_th
 
 #[test]
 fn payments_that_fail_for_hours_are_no_declines_and_are_charged_two_hours_after_the_fault() {
-    for fault in [
-        Fault::PaymentFails(500, "api_error"),
-        Fault::PaymentFails(402, "processing_error"),
-        Fault::PaymentFails(402, "issuer_not_available"),
-        Fault::PaymentFails(402, "try_again_later"),
-        Fault::Rejected(400),
-    ] {
+    for fault in [Fault::PaymentFails(500, "api_error"), Fault::Rejected(400)] {
         on_own_clock(async {
             let mut simulation = Simulation::new(&[GOOD_CARD]);
             simulation.stripe.set_faults(&[(Confirm, fault)]);
@@ -220,6 +219,63 @@ fn payments_that_fail_for_hours_are_no_declines_and_are_charged_two_hours_after_
     }
 }
 
+#[test]
+fn a_temporary_card_error_follows_the_schedule_and_the_fifth_raises_an_alert() {
+    for code in [
+        "try_again_later",
+        "processing_error",
+        "issuer_not_available",
+    ] {
+        on_own_clock(async {
+            let mut simulation = Simulation::new(&[GOOD_CARD]);
+            let fault = Fault::PaymentFails(402, code);
+            simulation.stripe.set_faults(&[(Confirm, fault)]);
+            simulation.start(2);
+            let minute = Duration::from_mins(1);
+            simulation.run_until_idle(minute).await;
+            for minutes in [60, 72 * 60, 72 * 60, 72 * 60] {
+                assert_eq!(simulation.alerts, [].into());
+                tokio::time::advance(minute * (minutes - 1)).await;
+                assert!(simulation.invoices.is_idle_until(Instant::now()));
+                simulation.run_until_idle(2 * minute).await;
+            }
+            assert_eq!(simulation.invoices.outcomes(0), [Declined(Soft); 5]);
+            assert!(
+                simulation
+                    .invoices
+                    .is_idle_until(Instant::now() + 720 * HOUR)
+            );
+            assert_eq!(simulation.alerts, ["InvoiceGivenUp"].into());
+        });
+    }
+}
+
+#[test]
+fn a_late_card_error_counts_although_the_cancel_erases_it_and_loses_its_answer() {
+    let failed = "requires_payment_method";
+    let forbidden = json!({ "type": "card_error", "advice_code": "do_not_try_again" });
+    for (status, error, outcome) in [
+        (failed, json!({ "type": "card_error" }), Declined(Soft)),
+        (failed, forbidden, Declined(Hard)),
+        (failed, json!({ "type": "api_error" }), Failed),
+        ("requires_action", json!(null), Declined(Soft)),
+    ] {
+        on_own_clock(async {
+            let mut simulation = Simulation::new(&[SLOW_CARD]);
+            simulation
+                .stripe
+                .set_faults(&[(Cancel, Fault::Stored500WithEffect)]);
+            simulation.start(1);
+            simulation.run_until_idle(Duration::from_mins(1)).await;
+            simulation.stripe.end_processing(status, error);
+            simulation.run_until_idle(Duration::from_mins(5)).await;
+            assert_eq!(simulation.invoices.outcomes(0), [outcome]);
+            let has_alert = simulation.alerts.contains("InvoiceGivenUp");
+            assert_eq!(has_alert, outcome == Declined(Hard));
+        });
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_402_at_the_creation_is_a_decline() {
     let mut simulation = Simulation::new(&[GOOD_CARD]);
@@ -228,7 +284,7 @@ async fn a_402_at_the_creation_is_a_decline() {
         .set_faults(&[(Create, Fault::Rejected(402))]);
     simulation.start(1);
     simulation.run_until_idle(HOUR).await;
-    assert_eq!(simulation.invoices.outcomes(0), [Declined]);
+    assert_eq!(simulation.invoices.outcomes(0), [Declined(Soft)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -271,8 +327,8 @@ async fn an_unpaid_invoice_is_tried_again_and_only_declines_count_towards_giving
         tokio::time::advance(73 * HOUR).await;
         sleep(SCRAPE_INTERVAL).await;
     }
-    assert_eq!(simulation.invoices.outcomes(0), [Declined; 4]);
-    assert_eq!(simulation.invoices.outcomes(1), [Declined, Paid]);
+    assert_eq!(simulation.invoices.outcomes(0), [Declined(Soft); 5]);
+    assert_eq!(simulation.invoices.outcomes(1), [Declined(Soft), Paid]);
     assert_eq!(simulation.invoices.outcomes(2), [Failed; 8]);
     assert_eq!(simulation.stripe.charges(3), [0, 1, 0]);
 }
@@ -402,7 +458,7 @@ impl Simulation {
                 "{invoice}: {outcomes:?}"
             );
             assert!(
-                !is_good || !outcomes.contains(&Declined),
+                !is_good || !outcomes.contains(&Declined(Soft)),
                 "{invoice}: {outcomes:?}"
             );
         }

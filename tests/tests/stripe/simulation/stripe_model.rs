@@ -70,6 +70,7 @@ struct Intent {
     card: String,
     status: &'static str,
     succeeds_at: Option<Instant>,
+    error: Value,
 }
 
 impl Intent {
@@ -87,6 +88,15 @@ impl StripeModel {
     /// From now on, each request of such a kind has its fault.
     pub(super) fn set_faults(&self, faults: &[(Call, Fault)]) {
         self.0.lock().faults = faults.to_vec();
+    }
+
+    /// Ends the processing of the newest intent, with this `last_payment_error`.
+    pub(super) fn end_processing(&self, status: &'static str, error: Value) {
+        let mut account = self.0.lock();
+        let intent = account.intents.last_mut().unwrap();
+        assert_eq!(intent.status, "processing");
+        intent.status = status;
+        intent.error = error;
     }
 
     pub(super) fn traffic(&self) -> Traffic {
@@ -161,7 +171,14 @@ impl Account {
             _ => None,
         });
         let code = code.unwrap_or("simulated").to_owned();
-        StripeError::Answer { status, code }
+        StripeError::Answer {
+            status,
+            is_card_error: status == 402,
+            decline_code: (status == 402).then(|| code.clone()),
+            code,
+            param: None,
+            advice_code: None,
+        }
     }
 
     fn limit_rate(&mut self, call: Call) -> Result<(), u16> {
@@ -189,6 +206,7 @@ impl Account {
             (Call::Create | Call::Read, _) => {}
             (Call::Confirm, "requires_confirmation") if intent.card == DECLINED_CARD => {
                 intent.status = "requires_payment_method";
+                intent.error = json!({ "type": "card_error" });
                 return Err(402);
             }
             (Call::Confirm, _) if intent.card == UNUSABLE_CARD => return Err(400),
@@ -198,13 +216,19 @@ impl Account {
             (Call::Confirm, "requires_confirmation") if intent.succeeds_at.is_none() => {
                 intent.succeeds_at = Some(Instant::now());
             }
-            (Call::Cancel, "requires_confirmation" | "requires_payment_method") => {
+            (
+                Call::Cancel,
+                "requires_action" | "requires_confirmation" | "requires_payment_method",
+            ) => {
                 intent.status = "canceled";
+                intent.error = Value::Null;
                 intent.succeeds_at = None;
             }
             _ => return Err(400),
         }
-        Ok(json!({ "id": id.to_string(), "status": intent.status() }))
+        Ok(
+            json!({ "id": id.to_string(), "status": intent.status(), "last_payment_error": intent.error }),
+        )
     }
 
     fn create(&mut self, request: &Request) -> Result<(), u16> {
@@ -218,6 +242,7 @@ impl Account {
             card,
             status: "requires_confirmation",
             succeeds_at: None,
+            error: Value::Null,
         });
         Ok(())
     }

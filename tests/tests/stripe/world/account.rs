@@ -39,6 +39,19 @@ impl Request {
         Some(value.into_owned())
     }
 
+    /// This also finds a list or an object, such as `name[0]`.
+    pub(super) fn has_parameter(&self, name: &str) -> bool {
+        let url = Url::parse(&format!("form:?{}", self.form)).unwrap();
+        let mut pairs = url.query_pairs();
+        pairs.any(|(key, _)| key.split('[').next() == Some(name))
+    }
+
+    /// The emulator has an old API version, with another name for the list of payment types.
+    fn for_emulator(&self) -> Self {
+        let form = (self.form).replace("allowed_payment_method_types", "payment_method_types");
+        Self::new(&http::Method::POST, self.path.clone(), form)
+    }
+
     pub(super) fn intent(&self) -> String {
         let in_path = || self.path.split('/').nth(3).unwrap().to_owned();
         self.field("payment_intent").unwrap_or_else(in_path)
@@ -58,6 +71,11 @@ pub(super) fn error(status: u16, code: &str) -> Answer {
     (StatusCode::from_u16(status).unwrap(), body)
 }
 
+pub(super) fn parameter_error(code: &str, parameter: &str) -> Answer {
+    let body = json!({ "error": { "code": code, "param": parameter } });
+    (StatusCode::BAD_REQUEST, body)
+}
+
 impl World {
     pub(super) async fn execute(&self, request: &Request) -> Answer {
         if let Some(answer) = self.execute_for_session(request).await {
@@ -69,9 +87,10 @@ impl World {
             _ => {}
         }
         let mut account = self.account.lock().await;
-        let (answer, intent) = match request.call {
+        let (mut answer, intent) = match request.call {
             Call::FullRefund | Call::PartialRefund => return self.refund(request).await,
             Call::Create => {
+                let request = request.for_emulator();
                 let answer = self.emulator.post(&request.path, &request.form).await;
                 let Some(intent) = answer.1["id"].as_str().map(str::to_owned) else {
                     return answer;
@@ -84,6 +103,7 @@ impl World {
             _ => (self.change(&mut account, request).await, request.intent()),
         };
         self.refresh(account, &intent).await;
+        translate_payment_error(&mut answer.1);
         answer
     }
 
@@ -108,6 +128,12 @@ impl World {
 
     pub(crate) async fn paid_during_cancel(&self) -> usize {
         self.account.lock().await.paid_during_cancel
+    }
+
+    /// Reads return this status until the next change of the intent.
+    pub(crate) async fn fake_status(&self, intent: &str, status: &str) {
+        self.intents.lock().get_mut(intent).unwrap()["status"] = status.into();
+        self.webhooks.send(&self.intent(intent)).await;
     }
 
     pub(crate) fn is_processing(&self, intent: &str) -> bool {
@@ -161,7 +187,7 @@ impl World {
         }
         let form = match request.field("amount") {
             Some(cents) if cents.parse::<i64>().unwrap() > left => {
-                return error(400, "amount_too_large");
+                return parameter_error("amount_too_large", "amount");
             }
             Some(_) => request.form.clone(),
             None => format!("{}&amount={left}", request.form),
@@ -177,6 +203,7 @@ impl World {
     /// before it answers the event, so this releases the lock first.
     async fn refresh(&self, account: tokio::sync::MutexGuard<'_, Account>, id: &str) {
         let (_, mut intent) = self.emulator.get(&intent_path(id)).await;
+        translate_payment_error(&mut intent);
         if account.processing.contains(id) {
             intent["status"] = "processing".into();
         }
@@ -185,6 +212,15 @@ impl World {
         if before.is_none_or(|before| before["status"] != intent["status"]) {
             self.webhooks.send(&intent).await;
         }
+    }
+}
+
+/// In the emulator, the error of an intent has no type, and outlasts a cancel.
+fn translate_payment_error(intent: &mut Value) {
+    if intent["status"] == "canceled" {
+        intent["last_payment_error"] = Value::Null;
+    } else if intent["last_payment_error"].is_object() {
+        intent["last_payment_error"]["type"] = "card_error".into();
     }
 }
 

@@ -116,6 +116,12 @@ impl Emulator {
             .header("Content-Type", "application/x-www-form-urlencoded")
             .body(form.to_owned());
         let response = request.send().await.unwrap();
-        (response.status(), response.json().await.unwrap_or_default())
+        let status = response.status();
+        let mut body: Value = response.json().await.unwrap_or_default();
+        // The emulator gives all errors one type.
+        if status == 402 {
+            body["error"]["type"] = "card_error".into();
+        }
+        (status, body)
     }
 }

@@ -22,8 +22,8 @@ pub(crate) enum Call {
 pub(crate) enum Fault {
     /// The request gets this status before anybody looks at its key.
     Rejected(u16),
-    /// The request does not run, and gets a 402 whose `decline_code` is `issuer_not_available`.
-    IssuerNotAvailable,
+    /// The payment fails, and its confirmation gets a 402 with this `advice_code`.
+    Declined(&'static str),
     /// The request runs, and a gateway replaces its answer with a 504.
     LostAnswer,
     Stored500WithEffect,
@@ -33,6 +33,8 @@ pub(crate) enum Fault {
     FailedRefund,
     /// The refund has the status `pending` until the test ends it.
     PendingRefund,
+    /// The refund gets a 400 with the code `charge_disputed`, which is stored under its key.
+    Disputed,
     /// The customer passes 3-D Secure just before the request runs.
     CustomerPaysFirst,
     /// The request stays in flight until the test unblocks it.

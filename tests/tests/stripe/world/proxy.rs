@@ -1,6 +1,6 @@
 //! The emulator ignores `Idempotency-Key`. This proxy adds the rules that Stripe documents for it:
 //! the first answer is stored, also a 500, and its repeat is marked. A key in flight gets a 409,
-//! and a key with other parameters gets a 400.
+//! and a key with other parameters gets a 400. So does a parameter that the API version lacks.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -14,10 +14,12 @@ use serde_json::{Value, json};
 
 use super::{
     World,
-    account::{Request, error},
+    account::{Request, error, parameter_error},
     emulator::Answer,
     faults::{Call, Fault},
 };
+
+const PINNED_VERSION: &str = "2026-12-16.endive";
 
 #[derive(Default)]
 pub(super) struct Keys {
@@ -53,7 +55,11 @@ impl World {
     }
 
     pub(crate) fn end_pending_refund(&self, status: &str) {
-        self.keys.lock().faked_refunds.last_mut().unwrap()["status"] = status.into();
+        self.change_pending_refund("status", status.into());
+    }
+
+    pub(crate) fn change_pending_refund(&self, field: &str, value: Value) {
+        self.keys.lock().faked_refunds.last_mut().unwrap()[field] = value;
     }
 
     pub(crate) fn assert_no_key_had_other_parameters(&self) {
@@ -73,6 +79,15 @@ pub(super) async fn handle(
         return StatusCode::UNAUTHORIZED.into_response();
     }
     let request = Request::new(&method, uri.to_string(), form);
+    // Any other version counts as an old one.
+    let unknown: &[_] = match text("stripe-version").as_deref() {
+        Some(PINNED_VERSION) => &["payment_method_types"],
+        _ => &["allowed_payment_method_types", "managed_payments"],
+    };
+    if let Some(name) = unknown.iter().find(|name| request.has_parameter(name)) {
+        let (status, body) = parameter_error("parameter_unknown", name);
+        return (status, Json(body)).into_response();
+    }
     let key = text("idempotency-key");
     let stored = (key.as_ref()).and_then(|key| world.keys.lock().entries.get(key)?.1.clone());
     // The task continues when the client is killed.
@@ -93,9 +108,14 @@ async fn answer_with_faults(world: &World, request: &Request, key: Option<String
     let fault = world.faults.next(request.call, is_repeat);
     match fault {
         Some(Fault::Rejected(status)) => return error(status, "rejected"),
-        Some(Fault::IssuerNotAvailable) => {
+        Some(Fault::Declined(advice_code)) => {
+            world
+                .fake_status(&request.intent(), "requires_payment_method")
+                .await;
             let (status, mut body) = error(402, "card_declined");
-            body["error"]["decline_code"] = "issuer_not_available".into();
+            body["error"]["type"] = "card_error".into();
+            body["error"]["decline_code"] = "try_again_later".into();
+            body["error"]["advice_code"] = advice_code.into();
             return (status, body);
         }
         Some(Fault::FailedRefund | Fault::PendingRefund) => {
@@ -152,6 +172,7 @@ async fn run(world: &World, request: &Request, fault: Option<Fault>) -> Answer {
             }
             return error(500, "api_error");
         }
+        Some(Fault::Disputed) => return error(400, "charge_disputed"),
         Some(Fault::CustomerPaysFirst) => world.pay_during_cancel(&request.intent()).await,
         Some(Fault::Held) => world.faults.until_unblocked().await,
         _ => {}

@@ -4,6 +4,8 @@
 //! - A session is `open`, and then `complete` or `expired`. Only an open one has a `url`, can be
 //!   paid, and can be expired.
 //! - A debit completes the session at once, but leaves it `unpaid` until the bank has paid.
+//! - A free session has no intent.
+//! - With Managed Payments, a product needs a tax code.
 //! - A read has only the id of the intent, unless it asks to expand it.
 //! - Refunds that have not failed cannot exceed the payment.
 
@@ -15,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::{
     World,
-    account::{Request, error},
+    account::{Request, error, parameter_error},
     emulator::{Answer, Method},
     faults::Call,
 };
@@ -31,6 +33,7 @@ struct State {
     sessions: Vec<Value>,
     refunds: Vec<Value>,
     are_refunds_pending: bool,
+    has_managed_payments: bool,
 }
 
 impl Sessions {
@@ -59,17 +62,25 @@ impl Sessions {
         self.0.lock().session(link)["created"] = (now() - age.as_secs()).into();
     }
 
+    /// Replaces these fields of a session, and sends no event.
+    pub(crate) fn overwrite(&self, link: &str, fields: &Value) {
+        let mut state = self.0.lock();
+        let session = state.session(link).as_object_mut().unwrap();
+        session.extend(fields.as_object().unwrap().clone());
+    }
+
+    pub(crate) fn set_last_refund_status(&self, status: Option<&str>) {
+        self.0.lock().refunds.last_mut().unwrap()["status"] = status.into();
+    }
+
+    /// Makes Managed Payments the default of the account.
+    pub(crate) fn enable_managed_payments(&self) {
+        self.0.lock().has_managed_payments = true;
+    }
+
     /// From now on, a new refund is pending until the test ends it.
     pub(crate) fn delay_refunds(&self) {
         self.0.lock().are_refunds_pending = true;
-    }
-
-    pub(crate) fn end_pending_refunds(&self, status: &str) {
-        for refund in &mut self.0.lock().refunds {
-            if refund["status"] == "pending" {
-                refund["status"] = status.into();
-            }
-        }
     }
 
     /// A person refunds in Stripe's Dashboard.
@@ -99,6 +110,17 @@ impl State {
         if fields.iter().any(|name| request.field(name).is_none()) {
             return error(400, "parameter_missing");
         }
+        let is_managed = request.field("managed_payments[enabled]");
+        if is_managed.map_or(self.has_managed_payments, |value| value != "false") {
+            return parameter_error("parameter_missing", "line_items[0]");
+        }
+        if request
+            .field("line_items[0][price_data][product_data][name]")
+            .as_deref()
+            == Some("")
+        {
+            return parameter_error("parameter_invalid_empty", "line_items[0]");
+        }
         let cents = request.field("line_items[0][price_data][unit_amount]");
         let id = format!("cs_test_{}", self.sessions.len());
         let session = json!({
@@ -107,6 +129,7 @@ impl State {
             "amount_total": cents.unwrap().parse::<i64>().unwrap(),
             "client_reference_id": request.field("client_reference_id"),
             "created": now(),
+            "metadata": request.field("metadata[shop]").map(|shop| json!({ "shop": shop })),
             "payment_intent": null,
             "payment_status": "unpaid",
             "status": "open",
@@ -191,7 +214,9 @@ impl World {
                 Method::Debit => "processing",
                 _ => "requires_payment_method",
             };
-            set_intent(session, status);
+            if session["amount_total"] != 0 {
+                set_intent(session, status);
+            }
             if status != "requires_payment_method" {
                 session["status"] = "complete".into();
                 session["url"] = Value::Null;

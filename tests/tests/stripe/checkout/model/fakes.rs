@@ -77,8 +77,8 @@ impl Model {
         })
     }
 
-    pub(crate) async fn payment(&self, _: &str) -> Result<String, BoxError> {
-        self.request(Call::Read, |_| "pi_1".to_owned())
+    pub(crate) async fn payment(&self, _: &str) -> Result<Option<String>, BoxError> {
+        self.request(Call::Read, |_| Some("pi_1".to_owned()))
     }
 
     pub(crate) async fn refund(&self, _: String, _: &str) -> Result<(), BoxError> {
